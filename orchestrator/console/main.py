@@ -21,11 +21,11 @@ from nodes.web.server import WebOptions, WebServer, web_options
 from orchestrator.chaos.harness.report import STATIC_FOLDER
 from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.config.users import read_users, users_with_demo_password
-from orchestrator.console import payments, sessions
+from orchestrator.console import account, payments, sessions, settlement
 from orchestrator.console.pages import respond_with_error
 from orchestrator.console.state import Console
 
-_SCREENS = (sessions.router, payments.router)
+_SCREENS = (sessions.router, account.router, settlement.router, payments.router)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import UTC, datetime
 from pathlib import Path
+from urllib.parse import urlencode, urlsplit
 from zoneinfo import ZoneInfo
 
 import jinja2
@@ -20,9 +21,10 @@ from orchestrator.chaos.harness.report import template_environment
 
 @jinja2.pass_context
 def _format_time(
-    context: jinja2.runtime.Context, at: datetime | Timestamp, form: str = "%Y-%m-%d %H:%M:%S"
+    context: jinja2.runtime.Context, at: datetime | Timestamp | str, form: str = "%Y-%m-%d %H:%M:%S"
 ) -> str:
-    """Format a time in the cluster's time zone."""
+    """Format a time, which may be RFC 3339 text, in the cluster's time zone."""
+    at = datetime.fromisoformat(at) if isinstance(at, str) else at
     at = at.ToDatetime(UTC) if isinstance(at, Timestamp) else at
     return at.astimezone(ZoneInfo(context["config"].time_zone)).strftime(form)
 
@@ -47,6 +49,11 @@ def page(request: Request, template: str, status: int = 200, **context: object) 
 def redirect(path: str) -> Response:
     """Respond by sending the browser to another page."""
     return RedirectResponse(path, 303)
+
+
+def load_page(path: str) -> Response:
+    """Respond to a request of htmx by sending the browser to a page."""
+    return Response(headers={"HX-Redirect": path})
 
 
 def toast(request: Request, text: str, command: str = "", status: int = 200) -> Response:
@@ -91,7 +98,12 @@ async def respond_with_error(request: Request, error: Exception) -> Response:
     problem = to_problem(error)
     is_htmx, is_browser = "hx-request" in request.headers, "text/html" in request.headers.get("accept", "")
     if problem.status == 401 and (is_htmx or is_browser):
-        return Response(status_code=401, headers={"HX-Redirect": "/login"}) if is_htmx else redirect("/login")
+        asked = urlsplit(
+            request.headers.get("hx-current-url", str(request.url) if request.method == "GET" else "")
+        )
+        target = f"{asked.path}?{asked.query}".removesuffix("?")
+        login = "/login" if target in ("", "/") else f"/login?{urlencode({'next': target})}"
+        return Response(status_code=401, headers={"HX-Redirect": login}) if is_htmx else redirect(login)
     if is_htmx:
         return toast(request, problem.detail, status=problem.status)
     return page(request, "error.html.j2", problem.status, problem=problem) if is_browser else problem.to_response()

@@ -5,6 +5,7 @@ most two seconds before each use. While the gateway is unavailable, a session th
 until it expires, so that an operator can see and heal the outage.
 """
 
+import re
 import secrets
 import time
 from contextlib import suppress
@@ -25,6 +26,8 @@ from orchestrator.console.state import Console, CurrentConsole
 
 _CONFIRM_INTERVAL_S = 2.0
 _CONFIRM_TIMEOUT_S = 1.0
+_LOCAL_PATH = re.compile(r"/(?![/\\])[!-~]*")
+"""Browsers take //host and /\\host for another site, and ignore tabs and line breaks within them."""
 
 router = APIRouter()
 
@@ -113,8 +116,8 @@ async def home(session: AnyUser) -> Response:
 
 @router.get("/login")
 async def login_form(request: Request) -> Response:
-    """Show the form."""
-    return page(request, "login.html.j2", error="", user="")
+    """Show the form. The parameter ``next`` is the page to return to."""
+    return page(request, "login.html.j2", error="", user="", query=request.url.query)
 
 
 @router.post("/login")
@@ -128,9 +131,11 @@ async def log_in(
                 pb.LoginRequest(user=user, password=password), timeout=CALL_TIMEOUT_S
             )
     except ClientError as error:
-        return page(request, "login.html.j2", to_problem(error).status, error=error.message, user=user)
+        status = to_problem(error).status
+        return page(request, "login.html.j2", status, error=error.message, user=user, query=request.url.query)
     _sessions[login.token] = Session(login.token, login.user, _role_name(login.role), login.expires_at.seconds)
-    response, is_tls = redirect("/"), request.url.scheme == "https"
+    target = request.query_params.get("next", "")
+    response, is_tls = redirect(target if _LOCAL_PATH.fullmatch(target) else "/"), request.url.scheme == "https"
     response.set_cookie(_cookie_name(request), login.token, secure=is_tls, httponly=True, samesite="strict")
     return response
 

@@ -1,0 +1,215 @@
+"""A customer's screen. Every call carries the user's own session, so the gateway decides what it may see and do.
+
+Each form that moves money contains the id of its transaction, which is replaced only after a final outcome.
+Sending a form again therefore never pays twice.
+"""
+
+import asyncio
+import shlex
+import ssl
+from contextlib import suppress
+from datetime import datetime
+from typing import Annotated, Any, Literal
+from zoneinfo import ZoneInfo
+
+import httpx
+from fastapi import APIRouter, Form, Query, Request, Response
+from pydantic import BaseModel
+
+from interbank import ClientError, InvalidArgument, Unauthenticated, Unavailable
+from interbank.connection import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S
+from interbank.feed import STATEMENT_TIMEOUT_S, statements_from_proto, statements_to_csv
+from interbank.models import (
+    Balances,
+    Page,
+    PaymentRequest,
+    PaymentResult,
+    PaymentView,
+    followup_request,
+    new_payment_id,
+    parse_key,
+)
+from interbank.names import Identity, PeerKind
+from interbank.v1 import feed_pb2
+from interbank.v1 import payment_pb2 as pb
+from nodes.web.problems import to_problem
+from orchestrator.config.users import read_users
+from orchestrator.console.pages import live, page, render
+from orchestrator.console.sessions import AnyUser, Customer, CustomerOrAuditor, Session
+from orchestrator.console.state import Console, CurrentConsole
+
+router = APIRouter(prefix="/account")
+
+
+@router.get("")
+async def account(
+    request: Request, console: CurrentConsole, session: CustomerOrAuditor, user: str = "", after: str = ""
+) -> Response:
+    """Show balances, the form to pay, and the page of the history that follows the token ``after``."""
+    if session.role == "auditor" and not user:
+        return page(request, "account_choice.html.j2", users=await asyncio.to_thread(read_users, console.config))
+    activity = await _read_activity(console, session, user, after)
+    return page(request, "account.html.j2", payment_id=new_payment_id(), **activity)
+
+
+@router.get("/live")
+async def account_live(request: Request, console: CurrentConsole, session: Customer, after: str = "") -> Response:
+    """Keep balances and history current. Not for auditors, each of whose reads goes into the audit log."""
+
+    async def fragment() -> str:
+        return render(request, "account_activity.html.j2", **await _read_activity(console, session, "", after))
+
+    return live(request, fragment)
+
+
+async def _read_activity(console: Console, session: Session, user: str, after: str) -> dict[str, Any]:
+    options: dict[str, Any] = {"metadata": session.metadata, "timeout": CALL_TIMEOUT_S}
+    with console.gateway.connect() as gateway:
+        balances = await gateway.payments.GetBalance(pb.GetBalanceRequest(user=user), **options)
+        history = await gateway.payments.ListPayments(
+            pb.ListPaymentsRequest(page_token=after, user=user), **options
+        )
+    return {
+        "user": user,
+        "after": after,
+        "funds": Balances.from_proto(balances),
+        "history": Page.from_proto(history),
+    }
+
+
+# -- moving money ---------------------------------------------------------------
+
+
+class _Order(BaseModel):
+    """The fields of a form. ``bank`` and ``payee`` are those of a payment; the others have an original."""
+
+    action: Literal["pay", "refund", "capture", "void"]
+    payment_id: str
+    amount: str = ""
+    memo: str = ""
+    bank: str = ""
+    payee: str = ""
+    original_id: str = ""
+    original_payer: str = ""
+
+
+@router.post("/transactions")
+async def transact(
+    request: Request, console: CurrentConsole, session: Customer, order: Annotated[_Order, Form()]
+) -> Response:
+    """Make one attempt. A receipt replaces the form; any other answer replaces only its message and its id."""
+    try:
+        result, line = await _send(console, session, order)
+    except Unauthenticated:
+        raise
+    except ClientError as error:
+        problem = to_problem(error)
+        context = {"problem": problem, "is_unknown": error.may_have_moved, "payment_id": order.payment_id}
+        return page(request, "account_answer.html.j2", problem.status, **context)
+    if result.outcome == "declined":
+        return page(request, "account_answer.html.j2", 402, declined=result, payment_id=new_payment_id())
+    quote = "'" if '"' in order.memo else '"'
+    line += f" memo {quote}{order.memo}{quote}" if order.memo else ""
+    command = f"./cluster shell -u {session.user} -e {shlex.quote(f'{line} id {result.payment_id}')}"
+    response = page(request, "account_receipt.html.j2", order=order, result=result, command=command)
+    response.headers.update({"HX-Retarget": "closest form", "HX-Reswap": "outerHTML"})
+    return response
+
+
+async def _send(console: Console, session: Session, order: _Order) -> tuple[PaymentResult | PaymentView, str]:
+    """Return the outcome, and the start of the shell's line for the same. Raises `ClientError`."""
+    options: dict[str, Any] = {"metadata": session.metadata, "timeout": ATTEMPT_TIMEOUT_S}
+    key, currency = order.payment_id, console.config.currency
+    with console.gateway.connect() as gateway:
+        if order.action == "pay":
+            accounts = f"{session.user}@{order.bank}", order.payee.strip()
+            payment = PaymentRequest.create(
+                *accounts, order.amount, currency, idempotency_key=key, memo=order.memo
+            )
+            result = PaymentResult.from_proto(await gateway.payments.Pay(payment.to_proto(), **options), payment)
+            return result, f"pay {payment.payee_account} {result.amount} from {order.bank}"
+        method: Any = order.action.title()
+        amount = (order.amount, None, currency) if order.amount and order.action != "void" else (None, None, "")
+        followup = followup_request(method, (order.original_id, order.original_payer), key, order.memo, amount)
+        view = PaymentView.from_proto(
+            (await getattr(gateway.payments, method)(followup.message, **options)).payment
+        )
+    part = f" {view.amount}" if amount[0] else ""
+    return view, f"{order.action} {order.original_id}{part} of {order.original_payer}"
+
+
+@router.get("/payments/{payment_id}/actions")
+async def payment_actions(
+    request: Request, console: CurrentConsole, session: AnyUser, payment_id: str, of: str = ""
+) -> Response:
+    """Show a part of a payment's page: what its payee can do, and the customer's webhooks. ``of`` is its payer."""
+    if session.role != "customer":
+        return Response()
+    query = pb.GetPaymentRequest(payment_id=parse_key(payment_id), payer=of)
+    with console.gateway.connect() as gateway:
+        found = await gateway.payments.GetPayment(query, metadata=session.metadata, timeout=CALL_TIMEOUT_S)
+    payment = PaymentView.from_proto(found.payment)
+    return page(request, "account_actions.html.j2", payment=payment, payment_id=new_payment_id())
+
+
+# -- statements and webhooks ----------------------------------------------------
+
+
+class _Period(BaseModel):
+    """Days as 2026-04-01, inclusive. By default, this month until today."""
+
+    first: str = ""
+    last: str = ""
+    user: str = ""
+    output: Literal["html", "csv"] = "html"
+
+
+@router.get("/statement")
+async def statement(
+    request: Request, console: CurrentConsole, session: CustomerOrAuditor, period: Annotated[_Period, Query()]
+) -> Response:
+    """Show or download a statement for each account."""
+    today = datetime.now(ZoneInfo(console.config.time_zone)).date()
+    first, last = period.first or str(today.replace(day=1)), period.last or str(today)
+    query = feed_pb2.GetStatementsRequest(first_date=first, last_date=last, user=period.user)
+    context: dict[str, Any] = {"first": first, "last": last, "user": period.user}
+    try:
+        with console.gateway.connect() as gateway:
+            stream = gateway.feed.GetStatements(query, metadata=session.metadata, timeout=STATEMENT_TIMEOUT_S)
+            statements = await asyncio.to_thread(statements_from_proto, [part async for part in stream])
+    except (InvalidArgument, Unavailable) as error:
+        return page(request, "account_statement.html.j2", to_problem(error).status, error=error.message, **context)
+    if period.output == "html":
+        return page(request, "account_statement.html.j2", statements=statements, **context)
+    headers = {"Content-Disposition": f'attachment; filename="statement-{first}-{last}.csv"'}
+    return Response(await asyncio.to_thread(statements_to_csv, statements), headers=headers, media_type="text/csv")
+
+
+@router.get("/webhooks")
+async def webhooks(request: Request, _: Customer) -> Response:
+    """Show the page that loads `webhook_attempts`."""
+    return page(request, "account_webhooks.html.j2", user="")
+
+
+@router.get("/webhooks/attempts")
+async def webhook_attempts(
+    request: Request, console: CurrentConsole, session: Customer, payment_id: str = ""
+) -> Response:
+    """Show the newest attempts to deliver the user's events, or those of one payment, from the HTTP API."""
+    attempts = None
+    if api := console.config.api:
+        tls = console.server.tls
+        context = ssl.create_default_context(cadata=tls.ca_pem.decode())
+        context.load_cert_chain(tls.files.certificate, tls.files.key)
+        # Other nodes' certificates may be valid for the same host, but only the API's has this name.
+        name = Identity(tls.identity.cluster, PeerKind.API).tls_name
+        with suppress(httpx.HTTPError):
+            async with httpx.AsyncClient(verify=context, trust_env=False, timeout=CALL_TIMEOUT_S) as client:
+                response = await client.get(
+                    f"https://{api.address}/v1/webhook_attempts",
+                    params={"payment_id": payment_id} if payment_id else {},
+                    headers=session.metadata,
+                    extensions={"sni_hostname": name},
+                )
+            attempts = response.raise_for_status().json()["data"]
+    return page(request, "account_attempts.html.j2", attempts=attempts)
