@@ -131,6 +131,10 @@ fuzz-http: setup .venv-schemathesis/.stamp ## check the HTTP API against its Ope
 bench-http: setup ## the rate of 64 callers over HTTP and over gRPC; OPTIONS="--rounds 10 --slice 2"
 	$(PY) -m tests.benchmarks.http_api $(OPTIONS)
 
+.PHONY: screenshot
+screenshot: setup ## retake docs/images/console.png; needs Chromium
+	$(PY) -m tests.e2e.screenshot
+
 coverage: setup ## measure test coverage, into htmlcov/
 	$(PY) -m coverage run -m pytest && $(PY) -m coverage combine && $(PY) -m coverage html
 

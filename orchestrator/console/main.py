@@ -14,6 +14,7 @@ from fastapi.staticfiles import StaticFiles
 from interbank.names import PeerKind
 from interbank.tls import Tls, TlsFiles
 from nodes.common.process import FILE, exit_with_parent, run_node
+from nodes.common.tasks import first_to_end
 from nodes.security.tls import load_server_tls
 from nodes.web.gateway import Gateway
 from nodes.web.problems import EXPECTED_ERRORS
@@ -21,11 +22,13 @@ from nodes.web.server import WebOptions, WebServer, web_options
 from orchestrator.chaos.harness.report import STATIC_FOLDER
 from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.config.users import read_users, users_with_demo_password
-from orchestrator.console import account, payments, sessions, settlement
+from orchestrator.console import account, chaos, overview, payments, sessions, settlement
+from orchestrator.console.demo_load import DemoLoad
+from orchestrator.console.monitor import Monitor
 from orchestrator.console.pages import respond_with_error
 from orchestrator.console.state import Console
 
-_SCREENS = (sessions.router, account.router, settlement.router, payments.router)
+_SCREENS = (overview.router, chaos.router, sessions.router, account.router, settlement.router, payments.router)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,8 +66,10 @@ async def _serve(options: ConsoleOptions, stop: asyncio.Event) -> None:
     async with AsyncExitStack() as stack:
         gateway = await stack.enter_async_context(aclosing(Gateway(options.gateway, lambda: server.tls)))
         operator = await stack.enter_async_context(aclosing(Gateway(options.gateway, lambda: operator_tls)))
-        app = _create_app(Console(config, server, gateway, operator, _demo_users(config)))
-        await server.serve(app, stop)
+        demo_users = _demo_users(config)
+        monitor, load = Monitor(config, files), DemoLoad(config, gateway, demo_users)
+        app = _create_app(Console(config, server, gateway, operator, demo_users, monitor, load))
+        await first_to_end(server.serve(app, stop), monitor.run(), load.run())
 
 
 def _create_app(console: Console) -> FastAPI:

@@ -8,6 +8,8 @@ from fastapi import Depends, Request
 from nodes.web.gateway import Gateway
 from nodes.web.server import WebServer
 from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.console.demo_load import DemoLoad
+from orchestrator.console.monitor import Monitor
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +24,8 @@ class Console:
     """Calls as the operator. The route must check the role."""
     demo_users: dict[str, str]
     """With ``demo: true``, the role of each user who still has the demo password."""
+    monitor: Monitor
+    load: DemoLoad
 
 
 async def _current_console(request: Request) -> Console:

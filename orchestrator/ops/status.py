@@ -66,7 +66,7 @@ def is_down(nodes: Nodes) -> bool:
     return all(node["state"] in ("STOPPED", "REMOTE") for node in nodes)
 
 
-def _leaders(nodes: Nodes) -> list[Node]:
+def leaders(nodes: Nodes) -> list[Node]:
     """Return the process that speaks for each node. Followers have no counters, and a frozen leader old ones."""
     ranked = sorted(nodes, key=lambda node: (is_leader(node), bool(node["counters"]), node["is_responding"]))
     return list({node["node"]: node for node in ranked}.values())
@@ -155,13 +155,13 @@ def _is_balance_check_overdue(nodes: Nodes) -> bool:
 
 def _is_in_doubt_too_long(nodes: Nodes) -> bool:
     """After a restart of a bank or the gateway, old transactions get the same time again to be resolved."""
-    leaders = _leaders(nodes)
+    current = leaders(nodes)
     restarted = {
-        node["node"] for node in leaders if node.get("started_at") and _uptime_s(node) <= _IN_DOUBT_LIMIT_S
+        node["node"] for node in current if node.get("started_at") and _uptime_s(node) <= _IN_DOUBT_LIMIT_S
     }
     return any(
         _oldest_in_doubt_s(node) > _IN_DOUBT_LIMIT_S and restarted.isdisjoint((node["node"], "gateway"))
-        for node in leaders
+        for node in current
     )
 
 
@@ -249,13 +249,13 @@ def _describe_rejections(nodes: Nodes) -> Iterator[str]:
 
 def summarize(nodes: Nodes) -> str:
     """Return the summary line below the table."""
-    in_doubt = _in_doubt_total(nodes)
+    in_doubt = count_in_doubt(nodes)
     faults = len({fault["id"] for node in nodes for fault in node["faults"]})
     parts = (
         f"{sum(node['is_ready'] for node in nodes)} of {len(nodes)} serving",
         _describe_balance_check(nodes),
         f"{in_doubt} in doubt"
-        + (f" (oldest {max(map(_oldest_in_doubt_s, _leaders(nodes))):.0f} s)" if in_doubt else ""),
+        + (f" (oldest {max(map(_oldest_in_doubt_s, leaders(nodes))):.0f} s)" if in_doubt else ""),
         f"faults: {faults} active" if faults else "",
     )
     return " | ".join(filter(None, parts))
@@ -263,7 +263,7 @@ def summarize(nodes: Nodes) -> str:
 
 def status_rows(nodes: Nodes) -> list[dict[str, str]]:
     """Return the cells of the table for each node, by column name and in column order."""
-    in_doubt = _in_doubt_total(nodes)
+    in_doubt = count_in_doubt(nodes)
     return [_status_row(node, in_doubt) for node in nodes]
 
 
@@ -315,7 +315,7 @@ def _describe_balance_check(nodes: Nodes) -> str:
     result, error = counters.get("balance_check", ""), counters.get("balance_check_error", "")
     if is_down(nodes):
         return ""
-    if any(node["role"] == "gateway" and not node["is_responding"] for node in _leaders(nodes)):
+    if any(node["role"] == "gateway" and not node["is_responding"] for node in leaders(nodes)):
         error = "the gateway does not respond"
     elif all_ready(nodes) and not _is_balance_check_overdue(nodes):
         error = ""  # it may name a bank that is back; the next check follows within seconds
@@ -345,11 +345,12 @@ def _is_revoked(node: Node) -> bool:
 
 
 def _gateway_counters(nodes: Nodes) -> Mapping[str, Any]:
-    return next((node["counters"] for node in _leaders(nodes) if node["role"] == "gateway"), {})
+    return next((node["counters"] for node in leaders(nodes) if node["role"] == "gateway"), {})
 
 
-def _in_doubt_total(nodes: Nodes) -> int:
-    return sum(node["counters"].get("in_doubt", 0) for node in _leaders(nodes))
+def count_in_doubt(nodes: Nodes) -> int:
+    """Return the number of in-doubt transactions at all banks."""
+    return sum(node["counters"].get("in_doubt", 0) for node in leaders(nodes))
 
 
 def _oldest_in_doubt_s(node: Node) -> float:

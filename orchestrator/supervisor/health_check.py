@@ -49,7 +49,7 @@ _TEXT_MAX = 1000
 _WARNINGS_MAX = 50
 
 
-class _OperatorCredentials:
+class OperatorCredentials:
     """The operator's certificate, reloaded when its files change."""
 
     def __init__(self, files: TlsFiles) -> None:
@@ -58,6 +58,7 @@ class _OperatorCredentials:
         self._watch.add(self._reload, *files.paths)
 
     def current(self) -> Tls:
+        """Return the certificate that is in force."""
         self._watch.poll()
         return self._tls
 
@@ -65,10 +66,10 @@ class _OperatorCredentials:
         self._tls = reload_server_tls(self._tls)
 
 
-class _HealthProbe:
+class HealthProbe:
     """Calls GetStatus on one instance of a node."""
 
-    def __init__(self, target: Message, credentials: _OperatorCredentials) -> None:
+    def __init__(self, target: Message, credentials: OperatorCredentials) -> None:
         self._target = target
         self._credentials = credentials
         self._call: asyncio.Future[operator_pb2.GetStatusResponse] | None = None
@@ -97,6 +98,7 @@ class _HealthProbe:
             return {"error": f"invalid status: {error}"}
 
     async def close(self) -> None:
+        """Cancel any call, and close the channel."""
         if self._call is not None:
             self._call.cancel()
             self._call = None
@@ -113,7 +115,7 @@ class _HealthProbe:
 class _HttpProbe:
     """Requests /readyz from one instance of the API or the console, on a new connection each time."""
 
-    def __init__(self, target: Message, credentials: _OperatorCredentials) -> None:
+    def __init__(self, target: Message, credentials: OperatorCredentials) -> None:
         self._target = target
         self._credentials = credentials
 
@@ -175,6 +177,7 @@ def _status_from_proto(status: operator_pb2.GetStatusResponse | None, role: str)
         "warnings": [_sanitize(warning) for warning in status.warnings[:_WARNINGS_MAX]],
         "users_digest": _sanitize(status.users_digest),
         "caps_digest": _sanitize(status.caps_digest),
+        "checked_at": time.time(),
     }
     if status.HasField("replica"):
         leader_address = _sanitize(status.replica.leader_address)
@@ -219,8 +222,8 @@ def _sanitize(text: str) -> str:
     return escape_unprintable(text[:_TEXT_MAX])
 
 
-async def _poll(node: str, target: Message, credentials: _OperatorCredentials, interval_s: float) -> None:
-    probe = (_HttpProbe if "url" in target else _HealthProbe)(target, credentials)
+async def _poll(node: str, target: Message, credentials: OperatorCredentials, interval_s: float) -> None:
+    probe = (_HttpProbe if "url" in target else HealthProbe)(target, credentials)
     startup_until_s = time.monotonic() + _STARTUP_PERIOD_S
     try:
         while True:
@@ -237,7 +240,7 @@ async def _poll(node: str, target: Message, credentials: _OperatorCredentials, i
         await probe.close()
 
 
-async def _run(credentials: _OperatorCredentials, interval_s: float) -> None:
+async def _run(credentials: OperatorCredentials, interval_s: float) -> None:
     stdin = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(stdin), sys.stdin)
     tasks: dict[str, asyncio.Task[None]] = {}
@@ -258,7 +261,7 @@ async def _run(credentials: _OperatorCredentials, interval_s: float) -> None:
 @click.option("--interval", "interval_s", default=1.0, help="Seconds between two checks of a node.")
 def main(ca: Path, certificate: Path, key: Path, interval_s: float) -> None:
     """Check the health of the nodes that are named on standard input."""
-    asyncio.run(_run(_OperatorCredentials(TlsFiles(ca, certificate, key)), interval_s))
+    asyncio.run(_run(OperatorCredentials(TlsFiles(ca, certificate, key)), interval_s))
 
 
 if __name__ == "__main__":

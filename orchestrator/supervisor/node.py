@@ -64,6 +64,8 @@ class Health:
     """The fields of ``ReplicaStatus``; None unless the node's database is PostgreSQL."""
     users_digest: str = ""
     caps_digest: str = ""
+    checked_at: float = 0.0
+    """When the node reported this, as Unix time."""
 
     def describe(self, spec: NodeSpec) -> Message:
         """Return the status of a node without a local process, except for its ``state``."""
@@ -81,6 +83,7 @@ class Health:
             "replica": self.replica,
             "users_digest": self.users_digest,
             "caps_digest": self.caps_digest,
+            "checked_at": self.checked_at,
             "is_responding": self.is_responding,
             "is_ready": self.is_ready,
             "reason": self.reason,

@@ -1,0 +1,120 @@
+"""The Chaos screen and its actions, for operators of a cluster with ``demo: true``.
+
+Pauses and cuts are leases of the supervisor, so they end by themselves, and with the console. An operator who has
+paused the gateway, and so cannot log in again, is not locked out for long.
+"""
+
+import asyncio
+import threading
+import time
+from collections import deque
+from typing import Annotated
+
+from fastapi import APIRouter, Form, Request, Response
+
+from nodes.web.problems import Problem, invalid_request
+from orchestrator.console.monitor import PAYMENT_ROLES
+from orchestrator.console.overview import show_cluster, stream_cluster
+from orchestrator.console.pages import toast
+from orchestrator.console.sessions import Operator
+from orchestrator.console.state import Console, CurrentConsole
+from orchestrator.output.errors import CommandError
+from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.proxy.faults import ANY, FaultKind
+from orchestrator.supervisor.control import (
+    Message,
+    Node,
+    SupervisorNotRunning,
+    SupervisorTimeout,
+    send_command,
+    stream_command,
+)
+
+_LEASE_S = 60
+_RESPONSE_TIMEOUT_S = 5.0
+_AIM_S = 1.3
+"""Every route of the demo load has a payment waiting within this time."""
+
+router = APIRouter()
+
+
+@router.get("/chaos")
+async def chaos(request: Request, console: CurrentConsole, _: Operator) -> Response:
+    """Show the diagram with all controls, or how to enable them."""
+    return show_cluster(request, console, "chaos")
+
+
+@router.get("/chaos/live")
+async def chaos_stream(request: Request, console: CurrentConsole, _: Operator) -> Response:
+    """Keep it current."""
+    return stream_cluster(request, console, "chaos")
+
+
+@router.post("/chaos")
+async def act(
+    request: Request, console: CurrentConsole, session: Operator, action: Annotated[str, Form(max_length=100)]
+) -> Response:
+    """Perform an action: ``load on|off``, ``kill|pause|resume PROCESS``, ``cut BANK``, or ``heal ID|all``."""
+    if not console.config.demo:
+        raise Problem(403, "demo_only", "this needs `demo: true` in cluster.yaml")
+    try:
+        text, command = await _perform(console, action, session.user)
+    except (CommandError, SupervisorNotRunning, SupervisorTimeout) as error:
+        raise Problem(409, "fault_not_possible", str(error)) from error
+    console.server.log.info("chaos", user=session.user, action=action)
+    return toast(request, text, command and f"./cluster chaos {command}")
+
+
+async def _perform(console: Console, action: str, user: str) -> tuple[str, str]:
+    """Return what happened, and the arguments of `cluster chaos` that do the same."""
+    processes = {node["name"]: node for node in console.monitor.nodes if node["role"] in PAYMENT_ROLES}
+    match action.split():
+        case ["load", "on" | "off" as position]:
+            if not console.load.routes:
+                raise CommandError("the demo load needs two accounts of customers who have their demo password")
+            console.load.switch(is_on=position == "on")
+            return f"The demo load is {position}.", ""
+        case ["kill", name] if name in processes:
+            await _kill(console, processes[name])
+            return f"Killed {name}. The supervisor restarts it.", f"kill {name}"
+        case ["pause", name] if name in processes:
+            await _lease(console, {"do": "pause", "node": name})
+            return f"Paused {name} for {_LEASE_S} s.", f"pause {name} --for {_LEASE_S}s"
+        case ["resume", name] if name in processes:
+            was_paused = (await _send(console, {"do": "resume", "node": name}))["done"]
+            return f"Resumed {name}." if was_paused else f"{name} was not paused.", f"resume {name}"
+        case ["cut", bank] if bank in console.config.banks:
+            fault = {"kind": FaultKind.PARTITION, "source": GATEWAY, "target": bank, "owner": f"console, {user}"}
+            await _lease(console, {"do": "inject", "fault": fault})
+            return f"Cut the link to {bank} for {_LEASE_S} s.", f"partition gateway:{bank} --for {_LEASE_S}s"
+        case ["heal", target]:
+            healed = (await _send(console, {"do": "heal", "id": ANY if target == "all" else target}))["healed"]
+            text = f"Healed: {', '.join(healed)}." if healed else "No fault was active."
+            return text, "heal --all" if target == "all" else f"heal {target}"
+    raise invalid_request(("action", "not an action on a node of this cluster"))
+
+
+async def _kill(console: Console, process: Node) -> None:
+    """Under the demo load, first pause the process until a payment waits: a commit is too brief to hit by luck."""
+    is_follower = process["replica"] and not process["replica"]["is_leader"]
+    if console.load.is_on and not is_follower:
+        await _send(console, {"do": "pause", "node": process["name"]})
+        paused_at, is_bank = time.time(), process["role"] == "bank"
+        while time.time() - paused_at < _AIM_S:
+            await asyncio.sleep(0.05)
+            caught = (payment for payment in console.load.waiting if payment.started_at > paused_at)
+            if any(process["node"] in payment.banks or not is_bank for payment in caught):
+                break
+    await _send(console, {"do": "kill", "node": process["name"]})
+
+
+async def _send(console: Console, request: Message) -> Message:
+    return await asyncio.to_thread(send_command, console.config.folder.control_socket, request)
+
+
+async def _lease(console: Console, request: Message) -> None:
+    """Return once the fault is in force. A thread reads the heartbeats until it ends."""
+    socket = console.config.folder.control_socket
+    heartbeats = stream_command(socket, {**request, "for_s": _LEASE_S}, timeout_s=_RESPONSE_TIMEOUT_S)
+    await asyncio.to_thread(next, heartbeats, None)
+    threading.Thread(target=deque, args=(heartbeats, 0), daemon=True).start()

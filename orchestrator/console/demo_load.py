@@ -1,0 +1,143 @@
+"""A steady load of small payments among the demo users.
+
+Each worker sends one amount back and forth between two accounts, once a second. So no account is drained, and the
+workers that do not need a failed bank go on. Times are Unix times in seconds.
+"""
+
+import asyncio
+import random
+import time
+from collections import deque
+from collections.abc import Collection
+from dataclasses import dataclass
+from itertools import cycle, islice, permutations
+
+from interbank import ClientError, Rejected, Unauthenticated
+from interbank.connection import CALL_TIMEOUT_S
+from interbank.models import new_payment_id
+from interbank.v1 import payment_pb2 as pb
+from nodes.web.gateway import Gateway
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.users import read_users
+
+_PAYMENTS_PER_S = 30
+_RETRY_INTERVAL_S = 0.25
+_DELAYED_AFTER_S = 0.25
+_DELAYED_MAX = 300
+
+
+@dataclass(eq=False, slots=True)
+class DemoPayment:
+    """A payment and its attempts. ``outcome`` is waiting, committed, declined or rejected."""
+
+    request: pb.PayRequest
+    started_at: float
+    ended_at: float | None = None
+    attempts: int = 0
+    outcome: str = "waiting"
+
+    @property
+    def payer(self) -> str:
+        """The user who pays."""
+        return self.request.payer_account.partition("@")[0]
+
+    @property
+    def banks(self) -> set[str]:
+        """The payer's bank and the payee's."""
+        return {account.partition("@")[2] for account in (self.request.payer_account, self.request.payee_account)}
+
+    @property
+    def duration_s(self) -> float:
+        """From the first attempt to the outcome, or until now."""
+        return (self.ended_at or time.time()) - self.started_at
+
+
+class DemoLoad:
+    """Pays as those of ``users`` who have accounts, with their demo passwords. It is off at first."""
+
+    def __init__(self, config: ClusterConfig, gateway: Gateway, users: Collection[str]) -> None:
+        self.error = ""
+        """Why the load has switched itself off."""
+        self.delayed: deque[DemoPayment] = deque(maxlen=_DELAYED_MAX)
+        """The latest payments that were slow to get their outcome."""
+        self._currency, self._gateway = config.currency, gateway
+        known = read_users(config) if users else ()
+        accounts = [(user.name, bank) for user in known if user.name in users for bank in user.accounts]
+        pairs = list(permutations(accounts, 2))
+        across_banks = [(payer, payee) for payer, payee in pairs if payer[0] != payee[0] and payer[1] != payee[1]]
+        self.routes = [("@".join(payer), "@".join(payee)) for payer, payee in across_banks or pairs]
+        self._on = asyncio.Event()
+        self._open: set[DemoPayment] = set()
+        self._tokens: dict[str, str] = {}
+        self._login_lock = asyncio.Lock()
+
+    @property
+    def is_on(self) -> bool:
+        """Whether new payments are started."""
+        return self._on.is_set()
+
+    @property
+    def waiting(self) -> list[DemoPayment]:
+        """The payments whose outcome is overdue."""
+        return [payment for payment in self._open if payment.duration_s > _DELAYED_AFTER_S]
+
+    def switch(self, *, is_on: bool, error: str = "") -> None:
+        """Start or stop. Payments that have begun are still retried until they have an outcome."""
+        self.error = error
+        (self._on.set if is_on else self._on.clear)()
+
+    async def run(self) -> None:
+        """Run the workers until cancelled."""
+        routes = islice(cycle(random.sample(self.routes, len(self.routes))), _PAYMENTS_PER_S)
+        workers = (self._work(number, *route) for number, route in enumerate(routes))
+        await asyncio.gather(*workers, asyncio.Event().wait())  # there may be no route
+
+    async def _work(self, number: int, payer: str, payee: str) -> None:
+        while await self._on.wait():
+            await asyncio.sleep((number / _PAYMENTS_PER_S - time.monotonic()) % 1)
+            if not self.is_on:
+                continue
+            request = pb.PayRequest(
+                payment_id=new_payment_id(),
+                payer_account=payer,
+                payee_account=payee,
+                amount_minor=100 + 5 * number,
+                currency=self._currency,
+                memo="Demo load",
+            )
+            payment = DemoPayment(request, time.time())
+            self._open.add(payment)
+            payment.outcome, payment.ended_at = await self._pay(payment), time.time()
+            self._open.remove(payment)
+            if payment.duration_s > _DELAYED_AFTER_S:
+                self.delayed.append(payment)
+            if payment.outcome == "committed":
+                payer, payee = payee, payer
+
+    async def _pay(self, payment: DemoPayment) -> str:
+        while True:
+            payment.attempts += 1
+            token = ""
+            try:
+                token = await self._log_in(payment.payer)
+                with self._gateway.connect() as gateway:
+                    response = await gateway.payments.Pay(
+                        payment.request, metadata=(("authorization", f"Bearer {token}"),), timeout=CALL_TIMEOUT_S
+                    )
+            except ClientError as error:
+                if isinstance(error, Rejected) or (isinstance(error, Unauthenticated) and not token):
+                    self.switch(is_on=False, error=f"{payment.payer} cannot pay: {error.message}")
+                    return "rejected"
+                if isinstance(error, Unauthenticated) and self._tokens.get(payment.payer) == token:
+                    del self._tokens[payment.payer]
+                await asyncio.sleep(max(_RETRY_INTERVAL_S, error.retry_after_s or 0))
+            else:
+                return "committed" if response.outcome == pb.OUTCOME_COMMITTED else "declined"
+
+    async def _log_in(self, user: str) -> str:
+        async with self._login_lock:  # one session for each user, not for each worker
+            if user not in self._tokens:
+                request = pb.LoginRequest(user=user, password=f"{user}123")
+                with self._gateway.connect() as gateway:
+                    self._tokens[user] = (await gateway.payments.Login(request, timeout=CALL_TIMEOUT_S)).token
+            return self._tokens[user]

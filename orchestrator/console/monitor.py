@@ -1,0 +1,209 @@
+"""The recent history of the cluster, collected once for all viewers.
+
+The source is the supervisor, which reports at every change and once a second. Where there is none, as in an
+exported deployment, the monitor runs the supervisor's health check itself. Times are Unix times in seconds.
+"""
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, NamedTuple
+
+from interbank.tls import TlsFiles
+from nodes.telemetry.metrics import BUCKETS_MS
+from orchestrator.config.cluster_yaml import ClusterConfig, Member
+from orchestrator.config.paths import POSTGRES
+from orchestrator.ops.status import leaders
+from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.supervisor.control import Node, Nodes, SupervisorNotRunning, SupervisorTimeout, stream_command
+from orchestrator.supervisor.health_check import HealthProbe, OperatorCredentials
+from orchestrator.supervisor.node import Health
+from orchestrator.supervisor.plan import NodeSpec
+
+PAYMENT_ROLES = (GATEWAY, "bank", POSTGRES)
+"""The roles of the processes on which payments depend."""
+_HISTORY_S = 180
+_SAMPLE_INTERVAL_S = 0.9
+"""A little less than the supervisor's heartbeat, so that each heartbeat gives a sample."""
+_SUPERVISOR_TIMEOUT_S = 3.0
+_EVENTS_MAX = 12
+_FAULTS_MAX = 100
+_STALE_AFTER_S = 30
+"""The gateway checks the ledgers every 10 s."""
+
+
+class Sample(NamedTuple):
+    """The time since the previous sample. The latencies are None if nothing was decided."""
+
+    at: float
+    committed_per_s: float
+    p50_ms: float | None = None
+    p99_ms: float | None = None
+
+
+class Event(NamedTuple):
+    """See `orchestrator.supervisor.events`."""
+
+    at: datetime
+    node: str
+    event: str
+    text: str
+
+
+class BalanceCheck(NamedTuple):
+    """The gateway's latest check of the ledgers."""
+
+    at: float
+    summary: str
+    has_failed: bool
+
+
+@dataclass(slots=True)
+class Fault:
+    """A process that is down or paused, or a network fault, whoever caused it. It hits ``nodes``."""
+
+    label: str
+    nodes: set[str]
+    started_at: float
+    ended_at: float | None = None
+
+
+class History:
+    """What follows from a series of status reports. It reads no clock."""
+
+    def __init__(self) -> None:
+        self.nodes: Nodes = []
+        self.samples: deque[Sample] = deque(maxlen=_HISTORY_S)
+        self.faults: deque[Fault] = deque(maxlen=_FAULTS_MAX)
+        self.gateway: Mapping[str, Any] = {}
+        """The counters of the gateway's leader; empty while none responds."""
+        self.balance_check: BalanceCheck | None = None
+        self._active: dict[str, Fault] = {}
+        self._have_served: set[str] = set()
+        self._sampled: Node | None = None
+
+    def observe(self, nodes: Nodes, now: float) -> None:
+        """Add a report."""
+        self.nodes = nodes
+        self._track_faults(now)
+        leader = next(node for node in leaders(nodes) if node["node"] == GATEWAY)
+        self.gateway = counters = leader["counters"] if leader["is_responding"] else {}
+        if summary := counters.get("balance_check"):
+            checked_at = leader["checked_at"] - counters["balance_check_age_ms"] / 1000
+            self.balance_check = BalanceCheck(checked_at, summary, counters["balance_check_failed"])
+        if self.samples and 0 <= now - self.samples[-1].at < _SAMPLE_INTERVAL_S:
+            return
+        if not counters:
+            self.samples.append(Sample(now, 0))
+            return
+        if self._sampled and leader["checked_at"] > self._sampled["checked_at"]:
+            self.samples.append(_sample(self._sampled, leader, now))
+        self._sampled = leader
+
+    def judge_ledgers(self, now: float) -> str:
+        """Return ``unchecked``, ``failed``, ``stale``, ``before-fault`` or ``balanced``."""
+        check = self.balance_check
+        if check is None or check.has_failed:
+            return "failed" if check else "unchecked"
+        if not self.gateway or self.gateway["balance_check_error"] or now - check.at > _STALE_AFTER_S:
+            return "stale"
+        return "before-fault" if any(fault.started_at > check.at for fault in self.faults) else "balanced"
+
+    def _track_faults(self, now: float) -> None:
+        current = {}
+        for node in (each for each in self.nodes if each["role"] in PAYMENT_ROLES):
+            name = node["name"]
+            is_recovering = name in self._active and not node["is_ready"]
+            if is_paused(node) or is_recovering or (name in self._have_served and not node["is_responding"]):
+                current[name] = Fault(f"{name} {'paused' if is_paused(node) else 'down'}", {node["node"]}, now)
+            elif node["is_ready"]:
+                self._have_served.add(name)
+            if name in self._active and node["state"] in ("BACKOFF", "STARTING"):
+                self._active[name].label = f"{name} down"  # it may have been paused first
+            for each in node["faults"]:
+                ends = {each["source"], each["target"]} - {GATEWAY}
+                current[each["id"]] = Fault(each["text"], ends, now)
+        for key in self._active.keys() - current.keys():
+            self._active.pop(key).ended_at = now
+        for key, fault in current.items():
+            if self._active.setdefault(key, fault) is fault:
+                self.faults.append(fault)
+
+
+def is_paused(node: Node) -> bool:
+    """Return whether `chaos` has paused a process."""
+    return bool(node["reason"].startswith("paused"))
+
+
+def _sample(earlier: Node, later: Node, now: float) -> Sample:
+    old, new = earlier["counters"], later["counters"]
+    # The count of decisions is durable, but the histogram starts anew with each restart and failover.
+    counts = new["durations"]
+    if new["epoch"] == old["epoch"]:
+        counts = [after - before for before, after in zip(old["durations"], counts, strict=True)]
+    rate = max(0, new["committed"] - old["committed"]) / (later["checked_at"] - earlier["checked_at"])
+    return Sample(now, round(rate, 1), _quantile_ms(counts, 0.5), _quantile_ms(counts, 0.99))
+
+
+def _quantile_ms(counts: Sequence[int], quantile: float) -> float | None:
+    """Interpolate within a bucket, as Prometheus does. The last bucket counts as its lower bound."""
+    rank = quantile * sum(counts)
+    for count, low_ms, high_ms in zip(counts, (0, *BUCKETS_MS), (*BUCKETS_MS, BUCKETS_MS[-1]), strict=True):
+        if 0 < rank <= count:
+            return round(low_ms + (high_ms - low_ms) * rank / count, 1)
+        rank -= count
+    return None
+
+
+class Monitor(History):
+    """Keeps the history current. ``operator`` are the files of the operator's certificate."""
+
+    def __init__(self, config: ClusterConfig, operator: TlsFiles) -> None:
+        super().__init__()
+        self.events: deque[Event] = deque(maxlen=_EVENTS_MAX)
+        self.is_supervised = False
+        self._config = config
+        self._credentials = OperatorCredentials(operator)
+        self._probes: dict[str, HealthProbe] = {}
+
+    async def run(self) -> None:
+        """Observe until cancelled."""
+        while True:
+            with suppress(SupervisorNotRunning, SupervisorTimeout, OSError):
+                await self._follow_supervisor()
+            self.is_supervised = False
+            nodes = await asyncio.gather(*map(self._probe, self._config.members))
+            was_ready = {node["name"]: node["is_ready"] for node in self.nodes}
+            for node in nodes:
+                if node["is_ready"] != was_ready.get(node["name"]):
+                    event = "ready" if node["is_ready"] else "not-ready"
+                    self.events.append(Event(datetime.now().astimezone(), node["name"], event, node["reason"]))
+            self.observe(nodes, time.time())
+            await asyncio.sleep(1)
+
+    async def _follow_supervisor(self) -> None:
+        socket = self._config.folder.control_socket
+        reports = stream_command(socket, {"do": "watch"}, timeout_s=_SUPERVISOR_TIMEOUT_S)
+        while report := await asyncio.to_thread(next, reports, None):
+            self.is_supervised = True
+            self.observe(report["nodes"], time.time())
+            events = stream_command(
+                socket, {"do": "events", "count": _EVENTS_MAX}, timeout_s=_SUPERVISOR_TIMEOUT_S
+            )
+            latest: list[dict[str, str]] = await asyncio.to_thread(list, events)
+            self.events.clear()
+            self.events.extend(Event(datetime.fromisoformat(each.pop("time")), **each) for each in latest)
+
+    async def _probe(self, member: Member) -> Node:
+        role = GATEWAY if member.node == GATEWAY else "bank"
+        spec = NodeSpec(member.name, role, member.config.address, [], replica_of=member.node)
+        if spec.name not in self._probes:
+            target = {"role": role, "node": spec.node, "address": spec.address}
+            self._probes[spec.name] = HealthProbe(target, self._credentials)
+        result = await self._probes[spec.name].check()
+        health = Health(reason=result["error"]) if "error" in result else Health(True, **result["health"])
+        return {**health.describe(spec), "state": "REMOTE"}

@@ -1,0 +1,89 @@
+"""The Overview screen, and the live view of the cluster that Chaos shares."""
+
+import time
+from datetime import UTC, datetime
+from typing import Any
+
+from fastapi import APIRouter, Request, Response
+
+from orchestrator.console.demo_load import DemoPayment
+from orchestrator.console.monitor import Fault
+from orchestrator.console.pages import live, page, render
+from orchestrator.console.sessions import OperatorOrAuditor
+from orchestrator.console.state import Console, CurrentConsole
+from orchestrator.ops.status import count_in_doubt, leaders, list_warnings
+
+_REFRESH_INTERVAL_S = 0.3
+"""A killed node is back within a second, and the outage must be seen."""
+_CHART_MIN_S = 30
+_AFFECTED_MAX = 6
+
+router = APIRouter()
+
+
+@router.get("/overview")
+async def overview(request: Request, console: CurrentConsole, _: OperatorOrAuditor) -> Response:
+    """Show the state of the cluster."""
+    return show_cluster(request, console, "overview")
+
+
+@router.get("/overview/live")
+async def overview_stream(request: Request, console: CurrentConsole, _: OperatorOrAuditor) -> Response:
+    """Keep it current."""
+    return stream_cluster(request, console, "overview")
+
+
+def show_cluster(request: Request, console: Console, screen: str) -> Response:
+    """Respond with the page of ``screen``, which is overview or chaos."""
+    return page(request, "overview.html.j2", screen=screen, **_describe(console))
+
+
+def stream_cluster(request: Request, console: Console, screen: str) -> Response:
+    """Respond with the stream of that page. It only reads the monitor."""
+
+    async def fragment() -> str:
+        return render(request, "cluster.html.j2", screen=screen, **_describe(console))
+
+    return live(request, fragment, _REFRESH_INTERVAL_S)
+
+
+def _describe(console: Console) -> dict[str, Any]:
+    monitor, now = console.monitor, time.time()
+    samples, check = monitor.samples, monitor.balance_check
+    end = samples[-1].at if samples else now
+    times = [round(sample.at - end, 1) for sample in samples]
+    start = min([*times, -_CHART_MIN_S]) - 1
+    spans = ((each.started_at - end, (each.ended_at or now) - end, each.label) for each in monitor.faults)
+    return {
+        "now": now,
+        "monitor": monitor,
+        "load": console.load,
+        "leaders": {node["node"]: node for node in leaders(monitor.nodes)},
+        "latest_faults": {node: fault for fault in monitor.faults for node in fault.nodes},
+        "in_doubt": count_in_doubt(monitor.nodes),
+        "warnings": list_warnings(monitor.nodes),
+        "ledgers": monitor.judge_ledgers(now),
+        "checked_at": check and datetime.fromtimestamp(check.at, UTC),
+        "times": [start, *times],
+        "bands": [
+            (round(left, 1), round(min(right, 0), 1), label) for left, right, label in spans if right > start
+        ],
+        "affected": _list_affected(console, now),
+    }
+
+
+def _list_affected(console: Console, now: float) -> list[tuple[DemoPayment, Fault]]:
+    """Pair the delayed payments with the faults in their way: the latest fault first, then by start."""
+    payments = sorted([*console.load.delayed, *console.load.waiting], key=lambda payment: payment.started_at)
+    affected: dict[DemoPayment, Fault] = {}
+    for fault in reversed(console.monitor.faults):
+        hits_all = fault.nodes.isdisjoint(console.config.banks)
+        for payment in payments:
+            overlaps = payment.started_at < (fault.ended_at or now) and fault.started_at < (
+                payment.ended_at or now
+            )
+            if overlaps and (hits_all or fault.nodes & payment.banks):
+                affected.setdefault(payment, fault)
+        if len(affected) >= _AFFECTED_MAX:
+            break
+    return list(affected.items())[:_AFFECTED_MAX]
