@@ -13,10 +13,13 @@ from fastapi import FastAPI, Request, Response
 
 from interbank.errors import Rejected
 from interbank.names import PeerKind
-from nodes.api import accounts, payments
+from nodes.api import accounts, payments, webhooks
 from nodes.api.openapi import add_documentation
+from nodes.api.webhook_client import WebhookClient
+from nodes.api.webhook_sender import Sender
 from nodes.common.location import Location, PostgresLocation, parse_database
 from nodes.common.process import FILE, exit_with_parent, run_node
+from nodes.storage.webhooks import WebhookStore
 from nodes.web.gateway import Gateway
 from nodes.web.problems import EXPECTED_ERRORS, to_problem
 from nodes.web.server import WebOptions, WebServer, web_options
@@ -74,6 +77,7 @@ def create_app(gateway: Gateway) -> FastAPI:
     )
     app.include_router(payments.router)
     app.include_router(accounts.router)
+    app.include_router(webhooks.router)
     add_documentation(app)
     app.state.gateway = gateway
     for kind in (*EXPECTED_ERRORS, Exception):
@@ -97,5 +101,11 @@ def _to_http_names(message: str) -> str:
 
 async def _serve(options: ApiOptions, stop: asyncio.Event) -> None:
     server = WebServer("api", options, PeerKind.API, "mutual")
-    async with aclosing(Gateway(options.gateway, lambda: server.tls)) as gateway:
-        await server.serve(create_app(gateway), stop)
+    async with (
+        aclosing(Gateway(options.gateway, lambda: server.tls)) as gateway,
+        aclosing(WebhookStore(options.location)) as store,
+        aclosing(Sender(store, gateway, WebhookClient(options.webhook_allow), server.log)) as sender,
+    ):
+        app = create_app(gateway)
+        app.state.sender = sender
+        await server.serve(app, stop)

@@ -58,6 +58,7 @@ _ERRORS = {
     "503": _problem("A node is unavailable. The outcome is unknown: repeat the request with the same key."),
     "504": _problem("The gateway did not respond. The outcome is unknown: repeat the request with the same key."),
 }
+CONFLICT: dict[int | str, dict[str, Any]] = {409: _problem("The present state forbids it. `code` says why.")}
 IDEMPOTENT: dict[str, Any] = {
     "status_code": 201,
     "response_model": Payment,

@@ -4,6 +4,7 @@ import json
 import re
 import socket
 import sqlite3
+import ssl
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -11,11 +12,13 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from http.client import HTTPConnection
 from urllib.parse import urlencode
 
+import httpx
 import psutil
 import pytest
 
 import interbank
 from interbank.testing import Cluster, ClusterError
+from orchestrator.config.ports import reserve_port
 from tests.support.running_cluster import ROOT, environment
 from tests.support.timing import wait_until
 
@@ -49,11 +52,13 @@ class Shop:
 
 
 @contextmanager
-def serve(folder, cluster, options):
+def serve(folder, cluster, options, api):
     program = re.search(r"```python\n(.*?)```", (ROOT / "docs/shop.md").read_text(), re.DOTALL)[1]
     (folder / "shop.py").write_text(program)
     env = environment(GATEWAY=cluster.address, CERTS=str(cluster.certs), SHOP_PASSWORD="bob123", HOME=str(folder))
     with socket.create_server(("127.0.0.1", 0)) as listener:
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}/webhooks"
+        env["WEBHOOK_SECRET"] = api.post("/v1/webhook_endpoints", json={"url": url}).json()["secret"]
         fd = listener.fileno()
         command = [sys.executable, "-m", "gunicorn", "-w2", f"--bind=fd://{fd}", *options.split(), "shop:app"]
         with subprocess.Popen(command, cwd=folder, env=env, pass_fds=[fd]) as server:
@@ -67,17 +72,29 @@ def serve(folder, cluster, options):
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
+def api_address():
+    return f"localhost:{reserve_port()}"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory, api_address):
     with Cluster(tmp_path_factory.mktemp("cluster"), ROOT / "cluster") as cluster:
+        with (cluster.folder / "cluster.yaml").open("a") as config:
+            config.write(f"api:\n  address: {api_address}\n  webhooks: {{allow: [127.0.0.0/8]}}\n")
         cluster.up()
         yield cluster
 
 
 @pytest.fixture(scope="module")
-def shops(cluster, tmp_path_factory):
-    with ExitStack() as stack:
+def shops(cluster, api_address, tmp_path_factory):
+    tls = ssl.create_default_context(cafile=cluster.certs / "ca/ca.crt")
+    tls.load_cert_chain(cluster.certs / "client/shell.crt", cluster.certs / "client/shell.key")
+    with ExitStack() as stack, httpx.Client(base_url=f"https://{api_address}", verify=tls, trust_env=False) as api:
+        api.timeout = 60
+        token = api.post("/v1/sessions", json={"user": "bob", "password": "bob123"}).json()["token"]
+        api.headers["authorization"] = f"Bearer {token}"
         yield {
-            name: stack.enter_context(serve(tmp_path_factory.mktemp(name), cluster, options))
+            name: stack.enter_context(serve(tmp_path_factory.mktemp(name), cluster, options, api))
             for name, options in SERVERS.items()
         }
 
@@ -106,6 +123,15 @@ def test_a_double_click_pays_once(shop, orders_paid):
     with ThreadPoolExecutor() as pool:
         assert list(pool.map(shop.pay, [order] * 3)) == [COMMITTED] * 3
     assert orders_paid() == 1
+
+
+def test_a_webhook_completes_an_order_at_which_nobody_looks(shop, cluster):
+    order = shop.order()
+    cluster.client("alice").pay("alice@ICICI", "bob@HDFC", "499", "INR", idempotency_key=order)
+    with closing(sqlite3.connect(shop.folder / "shop.db")) as database:
+        query = "SELECT 1 FROM orders WHERE id = ? AND status = 'committed'"
+        wait_until(lambda: database.execute(query, [order]).fetchall(), "the webhook has arrived")
+    assert httpx.post(f"http://127.0.0.1:{shop.port}/webhooks", json={}, trust_env=False).status_code == 400
 
 
 def test_an_order_is_paid_once_if_its_worker_is_killed_before_it_records_the_outcome(shop, cluster, orders_paid):

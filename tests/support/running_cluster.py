@@ -52,7 +52,7 @@ class RunningCluster:
     def __init__(self, folder: Path, *, is_test: bool = False, is_web: bool = False) -> None:
         self.folder = folder
         config, _ = init_folder(folder, has_web=False)
-        defaults = ("50052", "60051", "60052", "60053", *(("5443", "5080") if is_web else ()))
+        defaults = ("50052", "60051", "60052", "60053", *(("5443", "5080", "8000") if is_web else ()))
         self.ports = {default: str(reserve_port()) for default in defaults}
         template = (ROOT / "cluster.yaml" if is_web else config).read_text()
         text = re.sub(r"(?<=localhost:)\d+", lambda port: self.ports.get(port[0], port[0]), template)
@@ -63,8 +63,8 @@ class RunningCluster:
             self.console_url = f"http://localhost:{self.ports['5080']}"
 
     def with_own_ports(self, text: str) -> str:
-        """Replace the default ports of the gateway, the API and the console in an example with this cluster's."""
-        return re.sub(r"\b(50052|5443|5080)\b", lambda port: self.ports.get(port[0], port[0]), text)
+        """Replace the default ports of the gateway, the API, the console and a receiver in an example with free ones."""
+        return re.sub(r"\b(50052|5443|5080|8000)\b", lambda port: self.ports.get(port[0], port[0]), text)
 
     def __enter__(self) -> Self:
         return self

@@ -1,0 +1,133 @@
+"""The HTTP client of webhooks, which guards against server-side request forgery.
+
+A customer chooses the URL, and the request starts inside the operator's network. So each request resolves the host
+anew, and connects only to an address that it has checked. It follows no redirect, uses no proxy, presents no
+client certificate, and shares its connection with no other request.
+"""
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+from typing import NamedTuple
+
+import httpx
+
+REQUESTS_MAX = 512
+"""How many requests a caller may have in flight."""
+_CONNECT_TIMEOUT_S = 5
+"""For each address, so that one that drops packets leaves time for the next."""
+_GLOBAL_UNICAST = ip_network("2000::/3")
+_NOT_PUBLIC = [
+    ip_network("168.63.129.16/32"),  # Azure's platform services
+    ip_network("192.0.0.0/24"),  # protocol assignments
+    ip_network("192.88.99.0/24"),  # 6to4 relays
+    ip_network("224.0.0.0/4"),  # multicast
+    ip_network("2001::/23"),  # protocol assignments, such as Teredo
+    ip_network("2002::/16"),  # 6to4, which embeds any IPv4 address
+    ip_network("3fff::/20"),  # documentation
+]
+"""What ``is_global`` passes, in some or all versions of Python."""
+
+
+class ForbiddenUrl(Exception):
+    """Webhooks may not be sent to a URL. The message says why, and reveals no address."""
+
+
+class Reply(NamedTuple):
+    """The result of a request: an HTTP ``status`` with its Retry-After header, or None and an ``error``."""
+
+    status: int | None
+    retry_after: str = ""
+    error: str = ""
+
+
+class WebhookClient:
+    """Reaches public addresses by HTTPS, and the networks in ``allow`` (CIDR) by HTTP as well.
+
+    ``timeout_s`` is the one deadline for resolving, connecting, sending and receiving.
+    """
+
+    def __init__(self, allow: Iterable[str], timeout_s: float = 15) -> None:
+        self._allow = [ip_network(each) for each in allow]
+        self._timeout_s = timeout_s
+        self._tls = ssl.create_default_context()
+        # The event loop has few threads for this, which one slow name server would occupy.
+        self._resolver = ThreadPoolExecutor(REQUESTS_MAX)
+
+    async def check(self, url: str) -> None:
+        """Raise `ForbiddenUrl` if `post` would refuse the URL now. A name that does not resolve yet passes."""
+        try:
+            await asyncio.wait_for(self._resolve(_parse(url)), _CONNECT_TIMEOUT_S)
+        except OSError:
+            return
+
+    async def post(self, url: str, headers: Mapping[str, str], body: bytes) -> Reply:
+        """Send one request. The response's body is never read, and httpx limits the size of its headers."""
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                target = _parse(url)
+                *others, last = await self._resolve(target)
+                for address in others:
+                    try:
+                        return await self._post_to(address, target, headers, body)
+                    except (httpx.ConnectError, httpx.ConnectTimeout):
+                        continue
+                return await self._post_to(last, target, headers, body)
+        except (TimeoutError, httpx.TimeoutException):
+            return Reply(None, error="timed out")
+        except httpx.RemoteProtocolError:  # its message quotes what the peer sent
+            return Reply(None, error="no valid HTTP response")
+        except ForbiddenUrl as error:
+            return Reply(None, error=f"the URL {error}")
+        except Exception as error:  # whatever a hostile receiver provokes is only a failed attempt
+            return Reply(None, error=f"connection failed: {str(error) or 'closed by the receiver'}")
+
+    async def _resolve(self, url: httpx.URL) -> list[str]:
+        """Return the permitted addresses of the host, at least one. Raises `ForbiddenUrl` and `OSError`."""
+        found = await asyncio.get_running_loop().run_in_executor(
+            self._resolver, socket.getaddrinfo, url.raw_host, None, socket.AF_UNSPEC, socket.SOCK_STREAM
+        )
+        permitted = [
+            str(address)
+            for address in (ip_address(each[4][0]) for each in found)
+            if any(address in each for each in self._allow) or (url.scheme == "https" and _is_public(address))
+        ]
+        if not permitted:
+            raise ForbiddenUrl("must be https:// with a public address, or in a network of api.webhooks.allow")
+        return permitted
+
+    async def _post_to(self, address: str, url: httpx.URL, headers: Mapping[str, str], body: bytes) -> Reply:
+        request = httpx.Request(
+            "POST",
+            url.copy_with(host=address),
+            headers={**headers, "host": url.netloc.decode(), "connection": "close"},
+            content=body,
+            extensions={"sni_hostname": url.raw_host.decode(), "timeout": {"connect": _CONNECT_TIMEOUT_S}},
+        )
+        # Unlike a client, a transport knows nothing of redirects, cookies, or proxies in the environment.
+        async with httpx.AsyncHTTPTransport(verify=self._tls) as transport:
+            response = await transport.handle_async_request(request)
+            return Reply(response.status_code, response.headers.get("retry-after", ""))
+
+
+def _parse(text: str) -> httpx.URL:
+    try:
+        url = httpx.URL(text)
+        url.raw_host.decode().encode("idna")  # as TLS will
+        is_complete = url.scheme in ("http", "https") and url.host and (url.port is None or 0 < url.port < 65536)
+    except (httpx.InvalidURL, ValueError):
+        raise ForbiddenUrl("is not a valid URL") from None
+    if not is_complete:
+        raise ForbiddenUrl("must have the form https://HOST[:PORT]/PATH")
+    if url.userinfo:
+        raise ForbiddenUrl("must not contain a user or a password; verify the signature instead")
+    return url
+
+
+def _is_public(address: IPv4Address | IPv6Address) -> bool:
+    # The other IPv6 ranges include IPv4-mapped, IPv4-compatible, NAT64 and site-local addresses.
+    is_unicast = address.version == 4 or address in _GLOBAL_UNICAST
+    return is_unicast and address.is_global and not any(address in network for network in _NOT_PUBLIC)

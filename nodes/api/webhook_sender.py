@@ -1,0 +1,248 @@
+"""Sends each user's events to that user's endpoints, at least once, by the Standard Webhooks specification.
+
+Each endpoint has two tasks, which sleep while there is nothing to do:
+
+    reader      watches the feed, and stores each page as deliveries in the transaction that advances the cursor
+    dispatcher  attempts the deliveries that are due, and records when each is due again
+
+A delivery stays due until its attempt is recorded, so a crash repeats an event and never loses one.
+"""
+
+import asyncio
+import hmac
+import json
+import random
+import secrets
+import time
+from base64 import b64decode, b64encode
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
+from email.utils import parsedate_to_datetime
+from functools import partial
+from http import HTTPStatus
+from itertools import accumulate
+from typing import Any
+
+from interbank.errors import ClientError, InvalidArgument, NotFound
+from interbank.v1 import feed_pb2
+from nodes.api.schemas import event_to_json
+from nodes.api.webhook_client import REQUESTS_MAX, WebhookClient
+from nodes.common.process import spawn_or_die
+from nodes.common.tasks import cancel_all
+from nodes.storage.interface import DatabaseError
+from nodes.storage.webhooks import Attempt, Delivery, Endpoint, WebhookStore
+from nodes.telemetry.logs import EventLog
+from nodes.web.gateway import Gateway
+
+_HOUR_S = 3600
+_DELAYS_S = (5, 300, 1800, *(hours * _HOUR_S for hours in (2, 5, 10, 14, 20, 24)))
+_JITTER = 0.1
+_RETENTION_S = 7 * 24 * _HOUR_S
+_REQUESTS_PER_ENDPOINT = 8
+_SECRET_PREFIX = "whsec_"  # noqa: S105
+_RECONNECT_S = 1
+_DISABLED_USER_POLL_S = 30
+
+
+def retry_delay_s(age_s: float, retry_after_s: float, chance: float) -> float | None:
+    """Return the delay after a failed attempt that began ``age_s`` after the first, or None to give up.
+
+    The schedule goes by age, so that manual retries do not use it up. ``chance`` is a random number from 0 to 1.
+    The receiver's ``retry_after_s`` can lengthen the delay, to at most a day.
+    """
+    for delay_s, until_s in zip(_DELAYS_S, accumulate(_DELAYS_S), strict=True):
+        if age_s < until_s:
+            return max(delay_s, min(retry_after_s, _DELAYS_S[-1])) * (1 + _JITTER * chance)
+    return None
+
+
+def parse_retry_after(header: str, now: float) -> float:
+    """Return the seconds that a Retry-After header asks for, as a number or a date; 0 if it is neither."""
+    try:
+        return float(header) if header.isdecimal() else parsedate_to_datetime(header).timestamp() - now
+    except (ValueError, OverflowError):
+        return 0
+
+
+def new_secret() -> str:
+    """Return a signing secret of 256 bits."""
+    return _SECRET_PREFIX + b64encode(secrets.token_bytes(32)).decode()
+
+
+def new_delivery(endpoint_id: str, event: Mapping[str, Any]) -> Delivery:
+    """Return a delivery of an event, given as JSON, that is due now."""
+    payload = json.dumps(event, separators=(",", ":")).encode()
+    return Delivery(endpoint_id, event["id"], event["type"], event["data"].get("id", ""), payload, time.time())
+
+
+def signed_headers(endpoint: Endpoint, delivery: Delivery, now: float) -> dict[str, str]:
+    """Return the headers of an attempt, with a second signature while the previous secret is valid."""
+    content = f"{delivery.event_id}.{int(now)}.".encode() + delivery.payload
+    valid = [endpoint.secret, *([endpoint.previous_secret] if now < endpoint.previous_secret_expires_at else [])]
+    digests = (hmac.digest(b64decode(each.removeprefix(_SECRET_PREFIX)), content, "sha256") for each in valid)
+    return {
+        "content-type": "application/json",
+        "user-agent": "interbank-webhooks",
+        "webhook-id": delivery.event_id,
+        "webhook-timestamp": str(int(now)),
+        "webhook-signature": " ".join(f"v1,{b64encode(each).decode()}" for each in digests),
+    }
+
+
+class Sender:
+    """Runs from its creation until `aclose`, and outlasts outages of the gateway and the store."""
+
+    def __init__(self, store: WebhookStore, gateway: Gateway, client: WebhookClient, log: EventLog) -> None:
+        self.store, self.client = store, client
+        self._gateway, self._log = gateway, log
+        self._readers: dict[str, asyncio.Task[None]] = {}
+        self._dispatchers: dict[str, asyncio.Task[None]] = {}
+        self._wakeups: dict[str, asyncio.Event] = {}
+        self._change = asyncio.Lock()
+        self._requests = asyncio.Semaphore(REQUESTS_MAX)
+        self._maintenance = spawn_or_die(self._persist(self._maintain))
+
+    async def aclose(self) -> None:
+        """Stop. The next start repeats the attempts that were in flight."""
+        await cancel_all(self._maintenance, *self._dispatchers.values())  # first, because these start readers
+        await cancel_all(*self._readers.values())
+
+    @asynccontextmanager
+    async def changing(self, endpoint_id: str) -> AsyncIterator[None]:
+        """Enclose each write that adds, updates or deletes an endpoint. One such block runs at a time."""
+        async with self._change:
+            try:
+                if reader := self._readers.pop(endpoint_id, None):
+                    await cancel_all(reader)  # or it would overwrite a new cursor
+                yield
+            finally:
+                self._start(endpoint_id)  # also after an error, because the write may have been committed
+
+    def wake(self, endpoint_id: str) -> None:
+        """Announce that a delivery has become due."""
+        if wakeup := self._wakeups.get(endpoint_id):
+            wakeup.set()
+
+    def _start(self, endpoint_id: str) -> None:
+        if endpoint_id not in self._readers:
+            self._readers[endpoint_id] = spawn_or_die(self._persist(partial(self._read, endpoint_id)))
+        if endpoint_id not in self._dispatchers:
+            self._wakeups[endpoint_id] = asyncio.Event()
+            self._dispatchers[endpoint_id] = spawn_or_die(self._run_dispatcher(endpoint_id))
+        self.wake(endpoint_id)
+
+    async def _persist(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Repeat ``work`` until it returns."""
+        logged_at_s = float("-inf")
+        while True:
+            try:
+                return await work()
+            except (ClientError, DatabaseError) as error:
+                if time.monotonic() - logged_at_s > 60:
+                    logged_at_s = time.monotonic()
+                    self._log.warning("webhooks_delayed", error=str(error))
+                await asyncio.sleep(_DISABLED_USER_POLL_S if isinstance(error, NotFound) else _RECONNECT_S)
+
+    async def _maintain(self) -> None:
+        async with self._change:
+            for endpoint in await self.store.endpoints():
+                self._start(endpoint.id)
+        while True:
+            await self.store.prune(time.time() - _RETENTION_S)
+            await asyncio.sleep(_HOUR_S)
+
+    async def _read(self, endpoint_id: str) -> None:
+        while (endpoint := await self.store.endpoint(endpoint_id)) and not endpoint.disabled_reason:
+            try:
+                await self._watch(endpoint)
+            except InvalidArgument:
+                if not endpoint.cursor:
+                    raise
+                # The gateway was restored or recovered, so nothing tells which of its events have been sent.
+                self._log.warning("webhook_cursor_lost", endpoint=endpoint_id)
+                await self.store.update_endpoint(endpoint_id, cursor="")
+
+    async def _watch(self, endpoint: Endpoint) -> None:
+        with self._gateway.connect() as gateway:
+            request = feed_pb2.WatchUserEventsRequest(user=endpoint.user, after=endpoint.cursor)
+            stream = gateway.feed.WatchUserEvents(request)
+            try:
+                async for page in stream:
+                    if page.events:
+                        types = endpoint.event_types
+                        events = (event_to_json(each) for each in page.events if not types or each.type in types)
+                        deliveries = [new_delivery(endpoint.id, each) for each in events]
+                        await self.store.enqueue(endpoint.id, deliveries, page.cursor)
+                        self.wake(endpoint.id)
+            finally:
+                stream.cancel()
+                self.wake(endpoint.id)  # a write that failed may have been committed
+
+    async def _run_dispatcher(self, endpoint_id: str) -> None:
+        # Results outlive an error of the store: while the disk is full, the same events must not be sent forever.
+        in_flight: dict[str, asyncio.Task[Attempt]] = {}
+        try:
+            await self._persist(partial(self._dispatch, endpoint_id, in_flight))
+        finally:
+            await cancel_all(*in_flight.values())
+        async with self._change:  # the endpoint has been deleted
+            await cancel_all(self._readers.pop(endpoint_id))
+            del self._dispatchers[endpoint_id], self._wakeups[endpoint_id]
+
+    async def _dispatch(self, endpoint_id: str, in_flight: dict[str, asyncio.Task[Attempt]]) -> None:
+        wakeup = self._wakeups[endpoint_id]
+        while True:
+            wakeup.clear()
+            if attempts := [task.result() for task in in_flight.values() if task.done()]:
+                await self._record(endpoint_id, attempts)
+                for each in attempts:
+                    del in_flight[each.event_id]
+            if not (endpoint := await self.store.endpoint(endpoint_id)):
+                return
+            sleep_s = None
+            pending = (
+                [] if endpoint.disabled_reason else await self.store.pending(endpoint_id, _REQUESTS_PER_ENDPOINT)
+            )
+            for delivery in pending:
+                if (due_in_s := (delivery.next_attempt_at or 0) - time.time()) > 0:
+                    sleep_s = due_in_s
+                    break
+                if delivery.event_id not in in_flight and len(in_flight) < _REQUESTS_PER_ENDPOINT:
+                    task = in_flight[delivery.event_id] = asyncio.create_task(self._attempt(endpoint, delivery))
+                    task.add_done_callback(lambda _: wakeup.set())
+            with suppress(TimeoutError):
+                async with asyncio.timeout(sleep_s):
+                    await wakeup.wait()
+
+    async def _attempt(self, endpoint: Endpoint, delivery: Delivery) -> Attempt:
+        async with self._requests:
+            start = time.time()
+            reply = await self.client.post(
+                endpoint.url, signed_headers(endpoint, delivery, start), delivery.payload
+            )
+        end, delay_s, error = time.time(), None, ""
+        if not 200 <= (reply.status or 0) < 300:
+            error = reply.error or f"HTTP {reply.status}"
+            age_s = start - (delivery.first_attempt_at or start)
+            delay_s = retry_delay_s(age_s, parse_retry_after(reply.retry_after, end), random.random())  # noqa: S311
+        return Attempt(
+            endpoint_id=endpoint.id,
+            event_id=delivery.event_id,
+            event_type=delivery.event_type,
+            payment_id=delivery.payment_id,
+            attempted_at=start,
+            status_code=reply.status,
+            error=error,
+            duration_ms=round((end - start) * 1000),
+            next_attempt_at=None if delay_s is None else end + delay_s,
+        )
+
+    async def _record(self, endpoint_id: str, attempts: list[Attempt]) -> None:
+        if any(each.status_code == HTTPStatus.GONE for each in attempts):
+            async with self.changing(endpoint_id):
+                await self.store.update_endpoint(endpoint_id, disabled_reason="gone")
+            self._log.warning("webhook_endpoint_gone", endpoint=endpoint_id)
+        await self.store.record(attempts)
+        for each in attempts:
+            if each.error and each.next_attempt_at is None:
+                self._log.warning("webhook_abandoned", endpoint=endpoint_id, event_id=each.event_id)

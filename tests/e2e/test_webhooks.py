@@ -1,0 +1,258 @@
+"""Webhooks from a real cluster, verified by the library of the specification."""
+
+import os
+import signal
+import socket
+import sqlite3
+import ssl
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from datetime import datetime
+
+import httpx
+import pytest
+from standardwebhooks import Webhook
+
+import interbank
+from tests.support import webhooks
+from tests.support.running_cluster import RunningCluster
+from tests.support.timing import wait_until
+
+pytestmark = pytest.mark.cluster
+
+ENDPOINTS = "/v1/webhook_endpoints"
+
+
+class Customer(httpx.Client):
+    def __init__(self, cluster, user):
+        certs = cluster.folder / "certs"
+        tls = ssl.create_default_context(cafile=certs / "ca/ca.crt")
+        tls.load_cert_chain(certs / "client/shell.crt", certs / "client/shell.key")
+        super().__init__(base_url=cluster.api_url, verify=tls, timeout=60, trust_env=False)
+        self.user = user
+
+    def log_in(self):
+        with suppress(httpx.TransportError):
+            response = self.post("/v1/sessions", json={"user": self.user, "password": f"{self.user}123"})
+            self.headers["authorization"] = f"Bearer {response.json().get('token')}"
+            return response.is_success
+
+    def call(self, method, path, **body):
+        return self.request(method, path, json=body or None).raise_for_status().json()
+
+    def register(self, url, **members):
+        endpoint = self.call("POST", ENDPOINTS, url=url, **members)
+        return endpoint | {"path": f"{ENDPOINTS}/{endpoint['id']}"}
+
+    def attempts(self, endpoint, count):
+        """Return the endpoint's attempts, oldest first, once there are ``count``."""
+        path = f"/v1/webhook_attempts?endpoint={endpoint['id']}"
+        wait_until(lambda: len(self.call("GET", path)["data"]) >= count, f"{count} attempts")
+        return self.call("GET", path)["data"][::-1]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with RunningCluster(tmp_path_factory.mktemp("cluster"), is_web=True) as cluster:
+        cluster.run("up")
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def pay(cluster):
+    """Return a function with which alice pays bob, and which returns the payment's id."""
+    with interbank.Client(
+        f"localhost:{cluster.gateway_port}", certs=cluster.folder / "certs", name="shell"
+    ) as alice:
+        alice.login("alice", "alice123")
+        yield lambda memo="": alice.pay("alice@ICICI", "bob@HDFC", "1", "INR", memo=memo, timeout=60).payment_id
+
+
+@pytest.fixture(scope="module")
+def session(cluster):
+    with Customer(cluster, "bob") as bob:
+        assert bob.log_in()
+        yield bob
+
+
+@pytest.fixture
+def bob(session):
+    yield session
+    for endpoint in session.call("GET", ENDPOINTS)["data"]:
+        assert session.delete(f"{ENDPOINTS}/{endpoint['id']}").status_code == 204
+
+
+@pytest.fixture
+def receiver(tmp_path):
+    with webhooks.receiving(tmp_path / "requests") as receiver:
+        yield receiver
+
+
+def verified(endpoint, file):
+    return [Webhook(endpoint["secret"]).verify(each["body"], each["headers"]) for each in webhooks.recorded(file)]
+
+
+def await_payments(endpoint, file, ids):
+    wait_until(lambda: {each["data"].get("id") for each in verified(endpoint, file)} >= set(ids), "all events")
+
+
+def kill(cluster, name):
+    os.kill(cluster.nodes()[name]["pid"], signal.SIGKILL)
+
+
+def test_a_new_endpoint_gets_the_later_events_of_the_feed(bob, pay, receiver):
+    pay()
+    endpoint = bob.register(receiver.url)
+    payment_id = pay("₹ <b>")
+    (attempt,) = bob.attempts(endpoint, 1)
+    event = bob.call("GET", "/v1/events")["data"][-1]
+    assert verified(endpoint, receiver.file) == [event]
+    assert receiver.requests()[0]["headers"]["webhook-id"] == event["id"] == attempt["event_id"]
+    assert (attempt["status_code"], attempt["error"], attempt["next_attempt_at"]) == (204, None, None)
+    assert bob.call("GET", f"/v1/webhook_attempts?payment_id={payment_id}")["data"] == [attempt]
+
+
+def test_only_its_owner_sees_an_endpoint_and_never_its_secret_again(cluster, bob, receiver):
+    endpoint = bob.register(receiver.url)
+    path, event_id = endpoint["path"], bob.call("POST", f"{endpoint['path']}/test")["event_id"]
+    bob.attempts(endpoint, 1)
+    for response in bob.get(ENDPOINTS), bob.get(path), bob.patch(path, json={}):
+        assert endpoint["id"] in response.text
+        assert "whsec_" not in response.text
+    assert not [log for log in cluster.folder.glob("logs/api*") if b"whsec_" in log.read_bytes()]
+    with Customer(cluster, "alice") as alice:
+        assert alice.get(ENDPOINTS).status_code == 401
+        alice.log_in()
+        assert alice.call("GET", ENDPOINTS)["data"] == alice.attempts(endpoint, 0) == []
+        responses = [alice.get(path), alice.patch(path, json={}), alice.delete(path)]
+        for action in "rotate_secret", "test", "replay", f"deliveries/{event_id}/retry":
+            responses.append(alice.post(f"{path}/{action}", json={"cursor": ""}))
+        assert {each.status_code for each in responses} == {404}
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [("url", "https://169.254.169.254"), ("url", "http://8.8.8.8"), ("description", "\0"), ("event_types", ["x"])],
+)
+def test_an_invalid_field_is_named_and_changes_nothing(bob, receiver, field, value):
+    path = bob.register(receiver.url)["path"]
+    before, body = bob.call("GET", ENDPOINTS), {"url": receiver.url, field: value}
+    for response in bob.post(ENDPOINTS, json=body), bob.patch(path, json=body):
+        assert (response.status_code, response.json()["errors"][0]["field"].split(".")[0]) == (400, field)
+    assert bob.call("GET", ENDPOINTS) == before
+
+
+def test_concurrent_requests_cannot_exceed_the_cap_on_endpoints(bob, receiver):
+    with ThreadPoolExecutor(12) as pool:
+        statuses = pool.map(lambda _: bob.post(ENDPOINTS, json={"url": receiver.url}).status_code, range(12))
+    assert sorted(statuses) == [201] * 10 + [409] * 2
+
+
+def test_both_secrets_verify_after_a_rotation(bob, receiver):
+    endpoint = bob.register(receiver.url)
+    rotated = bob.call("POST", f"{endpoint['path']}/rotate_secret")
+    bob.call("POST", f"{endpoint['path']}/test")
+    bob.attempts(endpoint, 1)
+    assert rotated["secret"] != endpoint["secret"]
+    for each in endpoint, rotated:
+        assert [event["type"] for event in verified(each, receiver.file)] == ["webhook.test"]
+
+
+def test_a_failing_event_waits_as_asked_without_holding_up_others_and_can_be_retried_now(bob, pay, receiver):
+    endpoint = bob.register(receiver.url)
+    receiver.respond = lambda request: (302, {"Retry-After": "1000"}) if "poison" in request["body"] else (200, {})
+    pay("poison")
+    (failed,) = bob.attempts(endpoint, 1)
+    delay = datetime.fromisoformat(failed["next_attempt_at"]) - datetime.fromisoformat(failed["attempted_at"])
+    assert (failed["error"], 1000 <= delay.total_seconds() < 1200) == ("HTTP 302", True)
+    await_payments(endpoint, receiver.file, [pay()])
+    receiver.respond = lambda _: (200, {})
+    bob.call("POST", f"{endpoint['path']}/deliveries/{failed['event_id']}/retry")
+    attempts = bob.attempts(endpoint, 3)
+    assert (attempts[2]["event_id"], attempts[2]["error"]) == (failed["event_id"], None)
+    page = bob.call("GET", "/v1/webhook_attempts?limit=2")
+    assert bob.call("GET", f"/v1/webhook_attempts?cursor={page['next_cursor']}")["data"] == [failed]
+
+
+def test_a_slow_endpoint_gets_eight_requests_at_a_time_and_holds_up_no_other(bob, pay, receiver, tmp_path):
+    with webhooks.receiving(tmp_path / "slow") as slow:
+        released = threading.Event()
+        slow.respond = lambda _: (released.wait(60), (200, {}))[1]
+        slow_endpoint, endpoint = bob.register(slow.url), bob.register(receiver.url)
+        ids = [pay() for _ in range(12)]
+        bob.attempts(endpoint, 12)
+        wait_until(lambda: len(slow.requests()) >= 8, "the slow endpoint is busy")
+        assert (bob.attempts(slow_endpoint, 0), len(slow.requests())) == ([], 8)
+        released.set()
+        await_payments(slow_endpoint, slow.file, ids)
+
+
+def test_410_disables_an_endpoint_which_catches_up_once_it_is_enabled(bob, pay, receiver):
+    receiver.respond = lambda request: (410 if request["path"] == "/old" else 200, {})
+    endpoint = bob.register(f"{receiver.url}/old")
+    pay()
+    (gone,) = bob.attempts(endpoint, 1)
+    assert bob.call("GET", endpoint["path"])["disabled_reason"] == "gone"
+    assert bob.post(f"{endpoint['path']}/test").status_code == 409
+    missed = pay()
+    assert bob.call("PATCH", endpoint["path"], enabled=True, url=f"{receiver.url}/new")["enabled"]
+    await_payments(endpoint, receiver.file, [missed])
+    assert ([each["path"] for each in receiver.requests()].count("/old"), bool(gone["next_attempt_at"])) == (
+        1,
+        True,
+    )
+
+
+def test_a_replay_sends_the_wanted_types_of_events_after_a_cursor_again(bob, pay, receiver):
+    endpoint = bob.register(receiver.url)
+    filtered = bob.register(receiver.url, event_types=["refund.committed"])
+    pay()
+    bob.attempts(endpoint, 1)
+    ids = [pay(), pay()]
+    bob.attempts(endpoint, 3)
+    assert bob.post(f"{endpoint['path']}/replay", json={"cursor": "x"}).json()["errors"][0]["field"] == "cursor"
+    for each in filtered, endpoint:
+        bob.call("POST", f"{each['path']}/replay", cursor=verified(endpoint, receiver.file)[0]["cursor"])
+    assert sorted(each["payment_id"] for each in bob.attempts(endpoint, 5)[3:]) == sorted(ids)
+    assert bob.attempts(filtered, 0) == []
+
+
+def test_a_cursor_that_the_gateway_has_lost_restarts_from_the_beginning(cluster, bob, pay, receiver):
+    earlier = pay()
+    endpoint = bob.register(receiver.url)
+    with closing(sqlite3.connect(cluster.folder / "state/api.db", isolation_level=None)) as store:
+        store.execute("UPDATE endpoint SET cursor = ?", ["A" * 32])  # as after a restore of the gateway alone
+    bob.call("PATCH", endpoint["path"], enabled=True)
+    await_payments(endpoint, receiver.file, [earlier, pay()])
+
+
+def test_no_event_is_lost_when_the_receiver_the_sender_and_the_gateway_are_killed(cluster, bob, pay, tmp_path):
+    @contextmanager
+    def receiver_until_killed(file, *options):
+        command = [sys.executable, webhooks.__file__, str(listener.fileno()), file, *options]
+        with subprocess.Popen(command, pass_fds=[listener.fileno()]) as process:
+            try:
+                yield file
+            finally:
+                process.kill()
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        endpoint = bob.register(f"http://127.0.0.1:{listener.getsockname()[1]}")
+        with receiver_until_killed(tmp_path / "dropped", "--hang") as file:
+            ids = [pay() for _ in range(3)]
+            await_payments(endpoint, file, ids)
+        assert all(each["error"] for each in bob.attempts(endpoint, 3))
+        with receiver_until_killed(tmp_path / "unanswered", "--hang") as file:
+            ids += [pay() for _ in range(12)]  # some in flight, and some only stored
+            wait_until(lambda: len(webhooks.recorded(file)) >= 8, "the receiver is busy")
+            kill(cluster, "api")
+        with receiver_until_killed(tmp_path / "answered") as file:
+            ids += [pay() for _ in range(3)]  # while the sender is down
+            await_payments(endpoint, file, ids[-3:])
+            kill(cluster, "gateway")
+            ids += [pay() for _ in range(3)]
+            await_payments(endpoint, file, ids)
+    wait_until(bob.log_in, "the API has reconnected")
