@@ -5,11 +5,13 @@ import re
 import sys
 from contextlib import aclosing
 from dataclasses import dataclass
+from http import HTTPMethod, HTTPStatus
 from pathlib import Path
 from typing import Any
 
 import click
 from fastapi import FastAPI, Request, Response
+from starlette.routing import Match
 
 from interbank.errors import Rejected
 from interbank.names import PeerKind
@@ -85,14 +87,20 @@ def create_app(gateway: Gateway) -> FastAPI:
     return app
 
 
-async def _respond_with_problem(_: Request, error: Exception) -> Response:
+async def _respond_with_problem(request: Request, error: Exception) -> Response:
     problem = to_problem(error)
     if isinstance(error, Rejected):
         problem.detail = _to_http_names(problem.detail)
         problem.violations = [
             (_HTTP_NAMES.get(field, field), _to_http_names(text)) for field, text in error.violations
         ]
+    elif problem.status == HTTPStatus.METHOD_NOT_ALLOWED:  # Starlette names only the methods of one route
+        problem.headers = {"Allow": ", ".join(each for each in HTTPMethod if _has_route(request, each))}
     return problem.to_response()
+
+
+def _has_route(request: Request, method: str) -> bool:
+    return any(route.matches({**request.scope, "method": method})[0] is Match.FULL for route in request.app.routes)
 
 
 def _to_http_names(message: str) -> str:

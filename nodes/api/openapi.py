@@ -77,7 +77,8 @@ IDEMPOTENT: dict[str, Any] = {
 
 def add_documentation(app: FastAPI) -> None:
     """Describe the routes that ``app`` has so far at /openapi.json and /docs."""
-    document = app.openapi_schema = _describe(app)
+    document = _describe(app)
+    app.openapi = lambda: document  # type: ignore[method-assign]
     environment = jinja2.Environment(autoescape=True, trim_blocks=True, lstrip_blocks=True)
     environment.filters["prose"] = _prose
     folder = files(__package__)

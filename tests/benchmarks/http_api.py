@@ -19,6 +19,7 @@ import uvloop
 from uuid_utils import uuid7
 
 from orchestrator.chaos.bench import BenchLoad, bench_cluster
+from orchestrator.chaos.harness.cluster import poll
 from orchestrator.chaos.harness.generator import CallStyle, GeneratorConfig, Samples
 from orchestrator.chaos.harness.workload import COMMITTED
 from orchestrator.config.ports import reserve_port
@@ -26,6 +27,7 @@ from tests.benchmarks import slices
 
 GOAL = 0.5
 LOAD = BenchLoad("unary", CallStyle.UNARY, callers=64)
+_START_TIMEOUT_S = 60.0
 _LENGTH = re.compile(rb"content-length: (\d+)")
 
 
@@ -94,6 +96,7 @@ def main(rounds: int, slice_s: float, scratch: Path) -> None:
         slices.errors_as_messages(),
         bench_cluster(LOAD, scratch, f"api: {{address: 'localhost:{port}'}}") as cluster,
     ):
+        poll(lambda: cluster.nodes()["api"]["is_ready"], _START_TIMEOUT_S)
         config = LOAD.generator_config(cluster)
         system = slices.System("cluster", [*slices.node_pids(cluster).values()])
         over_http = partial(HttpCallers(config, port).measure, system, slice_s)

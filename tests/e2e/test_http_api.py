@@ -28,7 +28,8 @@ JSON = {"Content-Type": "application/json"}
 def cluster(tmp_path_factory):
     with RunningCluster(tmp_path_factory.mktemp("http"), is_web=True) as cluster:
         config = cluster.folder / "cluster.yaml"
-        text = re.sub(r"\nconsole:\n.*", "\nclients: [till, lost]", config.read_text())
+        settings = "\nclients: [till, lost]\nrestart: {backoff: 1h, max_backoff: 1h}"
+        text = re.sub(r"\nconsole:\n.*", settings, config.read_text())
         config.write_text(
             text.replace("\ngateway:", f"\ngateway:\n  limits: {{max_concurrent_calls: {CALLS_MAX}}}")
         )
@@ -378,11 +379,12 @@ def test_the_documents_describe_every_operation_with_its_real_errors(alice):
     assert set(re.findall(r'href="#([^"]+)', page)) <= set(re.findall(r'id="([^"]+)', page))
     assert not re.search(r"<script|style=|https?://", page)
     assert [problem(alice.get("/v2"))[0], problem(alice.put("/v1/payments"))[0]] == [404, 405]
+    assert alice.put("/v1/payments").headers["Allow"] == "GET, POST"
 
 
 def test_without_the_gateway_the_outcome_is_unknown_and_the_same_key_pays_later(cluster, alice):
-    cluster.run("stop", "gateway")
+    cluster.run("chaos", "kill", "gateway")
     assert problem(pay(alice, "outage")) == (503, "unavailable", "same_key")
     assert problem(alice.get("/v1/events/stream"))[0] == 503
-    cluster.run("up")
+    cluster.run("restart", "gateway")
     assert poll(lambda: pay(alice, "outage").status_code == 201, DEADLINE_S)
