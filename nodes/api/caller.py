@@ -11,7 +11,7 @@ from fastapi import Depends, Request
 
 from interbank.connection import CALL_TIMEOUT_S
 from interbank.v1 import access_pb2, payment_pb2
-from nodes.rpc.context import FORWARDED_FOR_KEY
+from nodes.rpc.context import FORWARDED_FOR_KEY, select_traceparent
 from nodes.security.tls import FORWARDED_CERTIFICATE_KEY
 from nodes.web.gateway import Gateway, Stubs
 from nodes.web.problems import Problem
@@ -27,6 +27,7 @@ class Caller:
         self.metadata: tuple[tuple[str, str], ...] = (
             (FORWARDED_CERTIFICATE_KEY, _encode_certificate(request.state.client_certificate)),
             (FORWARDED_FOR_KEY, request.client.host if request.client else ""),
+            *select_traceparent(request.headers.items()),
         )
         scheme, _, token = request.headers.get("authorization", "").partition(" ")
         if scheme.lower() == "bearer" and token.isascii() and token.isprintable() and len(token) <= _TOKEN_MAX:

@@ -70,6 +70,7 @@ class PaymentEngine(BankListener):
     """Drives the coordinator, its store and the bank connections. ``counters`` are those of the store.
 
     ``record`` receives the decisions of each batch, and ``report`` each contradiction, once they are durable.
+    ``observe`` receives the banks and the requests that are about to be queued, in the context of their call.
     ``committed``, ``declined``, ``in_flight`` and ``commits`` are counts as of the last commit, for the status.
     """
 
@@ -80,6 +81,7 @@ class PaymentEngine(BankListener):
         *,
         record: Callable[[Collection[Decision], GatewayStore], Awaitable[None]],
         report: Callable[[Contradiction], None],
+        observe: Callable[[dict[str, BankConnection], list[Request]], None] | None = None,
     ) -> None:
         self.coordinator = state.coordinator
         self.epoch = state.coordinator.epoch
@@ -98,6 +100,7 @@ class PaymentEngine(BankListener):
         self._durable_head = state.chain.head
         self._record = record
         self._report = report
+        self._observe = observe
         self._queue: BatchQueue[Event] = BatchQueue()
         self._queries: deque[Query] = deque()
         """While any is waiting, the queue has a `Tick` for them."""
@@ -140,7 +143,7 @@ class PaymentEngine(BankListener):
     async def pay(self, payment: Payment, authorization: PayerAuthorization) -> Answer:
         """Queue one payment, and return its answer once that is durable."""
         future: asyncio.Future[list[tuple[Request, Answer]]] = asyncio.get_running_loop().create_future()
-        self._queue.put(Begin([Request(payment, partial(_set_result, future), authorization)]))
+        self.begin([Request(payment, partial(_set_result, future), authorization)])
         self._commit_delay.call_started()
         try:
             [(_, answer)] = await future
@@ -149,7 +152,9 @@ class PaymentEngine(BankListener):
             self._commit_delay.call_ended()
 
     def begin(self, requests: list[Request]) -> None:
-        """Queue the payments of one PayMany message. Their ``reply`` gets the answers once they are durable."""
+        """Queue the payments of one message. Their ``reply`` gets the answers once they are durable."""
+        if self._observe:
+            self._observe(self.connections, requests)
         self._queue.put(Begin(requests))
 
     def query(self, function: Callable[[GatewayState], Awaitable[T]]) -> "asyncio.Future[T]":

@@ -2,13 +2,14 @@
 
 import asyncio
 import hashlib
+import os
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from zoneinfo import ZoneInfo
 
 import click
@@ -67,7 +68,10 @@ from nodes.security.tls import load_server_tls
 from nodes.security.tokens import TokenIssuer
 from nodes.storage import enable_storage_failpoints
 from nodes.storage.interface import Database, Follower, GatewayStore
-from nodes.telemetry.logs import log_contradiction, open_event_log
+from nodes.telemetry.logs import EventLog, log_contradiction, open_event_log
+
+if TYPE_CHECKING:
+    from nodes.gateway.tracing import PaymentTracer
 
 _EXEMPT_FROM_LIMITS = frozenset({"/interbank.v1.PaymentService/Logout"})
 """Otherwise a thief who uses up the certificate's quota could keep the victim from ending the stolen session."""
@@ -172,6 +176,7 @@ class Gateway(Node[GatewayStore]):
         self._issuer = TokenIssuer(load_token_keys(options.token_key), tls.identity.cluster)
         self._sessions: SessionManager | None = None
         log = open_event_log(options.log, "gateway")
+        self._tracer = _create_tracer(tls.identity.cluster, log)
         self._transaction_log = TransactionLog(options.transactions)
         self._audit = PaymentAuditLog(options.audit)
         server = NodeServer(
@@ -193,6 +198,8 @@ class Gateway(Node[GatewayStore]):
         """Serve until ``stop`` is set, and close the files."""
         with closing(self._transaction_log), closing(self._audit):
             await super().serve(stop)
+        if self._tracer:
+            self._tracer.close()
 
     async def _open(self, database: Database) -> GatewayStore:
         return await database.open_gateway()
@@ -213,6 +220,7 @@ class Gateway(Node[GatewayStore]):
             state,
             await store.counters(),
             record=self._transaction_log.append,
+            observe=self._tracer.observe if self._tracer else None,
             report=partial(log_contradiction, log),
         )
         stored = await store.sessions(), await store.password_overrides()
@@ -262,6 +270,8 @@ class Gateway(Node[GatewayStore]):
                 log.info("stopping", in_flight=engine.in_flight)
                 await asyncio.gather(self._stop_server(), payments.drain_streams(), feed.drain_streams())
             failpoint("gateway.stop.calls-drained")
+            if self._tracer:
+                await self._tracer.drain()
             await banks.close()
             failpoint("gateway.stop.streams-closed")
             await cancel_all(*background)
@@ -301,6 +311,22 @@ class Gateway(Node[GatewayStore]):
     def _reload_token_keys(self) -> None:
         self._issuer.use_keys(load_token_keys(self._options.token_key))
         self._log.info("token_key_reloaded", key_id=self._issuer.key_id)
+
+
+def _create_tracer(cluster: str, log: EventLog) -> "PaymentTracer | None":
+    """Return a tracer if the environment names a collector. A wrong setting must not stop payments."""
+    endpoint = os.environ.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") or os.environ.get(
+        "OTEL_EXPORTER_OTLP_ENDPOINT"
+    )
+    if not endpoint or os.environ.get("OTEL_TRACES_EXPORTER") == "none":
+        return None
+    try:
+        from nodes.gateway.tracing import PaymentTracer  # noqa: PLC0415 - the SDK is slow to import
+
+        return PaymentTracer(cluster)
+    except Exception as error:
+        log.warning("tracing_disabled", error=str(error))
+        return None
 
 
 def _digest(path: Path) -> str:

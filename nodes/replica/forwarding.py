@@ -26,7 +26,7 @@ from interbank.v1 import replica_pb2_grpc
 from nodes.common.batch_queue import BatchQueue
 from nodes.common.tasks import cancel_all, first_to_end
 from nodes.replica.router import Route, RouteLost, Router, idempotency_of
-from nodes.rpc.context import FORWARDED_FOR_KEY, peer_host
+from nodes.rpc.context import FORWARDED_FOR_KEY, peer_host, select_traceparent
 from nodes.rpc.errors import STATUS_KEY, RpcError
 from nodes.rpc.interceptors.authentication import FENCING_TOKEN_KEY
 from nodes.rpc.interceptors.base import Call, find_method, require_decoded
@@ -180,6 +180,7 @@ async def _copy_requests(requests: AsyncIterator[bytes], upstream: Any) -> None:
 def _forwarded_metadata(call: Call) -> list[tuple[str, str]]:
     return [
         *((key, value) for key, value in call.metadata if key == "authorization" and isinstance(value, str)),
+        *select_traceparent(call.metadata),
         (FORWARDED_CERTIFICATE_KEY, encode_forwarded_peer(call.peer)),
         (FORWARDED_FOR_KEY, peer_host(call.context)),
         (REQUEST_ID_KEY, call.request_id),

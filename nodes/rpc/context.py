@@ -1,6 +1,7 @@
 """What a service can know about the current call: who is calling, and from where."""
 
-from collections.abc import Sequence
+import re
+from collections.abc import Iterable, Sequence
 from contextvars import ContextVar
 from typing import Any, NamedTuple, TypeAlias
 from urllib.parse import unquote
@@ -16,6 +17,7 @@ Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
 Metadata: TypeAlias = "Sequence[tuple[str, str | bytes]]"
 
 FORWARDED_FOR_KEY = "x-forwarded-for"
+_TRACEPARENT = re.compile("[0-9a-f-]{55}")
 
 
 class Principal(NamedTuple):
@@ -64,6 +66,12 @@ def current_principal() -> Principal:
 def set_caller(caller: Caller) -> None:
     """Make `current_caller` return ``caller`` for the rest of the current call."""
     _caller.set(caller)
+
+
+def select_traceparent(headers: Iterable[tuple[str, str | bytes]]) -> list[tuple[str, str]]:
+    """Return the W3C traceparent among metadata or HTTP headers, if it is safe to forward over gRPC."""
+    found = [str(value) for key, value in headers if key == "traceparent"]
+    return [("traceparent", found[0])] if len(found) == 1 and _TRACEPARENT.fullmatch(found[0]) else []
 
 
 def peer_host(context: Context) -> str:

@@ -6,22 +6,24 @@ command line is the supervisor's, with the paths moved into these two.
 
 import json
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
 from urllib.parse import parse_qsl, quote, urlencode
 
 import click
 import jinja2
 import yaml
+from pydantic import BaseModel
 
 from nodes.common.location import PostgresLocation
 from nodes.security.signing_keys import retired_keys_path
-from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, Member, ProcessConfig, ReplicaConfig
+from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, Member, ReplicaConfig
 from orchestrator.config.files import atomic_write
+from orchestrator.config.paths import API, CONSOLE, WEB
 from orchestrator.config.users import ensure_accounts
 from orchestrator.ops.export import require_private
 from orchestrator.pki.certificates import ensure_certificates
-from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.proxy.addresses import GATEWAY, split_address
 from orchestrator.supervisor.lock import cluster_lock
 from orchestrator.supervisor.planner import bank_list, caps_file, node_command
 from orchestrator.supervisor.up import refresh
@@ -30,6 +32,10 @@ Files = dict[str, bytes]
 """Contents by relative path."""
 
 _FILE_PARAMETERS = ("sslrootcert", "sslcert", "sslkey", "sslcrl")
+_WEB_PROBE = (
+    "import ssl, sys, urllib.request as r; _, url, ca, *pair = sys.argv; c = ssl.create_default_context(cafile=ca)"
+    "; c.check_hostname = False; c.load_cert_chain(*pair); r.urlopen(url, context=c)"
+)
 _TEMPLATES = jinja2.Environment(  # noqa: S701 - not HTML
     loader=jinja2.PackageLoader(__package__),
     undefined=jinja2.StrictUndefined,
@@ -54,6 +60,19 @@ class Process:
         """The member's name in lower case, as host and user names must be."""
         return self.member.name.lower()
 
+    @property
+    def port(self) -> int:
+        """The port on which it listens."""
+        return split_address(self.member.config.listen_address)[1]
+
+    @property
+    def web_probe(self) -> list[str]:
+        """For the API and the console, a command that requests /readyz. A kubelet has no client certificate."""
+        if self.member.node not in WEB:
+            return []
+        ca, *pair = (self.arguments[self.arguments.index(flag) + 1] for flag in ("--ca", "--certificate", "--key"))
+        return ["python", "-S", "-c", _WEB_PROBE, f"https://127.0.0.1:{self.port}/readyz", ca, *pair]
+
 
 def prepare_sources(config: ClusterConfig) -> None:
     """Create or renew the cluster's certificates and account lists, and report each change on stderr."""
@@ -69,7 +88,7 @@ def prepare_sources(config: ClusterConfig) -> None:
 
 def list_omissions(config: ClusterConfig) -> Iterator[str]:
     """Yield what an export lacks, and the operator must provide."""
-    for name, node in config.nodes.items():
+    for name, node in config.stores.items():
         data = config.folder.postgres_data if node.database == SUPERVISED else config.folder.database(name)
         if node.database in ("", SUPERVISED):
             if data.exists():
@@ -89,10 +108,10 @@ def relocate(config: ClusterConfig, place: Callable[[Member], ReplicaConfig]) ->
     return replace_nodes(config, nodes).model_copy(update={"profile": "standard"})  # no fault injection
 
 
-def replace_nodes(config: ClusterConfig, changed: Mapping[str, ProcessConfig]) -> ClusterConfig:
-    """Return the cluster with other settings for some nodes."""
-    nodes = {**config.nodes, **changed}
-    return config.model_copy(update={"gateway": nodes.pop(GATEWAY), "banks": nodes})
+def replace_nodes(config: ClusterConfig, changed: Mapping[str, BaseModel]) -> ClusterConfig:
+    """Return the cluster with other settings for some nodes, the API or the console."""
+    banks = {name: changed.get(name, bank) for name, bank in config.banks.items()}
+    return config.model_copy(update={"banks": banks} | {key: changed[key] for key in changed.keys() - banks})
 
 
 def describe_process(config: ClusterConfig, member: Member, subfolder: str = "") -> Process:
@@ -108,8 +127,14 @@ def describe_process(config: ClusterConfig, member: Member, subfolder: str = "")
         files[folder.caps.name] = caps_file(config)
         moved = {str(path): str(files_path / path.name) for path in (folder.bank_list, folder.caps)}
     sources = {path.name: path for path in own}
-    sources |= {"users.json": config.users} if node == GATEWAY else {"accounts.json": folder.accounts(node)}
-    if isinstance(database := config.database(node), PostgresLocation):
+    if node == CONSOLE:
+        # It finds the operator's files beside its cluster.yaml, as the `cluster` command does.
+        own += [folder.certificate("operator"), folder.key("operator")]
+        sources = {path.relative_to(folder.root).as_posix(): path for path in own}
+        files["cluster.yaml"], moved[str(folder.config)] = _console_yaml(config), str(files_path / "cluster.yaml")
+    elif node not in WEB:
+        sources |= {"users.json": config.users} if node == GATEWAY else {"accounts.json": folder.accounts(node)}
+    if node in config.stores and isinstance(database := config.database(node), PostgresLocation):
         if database.password_file:
             sources["password"] = database.password_file
         server, _, query = database.url.partition("?")
@@ -126,8 +151,33 @@ def describe_process(config: ClusterConfig, member: Member, subfolder: str = "")
         name = Path(argument).name.replace(member.name, node)  # the pods of a StatefulSet share their arguments
         return moved.get(argument, str(data_path / name) if is_output else argument)
 
-    _, *arguments = node_command(config, folder, member)
+    _, *arguments = node_command(config, folder, replace(member, is_local=False))
+    if node == API and config.api and config.api.address != member.config.address:
+        arguments += ["--host", split_address(config.api.address)[0]]  # its name among the containers
     return Process(member, list(map(move, arguments)), files, files_path, data_path)
+
+
+def _console_yaml(config: ClusterConfig) -> bytes:
+    """Return the cluster as a deployed console sees it. It has no secret, and never ``demo`` or ``profile``."""
+
+    def describe(name: str) -> dict[str, object]:
+        node = config.nodes[name]
+        if not node.replicas:
+            return {"address": node.address}
+        replicas = [{"address": each.address, "runs": "elsewhere"} for each in node.replicas]
+        return {"replicas": replicas, "database": f"postgresql://unused/{name}"}  # the schema demands one
+
+    banks = {
+        name: describe(name)
+        | bank.model_dump(include={"net_debit_cap"}, exclude_none=True)
+        | {"runs": "elsewhere"}
+        for name, bank in config.banks.items()
+    }
+    settings = config.model_dump(include={"name", "currency", "time_zone"})
+    settings |= {"gateway": describe(GATEWAY), "banks": banks}
+    if config.api:
+        settings["api"] = {"address": config.api.address}
+    return yaml.safe_dump(settings, sort_keys=False).encode()
 
 
 def render(template: str, **context: object) -> bytes:

@@ -17,6 +17,7 @@ import yaml
 from nodes.common.process import EXIT_CONFIG, EXIT_TEMPFAIL
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, Member, ReplicaConfig
 from orchestrator.config.files import atomic_write
+from orchestrator.config.paths import API, CONSOLE
 from orchestrator.deploy.processes import (
     Files,
     describe_process,
@@ -32,6 +33,7 @@ from orchestrator.proxy.addresses import GATEWAY, split_address
 
 _GRPC_PORT = 50052
 _MONITORING_PORT = 9464
+_WEB_PORTS = {API: 5443, CONSOLE: 5080}
 _IMAGE_USER = 65532
 """As in the Dockerfile."""
 _CONTAINER = {"GRPC_PORT": _GRPC_PORT, "MONITORING_PORT": _MONITORING_PORT, "IMAGE_USER": _IMAGE_USER}
@@ -44,7 +46,7 @@ _LOOPBACK = {
 
 
 def _reject_databases(config: ClusterConfig, problems: dict[str, str]) -> None:
-    for name, node in config.nodes.items():
+    for name, node in config.stores.items():
         for pattern, problem in problems.items():
             if re.match(pattern, node.database):
                 raise CommandError(f"the database of {name} {problem} into {config.folder.config}")
@@ -57,7 +59,7 @@ def export_systemd(config: ClusterConfig, target: Path, python: str) -> None:
     config = relocate(config, lambda member: ReplicaConfig.model_construct(**dict(member.config)))
     files: Files = {}
     targets = []
-    for member in config.members:
+    for member in config.members + config.web_members:
         process = describe_process(config, member, member.name.lower())
         context = {
             "config": config,
@@ -65,7 +67,7 @@ def export_systemd(config: ClusterConfig, target: Path, python: str) -> None:
             "unit": f"interbank-{process.name}.service",
             "user": f"interbank-{process.name}"[:_USER_NAME_MAX],
             "command": " ".join(map(_quote_for_systemd, [python, *process.arguments])),
-            "is_port_privileged": split_address(member.config.listen_address)[1] < 1024,
+            "is_port_privileged": process.port < 1024,
         }
         files[f"{process.name}/{context['unit']}"] = render(
             "node.service", EXIT_CONFIG=EXIT_CONFIG, EXIT_TEMPFAIL=EXIT_TEMPFAIL, **context
@@ -86,19 +88,22 @@ def _quote_for_systemd(argument: str) -> str:
 def export_compose(config: ClusterConfig, target: Path, image: str) -> None:
     """Write compose.yaml and each node's files. Every port is published where the supervisor would listen."""
     _reject_databases(config, _LOOPBACK)
-    prepare_sources(config)
-    ports = {member.name: [_publish(member.config.listen_address)] for member in config.members if member.is_local}
-    databases = {name: f"{name.lower()}_db" for name, node in config.nodes.items() if node.database == SUPERVISED}
+    ports = {each.name: [_publish(each)] for each in config.members + config.web_members if each.is_local}
+    config = _prepare_containers(config)
+    databases = {name: f"{name.lower()}_db" for name, node in config.stores.items() if node.database == SUPERVISED}
     for name, host in databases.items():
         # Each has a server of its own, on a network that only its replicas join.
         url = f"postgresql://payments@{host}:5432/payments?sslmode=disable"
         password_file = config.folder.certs / "compose" / f"{name}.password"
         if not password_file.exists():
             atomic_write(password_file, secrets.token_urlsafe().encode())
-        node = config.nodes[name].model_copy(update={"database": url, "password_file": password_file})
+        node = config.stores[name].model_copy(update={"database": url, "password_file": password_file})
         config = replace_nodes(config, {name: node})
-    config, members = _containerize(config, {member.name: member.name.lower() for member in config.members})
-    processes = [describe_process(config, member) for member in members]
+    web_members = config.web_members
+    config, members = _containerize(
+        config, {each.name: each.name.lower() for each in config.members + web_members}
+    )
+    processes = [describe_process(config, member) for member in members + web_members]
     owner = (os.getuid(), os.getgid()) if os.getuid() else (_IMAGE_USER, _IMAGE_USER)
     files = {
         f"files/{process.member.node.lower()}/{name}": content
@@ -120,33 +125,36 @@ def export_compose(config: ClusterConfig, target: Path, image: str) -> None:
         os.chown(path, *owner, follow_symlinks=False)
 
 
-def _publish(address: str) -> dict[str, object]:
-    host, port = split_address(address)
+def _publish(member: Member) -> dict[str, object]:
+    host, port = split_address(member.config.listen_address)
     is_name = re.search("^[^:]*[a-zA-Z][^:]*$", host)  # Docker binds only IP addresses
     host_ip = "127.0.0.1" if host == "localhost" else "0.0.0.0" if is_name else host  # noqa: S104
-    return {"host_ip": host_ip, "published": str(port), "target": _GRPC_PORT}
+    return {"host_ip": host_ip, "published": str(port), "target": _WEB_PORTS.get(member.node, _GRPC_PORT)}
 
 
 def export_kubernetes(config: ClusterConfig, target: Path, image: str, namespace: str) -> None:
     """Write a namespace, and for each node a Secret, a StatefulSet and its headless Service."""
     _reject_databases(config, _SUPERVISED | _LOOPBACK)
-    prepare_sources(config)
+    config = _prepare_containers(config)
     # The name of a Service must start with a letter, which that of a bank need not.
-    services = {node: node if node == GATEWAY else f"bank-{node.lower()}" for node in config.nodes}
+    services = {
+        node: f"bank-{node.lower()}" if node in config.banks else node for node in config.nodes | config.web
+    }
+    web = {member.name: [member] for member in config.web_members}
     pods = {
         member.name: f"{service}-{ordinal}.{service}.{namespace}.svc"
         for node, service in services.items()
-        for ordinal, member in enumerate(config.members_of(node))
+        for ordinal, member in enumerate(web.get(node) or config.members_of(node))
     }
     config, members = _containerize(config, pods)
     sets, keys = [], []
-    for node in dict.fromkeys(member.node for member in members):
-        name, replicas = services[node], config.members_of(node)
+    for node in [*dict.fromkeys(member.node for member in members), *web]:
+        name, replicas = services[node], web.get(node) or config.members_of(node)
         process, first = describe_process(config, replicas[0]), replicas[0].config.address
         own = first.replace(f"{name}-0", "$(POD_NAME)", 1)
         arguments = [own if each == first else each.replace("$", "$$") for each in process.arguments]
         sets.append({"name": name, "replicas": len(replicas), "process": process, "arguments": arguments})
-        data = {file: b64encode(content).decode() for file, content in process.files.items()}
+        data = {Path(file).name: b64encode(content).decode() for file, content in process.files.items()}
         metadata = {"name": name, "namespace": namespace}
         keys.append({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data})
     labelled = {"name": namespace, "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}
@@ -158,12 +166,27 @@ def export_kubernetes(config: ClusterConfig, target: Path, image: str, namespace
     write_export(target, files | _scrape(config, members))
 
 
+def _prepare_containers(config: ClusterConfig) -> ClusterConfig:
+    """Call `prepare_sources` with the API and the console on all interfaces, where the console needs TLS."""
+    listen = {name: {"listen": f"0.0.0.0:{port}"} for name, port in _WEB_PORTS.items()}
+    config = replace_nodes(
+        config, {name: each.model_copy(update=listen[name]) for name, each in config.web.items()}
+    )
+    prepare_sources(config)
+    return config
+
+
 def _containerize(config: ClusterConfig, hosts: dict[str, str]) -> tuple[ClusterConfig, list[Member]]:
     """Return the cluster with each member at its host name, and the members that get a container."""
     nodes = [node for node in config.nodes if node == GATEWAY or config.banks[node].runs == "here"]
     listen, monitoring = f"0.0.0.0:{_GRPC_PORT}", f"0.0.0.0:{_MONITORING_PORT}"
     place = partial(ReplicaConfig, listen=listen, monitoring=monitoring)
-    config = relocate(config, lambda member: place(address=f"{hosts[member.name]}:{_GRPC_PORT}"))
+    inside = {each.name: f"{hosts[each.name]}:{_GRPC_PORT}" for each in config.members if each.node in nodes}
+    config = relocate(config, lambda member: place(address=inside.get(member.name, member.config.address)))
+    if config.api:  # for the console
+        config = replace_nodes(
+            config, {API: config.api.model_copy(update={"address": f"{hosts[API]}:{_WEB_PORTS[API]}"})}
+        )
     return config, [member for node in nodes for member in config.members_of(node)]
 
 

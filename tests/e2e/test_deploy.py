@@ -9,17 +9,21 @@ import os
 import re
 import shlex
 import shutil
+import ssl
 import subprocess
 import sys
 from base64 import b64decode
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 from urllib.request import ProxyHandler, build_opener
 
+import httpx
 import pytest
 import yaml
 
+from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
 from tests.support.running_cluster import DEADLINE_S, ROOT, RunningCluster, environment
 from tests.support.timing import wait_until
@@ -29,6 +33,7 @@ pytestmark = pytest.mark.cluster
 
 TARGETS = ("systemd", "compose", "kubernetes")
 MEMBERS = ("gateway-1", "gateway-2", "hdfc-1", "hdfc-2", "icici")
+WEB = {"api": 5443, "console": 5080}
 DATABASE_HOST = "db.example.org"
 
 
@@ -42,11 +47,14 @@ def assert_succeeds(done):
 
 
 class Source(RunningCluster):
-    """A cluster that has never been up: the gateway and HDFC with two replicas each, and ICICI on SQLite."""
+    """A cluster that has never been up: the gateway and HDFC with two replicas each, and ICICI on SQLite.
+
+    It has the API, under a public name, and a console on loopback.
+    """
 
     def __init__(self, folder, databases=None):
         super().__init__(folder)
-        self.ports = {member: reserve_port() for member in MEMBERS}
+        self.ports = {member: reserve_port() for member in (*MEMBERS, *WEB)}
         nodes = {name: self._process(name) for name in MEMBERS}
         for node in ("gateway", "hdfc"):
             default = f"postgresql://{node}@{DATABASE_HOST}/{node}", f"secret of {node}"
@@ -57,9 +65,16 @@ class Source(RunningCluster):
             nodes[node] = {"database": url, "password_file": f"{node}.password", "lease_duration": "5s"}
             nodes[node]["replicas"] = replicas
         self.config = {"gateway": nodes["gateway"], "banks": {"HDFC": nodes["hdfc"], "ICICI": nodes["icici"]}}
+        self.config["api"] = {"address": f"api.example.org:{self.ports['api']}", "listen": "127.0.0.1"}
+        self.config |= {"console": {"address": f"localhost:{self.ports['console']}"}, "demo": True}
         users = [
             {**user, "accounts": {"HDFC": "100.00", "ICICI": "100.00"}}
             for user in json.loads((folder / "users.json").read_text())["users"][:2]
+        ]
+        users += [
+            each
+            for each in json.loads((folder / "users.json").read_text())["users"]
+            if each.get("role") == "operator"
         ]
         (folder / "users.json").write_text(json.dumps({"users": users}))
 
@@ -77,6 +92,7 @@ class Source(RunningCluster):
 def exported(tmp_path_factory):
     source = Source(tmp_path_factory.mktemp("source"))
     source.config["gateway"]["database"] += "?application_name=a%20$b"
+    source.config["console"]["listen"] = "0.0.0.0"  # so that all three exports have the same certificate
     for target in TARGETS:
         source.export(target)
     return source.folder
@@ -97,7 +113,8 @@ class Started(NamedTuple):
     port: int
     arguments: list[str]
     mounts: dict[str, Path]
-    probe: str
+    probe: str | list[str]
+    """An address with a path, or a command."""
 
 
 def flag(arguments, name):
@@ -131,20 +148,22 @@ def start_systemd(source, host):
         assert key.st_mode & 0o777 == 0o640
         state = f"/var/lib/{unit['StateDirectory']}"
         mounts = {"/etc/interbank": host / "etc/interbank", state: host / path.stem}
-        yield Started("", 0, arguments, mounts, f"{flag(arguments, '--monitoring')}/readyz")
+        probe = f"{flag(arguments, '--monitoring')}/readyz" if "--monitoring" in arguments else []
+        yield Started("", 0, arguments, mounts, probe)
 
 
 def start_compose(source, host):
     for name, service in load_compose(source.export("compose"))["services"].items():
         mounts = {volume["target"]: host / volume["source"] for volume in service["volumes"]}
         arguments = [argument.replace("$$", "$") for argument in service["command"]]
-        key = (mounts["/etc/interbank"] / Path(flag(arguments, "--key")).name).stat()
+        key = (mounts["/etc/interbank"] / Path(flag(arguments, "--key")).relative_to("/etc/interbank")).stat()
         assert service["user"] == f"{key.st_uid}:{key.st_gid}"
         assert key.st_uid != 0
         (port,) = service["ports"]
         assert flag(arguments, "--listen") == f"0.0.0.0:{port['target']}"
-        probe = re.search(r"http://127.0.0.1(.*)'", service["healthcheck"]["test"][-1])[1]
-        yield Started(name, int(port["published"]), arguments, mounts, name + probe)
+        _, *test = service["healthcheck"]["test"]
+        probe = test if name in WEB else name + re.search(r"http://127.0.0.1(.*)'", test[-1])[1]
+        yield Started(name, int(port["published"]), arguments, mounts, probe)
 
 
 def start_kubernetes(source, host):
@@ -155,12 +174,16 @@ def start_kubernetes(source, host):
         assert manifests["Service", name]["spec"]["publishNotReadyAddresses"]
         assert spec["podManagementPolicy"] == "Parallel"
         (container,), secret = pod["containers"], pod["volumes"][0]["secret"]
-        (host / name).mkdir()
-        for file, content in manifests["Secret", secret["secretName"]]["data"].items():
-            (host / name / file).write_bytes(b64decode(content))
-            (host / name / file).chmod(0o400 if os.getuid() else secret["defaultMode"])  # root's, in a pod
-        probe = container["readinessProbe"]["httpGet"]
-        probe_port = next(port["containerPort"] for port in container["ports"] if port["name"] == probe["port"])
+        data = manifests["Secret", secret["secretName"]]["data"]
+        for item in secret.get("items") or ({"key": key, "path": key} for key in data):
+            (path := host / name / item["path"]).parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(b64decode(data[item["key"]]))
+            path.chmod(0o400 if os.getuid() else secret["defaultMode"])  # root's, in a pod
+        ready, ports = (
+            container["readinessProbe"],
+            {each["name"]: each["containerPort"] for each in container["ports"]},
+        )
+        assert {each["name"]: each["port"] for each in manifests["Service", name]["spec"]["ports"]} == ports
         for ordinal in range(spec["replicas"]):
             pod_name = f"{name}-{ordinal}"
             volumes = {"files": host / name, "data": host / pod_name}
@@ -168,8 +191,10 @@ def start_kubernetes(source, host):
             arguments = [each.replace("$(POD_NAME)", pod_name).replace("$$", "$") for each in container["args"]]
             member = name.removeprefix("bank-") + (f"-{ordinal + 1}" if spec["replicas"] > 1 else "")
             dns = f"{pod_name}.{name}.payments.svc"
+            get = ready.get("httpGet")
+            probe = f"{dns}:{ports[get['port']]}{get['path']}" if get else ready["exec"]["command"]
             # At its port of cluster.yaml, as with `kubectl port-forward`.
-            yield Started(dns, source.ports[member], arguments, mounts, f"{dns}:{probe_port}{probe['path']}")
+            yield Started(dns, source.ports[member], arguments, mounts, probe)
 
 
 @contextmanager
@@ -187,6 +212,40 @@ def fetch(url):
     return ""
 
 
+def assert_web_serves(source, console_scheme):
+    certs = source.folder / "certs"
+    context = ssl.create_default_context(cafile=certs / "ca/ca.crt")
+    context.load_cert_chain(certs / "client/shell.crt", certs / "client/shell.key")
+    with httpx.Client(verify=context, trust_env=False, timeout=DEADLINE_S, follow_redirects=True) as http:
+
+        def post(path, body, **headers):
+            url, name = f"https://127.0.0.1:{source.ports['api']}/v1/{path}", "api.example.org"
+            return http.post(url, json=body, headers={"host": name, **headers}, extensions={"sni_hostname": name})
+
+        def is_listening():
+            with suppress(httpx.ConnectError):
+                return http.get(f"{console}/readyz") and post("sessions", {})
+
+        console = f"{console_scheme}://localhost:{source.ports['console']}"
+        wait_until(is_listening, "the API and the console")
+        token = post("sessions", {"user": "alice", "password": "alice123"}).json()["token"]
+        body = {
+            "payer_account": "alice@HDFC",
+            "payee_account": "bob@ICICI",
+            "amount_minor": "700",
+            "currency": "INR",
+        }
+        paid = post("payments", body, authorization=f"Bearer {token}", **{"idempotency-key": "order-1"})
+        assert paid.status_code == 201, paid.text
+        assert "alice123" not in http.get(f"{console}/login").text
+        account = http.post(f"{console}/login", data={"user": "alice", "password": "alice123"})
+        assert (account.status_code, account.url.path) == (200, "/account")
+        assert "₹92.00" in account.text
+        http.post(f"{console}/login", data={"user": "dave", "password": "dave123"})
+        wait_until(lambda: "The ledgers add up" in http.get(f"{console}/overview").text, "the console's monitor")
+        assert "ICICI" in http.get(f"{console}/payments/{paid.json()['id']}").text
+
+
 @pytest.mark.parametrize("start", [start_systemd, start_compose, start_kubernetes], ids=TARGETS)
 def test_the_exported_command_lines_make_a_cluster_that_pays_and_passes_an_audit(start, postgres, tmp_path):
     locations = {node: postgres.create_database() for node in ("gateway", "hdfc")}
@@ -200,7 +259,10 @@ def test_the_exported_command_lines_make_a_cluster_that_pays_and_passes_an_audit
     nodes = list(start(source, tmp_path / "host"))
     names = {DATABASE_HOST: database_host}
     for node in (node for node in nodes if node.host):
-        names[f"{node.host}:50052"] = f"127.0.0.1:{node.port}"
+        own_port = flag(node.arguments, "--listen").rpartition(":")[2]
+        names[f"{node.host}:{own_port}"] = f"127.0.0.1:{node.port}"
+        if isinstance(node.probe, list):
+            names[f"//127.0.0.1:{own_port}/"] = f"//127.0.0.1:{node.port}/"
         names[f"{node.host}:9464"] = f"127.0.0.1:{reserve_port()}"
 
     def translate(node, text):
@@ -216,16 +278,25 @@ def test_the_exported_command_lines_make_a_cluster_that_pays_and_passes_an_audit
             paths = re.findall(r"(?:^|[ =])(/[^ &]*)", " ".join(node.arguments))
             assert all(path.startswith(tuple(node.mounts)) for path in paths), paths
             arguments = [translate(node, argument) for argument in node.arguments]
+            if "--file" in arguments:
+                file = Path(flag(arguments, "--file"))
+                assert not load_config(file).demo
+                file.write_text(translate(node, file.read_text()))
             children.append(stack.enter_context(process(sys.executable, *arguments, env=environment(), cwd="/")))
 
-        def is_ready():
-            assert [child.poll() for child in children] == [None] * len(MEMBERS)
-            return all(fetch(translate(node, node.probe)) for node in nodes)
+        def passes_probe(node):
+            assert [child.poll() for child in children] == [None] * (len(MEMBERS) + len(WEB))
+            if isinstance(node.probe, str):
+                return fetch(translate(node, node.probe))
+            command = [translate(node, each) for each in node.probe[1:]]
+            return not command or not run(sys.executable, *command, env={}).returncode
 
-        wait_until(is_ready, "every readiness probe")
+        for node in sorted(nodes, key=lambda node: isinstance(node.probe, list)):
+            wait_until(partial(passes_probe, node), f"the readiness probe of {node.arguments}")
         assert "Paid ₹1.00" in source.shell("alice", "pay bob@ICICI 1.00 from HDFC")
         assert json.loads(source.run("audit", "-o", "json").stdout)["findings"] == []
         assert "1.00" in source.run("settlement").stdout
+        assert_web_serves(source, "http" if start is start_systemd else "https")
         (scraping,) = source.folder.glob("*/prometheus.yaml")
         targets = yaml.safe_load(scraping.read_text())["scrape_configs"][0]["static_configs"][0]["targets"]
         metrics = "".join(fetch(f"{names.get(target, target)}/metrics") for target in targets)
@@ -243,7 +314,10 @@ def files_by_node(exported, target):
         return {name: [*map(b64decode, secret["data"].values())] for name, secret in secrets.items()}
     folders = {path.parent.name: path for path in exported.glob("systemd/*/files")}
     folders = folders if target == "systemd" else {path.name: path for path in exported.glob("compose/files/*")}
-    return {name: [path.read_bytes() for path in folder.iterdir()] for name, folder in folders.items()}
+    return {
+        name: [path.read_bytes() for path in folder.rglob("*") if path.is_file()]
+        for name, folder in folders.items()
+    }
 
 
 @pytest.mark.parametrize("target", TARGETS)
@@ -254,6 +328,8 @@ def test_a_node_gets_its_own_secrets_and_no_others(exported, target):
         "gateway": {"gateway.key", "token.key", "gateway.password", "users.json"},
         "hdfc": {"HDFC.key", "hdfc.password"},
         "icici": {"ICICI.key"},
+        "api": {"api.key"},
+        "console": {"console.key", "operator.key"},
     }
     found = {
         re.sub(r"^bank-|-\d", "", name): {file for secret, file in secrets.items() if secret in b"".join(contents)}
@@ -305,8 +381,10 @@ def test_an_export_warns_of_data_that_it_leaves_behind_and_leaves_out_a_remote_b
     (tmp_path / "state").mkdir()
     (tmp_path / "state/ICICI.db").touch()
     manifests = load_manifests(source.export("kubernetes"))
-    assert {name for kind, name in manifests if kind == "Secret"} == {"gateway", "bank-icici"}
+    assert {name for kind, name in manifests if kind == "Secret"} == {"gateway", "bank-icici", *WEB}
     assert "HDFC" in json.loads(b64decode(manifests["Secret", "gateway"]["data"]["banks.json"]))
+    seen = yaml.safe_load(b64decode(manifests["Secret", "console"]["data"]["cluster.yaml"]))
+    assert seen["banks"]["HDFC"]["replicas"][0]["address"] == f"127.0.0.1:{source.ports['hdfc-1']}"
     assert "ICICI has data in" in source.result.stderr
 
 
@@ -315,7 +393,12 @@ def test_compose_gives_a_supervised_database_a_server_that_only_its_node_can_rea
     source.config["postgres"] = {"address": "localhost:5433"}
     source.config["banks"]["HDFC"]["database"] = "supervised"
     del source.config["banks"]["HDFC"]["password_file"]
+    source.config["api"]["database"] = "supervised"
     services = load_compose(source.export("compose"))["services"]
+    assert flag(services["api"]["command"], "--database").startswith("postgresql://payments@api_db:")
+    seen = load_config(tmp_path / "compose/files/console/cluster.yaml")
+    assert services["api"]["command"][-2:] == ["--host", seen.api.address.removesuffix(":5443")]
+    assert "api_db" in services["api"]["networks"].keys() & services["api_db"]["networks"].keys()
     server = services["hdfc_db"]
     peers = {name for name, service in services.items() if service["networks"].keys() & server["networks"].keys()}
     assert peers == {"hdfc_db", "hdfc-1", "hdfc-2"}
@@ -340,7 +423,7 @@ def test_systemd_accepts_the_units_and_rates_them_as_hardened(exported, tmp_path
     verify = ("systemd-analyze", "verify", "--recursive-errors=no")
     security = ("systemd-analyze", "security", "--offline=true", "--threshold=20")
     units = [shutil.copy(unit, tmp_path) for unit in sorted(exported.glob("systemd/*/*.service"))]
-    assert len(units) == len(MEMBERS)
+    assert len(units) == len(MEMBERS) + len(WEB)
     assert_succeeds(run(*verify, *units))
     assert_succeeds(run(*security, *units))
     unit = exported / "systemd/gateway-1/interbank-gateway-1.service"
@@ -420,7 +503,7 @@ def test_what_the_dockerfile_copies_is_a_complete_program_for_the_user_of_the_ma
     paths = [f"{tmp_path}{path}" for path in re.search(r"PYTHONPATH=(\S+)", dockerfile)[1].split(":")]
     # -S skips the .pth file that points to the checkout.
     variables = {"PYTHONPATH": ":".join([*paths, *(path for path in sys.path if path.endswith("site-packages"))])}
-    for module in ("nodes.gateway", "nodes.bank", "orchestrator"):
+    for module in ("nodes.gateway", "nodes.bank", "nodes.api", "orchestrator", "orchestrator.console"):
         assert_succeeds(run(sys.executable, "-S", "-P", "-m", module, "--help", env=variables))
     pod = load_manifests(exported / "kubernetes")["StatefulSet", "gateway"]["spec"]["template"]["spec"]
     assert "\nUSER {runAsUser}:{fsGroup}\n".format(**pod["securityContext"]) in dockerfile

@@ -36,6 +36,7 @@ from interbank.connection import (
     Response,
     forbid_fork,
     join_addresses,
+    trace_metadata,
 )
 from interbank.errors import (
     STREAM_REJECTIONS,
@@ -236,7 +237,9 @@ class AsyncClient:
         request = PaymentRequest.create(
             payer, payee, amount, currency, amount_minor=amount_minor, idempotency_key=idempotency_key, memo=memo
         )
-        return unwrap(await self._settle(self.send, request, seconds(timeout), self._credentials[0]))
+        is_sampled = any(traceparent.endswith("1") for _, traceparent in trace_metadata())
+        send = self._send_alone if is_sampled else self.send
+        return unwrap(await self._settle(send, request, seconds(timeout), self._credentials[0]))
 
     async def pay_many(
         self, requests: Iterable[PaymentRequest], *, timeout: float | None = PAY_TIMEOUT_S
@@ -445,6 +448,11 @@ class AsyncClient:
             return TransactionResult.from_proto(reply.payment, replayed=reply.replayed)
 
         return unwrap(await self._settle(send, request, seconds(timeout), self._credentials[0]))
+
+    async def _send_alone(self, request: PaymentRequest, timeout: float, as_user: str) -> PaymentResult:
+        """Make one attempt in a call of its own, because the shared stream has no trace context."""
+        reply = await self._authorized(lambda: self._stub.Pay, request.to_proto(), as_user, timeout)
+        return PaymentResult.from_proto(reply, request)
 
     async def _settle(
         self, send: Callable[..., Awaitable[Result]], request: Request, timeout: float, user: str
@@ -706,6 +714,8 @@ class AsyncClient:
     ) -> Response:
         self._refresh_channel()
         channel = self._channel  # keeps it open if another task switches to a new one during the call
+        if trace := trace_metadata():
+            options["metadata"] = (*options.get("metadata", ()), *trace)
         try:
             return await get_method()(request, timeout=timeout, **options)
         except grpc.aio.AioRpcError as error:

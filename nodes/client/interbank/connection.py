@@ -100,6 +100,14 @@ def _gevent_pool(hub: object, _pid: int) -> Any:
     return import_module("gevent.threadpool").ThreadPool(_GEVENT_THREADS_MAX, hub)
 
 
+def trace_metadata() -> tuple[tuple[str, str], ...]:
+    """Return the W3C traceparent of the current span as metadata, if the application uses OpenTelemetry."""
+    trace = sys.modules.get("opentelemetry.trace")
+    if trace is None or not (span := trace.get_current_span().get_span_context()).is_valid:
+        return ()
+    return (("traceparent", f"00-{span.trace_id:032x}-{span.span_id:016x}-{span.trace_flags.sampled:02x}"),)
+
+
 def join_addresses(address: str | Sequence[str]) -> str:
     """Return one or more host:port with commas between them. Raises ValueError, where gRPC would never connect."""
     joined = (address if isinstance(address, str) else ",".join(address)).replace(", ", ",")
@@ -176,6 +184,8 @@ class Connection:
         """
         self._connect()
         tls = self._tls
+        if trace := trace_metadata():
+            options["metadata"] = (*(options.get("metadata") or ()), *trace)
         try:
             return self._call_once(get_method, request, **options)
         except grpc.RpcError as error:

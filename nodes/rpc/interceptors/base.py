@@ -5,6 +5,7 @@ import inspect
 from abc import abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeAlias, cast
@@ -71,6 +72,9 @@ class Call:
         except grpc.aio.BaseError:
             raise asyncio.CancelledError from None  # the caller has left
 
+
+current_call: ContextVar[Call] = ContextVar("current_call")
+"""Set by the logging interceptor."""
 
 Proceed = Callable[[Call], Awaitable[Message | None]]
 """Runs the remaining interceptors and the method. Returns the response, or None if the method streams."""

@@ -23,7 +23,7 @@ from structlog.contextvars import bind_contextvars
 
 from interbank.connection import REQUEST_ID_KEY
 from nodes.rpc.context import Metadata
-from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
+from nodes.rpc.interceptors.base import Call, Interceptor, Proceed, current_call
 from nodes.security.tls import Peer
 from nodes.telemetry.logs import EventLog, count_items, describe, format_time, truncate
 
@@ -50,6 +50,7 @@ class LoggingInterceptor(Interceptor):
         started_s = time.perf_counter()
         call.request_id = _request_id(call.metadata)
         bind_contextvars(request_id=call.request_id)
+        current_call.set(call)
         is_quiet = call.method in self._quiet_methods
         if call.is_streaming and not is_quiet:
             self._defer(call, lambda: {"event": "stream_opened"})
