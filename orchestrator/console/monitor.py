@@ -116,10 +116,11 @@ class History:
     def _track_faults(self, now: float) -> None:
         current = {}
         for node in (each for each in self.nodes if each["role"] in PAYMENT_ROLES):
-            name = node["name"]
+            name, is_paused = node["name"], node["reason"].startswith("paused")
             is_recovering = name in self._active and not node["is_ready"]
-            if is_paused(node) or is_recovering or (name in self._have_served and not node["is_responding"]):
-                current[name] = Fault(f"{name} {'paused' if is_paused(node) else 'down'}", {node["node"]}, now)
+            if is_paused or is_recovering or (name in self._have_served and not node["is_responding"]):
+                state = "paused" if is_paused else "unresponsive" if node["state"] == "RUNNING" else "down"
+                current[name] = Fault(f"{name} {state}", {node["node"]}, now)
             elif node["is_ready"]:
                 self._have_served.add(name)
             if name in self._active and node["state"] in ("BACKOFF", "STARTING"):
@@ -132,11 +133,6 @@ class History:
         for key, fault in current.items():
             if self._active.setdefault(key, fault) is fault:
                 self.faults.append(fault)
-
-
-def is_paused(node: Node) -> bool:
-    """Return whether `chaos` has paused a process."""
-    return bool(node["reason"].startswith("paused"))
 
 
 def _sample(earlier: Node, later: Node, now: float) -> Sample:

@@ -73,17 +73,14 @@ def _describe(console: Console) -> dict[str, Any]:
 
 
 def _list_affected(console: Console, now: float) -> list[tuple[DemoPayment, Fault]]:
-    """Pair the delayed payments with the faults in their way: the latest fault first, then by start."""
-    payments = sorted([*console.load.delayed, *console.load.waiting], key=lambda payment: payment.started_at)
-    affected: dict[DemoPayment, Fault] = {}
-    for fault in reversed(console.monitor.faults):
-        hits_all = fault.nodes.isdisjoint(console.config.banks)
-        for payment in payments:
+    """Pair each delayed payment with the first fault in its way. The latest fault's first victims come first."""
+    faults, affected = list(console.monitor.faults)[-_AFFECTED_MAX:], []
+    for payment in (*console.load.delayed, *console.load.waiting):
+        for fault in faults:
             overlaps = payment.started_at < (fault.ended_at or now) and fault.started_at < (
                 payment.ended_at or now
             )
-            if overlaps and (hits_all or fault.nodes & payment.banks):
-                affected.setdefault(payment, fault)
-        if len(affected) >= _AFFECTED_MAX:
-            break
-    return list(affected.items())[:_AFFECTED_MAX]
+            if overlaps and (fault.nodes & payment.banks or fault.nodes.isdisjoint(console.config.banks)):
+                affected.append((payment, fault))
+                break
+    return sorted(affected, key=lambda pair: (-pair[1].started_at, pair[0].started_at))[:_AFFECTED_MAX]

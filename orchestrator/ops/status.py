@@ -150,7 +150,7 @@ def _is_balance_check_overdue(nodes: Nodes) -> bool:
     ages_s = [_uptime_s(node) for node in nodes if node.get("started_at") and node["role"] not in WEB]
     if counters.get("balance_check"):
         ages_s.append(counters["balance_check_age_ms"] / 1000)
-    return min(ages_s) > _BALANCE_CHECK_LIMIT_S
+    return min(ages_s, default=0) > _BALANCE_CHECK_LIMIT_S
 
 
 def _is_in_doubt_too_long(nodes: Nodes) -> bool:

@@ -52,7 +52,7 @@ for (const element of document.querySelectorAll(".chart")) {
     ...size(),
     // In a report, the plot area has the same margins as the tracks of report.css, so that both share the time axis.
     padding: isLive ? [18, 12, 0, 0] : [8, 24, 0, 0],
-    axes: [axis(xUnit, { size: 30 }), axis(unit, { size: isLive ? 68 : 150 })],
+    axes: [axis(xUnit, { size: 30 }), axis(unit, { size: isLive ? (isLog ? 76 : 60) : 150 })],
     scales: { x: { time: false }, y: isLog ? { distr: 3 } : { range: (_, __, max) => [0, 1.05 * max || 1] } },
     series: [{ label: "at", value: (_, value) => format(value, xUnit) }, ...lines],
     hooks: { drawClear: [(plot) => shadeBands(plot, chart.bands)] },

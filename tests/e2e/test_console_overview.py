@@ -1,0 +1,147 @@
+"""Overview and Chaos in a browser."""
+
+import re
+import subprocess
+from contextlib import contextmanager, suppress
+from types import SimpleNamespace
+
+import httpx
+import pytest
+from playwright.sync_api import expect
+
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.ports import reserve_port
+from orchestrator.supervisor.planner import make_plan
+from tests.support.browser import assert_accessible
+from tests.support.running_cluster import RunningCluster, environment
+from tests.support.timing import wait_until
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory, browser):
+    with RunningCluster(tmp_path_factory.mktemp("cluster"), is_test=True, is_web=True) as cluster:
+        cluster.run("up")
+        yield cluster
+
+
+@contextmanager
+def exported_console(cluster, folder, *, demo):
+    """Run a second console, which has no supervisor in its folder and the standard profile."""
+    text = (cluster.folder / "cluster.yaml").read_text().replace("profile: test", "")
+    (folder / "cluster.yaml").write_text(text if demo else text.replace("\ndemo: true", ""))
+    for name in ("certs", "users.json"):
+        (folder / name).symlink_to(cluster.folder / name)
+    [command] = (
+        node.command for node in make_plan(load_config(folder / "cluster.yaml")).nodes if node.role == "console"
+    )
+    address = f"localhost:{reserve_port()}"
+
+    def is_ready():
+        with suppress(httpx.TransportError):
+            return httpx.get(f"http://{address}/readyz", trust_env=False)
+
+    (folder / "logs").mkdir()
+    with subprocess.Popen([*command, "--listen", address], env=environment()) as process:
+        try:
+            wait_until(is_ready, "the console")
+            yield SimpleNamespace(console_url=f"http://{address}")
+        finally:
+            process.kill()
+
+
+def button(page, name):
+    return page.get_by_role("button", name=name, exact=True)
+
+
+def post(page, action):
+    token = page.locator("[name=csrf_token]").first.input_value()
+    return page.request.post("/chaos", form={"action": action, "csrf_token": token})
+
+
+def wait_for_payments(page):
+    """Return once every worker of the load could have paid again."""
+    committed = page.locator("#summary p", has_text="Committed").locator("strong")
+    expect(committed).to_have_text(re.compile(r"\d"))
+    target = int(committed.inner_text().replace(",", "")) + 35
+    wait_until(lambda: int(re.sub(r"\D", "", committed.inner_text()) or 0) > target, "more payments")
+
+
+def test_a_click_kills_a_bank_in_the_middle_of_a_payment_and_the_load_outlives_faults(cluster, open_page):
+    page = open_page(cluster, "dave")
+    switch = page.get_by_role("switch", name="Demo load")
+    expect(switch).not_to_be_checked()
+    switch.click()
+    expect(switch).to_be_checked()
+    wait_for_payments(page)
+
+    page.locator("#node-ICICI").click()
+    expect(page.locator("#toast")).to_contain_text("./cluster chaos kill ICICI")
+    expect(page.locator("#node-ICICI")).to_contain_text("Recovered after")
+    expect(page.locator(".chart").first).to_have_attribute("data-chart", re.compile("ICICI down"))
+    hit = page.locator("#affected li", has_text="ICICI down").get_by_role("link").first
+    payment = open_page(cluster, "dave", hit.get_attribute("href"))
+    expect(payment.locator("main")).to_contain_text("Demo load")
+    expect(payment.locator("main svg .outage").first).to_be_attached()
+    payment.close()
+
+    cluster.shell("alice", "logout everywhere")
+    button(page, "Kill gateway").press("Enter")
+    expect(page.locator("#events")).to_contain_text(re.compile(r"gateway\s*terminated"))
+    expect(page.locator("#ledgers")).to_contain_text(
+        re.compile("add up, as of.*38,000.00 INR.*after the last fault", re.S)
+    )
+    wait_for_payments(page)
+    expect(page.locator(".clients")).to_contain_text("per second")
+    switch.click()
+    expect(page.locator(".clients")).to_contain_text("Idle")
+    expect(page.locator("#warnings")).not_to_contain_text("demo load")
+    assert_accessible(page)
+    balances = cluster.shell_json("bob", "balance")["balances"]
+    assert abs(sum(each["posted_minor"] for each in balances) - 700_000) < 5_250, "one amount for each worker"
+
+
+def test_pauses_and_cuts_are_shown_and_healed(cluster, open_page):
+    page = open_page(cluster, "dave", "/chaos", viewport={"width": 380, "height": 800}, reduced_motion="reduce")
+    for injection, remedy in (("Pause SBI", "Resume SBI"), ("Cut link to HDFC", "Heal link to HDFC")):
+        button(page, injection).click()
+        button(page, remedy).click()
+        expect(button(page, injection)).to_be_visible()
+
+    button(page, "Pause SBI").click()
+    expect(page.locator("#node-SBI")).to_contain_text("Paused")
+    button(page, "Cut link to HDFC").click()
+    expect(page.locator(".tall .is-cut")).to_have_count(1)
+    assert page.evaluate("document.documentElement.scrollWidth") <= 380
+    assert_accessible(page)
+    button(page, "Heal all").click()
+    expect(page.locator("#toast")).to_contain_text("Healed: partition gateway->HDFC, pause SBI")
+    expect(page.locator(".is-cut")).to_have_count(0)
+    assert [post(page, action).status for action in ("kill console", "kill", "cut gateway")] == [400] * 3
+
+
+def test_an_auditor_only_watches_and_a_customer_sees_neither_screen(cluster, open_page):
+    auditor, customer = open_page(cluster, "eve"), open_page(cluster, "bob")
+    expect(auditor.locator("#node-HDFC")).to_contain_text("Serving")
+    expect(auditor.locator("main button")).to_have_count(0)
+    for page, paths in ((auditor, ["/chaos"]), (customer, ["/chaos", "/overview"])):
+        assert {page.request.get(path + suffix).status for path in paths for suffix in ("", "/live")} == {403}
+        assert post(page, "heal all").status == 403
+
+
+def test_without_demo_and_a_supervisor_the_overview_works_and_chaos_is_refused(cluster, open_page, tmp_path):
+    with exported_console(cluster, tmp_path, demo=False) as console:
+        page = open_page(console, "dave")
+        expect(page.locator(".node", has_text="Serving")).to_have_count(4)
+        expect(page.locator("#ledgers")).to_contain_text("38,000.00 INR")
+        expect(page.locator("main button")).to_have_count(0)
+        page.goto("/chaos")
+        expect(page.locator("main")).to_contain_text("write demo: true into cluster.yaml")
+        assert [post(page, action).status for action in ("load on", "kill SBI")] == [403] * 2
+
+
+def test_chaos_says_what_it_lacks(cluster, open_page, tmp_path):
+    with exported_console(cluster, tmp_path, demo=True) as console:
+        page = open_page(console, "dave", "/chaos")
+        expect(page.locator("#cluster")).to_contain_text("Faults need the supervisor")
+        expect(page.locator("#cluster")).to_contain_text("Cutting a link needs profile: test")
+        assert post(page, "kill SBI").status == 409

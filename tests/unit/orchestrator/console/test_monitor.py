@@ -1,0 +1,73 @@
+import pytest
+
+from orchestrator.console.monitor import Fault, History, Sample
+from orchestrator.supervisor.node import Health
+from orchestrator.supervisor.plan import NodeSpec
+
+
+def process(name, state="RUNNING", **health):
+    node = name.partition("-")[0]
+    spec = NodeSpec(name, "gateway" if node == "gateway" else "bank", "localhost:1", [], replica_of=node)
+    is_up = state == "RUNNING"
+    return Health(**{"is_responding": is_up, "is_ready": is_up, **health}).describe(spec) | {"state": state}
+
+
+def gateway(at, name="gateway", fast=0, slow=0, **counters):
+    """``fast`` payments have taken 1 to 2 ms, and ``slow`` ones 1 to 2 s."""
+    defaults = {"epoch": 1, "committed": 0, "durations": [0, fast, *[0] * 8, slow, 0, 0]}
+    defaults |= {"balance_check": "OK", "balance_check_failed": False}
+    defaults |= {"balance_check_age_ms": 0, "balance_check_error": ""}
+    return process(name, counters=defaults | counters, checked_at=at)
+
+
+def observe(*reports):
+    """Let the reports arrive at 0 s, 1 s and so on."""
+    history = History()
+    for now, nodes in enumerate(reports):
+        history.observe(nodes, now)
+    return history
+
+
+def test_a_sample_covers_only_the_time_between_two_health_checks():
+    history = observe([gateway(0, committed=500, slow=500)], [gateway(0.5, committed=600, fast=98, slow=502)])
+    assert list(history.samples) == [Sample(1, 200, 1.5, 1500)]
+
+
+@pytest.mark.parametrize("successor", ["gateway-1", "gateway-2"])
+def test_the_histogram_starts_anew_after_a_restart_or_a_failover(successor):
+    history = observe(
+        [gateway(0, "gateway-1", committed=500, fast=5, slow=495)],
+        [process("gateway-1", "BACKOFF")],
+        [gateway(2, successor, epoch=2, committed=510, fast=10)],
+    )
+    assert list(history.samples) == [Sample(1, 0), Sample(2, 5, 1.5, 2.0)]
+
+
+def test_a_pause_a_kill_and_the_restart_are_one_fault_and_the_first_start_is_none():
+    states = (
+        process("SBI", "STARTING"),
+        process("SBI"),
+        process("SBI", reason="paused by chaos"),
+        process("SBI", "BACKOFF"),
+        process("SBI", is_ready=False),
+        process("SBI"),
+    )
+    history = observe(*([gateway(now), bank] for now, bank in enumerate(states)))
+    assert list(history.faults) == [Fault("SBI down", {"SBI"}, 2, 5)]
+
+
+@pytest.mark.parametrize(
+    ("reports", "verdict"),
+    [
+        ([[gateway(0)]], "balanced"),
+        ([[gateway(0, balance_check="")]], "unchecked"),
+        ([[gateway(0, balance_check_failed=True)], [process("gateway", "BACKOFF")]], "failed"),
+        ([[gateway(0)], [process("gateway", "BACKOFF")]], "stale"),
+        ([[gateway(0, balance_check_error="SBI is unavailable")]], "stale"),
+        ([[gateway(0, balance_check_age_ms=60_000)]], "stale"),
+        ([[gateway(0), process("SBI")], [gateway(0), process("SBI", "BACKOFF")]], "before-fault"),
+        ([[gateway(0)], [process("gateway", "BACKOFF")], [gateway(2, epoch=2)]], "balanced"),
+    ],
+)
+def test_the_ledgers_are_said_to_add_up_only_after_a_recent_check(reports, verdict):
+    assert observe(*reports).judge_ledgers(3) == verdict
