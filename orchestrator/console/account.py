@@ -33,7 +33,6 @@ from interbank.names import Identity, PeerKind
 from interbank.v1 import feed_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.web.problems import to_problem
-from orchestrator.config.users import read_users
 from orchestrator.console.pages import live, page, render
 from orchestrator.console.sessions import AnyUser, Customer, CustomerOrAuditor, Session
 from orchestrator.console.state import Console, CurrentConsole
@@ -47,7 +46,7 @@ async def account(
 ) -> Response:
     """Show balances, the form to pay, and the page of the history that follows the token ``after``."""
     if session.role == "auditor" and not user:
-        return page(request, "account_choice.html.j2", users=await asyncio.to_thread(read_users, console.config))
+        return page(request, "account_choice.html.j2")
     activity = await _read_activity(console, session, user, after)
     return page(request, "account.html.j2", payment_id=new_payment_id(), **activity)
 

@@ -68,11 +68,12 @@ async def _serve(options: ConsoleOptions, stop: asyncio.Event) -> None:
         operator = await stack.enter_async_context(aclosing(Gateway(options.gateway, lambda: operator_tls)))
         demo_users = _demo_users(config)
         monitor, load = Monitor(config, files), DemoLoad(config, gateway, demo_users)
-        app = _create_app(Console(config, server, gateway, operator, demo_users, monitor, load))
+        app = create_app(Console(config, server, gateway, operator, demo_users, monitor, load))
         await first_to_end(server.serve(app, stop), monitor.run(), load.run())
 
 
-def _create_app(console: Console) -> FastAPI:
+def create_app(console: Console) -> FastAPI:
+    """Return the application."""
     app = FastAPI(openapi_url=None, telemetry={"tracing": False})
     app.state.console = console
     for router in _SCREENS:

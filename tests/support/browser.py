@@ -58,8 +58,8 @@ def assert_accessible(page: Page) -> None:
     """Require that axe-core has no serious finding, in the light and in the dark scheme."""
     from axe_playwright_python.sync_playwright import Axe  # noqa: PLC0415 - it reads half a megabyte
 
-    for scheme in ("dark", "light"):
+    for scheme, rules in (("dark", {"runOnly": ["color-contrast", "link-in-text-block"]}), ("light", {})):
         page.emulate_media(color_scheme=scheme)
-        results = Axe().run(page)
+        results = Axe().run(page, options={"resultTypes": ["violations"], **rules})
         serious = [each for each in results.response["violations"] if each["impact"] in ("serious", "critical")]
         assert not serious, f"{page.url}, {scheme}: {results.generate_report()}"

@@ -1,0 +1,383 @@
+"""The console's sessions, the customer's screen and Settlement, in a browser."""
+
+import csv
+import os
+import re
+import shlex
+import signal
+import ssl
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from subprocess import PIPE, STDOUT
+from uuid import uuid4
+
+import httpx
+import pytest
+from fastapi.routing import iter_route_contexts
+from playwright.sync_api import expect
+
+from orchestrator.console.main import create_app
+from tests.support.browser import assert_accessible
+from tests.support.running_cluster import RunningCluster
+
+pytestmark = pytest.mark.cluster
+
+HOSTILE = "<img src=x onerror=alert(1)> {{7*7}} <b hx-get=/logout>'$(id)'</b>"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with RunningCluster(tmp_path_factory.mktemp("console"), is_test=True, is_web=True) as cluster:
+        config = cluster.folder / "cluster.yaml"
+        config.write_text(config.read_text().replace("  SBI:\n", "  SBI:\n    net_debit_cap: 1,000.00\n"))
+        cluster.run("up")
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def api(cluster):
+    """``api(user, path, **body)`` calls the HTTP API, to prepare and to check what the browser does."""
+    certs = cluster.folder / "certs"
+    context = ssl.create_default_context(cafile=certs / "ca/ca.crt")
+    context.load_cert_chain(certs / "client/shell.crt", certs / "client/shell.key")
+    tokens = {}
+    with httpx.Client(base_url=f"{cluster.api_url}/v1", verify=context, trust_env=False, timeout=30) as client:
+
+        def call(user, path, **body):
+            if user not in tokens:
+                tokens[user] = client.post("/sessions", json={"user": user, "password": f"{user}123"}).json()[
+                    "token"
+                ]
+            headers = {"Authorization": f"Bearer {tokens[user]}", "Idempotency-Key": str(uuid4())}
+            response = client.request("POST" if body else "GET", path, json=body or None, headers=headers)
+            assert response.is_success, response.text
+            return response.json()
+
+        yield call
+
+
+@pytest.fixture(scope="module")
+def other_site():
+    """Serve a site on the console's host, so that the browser sends it the same cookies."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response(200)
+            self.send_header("Content-Type", "text/html")
+            self.end_headers()
+
+        def do_POST(self):
+            self.rfile.read(int(self.headers["Content-Length"]))
+            self.do_GET()
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever).start()
+        yield f"http://localhost:{server.server_port}"
+        server.shutdown()
+
+
+def send(api, path, payer, payee, rupees, memo=""):
+    accounts = {"payer_account": payer, "payee_account": payee}
+    body = accounts | {"amount_minor": f"{rupees}00", "currency": "INR", "memo": memo}
+    return api(payer.partition("@")[0], path, **body)["id"]
+
+
+def outcomes(api, memo, user="alice"):
+    return [each["outcome"] for each in api(user, "/payments")["data"] if each["memo"] == memo]
+
+
+def fill_payment(page, amount, memo):
+    page.get_by_label("From").select_option("ICICI")
+    page.get_by_label("To", exact=True).fill("bob@HDFC")
+    page.get_by_label("Amount").fill(amount)
+    page.get_by_label("Memo").fill(memo)
+
+
+def button(page, name):
+    return page.get_by_role("button", name=name, exact=True)
+
+
+def assert_finished(page):
+    """Require that the page is accessible, and fits a narrow window."""
+    page.set_viewport_size({"width": 380, "height": 800})
+    assert page.evaluate("document.documentElement.scrollWidth") <= 380
+    assert_accessible(page)
+
+
+# -- sessions -------------------------------------------------------------------
+
+
+def guarded_routes():
+    for route in iter_route_contexts(create_app(None).routes):
+        if route.path not in ("/login", "/static", "/static/shared"):
+            yield from ((method, re.sub(r"{.*?}", "1", route.path)) for method in route.methods)
+
+
+def test_every_route_refuses_an_anonymous_caller_and_an_invented_token(cluster):
+    routes = list(guarded_routes())
+    assert ("POST", "/account/transactions") in routes
+    for cookies in ({}, {f"session-{cluster.ports['5080']}": "invented"}):
+        with httpx.Client(base_url=cluster.console_url, cookies=cookies, trust_env=False) as client:
+            assert [route for route in routes if client.request(*route).status_code != 401] == []
+
+
+@pytest.mark.parametrize(
+    ("user", "allowed"),
+    [
+        ("alice", r"GET /$|\w+ /account|GET /payments/1"),
+        ("eve", r"GET /(?!chaos|account/(live|webhooks))"),
+        ("dave", r"\w+ /(?!account)|GET /account/payments"),
+    ],
+)
+def test_every_route_refuses_other_roles_and_a_missing_csrf_token(cluster, user, allowed):
+    with httpx.Client(base_url=cluster.console_url, trust_env=False, timeout=30) as client:
+        client.post("/login", data={"user": user, "password": f"{user}123"})
+        token = re.search(r'name="csrf_token" value="(\w+)"', client.get("/", follow_redirects=True).text)[1]
+        for method, path in guarded_routes():
+            if method != "GET":
+                assert client.request(method, path).json()["code"] == "csrf", path
+            if path != "/logout" and not re.match(allowed, f"{method} {path}"):
+                with client.stream(method, path, data={"csrf_token": token}) as response:
+                    assert response.status_code == 403, path
+                    assert b"permission_denied" in response.read(), path
+
+
+@pytest.mark.parametrize("target", ["//example.org", "/\\example.org", "/\t/example.org", "https://example.org"])
+def test_a_login_never_leads_to_another_site(cluster, target):
+    form = {"user": "charlie", "password": "charlie123"}
+    response = httpx.post(f"{cluster.console_url}/login", params={"next": target}, data=form, trust_env=False)
+    assert response.headers["location"] == "/"
+
+
+def test_a_foreign_host_is_refused(cluster):
+    response = httpx.get(f"{cluster.console_url}/login", headers={"Host": "example.org"}, trust_env=False)
+    assert (response.status_code, response.json()["code"]) == (421, "unknown_host")
+
+
+def test_a_login_returns_to_the_page_that_was_asked_for_and_a_logout_ends_every_tab(cluster, open_page):
+    page = open_page(cluster, "", "/account?after=")
+    page.get_by_label("User").fill("bob")
+    page.get_by_label("Password").fill("not his password")
+    page.keyboard.press("Enter")
+    expect(page.locator(".notice")).to_be_visible()
+    assert "not his password" not in page.content()
+    assert_finished(page)
+    button(page, "Log in as bob").click()
+    expect(page).to_have_url("/account?after=")
+
+    cookies, tab = page.context.cookies(), page.context.new_page()
+    tab.goto("/account/statement")
+    button(tab, "Log out").click()
+    expect(page).to_have_url("/login?next=%2Faccount%3Fafter%3D")
+    page.context.add_cookies(cookies)
+    assert page.request.get("/account").status == 401
+
+
+def test_a_form_on_another_origin_pays_nothing_even_with_the_csrf_token(cluster, open_page, api, other_site):
+    page = open_page(cluster, "alice")
+    fill_payment(page, "1", "forged")
+    form = page.evaluate("Object.fromEntries(new FormData(document.querySelector('main form')))")
+    fields = "".join(f'<input name="{name}" value="{value}">' for name, value in form.items())
+    page.goto(other_site)
+    page.set_content(
+        f'<form method="post" action="{cluster.console_url}/account/transactions">{fields}'
+        '<button name="action" value="pay">Win</button></form>'
+    )
+    with page.expect_response("**/transactions") as response:
+        button(page, "Win").click()
+    assert response.value.status == 403
+    assert outcomes(api, "forged") == []
+    assert page.request.post("/account/transactions", form=form | {"action": "pay"}).ok
+    assert outcomes(api, "forged") == ["committed"]
+
+
+# -- the customer's screen ------------------------------------------------------
+
+
+def test_a_double_click_pays_once_and_a_hostile_memo_stays_text(cluster, open_page, api):
+    page, payee = open_page(cluster, "alice"), open_page(cluster, "bob")
+    fill_payment(page, "12.50", HOSTILE)
+    button(page, "Pay").dblclick()
+    expect(page.get_by_role("heading", name="Paid ₹12.50 to bob@HDFC")).to_be_visible()
+    expect(payee.get_by_role("row").filter(has_text=HOSTILE)).to_contain_text("+₹12.50")
+    cluster.run(*shlex.split(page.locator(".command").inner_text())[1:], password="alice123")  # a replay
+    assert outcomes(api, HOSTILE) == ["committed"]
+    assert_finished(payee)
+    payee.get_by_role("link", name="Statement").click()
+    expect(payee.get_by_role("cell", name=HOSTILE)).to_be_visible()
+    assert page.locator("main img, main b").count() == payee.locator("main img, main b").count() == 0
+
+
+def test_errors_keep_what_was_typed_and_only_a_decline_changes_the_id(cluster, open_page, api):
+    page = open_page(cluster, "alice")
+    key = page.locator("[name=payment_id]")
+    first = key.input_value()
+    fill_payment(page, "ten", "typo")
+    button(page, "Pay").click()
+    expect(page.locator(".answer")).to_contain_text("'ten' is not an amount")
+    assert key.input_value() == first
+    page.get_by_label("Amount").fill("999999")
+    button(page, "Pay").click()
+    expect(page.locator(".answer")).to_contain_text("Declined: insufficient funds")
+    assert_accessible(page)
+    page.get_by_label("Amount").fill("10")
+    page.keyboard.press("Enter")
+    expect(page.locator(".receipt")).to_be_focused()
+    assert outcomes(api, "typo") == ["committed", "declined"]
+
+
+def test_a_form_whose_answer_was_lost_pays_once_when_it_is_sent_again(cluster, open_page, api):
+    page = open_page(cluster, "alice")
+    page.route("**/transactions", lambda route: (route.fetch(), route.abort()), times=1)
+    fill_payment(page, "3", "lost")
+    button(page, "Pay").click()
+    expect(page.locator("#toast")).to_contain_text("No response")
+    page.get_by_label("Amount").fill("4")
+    button(page, "Pay").click()
+    expect(page.locator(".answer")).to_contain_text("sent before, with other values")
+    page.get_by_label("Amount").fill("3")
+    button(page, "Pay").click()
+    expect(page.locator(".receipt")).to_contain_text("Paid ₹3.00")
+    assert outcomes(api, "lost") == ["committed"]
+
+
+def test_the_payee_refunds_a_part_once_and_then_the_rest(cluster, open_page, api):
+    paid = send(api, "/payments", "alice@HDFC", "bob@HDFC", 100, "shoes")
+    payer = open_page(cluster, "alice", f"/account/payments/{paid}/actions")
+    assert button(payer, "Refund").count() == 0
+    page = open_page(cluster, "bob")
+    page.get_by_role("row").filter(has_text="shoes").get_by_role("link").click()
+    page.get_by_label("Amount").fill("30")
+    assert_finished(page)
+    with page.expect_request("**/transactions") as sent:
+        button(page, "Refund").dblclick()
+    expect(page.locator(".receipt")).to_contain_text("Refunded ₹30.00")
+    assert "Refunded ₹30.00" in " ".join(page.request.fetch(sent.value).text().split())
+    cluster.run(*shlex.split(page.locator(".receipt .command").inner_text())[1:], password="bob123")
+    page.get_by_role("link", name="Done").click()
+    button(page, "Refund").click()
+    expect(page.locator(".receipt")).to_contain_text("Refunded ₹70.00")
+
+
+@pytest.mark.parametrize(("action", "receipt"), [("Capture", "Captured ₹15.00"), ("Void", "Released ₹40.00")])
+def test_the_payee_ends_an_authorization(cluster, open_page, api, action, receipt):
+    authorized = send(api, "/authorizations", "alice@HDFC", "bob@HDFC", 40)
+    page = open_page(cluster, "bob", f"/payments/{authorized}?of=alice")
+    page.get_by_label("Amount").fill("15")
+    button(page, action).click()
+    expect(page.locator(".receipt")).to_contain_text(receipt)
+    page.goto("/account")
+    page.get_by_role("link", name=f"{action} from alice@HDFC").click()
+    expect(page.locator("main")).to_contain_text(authorized[-8:])
+
+
+def test_an_auditor_pages_through_a_history_and_downloads_a_statement(cluster, open_page, api):
+    for number in range(21):
+        send(api, "/payments", "charlie@ICICI", "alice@ICICI", 1, f"=tea {number}")
+    page = open_page(cluster, "eve", "/account")
+    assert_finished(page)
+    page.get_by_role("link", name="charlie").click()
+    expect(page.locator("td.memo")).to_have_text([f"=tea {number}" for number in range(20, 0, -1)])
+    assert page.locator("main form").count() == 0
+    page.get_by_role("link", name="Older").click()
+    expect(page.locator("td.memo").first).to_have_text("=tea 0")
+
+    page.get_by_role("link", name="Statement").click()
+    page.get_by_label("First day").fill("2999-01-01")
+    button(page, "Show").click()
+    expect(page.locator(".notice")).to_be_visible()
+    page.get_by_label("First day").fill("2020-01-01")
+    button(page, "Show").click()
+    expect(page.get_by_label("Statement of charlie@ICICI").get_by_role("row").last).to_contain_text("₹7,479.00")
+    assert_finished(page)
+    with page.expect_download() as download:
+        button(page, "Download CSV").click()
+    rows = list(csv.DictReader(download.value.path().read_text().splitlines()))
+    assert [row["memo"] for row in rows if row["amount"] == "-1.00"] == [f"'=tea {n}" for n in range(21)]
+
+
+def test_a_customer_cannot_read_another(cluster, open_page):
+    page = open_page(cluster, "bob", "/account?user=alice")
+    expect(page.get_by_role("heading", name="Not allowed")).to_be_visible()
+    assert_finished(page)
+    assert page.request.get("/account/statement?user=alice&output=csv").status == 403
+
+
+def test_a_customer_sees_the_deliveries_of_their_own_webhooks(cluster, open_page, api, other_site):
+    api("charlie", "/webhook_endpoints", url=other_site)
+    paid = send(api, "/payments", "alice@ICICI", "charlie@SBI", 5)
+    page = open_page(cluster, "charlie", "/account/webhooks")
+    expect(page.get_by_role("row").filter(has_text="payment.committed")).to_contain_text("delivered 200")
+    assert_finished(page)
+    page.get_by_role("link", name="payment.committed").click()
+    expect(page).to_have_url(f"/payments/{paid}")
+    expect(page.get_by_label("Webhook deliveries")).to_contain_text("delivered 200")
+    expect(open_page(cluster, "alice", "/account/webhooks").get_by_text("No deliveries")).to_be_visible()
+
+
+# -- settlement -----------------------------------------------------------------
+
+
+def test_an_operator_closes_one_window_and_settles_it_while_an_auditor_watches(cluster, open_page, api):
+    page, auditor = open_page(cluster, "dave", "/settlement"), open_page(cluster, "eve", "/settlement")
+    send(api, "/payments", "alice@SBI", "bob@HDFC", 400)
+    position = auditor.get_by_label("Positions").get_by_role("row").filter(has_text=re.compile(r"^\s*SBI"))
+    expect(position).to_contain_text("₹400.00 to HDFC")
+    expect(auditor.get_by_role("meter")).to_have_attribute("value", re.compile("39500|40000"))
+    assert auditor.locator("main button").count() == 0
+    assert_finished(page)
+
+    with page.expect_request("**/close") as sent:
+        button(page, "Close window 1").dblclick()
+    expect(page.get_by_text("SBI pays HDFC")).to_be_visible()
+    assert page.request.fetch(sent.value).ok
+    assert page.get_by_role("link", name="transfer").get_attribute("href") == "/payments?window=1"
+    assert_finished(page)
+    page.get_by_label("Reference").fill("a\u202eb")
+    button(page, "Settle window 1").click()
+    expect(page.locator("#toast")).to_contain_text("reference", ignore_case=True)
+    page.get_by_label("Reference").fill(HOSTILE)
+    button(page, "Settle window 1").click()
+    expect(page.get_by_text("SBI paid HDFC")).to_be_visible()
+    expect(page.locator("dd", has_text="by dave")).to_have_count(2)
+    expect(auditor.get_by_label("Windows").locator(".badge")).to_have_text(["open", "settled"])
+    expect(auditor.get_by_role("cell", name=HOSTILE)).to_be_visible()
+    expect(position).to_contain_text("nothing")
+
+
+# -- outages --------------------------------------------------------------------
+
+
+def test_a_crash_of_the_gateway_leaves_the_outcome_unknown_until_the_form_is_sent_again(cluster, open_page, api):
+    page = open_page(cluster, "alice")
+    fill_payment(page, "7", "crash")
+    point = "gateway.decision.before-dispatch"
+    with cluster.begin("chaos", "crash", "gateway", "--at", point, stdout=PIPE, stderr=STDOUT) as crash:
+        assert "will crash" in crash.stdout.readline()
+        button(page, "Pay").click()
+        crash.communicate()
+    expect(page.locator(".answer")).to_contain_text("The outcome is unknown")
+    expect(page.get_by_role("cell", name="crash")).to_be_visible()
+    button(page, "Pay").click()
+    expect(page.locator(".receipt")).to_contain_text("Paid ₹7.00")
+    assert outcomes(api, "crash") == ["committed"]
+
+
+def test_a_page_says_when_it_has_lost_the_console_the_api_or_the_gateway(cluster, open_page, api):
+    nodes, page = cluster.nodes(), open_page(cluster, "bob")
+    page.route("**/account/live*", lambda route: route.abort())
+    page.reload()
+    expect(page.locator("#connection")).to_contain_text("The connection to the console is lost")
+    page.unroute_all()
+    expect(page.locator("#connection")).to_be_empty()
+    os.kill(nodes["console"]["pid"], signal.SIGKILL)
+    expect(page.locator("#connection")).to_contain_text("The connection to the console is lost")
+    send(api, "/payments", "alice@HDFC", "bob@HDFC", 1, "meanwhile")
+    expect(page.get_by_role("cell", name="meanwhile")).to_be_visible()
+    expect(page.locator("#connection")).to_be_empty()
+
+    cluster.run("chaos", "pause", "api", "--hold")
+    deliveries = open_page(cluster, "bob", "/account/webhooks")
+    cluster.run("chaos", "pause", "gateway", "--hold")
+    expect(deliveries.get_by_text("The HTTP API is unavailable")).to_be_visible()
+    expect(page.locator("#connection")).to_contain_text("This page is not current: the gateway")
