@@ -7,7 +7,7 @@ PROTO_PY := .venv-proto/bin/python
 COMPILE = uv pip compile --universal --generate-hashes --python-version 3.11 --no-header --no-annotate \
 	--no-emit-index-url --no-emit-find-links --quiet $(if $(NEWEST),--upgrade)
 
-.PHONY: help setup check test simulate mutants power-loss torture soak handshakes bench-peers bench-against bench-history bench-fairness bench-features matrix coverage proto lock wheel clean login-timing fuzz fuzz-guided
+.PHONY: help setup check test simulate mutants power-loss torture soak handshakes bench-peers bench-against bench-history bench-fairness bench-features bench-console matrix coverage proto lock wheel clean login-timing fuzz fuzz-guided
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -82,6 +82,9 @@ bench-fairness: setup ## the rate of a busy client beside a light one; OPTIONS="
 
 bench-features: setup ## the cost of limits, closing a window, expiries and watchers; OPTIONS="--only limits"
 	$(PY) -m tests.benchmarks.features $(OPTIONS)
+
+bench-console: setup ## the time of each page with 1,000,000 payments, and what an open console costs; OPTIONS=--help
+	$(PY) -m tests.benchmarks.console $(OPTIONS)
 
 bench-replicas: setup ## takeover times, rolling restarts, and the rate on PostgreSQL; OPTIONS="--only rate"
 	$(PY) -m tests.benchmarks.replicas $(OPTIONS)

@@ -44,7 +44,7 @@ class Diagram:
     lifelines: Sequence[str]
     rows: Sequence[Row]
     bars: Sequence[tuple[str, str, int, int]]
-    """(begun, held or outage; the lifeline; the first row; the last, or the number of rows if it has not ended)."""
+    """(begun, held or outage; the lifeline; the first row; the last, or the number of rows if it goes on)."""
     origin_us: int
 
 
@@ -93,7 +93,7 @@ def _lifeline(process: str, lifelines: Collection[str]) -> str:
     return process if process in lifelines else REPLICA_SUFFIX.sub("", process)
 
 
-def _rows(
+def _rows(  # noqa: PLR0911 - one case for each step
     event: TimelineEvent, payment: Payment, records: Sequence[TimelineEvent], lifelines: Collection[str]
 ) -> list[Row]:
     node = _lifeline(event.node, lifelines)
@@ -108,7 +108,7 @@ def _rows(
         case Step.VOTE_RECEIVED:
             [bank] = event.peers
             steps = {each.step for each in records if each.node == bank}
-            if Step.REFUSED in steps:
+            if payment.reason and Step.REFUSED in steps:
                 return [Row(bank, "vote no", "red", GATEWAY, event)]
             # Of a declined payment, only the bank's own record has its vote.
             is_yes = steps or not payment.reason
@@ -121,7 +121,9 @@ def _rows(
         case Step.POSTED:
             return [Row(GATEWAY, "commit", "green", node), Row(node, "posted", "green", event=event)]
         case Step.ABORTED:
-            return [Row(GATEWAY, "abort", "gray", node), Row(node, "aborted", "gray", event=event)]
+            is_retried = any(each.step is Step.BEGUN and each.at_us > event.at_us for each in records)
+            label = "old attempt ended" if is_retried else "aborted"
+            return [Row(GATEWAY, "abort", "gray", node), Row(node, label, "gray", event=event)]
     label = f"{event.node if event.node != node else ''} {event.step.name.lower().replace('_', ' ')}".strip()
     return [Row(node, label, "fault" if event.step in _ENDED_BY else "violet", event=event)]
 

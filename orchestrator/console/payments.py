@@ -10,12 +10,11 @@ from urllib.parse import urlencode
 from fastapi import APIRouter, Depends, Query, Request, Response
 from pydantic import BaseModel, BeforeValidator, Field
 
-from interbank import ClientError, NotFound, Unavailable
+from interbank import NotFound, OutcomeUnknown, Unavailable
 from interbank.connection import CALL_TIMEOUT_S
 from interbank.names import fold_bank, fold_user, is_payment_id, is_user_name, payment_id_from_key, split_account
 from interbank.v1 import operator_pb2, payment_pb2
 from nodes.core.models import ORDERED_BY_PAYER, Kind, Outcome, Reason
-from nodes.core.validation import format_payment_id
 from nodes.web.problems import invalid_request
 from orchestrator.console.diagram import make_diagram
 from orchestrator.console.pages import live, page, redirect, render
@@ -62,8 +61,8 @@ async def list_payments(
         return redirect(f"/payments/{search.q.lower()}")
     try:
         return page(request, "payments.html.j2", error="", **await _search(console, search))
-    except ClientError as error:
-        return page(request, "payments.html.j2", error=error.message, search=search, **_NAMES)
+    except (Unavailable, OutcomeUnknown) as error:
+        return page(request, "payments.html.j2", 503, error=error.message, search=search, **_NAMES)
 
 
 @router.get("/live")
@@ -79,7 +78,7 @@ async def watch_payments(
 
 
 async def _search(console: Console, search: Search) -> dict[str, Any]:
-    """Return the context of the table. A text may be both a name and a key, and then finds the payments of both."""
+    """Return the context of the table. A text that is both a name and a key finds the payments of both."""
     filters: dict[str, Any] = {
         "outcome": Outcome[search.outcome.upper()] if search.outcome else 0,
         "kind": Kind[search.kind.upper()] if search.kind else 0,
@@ -91,7 +90,7 @@ async def _search(console: Console, search: Search) -> dict[str, Any]:
     user, bank = split_account(search.q) or (fold_user(search.q), "")
     if fold_bank(search.q) in console.config.banks:
         user, bank = "", fold_bank(search.q)
-    conditions = []
+    conditions: list[dict[str, Any]] = []
     if not user or is_user_name(user):
         conditions.append({"user": user, "bank": bank or search.bank})
     with suppress(ValueError):
@@ -157,9 +156,8 @@ async def _describe(console: Console, session: Session, payment_id: str, of: str
         "payment_id": payment_id,
         "evidence": evidence,
         "payment": trace and trace.payment,
-        "original_id": trace and trace.reference.payer and format_payment_id(trace.reference.payment_id),
         "settled_window": trace
-        and trace.kind == Kind.SETTLEMENT
+        and Kind(trace.kind) is Kind.SETTLEMENT
         and int.from_bytes(trace.reference.payment_id[:8]),
         "others": [each.initiator for each in found if each is not evidence],
         "conclusion": conclude(evidence),
@@ -181,13 +179,13 @@ async def _get_own_payment(console: Console, session: Session, payment_id: str, 
     try:
         return await get(of)
     except NotFound:
-        if (payment := await get("")).kind in ORDERED_BY_PAYER:
+        if Kind((payment := await get("")).kind) in ORDERED_BY_PAYER:
             raise
         return payment
 
 
 def _restrict(found: list[Evidence], own: payment_pb2.Payment) -> list[Evidence]:
-    """Return only the evidence of ``own``, as the gateway shows it to the customer and without operators' notes."""
+    """Return only the evidence of ``own``, without operators' notes and without the details of errors."""
     identity = attrgetter("kind", "payer_account", "payee_account", "created_at")
     for evidence in found:
         if (trace := evidence.trace) and identity(trace.payment) == identity(own):

@@ -51,7 +51,7 @@ class _Options:
 
 def _limits(options: _Options) -> Lines:
     with bench_cluster(_BATCH, options.scratch) as cluster:
-        with _reconfigured(cluster) as (config, users):
+        with reconfigured(cluster) as (config, users):
             for bank in config["banks"].values():
                 bank["net_debit_cap"] = _NEVER_REACHED
             for user in users:
@@ -67,7 +67,7 @@ def _limits(options: _Options) -> Lines:
 def _watchers(options: _Options) -> Lines:
     names = [f"watcher-{number}" for number in range(options.watchers)]
     with bench_cluster(_BATCH, options.scratch) as cluster:
-        with _reconfigured(cluster) as (config, users):
+        with reconfigured(cluster) as (config, users):
             config["gateway"]["limits"] = {"max_concurrent_calls": len(names) + 256}
             users += [users[0] | {"name": name, "accounts": {}} for name in names]
         with ExitStack() as stack:
@@ -151,7 +151,7 @@ async def _authorize(cluster: ClusterHandle, count: int, deadline_s: float, fini
 
 
 @contextmanager
-def _reconfigured(cluster: ClusterHandle) -> Iterator[tuple[Any, Any]]:
+def reconfigured(cluster: ClusterHandle) -> Iterator[tuple[Any, Any]]:
     """Provide the contents of cluster.yaml and the users, and restart the cluster with the changes to them."""
     config_file, users_file = cluster.folder.config, cluster.config.users
     config, users = yaml.safe_load(config_file.read_text()), json.loads(users_file.read_text())

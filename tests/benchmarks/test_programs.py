@@ -68,3 +68,9 @@ def test_http_is_compared_with_grpc():
     titles, messages = run(sys.executable, "http_api", "")
     assert titles == ["HTTP", "gRPC", "ratio"]
     assert "money OK" in messages
+
+
+def test_every_screen_of_the_console_is_timed_and_left_open_beside_a_paying_client():
+    titles, messages = run(sys.executable, "console", "--payments 1000")
+    assert {"/overview as operator", "/payments/ID as payer-0", "batches of 1,024"} <= set(titles)
+    assert "money OK" in messages

@@ -250,6 +250,8 @@ ATTACKS: list[tuple[str, Callable[[AttackTarget], CallResult], Any]] = [
         for rpc in ("ListWindows", "GetWindow", "CloseWindow", "SettleWindow")
         for kind, name in ((CLIENT, "shell"), (BANK, "HDFC"))
     ),
+    ("a client searches", call("OperatorService/SearchPayments", CLIENT, "shell"), CODE.PERMISSION_DENIED),
+    ("a bank searches", call("OperatorService/SearchPayments", BANK, "HDFC"), CODE.PERMISSION_DENIED),
     ("a bank pays", call(PAY, BANK, "HDFC"), CODE.PERMISSION_DENIED),
     ("a bank logs in", call(LOGIN, BANK, "HDFC"), CODE.PERMISSION_DENIED),
     ("a bank commits at another", transact_as(BANK, "HDFC"), CODE.PERMISSION_DENIED),
