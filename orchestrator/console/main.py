@@ -69,6 +69,7 @@ async def _serve(options: ConsoleOptions, stop: asyncio.Event) -> None:
         demo_users = _demo_users(config)
         monitor, load = Monitor(config, files), DemoLoad(config, gateway, demo_users)
         app = create_app(Console(config, server, gateway, operator, demo_users, monitor, load))
+        app.state.stop = stop
         await first_to_end(server.serve(app, stop), monitor.run(), load.run())
 
 

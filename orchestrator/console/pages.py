@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from urllib.parse import urlencode, urlsplit
@@ -70,8 +71,8 @@ def live(request: Request, render_fragment: Callable[[], Awaitable[str]], interv
     """
 
     async def events() -> AsyncIterator[str]:
-        previous = None
-        while True:
+        previous, stop = None, request.app.state.stop
+        while not stop.is_set():  # the server waits for its responses to end
             try:
                 await request.state.session.confirm(request.app.state.console)
                 html = await render_fragment()
@@ -83,7 +84,8 @@ def live(request: Request, render_fragment: Callable[[], Awaitable[str]], interv
             else:
                 yield _event("current", "") + (_event("", html) if html != previous else "")
                 previous = html
-            await asyncio.sleep(interval_s)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(stop.wait(), interval_s)
 
     return StreamingResponse(events(), media_type="text/event-stream")
 

@@ -363,6 +363,13 @@ def test_a_crash_of_the_gateway_leaves_the_outcome_unknown_until_the_form_is_sen
     assert outcomes(api, "crash") == ["committed"]
 
 
+def test_the_console_stops_cleanly_while_a_page_is_open(cluster, open_page):
+    page = open_page(cluster, "eve", "/settlement")
+    expect(page.get_by_role("group", name="Positions")).to_be_visible()
+    cluster.run("restart", "console")
+    assert "Traceback" not in (cluster.folder / "logs/console.stderr").read_text()
+
+
 def test_a_page_says_when_it_has_lost_the_console_the_api_or_the_gateway(cluster, open_page, api):
     nodes, page = cluster.nodes(), open_page(cluster, "bob")
     page.route("**/account/live*", lambda route: route.abort())
