@@ -63,7 +63,7 @@ class RunningCluster:
             self.console_url = f"http://localhost:{self.ports['5080']}"
 
     def with_own_ports(self, text: str) -> str:
-        """Replace the default ports of the gateway, the API, the console and a receiver in an example with free ones."""
+        """Replace an example's ports of the gateway, the API, the console and a receiver with free ones."""
         return re.sub(r"\b(50052|5443|5080|8000)\b", lambda port: self.ports.get(port[0], port[0]), text)
 
     def __enter__(self) -> Self:

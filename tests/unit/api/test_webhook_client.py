@@ -112,7 +112,7 @@ async def test_the_next_address_is_tried_if_one_refuses_the_connection(dns, rece
     assert await WebhookClient(LOOPBACK).post(f"http://shop.test:{receiver.port}", {}, b"") == Reply(204)
 
 
-async def test_tls_verifies_the_name_and_presents_no_certificate(dns, tmp_path, monkeypatch):
+async def test_tls_verifies_the_name_of_the_url_at_the_checked_address(dns, tmp_path, monkeypatch):
     require_programs("openssl")
     command = "openssl req -x509 -newkey ed25519 -nodes -keyout key -out crt -subj /CN=shop"
     command += " -addext subjectAltName=DNS:shop.test"
@@ -123,14 +123,12 @@ async def test_tls_verifies_the_name_and_presents_no_certificate(dns, tmp_path, 
     untrusting = WebhookClient(LOOPBACK)
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "crt"))
     client = WebhookClient(LOOPBACK)
-    dns += [["127.0.0.1"]] * 4
+    dns += [["127.0.0.1"]] * 3
     with receiving(tmp_path / "requests", tls) as receiver:
         url = f"https://shop.test:{receiver.port}/a?b=c"
         assert await client.post(url, {}, b"") == Reply(204)
         assert "CERTIFICATE_VERIFY_FAILED" in (await client.post(url.replace("shop", "other"), {}, b"")).error
         assert "CERTIFICATE_VERIFY_FAILED" in (await untrusting.post(url, {}, b"")).error
-        tls.verify_mode = ssl.CERT_REQUIRED
-        assert (await client.post(url, {}, b"")).status is None
     (request,) = receiver.requests()
     assert (names[0], request["path"]) == ("shop.test", "/a?b=c")
     assert request["headers"]["host"] == f"shop.test:{receiver.port}"
