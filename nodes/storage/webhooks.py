@@ -130,7 +130,8 @@ class WebhookStore:
     async def enqueue(self, endpoint_id: str, deliveries: Iterable[Delivery], cursor: str | None = None) -> None:
         """Insert deliveries and, if given, set the endpoint's cursor. An event that exists already starts over."""
         restart = """ON CONFLICT (endpoint_id, event_id) DO UPDATE SET next_attempt_at = excluded.next_attempt_at,
-            payload = excluded.payload, attempts = excluded.attempts, first_attempt_at = excluded.first_attempt_at"""
+            payload = excluded.payload, attempts = excluded.attempts,
+            first_attempt_at = excluded.first_attempt_at"""
         advance = "UPDATE endpoint SET cursor = coalesce($2, cursor) WHERE id = $1", (endpoint_id, cursor)
         await self._run(*(_insert("delivery", astuple(each), restart) for each in deliveries), advance)
 
