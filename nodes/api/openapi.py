@@ -1,5 +1,6 @@
 """The OpenAPI document, with the errors that the API really sends, and the reference page made from it."""
 
+import html
 import re
 from importlib.resources import files
 from typing import Any
@@ -8,7 +9,7 @@ import jinja2
 from fastapi import FastAPI, Response
 from fastapi.openapi.utils import get_openapi
 from fastapi.responses import HTMLResponse, RedirectResponse
-from markupsafe import Markup, escape
+from markupsafe import Markup
 from pydantic.json_schema import models_json_schema
 
 from interbank import __version__
@@ -31,7 +32,7 @@ _KEY = {
     "name": KEY_HEADER,
     "in": "header",
     "required": True,
-    "description": "A UUID or any text, with or without quotes. It is the user's for ever, over gRPC too.",
+    "description": "A UUID or any text, with or without quotes. It never expires, and is shared with gRPC.",
     "schema": {"type": "string", "minLength": 1, "examples": ["order-1042"]},
 }
 _REPLAYED = {
@@ -109,4 +110,4 @@ def _describe(app: FastAPI) -> dict[str, Any]:
 
 def _prose(text: str) -> Markup:
     """Render the only Markdown that descriptions have: code spans."""
-    return Markup(re.sub(r"`+([^`]+)`+", r"<code>\1</code>", escape(text)))  # noqa: S704 - escaped
+    return Markup(re.sub(r"`+([^`]+)`+", r"<code>\1</code>", html.escape(text)))  # noqa: S704 - escaped

@@ -23,7 +23,7 @@ _QUOTED = re.compile(r'"((?:[^"\\]|\\["\\])*)"')
 """A string of RFC 9651, which is how the IETF's draft writes an idempotency key."""
 
 
-# Without FastAPI's dependencies and header parameters, each of which costs a tenth of the request's time.
+# The hot path does without FastAPI's dependencies and header parameters, which are slow.
 @router.post("/payments", tags=["Payments"], **IDEMPOTENT)
 async def create_payment(request: Request, body: schemas.PaymentRequest) -> Response:
     """Move money from an account of the caller, exactly once for each idempotency key."""
@@ -76,7 +76,8 @@ async def get_payment(
 @router.post("/refunds", tags=["Refunds"], **IDEMPOTENT)
 async def create_refund(request: Request, body: schemas.RefundRequest) -> Response:
     """Return all or a part of a payment or a capture to its payer. Only its payee may do this."""
-    fields = _fields(request, body) | {"original_id": _to_id(body.original_id, "original_id")}
+    fields = _fields(request, body)
+    fields["original_id"] = _to_id(body.original_id, "original_id")
     return await _submit(request, "Refund", pb.RefundRequest(**fields))
 
 

@@ -204,6 +204,11 @@ class _Protocol(HttpToolsProtocol):
         self._head_bytes = 0
         super().on_body(body)
 
+    def shutdown(self) -> None:
+        super().shutdown()
+        if self.cycle and self.cycle.response_started and not self.cycle.response_complete:
+            self.transport.abort()  # a stream of events would never drain
+
     def send_400_response(self, msg: str) -> None:  # noqa: ARG002
         self._refuse(Problem(400, "invalid_request", "the request is not valid HTTP/1.1"))
 

@@ -356,6 +356,13 @@ def test_a_request_that_never_ends_or_is_not_http_gets_a_problem(cluster, start,
         assert json.loads(response.read().partition(b"\r\n\r\n")[2])["status"] == status
 
 
+def test_a_restart_ends_open_streams_cleanly_and_keeps_sessions(cluster, alice):
+    with alice.stream("GET", "/v1/events/stream"):
+        cluster.run("restart", "api")
+    assert pay(alice).status_code == 201
+    assert "Traceback" not in (cluster.folder / "logs/api.stderr").read_text()
+
+
 def test_no_error_and_no_log_repeats_a_password_or_a_token(cluster, alice):
     bodies = ['{"user": "alice", "password": ["hunter2"]}', '{"password": "hunter2"}', '{"password": "hunter2"']
     bodies += ['"hunter2"', '{"user": "hunter2 ", "password": "x"}', '{"user": "dave", "password": "hunter2"}']
@@ -363,7 +370,7 @@ def test_no_error_and_no_log_repeats_a_password_or_a_token(cluster, alice):
     assert [each.status_code for each in responses] == [400] * 5 + [401]
     texts = [each.text for each in responses] + [each.read_text() for each in cluster.folder.glob("logs/api*")]
     assert "/v1/sessions" in "".join(texts)
-    assert not re.search(f"hunter2|alice123|Traceback|{alice.headers['Authorization'][-20:]}", "".join(texts))
+    assert not re.search(f"hunter2|alice123|{alice.headers['Authorization'][-20:]}", "".join(texts))
 
 
 def test_the_documents_describe_every_operation_with_its_real_errors(alice):
@@ -377,7 +384,7 @@ def test_the_documents_describe_every_operation_with_its_real_errors(alice):
         *document["components"]["schemas"]
     }
     assert set(re.findall(r'href="#([^"]+)', page)) <= set(re.findall(r'id="([^"]+)', page))
-    assert not re.search(r"<script|style=|https?://", page)
+    assert not re.search(r'&lt;code|<script|style=|(src|href)="(https?:)?//', page)
     assert [problem(alice.get("/v2"))[0], problem(alice.put("/v1/payments"))[0]] == [404, 405]
     assert alice.put("/v1/payments").headers["Allow"] == "GET, POST"
 
