@@ -15,7 +15,7 @@ import httpx
 import psutil
 
 from orchestrator.chaos.bench import BenchLoad, bench_cluster
-from orchestrator.chaos.harness.cluster import ClusterHandle
+from orchestrator.chaos.harness.cluster import ClusterHandle, poll
 from orchestrator.chaos.harness.generator import CallStyle
 from orchestrator.config.ports import reserve_port
 from orchestrator.ops.admin_client import connect_gateway
@@ -60,7 +60,7 @@ def _time_pages(browsers: Browsers, payment_id: str, rounds: int) -> Iterator[li
     ]
     for user, path in pages:
         responses = [browsers[user].get(path).raise_for_status() for _ in range(rounds)]
-        fragments = re.findall(r'hx-get="([^"]+)" hx-trigger="load"', responses[0].text)
+        fragments = re.findall(r'hx-get="([^"]+)" hx-trigger="load', responses[0].text)
         pages += [(user, html.unescape(each)) for each in fragments]
         times_ms = [each.elapsed.total_seconds() * 1000 for each in responses]
         verdict = judge(max(times_ms), _PAGE_TARGET_MS, is_maximum=True)
@@ -135,6 +135,7 @@ def main(payments: int, rounds: int, slice_s: float, scratch: Path) -> None:
         with connect_gateway(cluster.config) as operator, cluster.connect(_CUSTOMER) as payer:
             operator.close_window(1, "benchmark")
             payment_id = payer.pay(f"{_CUSTOMER}@BANK01", "payee-0@BANK02", "1.00", "INR").payment_id
+        poll(lambda: cluster.nodes()["console"]["is_ready"], 60)
         browsers = {}
         for user in (_OPERATOR, _AUDITOR, _CUSTOMER):
             browser = httpx.Client(base_url=f"http://{address}", timeout=60, trust_env=False)
