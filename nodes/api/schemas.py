@@ -34,6 +34,9 @@ class JsonRoute(APIRoute):
         handle = super().get_route_handler()
 
         async def check_and_handle(request: Request) -> Response:
+            # Ignoring `?amount_minor=10` would refund or capture everything.
+            if request.scope["query_string"] and request.method in ("POST", "PATCH"):
+                raise invalid_request(("query", "must be empty: send the fields as JSON in the body"))
             if body := await request.body():
                 _check_json(body, request.headers.get("content-type", ""))
             return await handle(request)

@@ -147,7 +147,7 @@ class WebServer:
             status = message.get("status", status)
             await send(message)
 
-        problem = self._check_origin(scope)
+        problem = self._check_headers(scope)
         try:
             await (problem.to_response() if problem else app)(scope, _limited(receive), send_and_note)
         finally:
@@ -163,8 +163,8 @@ class WebServer:
         status = MessageToDict(process_status(self._name, self.tls, self.watch))
         return status | {"is_ready": True, "instance": self._options.instance}
 
-    def _check_origin(self, scope: Scope) -> Problem | None:
-        """Refuse DNS rebinding, and requests that a page of another origin makes."""
+    def _check_headers(self, scope: Scope) -> Problem | None:
+        """Refuse DNS rebinding, requests that a page of another origin makes, and changes of protocol."""
         headers = Headers(scope=scope)
         host = headers.get("host", "").lower()
         name = host[1:].partition("]")[0] if host.startswith("[") else host.partition(":")[0]
@@ -172,6 +172,9 @@ class WebServer:
             return Problem(421, "unknown_host", "the Host header must name this server, as cluster.yaml does")
         if headers.get("origin", own := f"{scope['scheme']}://{host}").lower() != own:
             return Problem(403, "foreign_origin", "requests from other origins are not allowed")
+        if "upgrade" in headers:  # the parser has skipped the body, and a capture without one takes everything
+            detail = "send the request as HTTP/1.1, without the header Upgrade"
+            return Problem(400, "invalid_request", detail, headers={"Connection": "close"})
         return None
 
 

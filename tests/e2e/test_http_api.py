@@ -338,6 +338,23 @@ def test_a_request_is_refused_for_its_headers_or_its_size(alice, headers, memo, 
 
 
 @pytest.mark.parametrize(
+    "options",
+    [
+        {"params": {"amount_minor": "10"}},
+        {"json": {"amount_minor": "10"}, "headers": {"Connection": "Upgrade", "Upgrade": "h2c"}},
+    ],
+    ids=["query", "upgrade"],
+)
+def test_a_capture_whose_amount_would_be_overlooked_takes_nothing(alice, bob, options):
+    key = {"Idempotency-Key": f"overlooked-{len(options)}"}
+    path = f"/v1/authorizations/{alice.post('/v1/authorizations', json=PAYMENT, headers=key).json()['id']}"
+    assert (
+        problem(bob.post(f"{path}/capture", **options | {"headers": key | options.get("headers", {})}))[0] == 400
+    )
+    assert bob.post(f"{path}/void", headers=key).status_code == 201
+
+
+@pytest.mark.parametrize(
     ("start", "status"),
     [
         (b"GET /", 431),
