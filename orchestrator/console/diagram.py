@@ -65,6 +65,8 @@ def _faults(
 ) -> list[TimelineEvent]:
     """Return the beginnings and ends of the outages that overlap the payment."""
     events = [each for each in evidence.node_events if _lifeline(each.node, lifelines) in lifelines]
+    events = [_when_serving(each, events, records) if each.step is Step.RESTARTED else each for each in events]
+    events.sort(key=attrgetter("at_us"))
     first_us, last_us = records[0].at_us, float(records[-1].at_us)
     newest = {each.node: each.step for each in records}
     if Step.HELD in newest.values() or newest.get(GATEWAY) is not Step.DECIDED:
@@ -87,6 +89,16 @@ def _faults(
         if event.step in _ENDED_BY:
             outages[event.node, event.step] = event
     return list(dict.fromkeys([*shown, *outages.values()]))
+
+
+def _when_serving(
+    start: TimelineEvent, node_events: Sequence[TimelineEvent], records: Sequence[TimelineEvent]
+) -> TimelineEvent:
+    """Move a restart to the first sign that the process serves, because it is down until then."""
+    signs = [each for each in node_events if each.node == start.node and each.text.startswith("ready")]
+    signs += [each for each in records if each.node == start.node]
+    later_us = (each.at_us - 1 for each in signs if each.at_us > start.at_us)
+    return start._replace(at_us=min(later_us, default=start.at_us))
 
 
 def _lifeline(process: str, lifelines: Collection[str]) -> str:
@@ -116,7 +128,7 @@ def _rows(  # noqa: PLR0911 - one case for each step
         case Step.DECIDED if payment.outcome == OUTCOME_COMMITTED:
             return [Row(node, "decision: commit", "green", event=event), Row(node, "committed", "green", _CLIENT)]
         case Step.DECIDED:
-            cause = "timeout" if payment.reason == Reason.BANK_UNAVAILABLE else "decision"
+            cause = "timeout" if Reason(payment.reason) is Reason.BANK_UNAVAILABLE else "decision"
             return [Row(node, f"{cause}: abort", "red", event=event), Row(node, "declined", "red", _CLIENT)]
         case Step.POSTED:
             return [Row(GATEWAY, "commit", "green", node), Row(node, "posted", "green", event=event)]

@@ -1,6 +1,7 @@
 """Responses: whole pages, fragments for htmx, and streams that keep a part of a page current."""
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -30,8 +31,13 @@ def _format_time(
     return at.astimezone(ZoneInfo(context["config"].time_zone)).strftime(form)
 
 
+def _to_sentence(message: str) -> str:
+    """Capitalize a message, and write the name of a field at its start as words."""
+    return re.sub(r"^\w+:|^\w", lambda start: start[0].replace("_", " ").capitalize(), message)
+
+
 _TEMPLATES = template_environment(Path(__file__).parent / "templates")
-_TEMPLATES.filters.update(money=format_money, time=_format_time, reason=describe_reason)
+_TEMPLATES.filters.update(money=format_money, time=_format_time, reason=describe_reason, sentence=_to_sentence)
 
 
 def render(request: Request, template: str, **context: object) -> str:

@@ -8,23 +8,37 @@ from orchestrator.ops.explain import Evidence, Step, TimelineEvent
 from tests.unit.orchestrator.ops.test_explain import HELD, POSTED, bank, trace
 
 CRASHED, RESTARTED, PAUSED, RESUMED = Step.CRASHED, Step.RESTARTED, Step.PAUSED, Step.RESUMED
+READY = Step.OTHER
 
 
 @pytest.mark.parametrize(
     ("state", "faults", "labels", "outages"),
     [
-        (POSTED, [(1, "HDFC", CRASHED), (2, "HDFC", RESTARTED), (20, "HDFC", CRASHED)], [], []),
+        (
+            POSTED,
+            [(1, "HDFC", CRASHED), (2, "HDFC", RESTARTED), (3, "HDFC", READY), (20, "HDFC", CRASHED)],
+            [],
+            [],
+        ),
+        (
+            POSTED,
+            [(1, "HDFC", CRASHED), (2, "HDFC", RESTARTED), (12, "HDFC", READY)],
+            ["HDFC: crashed", "HDFC: restarted"],
+            ["HDFC"],
+        ),
         (POSTED, [(11, "SBI", CRASHED)], [], []),
         (POSTED, [(1, "HDFC", PAUSED), (11, "HDFC", RESUMED)], ["HDFC: paused", "HDFC: resumed"], ["HDFC"]),
         (HELD, [(20, "HDFC", CRASHED)], ["HDFC: crashed"], ["HDFC"]),
         (POSTED, [(11, "gateway-2", CRASHED)], ["gateway: gateway-2 crashed"], []),
     ],
-    ids=["before and after", "another bank", "begun earlier", "still in doubt", "a replica"],
+    ids=["before and after", "still starting", "another bank", "begun earlier", "still in doubt", "a replica"],
 )
 def test_only_the_outages_during_a_payment_are_drawn(state, faults, labels, outages):
     """The payment lasts from second 10 to second 13."""
-    events = [TimelineEvent(second * 1_000_000, node, "", step) for second, node, step in faults]
+    events = [
+        TimelineEvent(second * 1_000_000, node, "ready" * (step is READY), step) for second, node, step in faults
+    ]
     banks = [bank("HDFC", state, at_us=13_000_000)]
     diagram = make_diagram(Evidence(trace=trace(Outcome.COMMITTED), banks=banks, node_events=events))
-    assert [f"{row.node}: {row.label}" for row in diagram.rows if row.event in events] == labels
+    assert [f"{row.node}: {row.label}" for row in diagram.rows if row.color in ("fault", "violet")] == labels
     assert [node for kind, node, *_ in diagram.bars if kind == "outage"] == outages
