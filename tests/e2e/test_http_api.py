@@ -383,8 +383,9 @@ def test_a_restart_ends_open_streams_cleanly_and_keeps_sessions(cluster, alice):
 def test_no_error_and_no_log_repeats_a_password_or_a_token(cluster, alice):
     bodies = ['{"user": "alice", "password": ["hunter2"]}', '{"password": "hunter2"}', '{"password": "hunter2"']
     bodies += ['"hunter2"', '{"user": "hunter2 ", "password": "x"}', '{"user": "dave", "password": "hunter2"}']
-    responses = [alice.post("/v1/sessions?password=hunter2", content=each, headers=JSON) for each in bodies]
-    assert [each.status_code for each in responses] == [400] * 5 + [401]
+    responses = [alice.post("/v1/sessions", content=each, headers=JSON) for each in bodies]
+    responses.append(alice.post("/v1/sessions?password=hunter2"))
+    assert [each.status_code for each in responses] == [400] * 5 + [401, 400]
     texts = [each.text for each in responses] + [each.read_text() for each in cluster.folder.glob("logs/api*")]
     assert "/v1/sessions" in "".join(texts)
     assert not re.search(f"hunter2|alice123|{alice.headers['Authorization'][-20:]}", "".join(texts))
