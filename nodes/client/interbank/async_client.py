@@ -231,12 +231,14 @@ class AsyncClient:
         amount_minor: int | None = None,
         idempotency_key: UUID | str | None = None,
         memo: str = "",
+        end_to_end_id: str = "",
         timeout: float | None = PAY_TIMEOUT_S,
     ) -> PaymentResult:
         """Make a payment and return its outcome, like `Client.pay`."""
         request = PaymentRequest.create(
-            payer, payee, amount, currency, amount_minor=amount_minor, idempotency_key=idempotency_key, memo=memo
-        )
+            payer, payee, amount, currency, amount_minor=amount_minor, idempotency_key=idempotency_key, memo=memo,
+            end_to_end_id=end_to_end_id,
+        )  # fmt: skip
         is_sampled = any(traceparent.endswith("1") for _, traceparent in trace_metadata())
         send = self._send_alone if is_sampled else self.send
         return unwrap(await self._settle(send, request, seconds(timeout), self._credentials[0]))

@@ -160,6 +160,7 @@ class Client(Connection):
         amount_minor: int | None = None,
         idempotency_key: UUID | str | None = None,
         memo: str = "",
+        end_to_end_id: str = "",
         timeout: float | None = PAY_TIMEOUT_S,
     ) -> PaymentResult:
         """Make a payment, and return its outcome: committed, or declined with a reason.
@@ -169,8 +170,9 @@ class Client(Connection):
         ``may_have_moved``, call again with the same ``idempotency_key``, or the error's ``payment_id`` as the key.
         """
         request = PaymentRequest.create(
-            payer, payee, amount, currency, amount_minor=amount_minor, idempotency_key=idempotency_key, memo=memo
-        )
+            payer, payee, amount, currency, amount_minor=amount_minor, idempotency_key=idempotency_key, memo=memo,
+            end_to_end_id=end_to_end_id,
+        )  # fmt: skip
         return unwrap(self._settle(self._send_all, [request], timeout, self._session.user)[0])
 
     def pay_many(

@@ -99,6 +99,7 @@ class PaymentRequest(_Amount):
     amount_minor: int
     currency: str
     memo: str = ""
+    end_to_end_id: str = ""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "payment_id", parse_key(self.payment_id))
@@ -114,12 +115,14 @@ class PaymentRequest(_Amount):
         amount_minor: int | None = None,
         idempotency_key: UUID | str | None = None,
         memo: str = "",
+        end_to_end_id: str = "",
     ) -> Self:
         """Describe a payment between two accounts, written ``user@BANK``. Raises `InvalidArgument`.
 
         Give either ``amount`` as a Decimal or text ("1000.00"), or ``amount_minor`` in minor units (100_000).
         ``currency`` is an ISO 4217 code. ``idempotency_key`` is a UUID or any text, such as "order-1042": the user
         pays once for each key, however often it is sent. Without one, every request is a new payment.
+        ``end_to_end_id`` is a reference of up to 35 characters for the payee, which need not be unique.
         """
         payment_id = new_payment_id() if idempotency_key is None else parse_key(idempotency_key)
         try:
@@ -128,7 +131,8 @@ class PaymentRequest(_Amount):
                 _parse("payer_account", normalize_account, payer),
                 _parse("payee_account", normalize_account, payee),
             )
-            return cls(payment_id, *accounts, _to_minor(amount, amount_minor, currency), currency, memo)
+            amount_minor = _to_minor(amount, amount_minor, currency)
+            return cls(payment_id, *accounts, amount_minor, currency, memo, end_to_end_id)
         except InvalidArgument as error:
             raise error.for_payment(payment_id) from None
 
@@ -144,6 +148,7 @@ class PaymentRequest(_Amount):
                 amount_minor=self.amount_minor,
                 currency=self.currency,
                 memo=self.memo,
+                end_to_end_id=self.end_to_end_id,
             )
         except (TypeError, ValueError) as error:
             raise InvalidArgument(f"the payment cannot be encoded: {error}") from error
@@ -261,6 +266,7 @@ class PaymentView(_Amount):
     """Of an authorization."""
     released_minor: int = 0
     """Of a capture: the part of the authorization that it did not take."""
+    end_to_end_id: str = ""
     # The rest changes over time. Only `Client.payment` sets it all; the history lacks the ids.
     refunded_minor: int = 0
     authorization_state: str = ""
@@ -289,6 +295,7 @@ class PaymentView(_Amount):
             original_id=payment.original_id,
             expires_at=payment.expires_at.ToDatetime(UTC) if payment.HasField("expires_at") else None,
             released_minor=payment.released_minor,
+            end_to_end_id=payment.end_to_end_id,
             refunded_minor=payment.refunded_minor,
             authorization_state=_STATES.get(payment.authorization_state, ""),
             captured_minor=payment.captured_minor,
@@ -307,11 +314,13 @@ class PaymentView(_Amount):
 
         So by default an authorization or a refund with the key and the amount of an order does not fulfill it.
         A payment without a memo matches any memo, because a gateway recovered from the banks' ledgers has none.
+        The same holds for the end-to-end id.
         """
         if self.kind != kind:
             return False
-        names = [field.name for field in fields(request)]
-        return all(getattr(self, name) == getattr(request, name) for name in names if name != "memo" or self.memo)
+        lost = [name for name in ("memo", "end_to_end_id") if not getattr(self, name)]
+        names = [field.name for field in fields(request) if field.name not in lost]
+        return all(getattr(self, name) == getattr(request, name) for name in names)
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,7 +35,7 @@ IN_FLIGHT_MAX_S = 300.0
 
 _LOCK_TIMEOUT_S = 10.0
 _VFS_WRITE_BYTES_MAX = 64 * 1024
-_SCHEMA_VERSION = 3
+_SCHEMA_VERSION = 4
 _SCHEMA = """
 CREATE TABLE item (
     number INTEGER PRIMARY KEY,
@@ -56,7 +56,9 @@ CREATE TABLE item (
 CREATE INDEX item_waiting ON item (user, number) WHERE state <= 2;
 CREATE INDEX item_unacknowledged ON item (user, saved_at) WHERE is_acknowledged = 0;
 """
-_COLUMNS = "user, state, reason, saved_at, payment_id, payer_account, payee_account, amount_minor, currency, memo"
+_UPGRADE = "ALTER TABLE item ADD COLUMN end_to_end_id TEXT NOT NULL DEFAULT ''"
+"""From version 3, which `_SCHEMA` creates, to version 4."""
+_COLUMNS = ", ".join(["user, state, reason, saved_at", *(field.name for field in fields(PaymentRequest))])
 _ONE = "WHERE user = ? AND payment_id = ?"
 
 
@@ -141,7 +143,7 @@ class Outbox:
                 return known
             failpoint("client.outbox.before-save")
             connection.execute(
-                f"INSERT INTO item ({_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",  # noqa: S608 - a constant
+                f"INSERT INTO item ({_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",  # noqa: S608 - a constant
                 (user, int(item.state), item.reason, item.saved_at, *astuple(request)),
             )
             failpoint("client.outbox.after-save")
@@ -334,10 +336,10 @@ def _connect(path: Path) -> apsw.Connection:
 
 
 def _initialize(connection: apsw.Connection, path: Path) -> None:
-    """Take the exclusive lock, make commits durable, and create the schema in a new file."""
+    """Take the exclusive lock, make commits durable, and create or upgrade the schema."""
     connection.pragma("locking_mode", "EXCLUSIVE")
     version = connection.pragma("user_version")
-    if version not in (0, _SCHEMA_VERSION):
+    if version not in (0, 3, _SCHEMA_VERSION):
         raise OutboxError(
             f"the outbox {path} has schema version {version}, and this program needs {_SCHEMA_VERSION}:"
             " send its payments with the version that wrote it, then move it away"
@@ -347,8 +349,9 @@ def _initialize(connection: apsw.Connection, path: Path) -> None:
     connection.pragma("synchronous", "FULL")
     connection.execute("BEGIN EXCLUSIVE")
     _rewrite_wal(connection)
-    if connection.pragma("user_version") == 0:  # read again, now under the exclusive lock
-        connection.execute(_SCHEMA)
+    version = connection.pragma("user_version")  # read again, now under the exclusive lock
+    if version < _SCHEMA_VERSION:
+        connection.execute(_UPGRADE if version else _SCHEMA + _UPGRADE)
         connection.pragma("user_version", _SCHEMA_VERSION)
     connection.execute("COMMIT")
     connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)

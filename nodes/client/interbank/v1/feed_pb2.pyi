@@ -232,11 +232,16 @@ class GetStatementsResponse(google.protobuf.message.Message):
     OPENING_MINOR_FIELD_NUMBER: builtins.int
     MOVEMENTS_FIELD_NUMBER: builtins.int
     CLOSING_MINOR_FIELD_NUMBER: builtins.int
+    IBAN_FIELD_NUMBER: builtins.int
+    BIC_FIELD_NUMBER: builtins.int
     account: builtins.str
     currency: builtins.str
     time_zone: builtins.str
     opening_minor: builtins.int
     closing_minor: builtins.int
+    iban: builtins.str
+    """The account's IBAN and its bank's BIC. Each is empty if there is none."""
+    bic: builtins.str
     @property
     def start(self) -> google.protobuf.timestamp_pb2.Timestamp:
         """The period of the whole statement. The start is inclusive, and the end exclusive."""
@@ -258,9 +263,11 @@ class GetStatementsResponse(google.protobuf.message.Message):
         opening_minor: builtins.int = ...,
         movements: collections.abc.Iterable[Global___Movement] | None = ...,
         closing_minor: builtins.int = ...,
+        iban: builtins.str = ...,
+        bic: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["end", b"end", "start", b"start"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "closing_minor", b"closing_minor", "currency", b"currency", "end", b"end", "movements", b"movements", "opening_minor", b"opening_minor", "start", b"start", "time_zone", b"time_zone"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "bic", b"bic", "closing_minor", b"closing_minor", "currency", b"currency", "end", b"end", "iban", b"iban", "movements", b"movements", "opening_minor", b"opening_minor", "start", b"start", "time_zone", b"time_zone"]) -> None: ...
 
 Global___GetStatementsResponse: typing_extensions.TypeAlias = GetStatementsResponse
 

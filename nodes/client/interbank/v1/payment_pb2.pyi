@@ -433,6 +433,7 @@ class PayRequest(google.protobuf.message.Message):
     AMOUNT_MINOR_FIELD_NUMBER: builtins.int
     CURRENCY_FIELD_NUMBER: builtins.int
     MEMO_FIELD_NUMBER: builtins.int
+    END_TO_END_ID_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     """The idempotency key: a UUID, in lower case with hyphens, that the client generates and
     stores before the first attempt. It is scoped to the user and never expires. Version 7
@@ -448,6 +449,10 @@ class PayRequest(google.protobuf.message.Message):
     """ISO 4217, in either case."""
     memo: builtins.str
     """Up to 140 characters, on one line."""
+    end_to_end_id: builtins.str
+    """The payer's reference, which the payee also sees (EndToEndId in ISO 20022). Up to 35
+    characters, on one line. It is optional, and need not be unique.
+    """
     def __init__(
         self,
         *,
@@ -457,8 +462,9 @@ class PayRequest(google.protobuf.message.Message):
         amount_minor: builtins.int = ...,
         currency: builtins.str = ...,
         memo: builtins.str = ...,
+        end_to_end_id: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "currency", b"currency", "memo", b"memo", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "currency", b"currency", "end_to_end_id", b"end_to_end_id", "memo", b"memo", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id"]) -> None: ...
 
 Global___PayRequest: typing_extensions.TypeAlias = PayRequest
 
@@ -907,6 +913,7 @@ class Payment(google.protobuf.message.Message):
     ORIGINAL_ID_FIELD_NUMBER: builtins.int
     EXPIRES_AT_FIELD_NUMBER: builtins.int
     RELEASED_MINOR_FIELD_NUMBER: builtins.int
+    END_TO_END_ID_FIELD_NUMBER: builtins.int
     REFUNDED_MINOR_FIELD_NUMBER: builtins.int
     AUTHORIZATION_STATE_FIELD_NUMBER: builtins.int
     CAPTURED_MINOR_FIELD_NUMBER: builtins.int
@@ -926,6 +933,8 @@ class Payment(google.protobuf.message.Message):
     """For a refund, capture, void or expiry: the payment_id of the transaction that it refers to."""
     released_minor: builtins.int
     """For a capture: the part of the authorization that it released."""
+    end_to_end_id: builtins.str
+    """For a payment: as in PayRequest."""
     refunded_minor: builtins.int
     """The remaining fields change over time. Only GetPayment and ListPayments set them.
 
@@ -970,6 +979,7 @@ class Payment(google.protobuf.message.Message):
         original_id: builtins.str = ...,
         expires_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         released_minor: builtins.int = ...,
+        end_to_end_id: builtins.str = ...,
         refunded_minor: builtins.int = ...,
         authorization_state: Global___AuthorizationState.ValueType = ...,
         captured_minor: builtins.int = ...,
@@ -977,7 +987,7 @@ class Payment(google.protobuf.message.Message):
         ended_by_id: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["created_at", b"created_at", "decided_at", b"decided_at", "expires_at", b"expires_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "authorization_state", b"authorization_state", "captured_minor", b"captured_minor", "created_at", b"created_at", "currency", b"currency", "decided_at", b"decided_at", "direction", b"direction", "ended_by_id", b"ended_by_id", "expires_at", b"expires_at", "kind", b"kind", "memo", b"memo", "original_id", b"original_id", "outcome", b"outcome", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id", "reason", b"reason", "refund_ids", b"refund_ids", "refunded_minor", b"refunded_minor", "released_minor", b"released_minor"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "authorization_state", b"authorization_state", "captured_minor", b"captured_minor", "created_at", b"created_at", "currency", b"currency", "decided_at", b"decided_at", "direction", b"direction", "end_to_end_id", b"end_to_end_id", "ended_by_id", b"ended_by_id", "expires_at", b"expires_at", "kind", b"kind", "memo", b"memo", "original_id", b"original_id", "outcome", b"outcome", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id", "reason", b"reason", "refund_ids", b"refund_ids", "refunded_minor", b"refunded_minor", "released_minor", b"released_minor"]) -> None: ...
 
 Global___Payment: typing_extensions.TypeAlias = Payment
 
