@@ -1,19 +1,16 @@
 """The caller of the current request, on whose behalf the gateway is called."""
 
 import ssl
-from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import lru_cache
 from typing import Annotated
-from urllib.parse import quote
 
 from fastapi import Depends, Request
 
 from interbank.connection import CALL_TIMEOUT_S
 from interbank.v1 import access_pb2, payment_pb2
 from nodes.rpc.context import FORWARDED_FOR_KEY, select_traceparent
-from nodes.security.tls import FORWARDED_CERTIFICATE_KEY
-from nodes.web.gateway import Gateway, Stubs
+from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, encode_forwarded_certificate
+from nodes.web.gateway import Gateway
 from nodes.web.problems import Problem
 
 _TOKEN_MAX = 4096
@@ -23,7 +20,8 @@ class Caller:
     """Pass ``metadata`` with every call: without it, the gateway would see this node instead of its caller."""
 
     def __init__(self, request: Request) -> None:
-        self._gateway: Gateway = request.app.state.gateway
+        gateway: Gateway = request.app.state.gateway
+        self.connect = gateway.connect
         self.metadata: tuple[tuple[str, str], ...] = (
             (FORWARDED_CERTIFICATE_KEY, _encode_certificate(request.state.client_certificate)),
             (FORWARDED_FOR_KEY, request.client.host if request.client else ""),
@@ -32,12 +30,6 @@ class Caller:
         scheme, _, token = request.headers.get("authorization", "").partition(" ")
         if scheme.lower() == "bearer" and token.isascii() and token.isprintable() and len(token) <= _TOKEN_MAX:
             self.metadata += (("authorization", f"Bearer {token}"),)
-
-    @contextmanager
-    def connect(self) -> Iterator[Stubs]:
-        """Like `Gateway.connect`."""
-        with self._gateway.connect() as stubs:
-            yield stubs
 
 
 async def _current_caller(request: Request) -> Caller:
@@ -62,4 +54,4 @@ CurrentCustomer = Annotated[str, Depends(_current_customer)]
 
 @lru_cache(maxsize=4096)
 def _encode_certificate(der: bytes) -> str:
-    return f'Cert="{quote(ssl.DER_cert_to_PEM_cert(der))}"'
+    return encode_forwarded_certificate(ssl.DER_cert_to_PEM_cert(der).encode())

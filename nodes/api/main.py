@@ -6,7 +6,6 @@ import sys
 from contextlib import aclosing
 from dataclasses import dataclass
 from http import HTTPMethod, HTTPStatus
-from pathlib import Path
 from typing import Any
 
 import click
@@ -19,8 +18,7 @@ from nodes.api import accounts, payments, webhooks
 from nodes.api.openapi import add_documentation
 from nodes.api.webhook_client import WebhookClient
 from nodes.api.webhook_sender import Sender
-from nodes.common.location import Location, PostgresLocation, parse_database
-from nodes.common.process import FILE, exit_with_parent, run_node
+from nodes.common.process import DatabaseOptions, database_options, exit_with_parent, run_node
 from nodes.storage.webhooks import WebhookStore
 from nodes.web.gateway import Gateway
 from nodes.web.problems import EXPECTED_ERRORS, to_problem
@@ -37,27 +35,15 @@ _GRPC_NAME = re.compile(r"^after(?=:)|\b(next_)?page_token\b|\bduration(?= diffe
 
 
 @dataclass(frozen=True, kw_only=True)
-class ApiOptions(WebOptions):
+class ApiOptions(WebOptions, DatabaseOptions):
     """The values of the command line."""
 
-    database: str | Path
-    database_password_file: Path | None
-    cluster_id: str
     webhook_allow: tuple[str, ...]
-
-    @property
-    def location(self) -> Location:
-        """Where the webhook endpoints are stored."""
-        if isinstance(self.database, Path):
-            return self.database
-        return PostgresLocation(self.database, self.cluster_id, self.database_password_file, False)
 
 
 @click.command()
 @web_options
-@click.option("--database", type=parse_database, metavar="FILE|URL", required=True, help="The store of webhooks.")
-@click.option("--database-password-file", type=FILE, help="PostgreSQL password. Default: PGPASSWORD.")
-@click.option("--cluster-id", default="", help="Recorded in a PostgreSQL database, which refuses any other.")
+@database_options("The store of webhooks.")
 @click.option(
     "--webhook-allow", multiple=True, metavar="CIDR", help="A private network that webhooks may reach. Repeatable."
 )

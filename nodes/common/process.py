@@ -27,7 +27,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import ip_address
 from pathlib import Path
-from typing import NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import click
 import uvloop
@@ -53,7 +53,7 @@ _CALLS_PER_COLLECTION = 100
 _CALLS_PER_FULL_COLLECTION = 100_000
 _calls = itertools.count(1)
 
-Command = TypeVar("Command", bound=Callable[..., object])
+_Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 
 def parse_duration(text: str) -> float:
@@ -79,25 +79,49 @@ FILE = click.Path(path_type=Path, readable=False)
 
 
 @dataclass(frozen=True, kw_only=True)
-class NodeOptions:
-    """The values of `node_options`. Each node subclasses this with the values of its own options."""
+class ProcessOptions:
+    """The values of `process_options`, which every server has."""
 
     listen: str
-    advertise: str | None
-    monitoring: str | None
-    database: str | Path
-    database_password_file: Path | None
-    require_standby: bool
-    cluster_id: str
-    lease_duration: float
     ca: Path
     certificate: Path
     key: Path
     revoked: Path | None
     log: Path
-    audit: Path
     instance: str
     lifeline_fd: int | None
+
+    @property
+    def tls_files(self) -> TlsFiles:
+        """The certificate files of the process."""
+        return TlsFiles(self.ca, self.certificate, self.key, self.revoked)
+
+
+@dataclass(frozen=True, kw_only=True)
+class DatabaseOptions:
+    """The values of `database_options`. Only `node_options` has a flag for ``require_standby``."""
+
+    database: str | Path
+    database_password_file: Path | None
+    cluster_id: str
+    require_standby: bool = False
+
+    @property
+    def location(self) -> Location:
+        """Where the process keeps its data."""
+        if isinstance(self.database, Path):
+            return self.database
+        return PostgresLocation(self.database, self.cluster_id, self.database_password_file, self.require_standby)
+
+
+@dataclass(frozen=True, kw_only=True)
+class NodeOptions(ProcessOptions, DatabaseOptions):
+    """The values of `node_options`. Each node subclasses this with the values of its own options."""
+
+    advertise: str | None
+    monitoring: str | None
+    lease_duration: float
+    audit: Path
     failpoints: Path | None
 
     def require_reachable(self, caller: str, what: str) -> None:
@@ -109,21 +133,43 @@ class NodeOptions:
                     f" give the host:port at which this {what} can be reached"
                 )
 
-    @property
-    def location(self) -> Location:
-        """Where the node keeps its data."""
-        if isinstance(self.database, Path):
-            return self.database
-        return PostgresLocation(self.database, self.cluster_id, self.database_password_file, self.require_standby)
 
-    @property
-    def tls_files(self) -> TlsFiles:
-        """The node's certificate files."""
-        return TlsFiles(self.ca, self.certificate, self.key, self.revoked)
+def combine_options(*options: _Decorator) -> _Decorator:
+    """Return a decorator that adds ``options`` to a click command, in this order."""
+
+    def add_options(command: Callable[..., Any]) -> Callable[..., Any]:
+        for option in reversed(options):
+            command = option(command)
+        return command
+
+    return add_options
 
 
-_NODE_OPTIONS = (
+def database_options(description: str) -> _Decorator:
+    """Return the options that locate a database. ``description`` is the help of --database."""
+    return combine_options(
+        click.option("--database", type=parse_database, metavar="FILE|URL", required=True, help=description),
+        click.option("--database-password-file", type=FILE, help="PostgreSQL password. Default: PGPASSWORD."),
+        click.option(
+            "--cluster-id", default="", help="Recorded in a PostgreSQL database, which refuses any other."
+        ),
+    )
+
+
+process_options = combine_options(
     click.option("--listen", type=parse_address, metavar="HOST:PORT", required=True, help="Address to listen on."),
+    click.option("--ca", type=FILE, required=True, help="Certificate of the cluster's CA (PEM)."),
+    click.option("--certificate", type=FILE, required=True, help="This process's certificate (PEM)."),
+    click.option("--key", type=FILE, required=True, help="Its private key (PEM), readable only by the owner."),
+    click.option("--revoked", type=FILE, help="Revocation list (JSON)."),
+    click.option("--log", type=FILE, required=True, help="Log of requests and events (JSON lines)."),
+    click.option("--instance", default="", help="An id for this process, which its status reports."),
+    click.option("--lifeline-fd", type=int, metavar="FD", help="Exit when this pipe is closed."),
+)
+node_options = combine_options(
+    process_options,
+    database_options("SQLite file, created if missing; or postgresql://USER@HOST/DATABASE, which replicas share."),
+    click.option("--require-standby", is_flag=True, help="Refuse a PostgreSQL without a synchronous standby."),
     click.option(
         "--advertise",
         type=parse_address,
@@ -137,16 +183,6 @@ _NODE_OPTIONS = (
         help="Serve /metrics, /livez and /readyz at this address, over plain HTTP.",
     ),
     click.option(
-        "--database",
-        type=parse_database,
-        metavar="FILE|URL",
-        required=True,
-        help="SQLite file, created if missing; or postgresql://USER@HOST/DATABASE, which replicas share.",
-    ),
-    click.option("--database-password-file", type=FILE, help="PostgreSQL password. Default: PGPASSWORD."),
-    click.option("--require-standby", is_flag=True, help="Refuse a PostgreSQL without a synchronous standby."),
-    click.option("--cluster-id", default="", help="Recorded in a PostgreSQL database, which refuses any other."),
-    click.option(
         "--lease-duration",
         type=parse_duration,
         metavar="DURATION",
@@ -154,23 +190,9 @@ _NODE_OPTIONS = (
         show_default=True,
         help="How long the leader may be silent before this replica takes over.",
     ),
-    click.option("--ca", type=FILE, required=True, help="Certificate of the cluster's CA (PEM)."),
-    click.option("--certificate", type=FILE, required=True, help="This node's certificate (PEM)."),
-    click.option("--key", type=FILE, required=True, help="Its private key (PEM), readable only by the owner."),
-    click.option("--revoked", type=FILE, help="Revocation list (JSON)."),
-    click.option("--log", type=FILE, required=True, help="Log of requests and events (JSON lines)."),
     click.option("--audit", type=FILE, required=True, help="Audit log (JSON lines)."),
-    click.option("--instance", default="", help="An id for this process, which its status reports."),
-    click.option("--lifeline-fd", type=int, metavar="FD", help="Exit when this pipe is closed."),
     click.option("--failpoints", type=FILE, help="Trigger file for failpoints. For test clusters only."),
 )
-
-
-def node_options(command: Command) -> Command:
-    """Add the options that every node has to a click command."""
-    for option in reversed(_NODE_OPTIONS):
-        command = option(command)
-    return command
 
 
 def exit_with_parent(lifeline_fd: int | None) -> None:

@@ -20,7 +20,7 @@ from nodes.core.hash_chain import ChainHead, HashChain
 from nodes.core.settlement import Positions
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.barrier import SnapshotBarrier
-from nodes.wire.codec import clearing_from_proto
+from nodes.wire.codec import positions_from_proto
 
 _RESPONSE_TIMEOUT_S = 10.0
 _RETRY_FOR_S = 2.0
@@ -42,7 +42,7 @@ class Snapshot(NamedTuple):
     @property
     def positions(self) -> Positions:
         """The clearing positions of each bank."""
-        return {bank.bank: clearing_from_proto(bank) for bank in self.banks}
+        return positions_from_proto(self.banks)
 
 
 class SnapshotManager(SnapshotBarrier):

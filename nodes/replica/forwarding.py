@@ -30,7 +30,7 @@ from nodes.rpc.context import FORWARDED_FOR_KEY, peer_host, select_traceparent
 from nodes.rpc.errors import STATUS_KEY, RpcError
 from nodes.rpc.interceptors.authentication import FENCING_TOKEN_KEY
 from nodes.rpc.interceptors.base import Call, find_method, require_decoded
-from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, encode_forwarded_peer
+from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, encode_forwarded_certificate
 
 _REDIAL_INTERVAL_S = 0.05
 _BATCHED_BYTES_MAX = 8 * 1024
@@ -181,7 +181,7 @@ def _forwarded_metadata(call: Call) -> list[tuple[str, str]]:
     return [
         *((key, value) for key, value in call.metadata if key == "authorization" and isinstance(value, str)),
         *select_traceparent(call.metadata),
-        (FORWARDED_CERTIFICATE_KEY, encode_forwarded_peer(call.peer)),
+        (FORWARDED_CERTIFICATE_KEY, encode_forwarded_certificate(call.peer.certificate_pem)),
         (FORWARDED_FOR_KEY, peer_host(call.context)),
         (REQUEST_ID_KEY, call.request_id),
     ]

@@ -131,9 +131,9 @@ def read_peer(auth_context: Mapping[str, Iterable[bytes]]) -> Peer:
 
 
 @lru_cache(maxsize=_PEERS_CACHED)
-def encode_forwarded_peer(peer: Peer) -> str:
-    """Return the value of `FORWARDED_CERTIFICATE_KEY` for a caller."""
-    return f'Cert="{quote(peer.certificate_pem)}"'
+def encode_forwarded_certificate(pem: bytes) -> str:
+    """Return the value of `FORWARDED_CERTIFICATE_KEY` for a caller's certificate."""
+    return f'Cert="{quote(pem)}"'
 
 
 @lru_cache(maxsize=_PEERS_CACHED)

@@ -8,7 +8,6 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Literal
 
 import click
@@ -21,10 +20,10 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol
 
 from interbank.names import PeerKind
-from interbank.tls import Tls, TlsFiles
+from interbank.tls import Tls
 from nodes.common.errors import TransientError
 from nodes.common.file_watch import FileWatch
-from nodes.common.process import FILE, Command, parse_address
+from nodes.common.process import ProcessOptions, combine_options, process_options
 from nodes.common.tasks import cancel_all
 from nodes.rpc.node_service import process_status
 from nodes.security.tls import load_server_tls, reload_server_tls
@@ -50,40 +49,18 @@ _RESPONSE_HEADERS = [
 
 
 @dataclass(frozen=True, kw_only=True)
-class WebOptions:
-    """The values of `web_options`."""
+class WebOptions(ProcessOptions):
+    """The values of `web_options`, which every HTTP server has."""
 
-    listen: str
     hosts: tuple[str, ...]
     gateway: str
-    ca: Path
-    certificate: Path
-    key: Path
-    revoked: Path | None
-    log: Path
-    instance: str
-    lifeline_fd: int | None
 
 
-_WEB_OPTIONS = (
-    click.option("--listen", type=parse_address, metavar="HOST:PORT", required=True, help="Address to listen on."),
+web_options = combine_options(
+    process_options,
     click.option("--host", "hosts", multiple=True, help="A name of this server besides localhost. Repeatable."),
     click.option("--gateway", metavar="HOST:PORT,...", required=True, help="The gateway, or its replicas."),
-    click.option("--ca", type=FILE, required=True, help="Certificate of the cluster's CA (PEM)."),
-    click.option("--certificate", type=FILE, required=True, help="This process's certificate (PEM)."),
-    click.option("--key", type=FILE, required=True, help="Its private key (PEM), readable only by the owner."),
-    click.option("--revoked", type=FILE, help="Revocation list (JSON)."),
-    click.option("--log", type=FILE, required=True, help="Log of requests and events (JSON lines)."),
-    click.option("--instance", default="", help="An id for this process, which its status reports."),
-    click.option("--lifeline-fd", type=int, metavar="FD", help="Exit when this pipe is closed."),
 )
-
-
-def web_options(command: Command) -> Command:
-    """Add the options that every HTTP server has to a click command."""
-    for option in reversed(_WEB_OPTIONS):
-        command = option(command)
-    return command
 
 
 class WebServer:
@@ -94,10 +71,9 @@ class WebServer:
 
     def __init__(self, name: str, options: WebOptions, kind: PeerKind, security: Security) -> None:
         self.log = open_event_log(options.log, name)
-        files = TlsFiles(options.ca, options.certificate, options.key, options.revoked)
-        self.tls = load_server_tls(files, kind=kind)
+        self.tls = load_server_tls(options.tls_files, kind=kind)
         self.watch = FileWatch(lambda message: self.log.warning("reload_failed", error=message))
-        self.watch.add(self._reload, *files.paths)
+        self.watch.add(self._reload, *options.tls_files.paths)
         self._name, self._options, self._security = name, options, security
         self._context = _ssl_context(self.tls, security)
         self._hosts = {*LOOPBACK_HOSTS, self.tls.identity.tls_name, *map(str.lower, options.hosts)}

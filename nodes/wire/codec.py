@@ -268,3 +268,8 @@ def contradiction_to_proto(contradiction: Contradiction) -> pb.Contradiction:
 def clearing_from_proto(bank: pb.BankSnapshot | pb.GetTotalsResponse) -> dict[str, Clearing]:
     """Decode a bank's clearing positions, by currency."""
     return {totals.currency: Clearing(totals.paid_in_minor, dict(totals.due_to_minor)) for totals in bank.totals}
+
+
+def positions_from_proto(banks: Iterable[pb.BankSnapshot]) -> dict[str, dict[str, Clearing]]:
+    """Decode the clearing accounts of a snapshot, by bank and currency."""
+    return {bank.bank: clearing_from_proto(bank) for bank in banks}

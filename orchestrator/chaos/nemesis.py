@@ -36,6 +36,7 @@ from orchestrator.config.paths import POSTGRES, WEB
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import CLIENT, GATEWAY
 from orchestrator.supervisor.control import (
+    RESPONSE_TIMEOUT_S,
     SupervisorNotRunning,
     SupervisorTimeout,
     all_ready,
@@ -59,7 +60,6 @@ _DURATIONS_S = {
 _LINK_PARAMETERS = {"delay": {"delay_s": 0.2, "jitter_s": 0.1}, "drop": {"loss": 0.3}}
 _FULL_DISK_BYTES = 4096
 """Writes beyond this file size fail, which simulates a full disk without root."""
-_HEARTBEAT_TIMEOUT_S = 5.0
 _RECOVERY_TIMEOUT_S = 20.0
 _EXIT_TIMEOUT_S = 2.0
 
@@ -269,7 +269,7 @@ class Nemesis:
     def _lease(self, **request: object) -> None:
         """Send a request whose effect lasts until it expires or this connection closes."""
         is_granted = False
-        for _ in stream_command(self._cluster.folder.control_socket, request, timeout_s=_HEARTBEAT_TIMEOUT_S):
+        for _ in stream_command(self._cluster.folder.control_socket, request, timeout_s=RESPONSE_TIMEOUT_S):
             is_granted = True
             if self._healing.is_set():
                 break

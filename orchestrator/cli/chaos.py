@@ -35,6 +35,7 @@ from orchestrator.output.errors import FAILED, OK
 from orchestrator.output.formats import pluralize
 from orchestrator.proxy.faults import ANY, FaultKind
 from orchestrator.supervisor.control import (
+    RESPONSE_TIMEOUT_S,
     SupervisorNotRunning,
     fetch_nodes,
     find_process,
@@ -46,7 +47,6 @@ if TYPE_CHECKING:
     from orchestrator.chaos.nemesis import Schedule
     from orchestrator.chaos.run import RunResult
 
-_HEARTBEAT_TIMEOUT_S = 5.0
 _node_argument = click.argument("node", type=fold_node, shell_complete=complete_node)
 
 
@@ -143,7 +143,7 @@ def _hold_lease(
     folder: ClusterFolder, request: dict[str, Any], on_granted: Callable[[dict[str, Any]], None]
 ) -> dict[str, Any]:
     """Send a request for a leased fault, and return the supervisor's first response once the fault has ended."""
-    responses = stream_command(folder.control_socket, request, timeout_s=_HEARTBEAT_TIMEOUT_S)
+    responses = stream_command(folder.control_socket, request, timeout_s=RESPONSE_TIMEOUT_S)
     if (first := next(responses, None)) is None:
         raise SupervisorNotRunning("the supervisor exited before it responded")
     on_granted(first)

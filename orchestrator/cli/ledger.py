@@ -27,7 +27,7 @@ from orchestrator.cli.options import (
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
 from orchestrator.output.errors import AUDIT_FAILED, FAILED, OK, CommandError
-from orchestrator.output.local_time import to_local
+from orchestrator.output.local_time import format_local, to_local
 from orchestrator.output.pipes import exit_with_reader
 
 if TYPE_CHECKING:
@@ -147,7 +147,7 @@ def payment_ls(*, count: int, user: str, output: str, folder: ClusterFolder) -> 
         return
     rows = [
         (
-            f"{to_local(datetime.fromisoformat(each['decided_at'])):%Y-%m-%d %H:%M:%S}",
+            format_local(datetime.fromisoformat(each["decided_at"])),
             each["payment_id"],
             each.get("kind", "payment"),  # An upgrade keeps the older lines, which have no kind.
             each.get("debtor", each["payer"]),

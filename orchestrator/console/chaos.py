@@ -22,6 +22,7 @@ from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.proxy.faults import ANY, FaultKind
 from orchestrator.supervisor.control import (
+    RESPONSE_TIMEOUT_S,
     Message,
     Node,
     SupervisorNotRunning,
@@ -31,7 +32,6 @@ from orchestrator.supervisor.control import (
 )
 
 _LEASE_S = 60
-_RESPONSE_TIMEOUT_S = 5.0
 _AIM_S = 1.3
 """Every route of the demo load has a payment waiting within this time."""
 
@@ -115,6 +115,6 @@ async def _send(console: Console, request: Message) -> Message:
 async def _lease(console: Console, request: Message) -> None:
     """Return once the fault is in force. A thread reads the heartbeats until it ends."""
     socket = console.config.folder.control_socket
-    heartbeats = stream_command(socket, {**request, "for_s": _LEASE_S}, timeout_s=_RESPONSE_TIMEOUT_S)
+    heartbeats = stream_command(socket, {**request, "for_s": _LEASE_S}, timeout_s=RESPONSE_TIMEOUT_S)
     await asyncio.to_thread(next, heartbeats, None)
     threading.Thread(target=deque, args=(heartbeats, 0), daemon=True).start()

@@ -8,7 +8,7 @@ from interbank import ClientError
 from interbank.connection import CALL_TIMEOUT_S, PAY_TIMEOUT_S
 from interbank.v1 import operator_pb2
 from interbank.v1 import settlement_pb2 as pb
-from nodes.wire.codec import clearing_from_proto
+from nodes.wire.codec import positions_from_proto
 from orchestrator.console.pages import live, load_page, page, render, toast
 from orchestrator.console.sessions import Operator, OperatorOrAuditor
 from orchestrator.console.state import Console, CurrentConsole
@@ -62,7 +62,7 @@ async def _read_positions(console: Console) -> dict[str, Any]:
             snapshot = await gateway.operator.CreateSnapshot(query, timeout=_SNAPSHOT_TIMEOUT_S)
     except ClientError as error:
         return {"error": error.message}
-    positions = {bank.bank: clearing_from_proto(bank) for bank in snapshot.banks}
+    positions = positions_from_proto(snapshot.banks)
     return {"positions": Settlement("", snapshot.head.last_sequence, positions).to_json()}
 
 

@@ -9,12 +9,12 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from interbank.money import format_amount, format_money
 from interbank.v1 import settlement_pb2 as pb
 from nodes.core.settlement import Positions, check_positions
-from nodes.wire.codec import clearing_from_proto
+from nodes.wire.codec import positions_from_proto
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.ops.admin_client import connect_gateway
 from orchestrator.output.console import render_table
 from orchestrator.output.formats import pluralize
-from orchestrator.output.local_time import to_local
+from orchestrator.output.local_time import format_local
 
 _BILATERAL_COLUMNS_MAX = 10
 _ATTEMPTS = 3
@@ -70,7 +70,7 @@ def current_settlement(config: ClusterConfig) -> Settlement:
     with connect_gateway(config) as gateway:
         for _ in range(_ATTEMPTS):
             snapshot = gateway.take_snapshot()
-            positions = {bank.bank: clearing_from_proto(bank) for bank in snapshot.banks}
+            positions = positions_from_proto(snapshot.banks)
             if not check_positions(positions):
                 break
     return Settlement(datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"), snapshot.head.last_sequence, positions)
@@ -151,7 +151,7 @@ def _period(window: pb.Window) -> tuple[str, str]:
 
 
 def _local(at: Timestamp) -> str:
-    return f"{to_local(at.ToDatetime(UTC)):%Y-%m-%d %H:%M:%S}" if at.seconds else ""
+    return format_local(at.ToDatetime(UTC)) if at.seconds else ""
 
 
 def _signed(amount_minor: int, currency: str) -> str:

@@ -41,6 +41,11 @@ def to_local(at: datetime) -> datetime:
     return at.astimezone()
 
 
+def format_local(at: datetime) -> str:
+    """Return an aware time as ``2026-04-01 17:00:00``, in local time."""
+    return f"{to_local(at):%Y-%m-%d %H:%M:%S}"
+
+
 def from_local(wall: datetime) -> datetime:
     """Return the first instant at which local clocks show the naive time ``wall``, or jump past it."""
     load_zone()

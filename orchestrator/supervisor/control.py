@@ -28,7 +28,8 @@ Nodes = Sequence[Node]
 PROGRAM_CHANGED = (
     "the program has changed since the cluster was started: `cluster down`, then `cluster up` runs the new version"
 )
-_RESPONSE_TIMEOUT_S = 5.0
+RESPONSE_TIMEOUT_S = 5.0
+"""The wait for a response, or for the next heartbeat of a stream."""
 _TAKEOVER_S = 10.0
 
 
@@ -66,7 +67,7 @@ def stream_command(
             return
 
 
-def send_command(path: Path, request: Message, *, timeout_s: float = _RESPONSE_TIMEOUT_S) -> Message:
+def send_command(path: Path, request: Message, *, timeout_s: float = RESPONSE_TIMEOUT_S) -> Message:
     """Return the first response to a request. Raises what `stream_command` does."""
     for response in stream_command(path, request, timeout_s=timeout_s):
         return response
@@ -115,7 +116,7 @@ def wait_for_nodes(
     Raises `SupervisorNotRunning` if the daemon exits first.
     """
     deadline_s = time.monotonic() + timeout_s
-    for response in stream_command(path, {"do": "watch"}, timeout_s=_RESPONSE_TIMEOUT_S):
+    for response in stream_command(path, {"do": "watch"}, timeout_s=RESPONSE_TIMEOUT_S):
         nodes: Nodes = response["nodes"]
         if condition(nodes) or time.monotonic() >= deadline_s:
             return nodes

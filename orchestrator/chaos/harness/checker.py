@@ -22,7 +22,7 @@ from nodes.core.ledger import Account, post_to
 from nodes.core.models import Kind, Outcome
 from nodes.core.records import BankRecords, GatewayRecords
 from nodes.core.settlement import Positions, check_positions, sum_paid_in
-from nodes.wire.codec import clearing_from_proto
+from nodes.wire.codec import positions_from_proto
 from orchestrator.chaos.harness import kinds
 from orchestrator.chaos.harness.cluster import ClusterHandle, poll
 from orchestrator.chaos.harness.workload import (
@@ -315,7 +315,7 @@ def snapshot_positions(cluster: ClusterHandle) -> Positions:
 
     def take_snapshot() -> Positions:
         with suppress(ClientError):
-            return {bank.bank: clearing_from_proto(bank) for bank in gateway.take_snapshot().banks}
+            return positions_from_proto(gateway.take_snapshot().banks)
         return {}
 
     with connect_gateway(cluster.config) as gateway:
