@@ -3,7 +3,6 @@
 import csv
 import io
 import random
-import re
 import time
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass
@@ -15,14 +14,13 @@ from interbank.errors import ClientError, DeadlineExceeded
 from interbank.models import PaymentView
 from interbank.money import format_amount
 from interbank.retry import is_transient, seconds
+from interbank.sanitize import escape_formula
 from interbank.v1 import feed_pb2 as pb
 
 STATEMENT_TIMEOUT_S = 300.0
 _STREAM_S_MAX = 86_400.0
 """gRPC takes no infinite deadline. A stream ends earlier anyway, with its session."""
 _CSV_HEADER = ("account", "time", "kind", "payment_id", "counterparty", "amount", "balance", "currency", "memo")
-_FORMULA = re.compile(r"""(^|;)(?=[\s"]*[-=+@\uff0d\uff1d\uff0b\uff20])""")
-"""Where a spreadsheet would see the start of a formula. In many locales it also splits cells at semicolons."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,9 +167,7 @@ def _csv_row(
     payment_id = counterparty = amount = memo = ""
     if movement is not None:
         payment_id, amount = movement.payment.payment_id, number(movement.change_minor)
-        counterparty, memo = (
-            _FORMULA.sub(r"\1'", text) for text in (movement.counterparty, movement.payment.memo)
-        )
+        counterparty, memo = escape_formula(movement.counterparty), escape_formula(movement.payment.memo)
     when, balance = statement.local_time(at).isoformat(timespec="seconds"), number(balance_minor)
     return statement.account, when, kind, payment_id, counterparty, amount, balance, statement.currency, memo
 

@@ -15,6 +15,8 @@ _FORBIDDEN = r"\x00-\x1f\x7f-\x9f\u2028\u2029\u202d\u202e\ud800-\udfff\ufdd0-\uf
 _FORBIDDEN_IN_MEMO = re.compile(f"[{_FORBIDDEN}]")
 # Also bidirectional embeddings and isolates, and annotations, which affect the text that follows them.
 _UNPRINTABLE = re.compile(rf"[{_FORBIDDEN}\u202a-\u202c\u2066-\u206f\ufff9-\ufffb]")
+_FORMULA = re.compile(r"""(^|;)(?=[\s"]*[-=+@\uff0d\uff1d\uff0b\uff20])""")
+"""Where a spreadsheet would see the start of a formula. In many locales it also splits cells at semicolons."""
 _QUOTED_MAX = 80
 
 
@@ -32,6 +34,11 @@ def validate_memo(memo: str) -> None:
 def escape_unprintable(text: str) -> str:
     """Replace each character that could move the cursor, change colors or reverse text by its escape sequence."""
     return _UNPRINTABLE.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
+
+
+def escape_formula(text: str) -> str:
+    """Put an apostrophe before each part of a CSV cell that a spreadsheet would run as a formula."""
+    return _FORMULA.sub(r"\1'", text)
 
 
 def describe_character(character: str) -> str:

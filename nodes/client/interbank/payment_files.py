@@ -1,0 +1,405 @@
+"""Payment files, which are ISO 20022 pain.001 or CSV, and the reports of their outcomes. Nothing here connects."""
+
+import csv
+import io
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from decimal import Decimal
+from functools import cached_property, lru_cache
+from hashlib import sha256
+from itertools import groupby
+from os import PathLike
+from pathlib import Path
+from sys import intern
+from typing import NamedTuple
+from uuid import UUID
+
+from interbank import pain
+from interbank.errors import ClientError, IdempotencyConflict, InvalidArgument, PermissionDenied, Rejected
+from interbank.models import PaymentResult, describe_reason
+from interbank.money import PAYMENT_MAX, format_amount, format_money, normalize_currency, parse_amount
+from interbank.names import normalize_account, normalize_user
+from interbank.sanitize import detect_encoding, escape_formula, quote, validate_memo
+
+FILE_BYTES_MAX = 128 * 2**20
+FILE_PAYMENTS_MAX = 200_000
+
+_REFERENCE_MAX = 35
+_COLUMNS = ("payer", "payee", "amount", "currency", "memo", "end_to_end_id")
+_DECLARATION = re.compile(rb"""<\?xml[^>]*?encoding\s*=\s*["']([\w.-]+)""")
+_WIDE_ENCODINGS = {
+    b"\xff\xfe\0\0": "utf-32",
+    b"\0\0\xfe\xff": "utf-32",
+    b"<\0?\0": "utf-16le",
+    b"\0<\0?": "utf-16be",
+}
+_REASON_CODES = {
+    "insufficient_funds": "AM04",
+    "payer_account_not_found": "AC02",
+    "payee_account_not_found": "AC03",
+    "currency_mismatch": "AM03",
+    "bank_unavailable": "AB05",
+    "balance_limit_exceeded": "AM02",
+    "not_authorized": "AG01",
+    "user_limit_exceeded": "AM14",
+    "bank_limit_exceeded": "AM13",
+    "account_frozen": "AC06",
+    "account_closed": "AC04",
+    "payee_cannot_receive": "AC03",
+}
+_ERROR_CODES: dict[type, str] = {PermissionDenied: "AG01", IdempotencyConflict: "AM05"}
+
+
+class Mistake(NamedTuple):
+    """A reason to refuse a file. ``line`` counts from 1, and ``code`` is an ISO 20022 status reason code."""
+
+    line: int
+    code: str
+    message: str
+
+
+class Instruction(NamedTuple):
+    """A payment in a file. An account is ``user@BANK``, ``user@bic:BIC`` or ``iban:IBAN``."""
+
+    line: int
+    payer: str
+    payee: str
+    amount_minor: int
+    currency: str
+    memo: str
+    end_to_end_id: str
+    instruction_id: str
+    """The InstrId of a pain.001, if any."""
+    batch_id: str
+    """The PmtInfId of a pain.001."""
+
+
+@dataclass(frozen=True)
+class PaymentFile:
+    """A valid file. ``name`` is its MsgId or key; ``format`` is pain.001.001.03, pain.001.001.09 or csv."""
+
+    name: str
+    sha256: bytes
+    format: str
+    currency: str
+    instructions: Sequence[Instruction] = field(repr=False)
+
+    @property
+    def count(self) -> int:
+        """The number of payments, at least 1."""
+        return len(self.instructions)
+
+    @property
+    def total_minor(self) -> int:
+        """The sum of the payments."""
+        return sum(each.amount_minor for each in self.instructions)
+
+
+class InvalidFile(InvalidArgument):
+    """A file is refused whole. ``mistakes`` holds the first 20, by line. ``name`` and ``format`` may be empty."""
+
+    def __init__(self, mistakes: Iterable[tuple[int, str, str]], name: str = "", format: str = "") -> None:  # noqa: A002
+        self.mistakes = sorted({Mistake(*each) for each in mistakes})[: pain.MISTAKES_MAX]
+        self.name, self.format = name, format
+        violations = [(f"line {each.line}", each.message) for each in self.mistakes]
+        super().__init__("\n".join(map(": ".join, violations)), violations)
+
+    def report(self) -> bytes | None:
+        """Return a pain.002 that rejects the file, or None for a CSV and for a file without a readable MsgId."""
+        if self.format == "csv" or not self.name or _check_text(self.name, _REFERENCE_MAX):
+            return None
+        reasons = "".join(pain.reason(code, f"line {line}: {message}") for line, code, message in self.mistakes)
+        return pain.status_report(self.name, self.format, f"<GrpSts>RJCT</GrpSts>{reasons}")
+
+
+def file_payment_id(user: str, name: str, position: int) -> str:
+    """Return the id of a payment in a user's file: a UUID version 8 that ends with the position.
+
+    The ids of one file are thus neighbors in an index.
+    """
+    return f"{_id_prefix(user, name)}{position:08x}"
+
+
+@lru_cache(maxsize=16)
+def _id_prefix(user: str, name: str) -> str:
+    digest = bytearray(sha256(f"{user}\0{name}".encode()).digest()[:16])
+    digest[6], digest[8] = digest[6] & 0x0F | 0x80, digest[8] & 0x3F | 0x80
+    return str(UUID(bytes=bytes(digest)))[:-8]
+
+
+def read_payment_file(source: PathLike[str] | str | bytes, key: str = "", currency: str = "") -> PaymentFile:
+    """Read and validate a pain.001 or a CSV, given its path or its content.
+
+    A CSV has a header row with payer, payee and amount, and optionally currency, memo and end_to_end_id. It needs
+    a ``key``, which names it as the MsgId names a pain.001. ``currency`` applies to rows that state none.
+
+    Raises `InvalidFile`, OSError, and `FailedPrecondition` for a pain.001 without the extra ``iso20022``.
+    """
+    if not isinstance(source, bytes):
+        with Path(source).open("rb") as file:
+            source = file.read(FILE_BYTES_MAX + 1)
+    return _Reader(source, currency).read(key)
+
+
+class _TooManyMistakes(Exception):
+    """Ends the reading."""
+
+
+class _Reader:
+    """Decodes a file, and applies the rules that both formats share."""
+
+    def __init__(self, content: bytes, currency: str) -> None:
+        self._content, self._default_currency = content, currency
+        declared = _DECLARATION.match(content[:200])
+        self._encoding = declared[1].decode() if declared else detect_encoding(content)
+        self._encoding = _WIDE_ENCODINGS.get(content[:4], self._encoding)
+        self._currency = ""
+        self._xml: pain.Reader | None = None
+        self._accounts: dict[str, str] = {}
+        self._instructions: list[Instruction] = []
+        self._mistakes: set[tuple[int, str, str]] = set()
+
+    def read(self, key: str) -> PaymentFile:
+        with suppress(_TooManyMistakes):
+            if len(self._content) > FILE_BYTES_MAX:
+                self._note(1, "FF01", f"the file is larger than {FILE_BYTES_MAX >> 20} MiB; split it")
+            elif self._check_encoding():
+                if next(self._chunks(), "").lstrip().startswith("<"):
+                    self._xml = pain.Reader(self._chunks, self._add, self._note)
+                    self._xml.read()
+                else:
+                    self._read_csv()
+                self._check_name(key)
+        name, kind = (self._xml.name, self._xml.format) if self._xml else (key, "csv")
+        if self._mistakes or not self._instructions:
+            raise InvalidFile(self._mistakes or [(1, "AM18", "the file has no payments")], name, kind)
+        return PaymentFile(name, sha256(self._content).digest(), kind, self._currency, self._instructions)
+
+    def _note(self, line: int, code: str, message: str) -> None:
+        self._mistakes.add((line, code, message))
+        if len(self._mistakes) >= pain.MISTAKES_MAX:
+            raise _TooManyMistakes
+
+    def _open(self) -> io.TextIOWrapper:
+        return io.TextIOWrapper(io.BytesIO(self._content), self._encoding)
+
+    def _chunks(self) -> Iterator[str]:
+        with self._open() as text:
+            while chunk := text.read(65_535):
+                yield chunk
+
+    def _check_encoding(self) -> bool:
+        line = 1
+        try:
+            if self._encoding.lower() in ("punycode", "idna"):  # no character sets, and slow enough for an attack
+                raise LookupError
+            with self._open() as text:
+                text.reconfigure(errors="surrogateescape")
+                while chunk := text.read(65_535):
+                    if not chunk.isascii() and (stray := re.search("[\ud800-\udfff]", chunk)):
+                        line += chunk.count("\n", 0, stray.start())
+                        raise UnicodeError
+                    line += chunk.count("\n")
+        except (LookupError, UnicodeError):
+            encoding = self._encoding.removesuffix("-sig").upper()
+            self._note(line, "FF01", f"the file cannot be read as {encoding}; save it as UTF-8")
+        return not self._mistakes
+
+    def _check_name(self, key: str) -> None:
+        if self._xml is None:
+            if problem := _check_text(key, 140) if key.strip() else "is missing":
+                self._note(1, "FF01", f"a CSV needs a key, such as salaries-2027-01; the key {problem}")
+        elif not self._mistakes:
+            if problem := _check_text(self._xml.name, _REFERENCE_MAX) if self._xml.name else "must not be blank":
+                self._note(1, "FF01", f"the MsgId {problem}")
+            elif key not in ("", self._xml.name):
+                self._note(1, "FF01", f"a pain.001 is named by its MsgId, {quote(self._xml.name)}; omit the key")
+
+    def _read_csv(self) -> None:
+        delimiter = ";" if ";" in next(self._chunks(), "").lstrip().partition("\n")[0] else ","
+        header: list[str] = []
+        with self._open() as text:
+            rows, end = csv.reader(text, delimiter=delimiter, strict=True, skipinitialspace=True), 0
+            try:
+                for row in rows:
+                    line, end = end + 1, rows.line_num
+                    if not any(cells := [cell.strip() for cell in row]):
+                        continue
+                    if not header:
+                        header = [cell.lower() for cell in cells]
+                        names = [*filter(None, header)]
+                        if len({*names}) < len(names) or not {*_COLUMNS[:3]} <= {*names} <= {*_COLUMNS}:
+                            rule = "payer, payee and amount, and optionally currency, memo and end_to_end_id"
+                            found = quote(delimiter.join(row))
+                            return self._note(line, "FF01", f"the header must name {rule}; it is {found}")
+                        continue
+                    fields = {name: (line, cell) for name, cell in zip(header, cells, strict=False) if name}
+                    if len(cells) != len(header) or any(c for c, n in zip(cells, header, strict=True) if not n):
+                        advice = f"give one for each column, and quote a value that contains {delimiter!r}"
+                        self._note(line, "FF01", f"the row's values do not match the header; {advice}")
+                        continue
+                    if delimiter == ";":  # as Excel writes where the comma is the decimal mark
+                        fields["amount"] = line, re.sub(r"^(\D*\d+),(\d+\D*)$", r"\1.\2", fields["amount"][1])
+                    self._add(line, fields)
+            except csv.Error as error:
+                self._note(end + 1, "FF01", f"the row is not valid CSV ({error}); check its quotation marks")
+        return None
+
+    def _add(self, line: int, fields: pain.Fields) -> None:
+        if len(self._instructions) == FILE_PAYMENTS_MAX:
+            self._note(line, "AM18", f"the file has more than {FILE_PAYMENTS_MAX:,} payments; split it")
+            raise _TooManyMistakes
+        payer, payee = self._account(*fields["payer"], "payer"), self._account(*fields["payee"], "payee")
+        if payer and payer == payee:
+            self._note(fields["payee"][0], "AC03", f"the payee {payee} is also the payer; name another account")
+        amount_minor = self._amount(*fields["amount"], fields.get("currency", (line, ""))[1])
+        texts = self._text(fields, "memo", 140), self._text(fields, "end_to_end_id", _REFERENCE_MAX)
+        ids = fields.get("instruction_id", (line, ""))[1], intern(fields.get("batch_id", (line, ""))[1])
+        self._instructions.append(Instruction(line, payer, payee, amount_minor, self._currency, *texts, *ids))
+
+    def _account(self, line: int, text: str, role: str) -> str:
+        if text not in self._accounts:
+            try:
+                self._accounts[text] = _normalize_account(text)
+            except ValueError as error:
+                hint = "give an IBAN, or the user in Othr/Id and the bank in the agent's ClrSysMmbId or BIC"
+                problem = f"the account is incomplete; {hint}" if self._xml and not {*"@:"} & {*text} else error
+                self._note(line, "AC02" if role == "payer" else "AC03", f"{role}: {problem}")
+        return self._accounts.get(text, "")
+
+    def _amount(self, line: int, text: str, currency: str) -> int:
+        code = "AM03"
+        try:
+            if not (currency := currency or self._default_currency):
+                raise ValueError("the currency is missing; add a column named currency")
+            currency = normalize_currency(currency)
+            self._currency = self._currency or currency
+            if currency != self._currency:
+                raise ValueError(f"this payment is in {currency}, the first in {self._currency}; split the file")
+            code = "AM12"
+            amount_minor = parse_amount(Decimal(text) if self._xml else text, currency)
+        except ValueError as error:
+            self._note(line, code, str(error))
+            return 0
+        if amount_minor == 0:
+            self._note(line, "AM01", "the amount is zero; remove the payment")
+        elif amount_minor > PAYMENT_MAX:
+            self._note(line, "AM02", f"a payment must be at most {format_money(PAYMENT_MAX, currency)}")
+        return amount_minor
+
+    def _text(self, fields: pain.Fields, name: str, length_max: int) -> str:
+        line, text = fields.get(name, (0, ""))
+        if problem := _check_text(text := " ".join(text.split()), length_max):
+            self._note(line, "FF01", f"the {name} {problem}")
+        return text
+
+
+def _check_text(text: str, length_max: int) -> str:
+    """Return why the gateway would reject a memo or a reference, or nothing."""
+    if len(text) > length_max:
+        return f"must have at most {length_max} characters, has {len(text)}"
+    try:
+        validate_memo(text)
+    except ValueError as error:
+        return str(error)
+    return ""
+
+
+def _normalize_account(text: str) -> str:
+    if match := re.fullmatch(r"(.*)@bic:([A-Z0-9]{8}([A-Z0-9]{3})?)", text, re.ASCII | re.IGNORECASE):
+        return f"{normalize_user(match[1])}@bic:{match[2].upper()}"
+    if match := re.fullmatch(r"(?:iban:)?([A-Z]{2}\d\d[A-Z0-9 ]{1,40})", text, re.ASCII | re.IGNORECASE):
+        iban = match[1].replace(" ", "").upper()
+        if int("".join(str(int(each, 36)) for each in iban[4:] + iban[:4])) % 97 != 1:
+            raise ValueError(f"the IBAN {iban} has wrong check digits; look for a typing error")
+        return f"iban:{iban}"
+    return normalize_account(text)
+
+
+@dataclass(frozen=True)
+class FileResult:
+    """What became of a file. ``outcomes`` has one item for each instruction, in order."""
+
+    file: PaymentFile
+    outcomes: Sequence[PaymentResult | ClientError] = field(repr=False)
+
+    @property
+    def committed(self) -> int:
+        """The number of payments that are made, by this run or an earlier one."""
+        return self._counts["ACSC"]
+
+    @property
+    def rejected(self) -> int:
+        """The number of payments that were declined or rejected, and will never be made."""
+        return self._counts["RJCT"]
+
+    @property
+    def pending(self) -> int:
+        """The number of payments without a known outcome. Send the same file again to complete them."""
+        return self._counts["PDNG"]
+
+    @property
+    def replayed(self) -> int:
+        """The number of outcomes that an earlier run had already recorded."""
+        return sum(isinstance(each, PaymentResult) and each.replayed for each in self.outcomes)
+
+    @cached_property
+    def _counts(self) -> Counter[str]:
+        return Counter(_status(each)[0] for each in self.outcomes)
+
+    def report(self) -> bytes:
+        """Return each payment's status in UTF-8: a pain.002.001.03 or .10 for a pain.001, a CSV for a CSV."""
+        if self.file.format != "csv":
+            group = f"<OrgnlNbOfTxs>{self.file.count}</OrgnlNbOfTxs><GrpSts>{_summary(self.outcomes)}</GrpSts>"
+            return pain.status_report(self.file.name, self.file.format, group, self._batches())
+        writer = csv.writer(text := io.StringIO())
+        writer.writerow(("line", *_COLUMNS, "payment_id", "status", "reason_code", "reason"))
+        for each, outcome in zip(self.file.instructions, self.outcomes, strict=True):
+            status, code, reason = _status(outcome)
+            payment = each.line, each.payer, each.payee, _decimal(each), each.currency
+            texts = escape_formula(each.memo), escape_formula(each.end_to_end_id)
+            writer.writerow((*payment, *texts, outcome.payment_id, status, code, escape_formula(reason)))
+        return text.getvalue().encode()
+
+    def _batches(self) -> Iterator[str]:
+        reason = lru_cache(pain.reason)
+        pairs = zip(self.file.instructions, self.outcomes, strict=True)
+        for batch_id, group in groupby(pairs, lambda pair: pair[0].batch_id):
+            batch = [*group]
+            yield f"<OrgnlPmtInfAndSts>{pain.element('OrgnlPmtInfId', batch_id)}"
+            yield f"<PmtInfSts>{_summary(outcome for _, outcome in batch)}</PmtInfSts>\n"
+            for each, outcome in batch:
+                status, code, text = _status(outcome)
+                yield (
+                    f"<TxInfAndSts>{pain.element('OrgnlInstrId', each.instruction_id)}"
+                    f"{pain.element('OrgnlEndToEndId', each.end_to_end_id)}<TxSts>{status}</TxSts>"
+                    f"{code and reason(code, text)}"
+                    f"{pain.element('AcctSvcrRef', (outcome.payment_id or '').replace('-', ''))}"
+                    f'<OrgnlTxRef><Amt><InstdAmt Ccy="{each.currency}">{_decimal(each)}</InstdAmt></Amt>'
+                    "</OrgnlTxRef></TxInfAndSts>\n"
+                )
+            yield "</OrgnlPmtInfAndSts>\n"
+
+
+def _decimal(instruction: Instruction) -> str:
+    return format_amount(instruction.amount_minor, instruction.currency).replace(",", "")
+
+
+def _status(outcome: PaymentResult | ClientError) -> tuple[str, str, str]:
+    """Return the ISO 20022 status, the reason code and the reason in words."""
+    if isinstance(outcome, Rejected):
+        return "RJCT", _ERROR_CODES.get(type(outcome), "NARR"), outcome.message
+    if isinstance(outcome, ClientError):
+        # Also if this run did not start it: an earlier one may have paid it, and the next one will.
+        return "PDNG", "NARR", outcome.message
+    if outcome.outcome == "declined":
+        return "RJCT", _REASON_CODES.get(outcome.reason, "NARR"), describe_reason(outcome.reason)
+    return "ACSC" if outcome.outcome == "committed" else "PDNG", "", ""
+
+
+def _summary(outcomes: Iterable[PaymentResult | ClientError]) -> str:
+    statuses = {_status(each)[0] for each in outcomes}
+    return statuses.pop() if len(statuses) == 1 else "PART" if "ACSC" in statuses else "PDNG"
