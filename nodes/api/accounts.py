@@ -11,7 +11,8 @@ from fastapi.sse import EventSourceResponse, ServerSentEvent
 from interbank import feed, models
 from interbank.connection import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S
 from interbank.errors import DeadlineExceeded, from_rpc_error
-from interbank.v1 import access_pb2, feed_pb2
+from interbank.models import describe_role
+from interbank.v1 import feed_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.api import schemas
 from nodes.api.caller import CurrentCaller
@@ -30,7 +31,7 @@ async def create_session(caller: CurrentCaller, body: schemas.SessionRequest) ->
     message = pb.LoginRequest(**body.model_dump())
     with caller.connect() as gateway:
         login = await gateway.payments.Login(message, metadata=caller.metadata, timeout=ATTEMPT_TIMEOUT_S)
-    session = {"token": login.token, "user": login.user, "role": _role_name(login.role)}
+    session = {"token": login.token, "user": login.user, "role": describe_role(login.role)}
     return schemas.NewSession.model_validate(session | {"expires_at": login.expires_at.ToJsonString()})
 
 
@@ -41,7 +42,7 @@ async def list_sessions(caller: CurrentCaller) -> schemas.SessionList:
     with caller.connect() as gateway:
         found = await gateway.payments.ListSessions(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
     sessions = map(models.ActiveSession.from_proto, found.sessions)
-    return schemas.SessionList.whole(sessions, user=found.user, role=_role_name(found.role))
+    return schemas.SessionList.whole(sessions, user=found.user, role=describe_role(found.role))
 
 
 @router.delete("/sessions/current", tags=["Sessions"], status_code=204)
@@ -57,10 +58,6 @@ async def end_all_sessions(caller: CurrentCaller) -> None:
     message = pb.LogoutRequest(everywhere=True)
     with caller.connect() as gateway:
         await gateway.payments.Logout(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
-
-
-def _role_name(role: access_pb2.Role.ValueType) -> str:
-    return access_pb2.Role.Name(role).removeprefix("ROLE_").lower()
 
 
 @router.get("/balances", tags=["Accounts"])

@@ -18,6 +18,7 @@ from nodes.core.coordinator import (
 from nodes.core.models import BY_OPERATOR, LOST_MEMO, Decision, Kind, Payment, TransactionKey
 from nodes.core.validation import ProtocolError, ValidationError, format_payment_id, parse_payment_id
 from nodes.rpc.errors import (
+    RETRY_AFTER_S,
     DataLoss,
     FailedPrecondition,
     InvalidArgument,
@@ -28,8 +29,6 @@ from nodes.rpc.errors import (
     invalid_fields,
 )
 from nodes.wire.codec import keys_from_proto
-
-_RETRY_AFTER_S = 0.5
 
 
 def payment_id_from_request(text: str, field: str = "payment_id") -> bytes:
@@ -110,10 +109,10 @@ def rejection_error(answer: Answer) -> RpcError:
             return NotFound(message, [(field, message)])
         case BankUnavailable(bank):
             message = f"{bank} is unavailable; the payment was not started, retry with the same id"
-            return Unavailable(message, retry_after_s=_RETRY_AFTER_S)
+            return Unavailable(message, retry_after_s=RETRY_AFTER_S)
         case Overloaded():
             message = "too many payments are in flight; retry later with the same id"
-            return ResourceExhausted(message, retry_after_s=_RETRY_AFTER_S)
+            return ResourceExhausted(message, retry_after_s=RETRY_AFTER_S)
         case RecordConflict(bank):
             return DataLoss(f"{bank}'s record of this payment contradicts the gateway's; contact the operator")
         case _:

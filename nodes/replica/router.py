@@ -15,12 +15,11 @@ from google.protobuf.descriptor_pb2 import MethodOptions
 from google.protobuf.message import Message
 
 from interbank.names import PeerKind
-from nodes.rpc.errors import RpcError, Unavailable
+from nodes.rpc.errors import RETRY_AFTER_S, RpcError, Unavailable
 from nodes.rpc.interceptors.base import Call, Interceptor, Proceed, find_method
 from nodes.rpc.server import NodeServer
 
 _LOCAL_SERVICES = ("/grpc.", "/interbank.v1.NodeService/")
-_RETRY_AFTER_S = 0.5
 _REPEAT_INTERVAL_S = 0.05
 _UNKNOWN_OUTCOME = "the leader changed during the call; retry, with the same id if it is a payment"
 
@@ -112,14 +111,14 @@ class Router(Interceptor):
                 while self.route is None:
                     await self._has_route.wait()
         except TimeoutError:
-            raise Unavailable("no replica leads at present; retry later", retry_after_s=_RETRY_AFTER_S) from None
+            raise Unavailable("no replica leads at present; retry later", retry_after_s=RETRY_AFTER_S) from None
         return self.route
 
     def _require_forwardable(self, call: Call) -> None:
         """Allow a single hop. Two-phase commit takes none: the gateway dials the leader of each bank."""
         caller = self._server.verify_certificate(call)
         if caller.kind is PeerKind.GATEWAY or (call.proxy or call.peer).identity == self._server.tls.identity:
-            raise Unavailable("this replica is not the leader", retry_after_s=_RETRY_AFTER_S)
+            raise Unavailable("this replica is not the leader", retry_after_s=RETRY_AFTER_S)
 
 
 @cache

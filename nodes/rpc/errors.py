@@ -11,6 +11,8 @@ from nodes.core.validation import FieldViolation
 
 STATUS_KEY = "grpc-status-details-bin"
 """The trailing metadata with the encoded google.rpc.Status."""
+RETRY_AFTER_S = 0.5
+"""The usual delay that a caller is told to wait, where the end of the cause is unknown."""
 
 
 class RpcError(Exception):

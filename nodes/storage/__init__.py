@@ -6,6 +6,7 @@ hold_batch    how a bank's holds do
 gateway_rows  how open authorizations, running totals and settlement windows do
 copy          writes a node's records into an empty store of any kind
 verify        checks a store of any kind at startup
+provisioning  creates roles and databases on a PostgreSQL server that the supervisor runs
 webhooks      the store of the HTTP API, on either database
 sqlite        the implementation on one file for each node
 postgres      the implementation on one PostgreSQL database for each node, which its replicas share

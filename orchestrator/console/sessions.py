@@ -18,7 +18,7 @@ from fastapi import APIRouter, Depends, Form, Request, Response
 
 from interbank import ClientError, OutcomeUnknown, Unauthenticated, Unavailable
 from interbank.connection import CALL_TIMEOUT_S
-from interbank.v1 import access_pb2
+from interbank.models import describe_role
 from interbank.v1 import payment_pb2 as pb
 from nodes.web.problems import Problem, to_problem
 from orchestrator.console.pages import page, redirect
@@ -61,7 +61,7 @@ class Session:
                 listed = await gateway.payments.ListSessions(
                     pb.ListSessionsRequest(), metadata=self.metadata, timeout=_CONFIRM_TIMEOUT_S
                 )
-            self.user, self.role = listed.user, _role_name(listed.role)
+            self.user, self.role = listed.user, describe_role(listed.role)
             self.expires_at = max(each.expires_at.seconds for each in listed.sessions if each.is_current)
         except (Unavailable, OutcomeUnknown):
             if time.time() >= self.expires_at:
@@ -133,7 +133,7 @@ async def log_in(
     except ClientError as error:
         status = to_problem(error).status
         return page(request, "login.html.j2", status, error=error.message, user=user, query=request.url.query)
-    _sessions[login.token] = Session(login.token, login.user, _role_name(login.role), login.expires_at.seconds)
+    _sessions[login.token] = Session(login.token, login.user, describe_role(login.role), login.expires_at.seconds)
     target = request.query_params.get("next", "")
     response, is_tls = redirect(target if _LOCAL_PATH.fullmatch(target) else "/"), request.url.scheme == "https"
     response.set_cookie(_cookie_name(request), login.token, secure=is_tls, httponly=True, samesite="strict")
@@ -154,7 +154,3 @@ async def log_out(request: Request, console: CurrentConsole, session: AnyUser) -
 def _cookie_name(request: Request) -> str:
     """Browsers do not separate cookies by port, and one host may run several consoles."""
     return f"session-{request.scope['server'][1]}"
-
-
-def _role_name(role: access_pb2.Role.ValueType) -> str:
-    return access_pb2.Role.Name(role).removeprefix("ROLE_").lower()

@@ -65,6 +65,11 @@ def describe_reason(reason: str) -> str:
     return reason.replace("_", " ") + (f" ({_ADVICE[reason]})" if reason in _ADVICE else "")
 
 
+def describe_role(role: int) -> str:
+    """Return a value of interbank.v1.Role as ``customer``, ``operator`` or ``auditor``."""
+    return access_pb2.Role.Name(access_pb2.Role.ValueType(role)).removeprefix("ROLE_").lower()
+
+
 def new_payment_id() -> str:
     """Generate the id of a new payment, which is also its idempotency key (UUID version 7)."""
     # RFC 9562, 6.2, method 3. The standard library has uuid7 only from Python 3.14.
@@ -400,7 +405,7 @@ class SessionInfo:
     @classmethod
     def from_proto(cls, response: pb.LoginResponse) -> Self:
         """Convert the response to `Login`, leaving out the token."""
-        role = access_pb2.Role.Name(response.role).removeprefix("ROLE_").lower()
+        role = describe_role(response.role)
         return cls(response.user, role, response.expires_at.ToDatetime(UTC))
 
 

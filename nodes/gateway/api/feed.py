@@ -26,13 +26,12 @@ from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import payment_to_proto
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.context import Context, current_caller, current_principal
-from nodes.rpc.errors import NotFound, Unavailable, invalid_fields
+from nodes.rpc.errors import RETRY_AFTER_S, NotFound, Unavailable, invalid_fields
 
 _BEGINNING = "start"
 """The cursor of a feed that has no events yet."""
 _PAGE_SIZE_DEFAULT = 100
 _PAGE_SIZE_MAX = 500
-_RETRY_AFTER_S = 0.5
 _DRAIN_S = 0.2
 
 
@@ -87,7 +86,7 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
             accounts, unavailable = await self._payments.read_accounts(user, request.bank)
             if unavailable:
                 message = f"{unavailable[0]} is unavailable; retry later, or name one of the other banks"
-                raise Unavailable(message, retry_after_s=_RETRY_AFTER_S)
+                raise Unavailable(message, retry_after_s=RETRY_AFTER_S)
             async for part in self._statements.read(user, accounts, period):
                 self._require_open()
                 yield part
@@ -137,7 +136,7 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
 
     def _require_open(self) -> None:
         if self._is_stopping:
-            raise Unavailable("the gateway is stopping; retry later", retry_after_s=_RETRY_AFTER_S)
+            raise Unavailable("the gateway is stopping; retry later", retry_after_s=RETRY_AFTER_S)
         caller = current_caller()
         if caller.principal is not None:
             self._sessions.authenticate(caller.token, caller.thumbprint)

@@ -50,6 +50,7 @@ from nodes.gateway.codec import (
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.context import Context, current_caller, current_principal, peer_host
 from nodes.rpc.errors import (
+    RETRY_AFTER_S,
     NotFound,
     PermissionDenied,
     ResourceExhausted,
@@ -69,7 +70,6 @@ _RESULTS_PER_MESSAGE_MAX = 512
 _ECHOED_ID_MAX = 64
 """How many characters of an invalid payment id its result repeats. A valid id has 36."""
 _SHUTDOWN_NOTICE_S = 0.2
-_RETRY_AFTER_S = 0.5
 _PAGE_SIZE_DEFAULT = 20
 _PAGE_SIZE_MAX = 500
 _SEQUENCE_MAX = 2**63 - 1
@@ -242,7 +242,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         accounts = [response for response in responses.values() if response.balances]
         unavailable = sorted([*errors, *unregistered])
         if bank and unavailable:
-            raise Unavailable(f"{bank} is unavailable; retry later", retry_after_s=_RETRY_AFTER_S)
+            raise Unavailable(f"{bank} is unavailable; retry later", retry_after_s=RETRY_AFTER_S)
         if bank and not accounts:
             raise NotFound(f"{user} has no account at {bank}")
         return accounts, unavailable
@@ -437,7 +437,7 @@ async def _find_payment(state: GatewayState, payment_id: bytes, user: str, payer
         raise rejection_error(RecordConflict(bank))
     if coordinator.may_lack_records:
         message = "the gateway's records may be incomplete until it has compared them with every bank's"
-        raise Unavailable(message, retry_after_s=_RETRY_AFTER_S)
+        raise Unavailable(message, retry_after_s=RETRY_AFTER_S)
     raise NotFound(f"{user} has no payment {format_payment_id(payment_id)}")
 
 
@@ -466,7 +466,7 @@ def _parse_own_payment(request: pb.PayRequest | pb.AuthorizeRequest, user: str) 
 
 
 def _stopping_error() -> RpcError:
-    return ResourceExhausted("the gateway is stopping; retry later with the same id", retry_after_s=_RETRY_AFTER_S)
+    return ResourceExhausted("the gateway is stopping; retry later with the same id", retry_after_s=RETRY_AFTER_S)
 
 
 def _results_to_proto(results: Iterable[_Result]) -> pb.PayManyResponse:

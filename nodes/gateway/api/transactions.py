@@ -14,13 +14,12 @@ from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import payment_id_from_request, payment_to_proto, rejection_error
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.context import current_caller
-from nodes.rpc.errors import NotFound, PermissionDenied, Unavailable, invalid_fields
+from nodes.rpc.errors import RETRY_AFTER_S, NotFound, PermissionDenied, Unavailable, invalid_fields
 from nodes.security.tokens import TokenIssuer
 from nodes.security.users import Role
 from nodes.storage.interface import GatewayStore
 
 _REFUND_IDS_MAX = 1000
-_RETRY_AFTER_S = 0.5
 _STATE_AFTER = {
     Kind.CAPTURE: pb.AUTHORIZATION_STATE_CAPTURED,
     Kind.VOID: pb.AUTHORIZATION_STATE_VOIDED,
@@ -80,7 +79,7 @@ async def _find_original(
         if visible:
             raise PermissionDenied(f"only the payee of {shown} may {kind.name.lower()} it")
         if state.coordinator.may_lack_records:
-            raise Unavailable("the gateway's records may be incomplete", retry_after_s=_RETRY_AFTER_S)
+            raise Unavailable("the gateway's records may be incomplete", retry_after_s=RETRY_AFTER_S)
         message = (
             f"there is no payment {shown}" if user == BY_OPERATOR else f"{user} has received no payment {shown}"
         )

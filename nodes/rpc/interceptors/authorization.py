@@ -5,12 +5,13 @@ the user. A call is denied unless a rule allows it, and a server that has a meth
 """
 
 from collections.abc import Iterable, Mapping
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
 
+from interbank.models import describe_role
 from interbank.names import PeerKind
 from interbank.v1 import access_pb2
 from nodes.common.errors import ConfigError
@@ -47,9 +48,9 @@ class AuthorizationInterceptor(Interceptor):
             assert caller.principal is not None
             user, role = caller.principal.user, caller.principal.role
             if role not in rule.roles:
-                allowed = " or ".join(sorted(map(_role_name, rule.roles)))
+                allowed = " or ".join(sorted(map(describe_role, rule.roles)))
                 raise PermissionDenied(
-                    f"{_name(call)} needs the role {allowed}; {user} has the role {_role_name(role)}"
+                    f"{_name(call)} needs the role {allowed}; {user} has the role {describe_role(role)}"
                 )
         return await proceed(call)
 
@@ -77,7 +78,3 @@ def _access_rule(method: MethodDescriptor) -> AccessRule:
 
 def _name(call: Call) -> str:
     return call.method.rpartition("/")[2]
-
-
-def _role_name(role: int) -> str:
-    return access_pb2.Role.Name(cast(access_pb2.Role.ValueType, role)).removeprefix("ROLE_").lower()

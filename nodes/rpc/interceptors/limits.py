@@ -19,11 +19,10 @@ from google.protobuf.message import Message
 
 from interbank.names import PeerKind
 from nodes.common.limits import LeakyBuckets
-from nodes.rpc.errors import ResourceExhausted
+from nodes.rpc.errors import RETRY_AFTER_S, ResourceExhausted
 from nodes.rpc.health_service import WATCH_METHOD
 from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
 
-_RETRY_AFTER_S = 0.5
 _CLIENTS_TRACKED = 10_000
 
 
@@ -112,10 +111,10 @@ class ConcurrencyLimit:
         """Take a slot. Raises `ResourceExhausted` at once if none is free."""
         if self._in_flight[identity] >= self._per_identity:
             message = f"this certificate has too many {self._what} in flight; retry later"
-            raise ResourceExhausted(message, retry_after_s=_RETRY_AFTER_S)
+            raise ResourceExhausted(message, retry_after_s=RETRY_AFTER_S)
         if self._total is not None and self._in_flight.total() >= self._total:
             message = f"this node has too many {self._what} in flight; retry later"
-            raise ResourceExhausted(message, retry_after_s=_RETRY_AFTER_S)
+            raise ResourceExhausted(message, retry_after_s=RETRY_AFTER_S)
         self._in_flight[identity] += 1
 
     def release(self, identity: str) -> None:
