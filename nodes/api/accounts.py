@@ -8,7 +8,7 @@ import grpc
 from fastapi import APIRouter, Depends, Header, Query, Response
 from fastapi.sse import EventSourceResponse, ServerSentEvent
 
-from interbank import feed, models
+from interbank import camt053, feed, models
 from interbank.connection import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S
 from interbank.errors import DeadlineExceeded, from_rpc_error
 from interbank.models import describe_role
@@ -23,6 +23,10 @@ router = APIRouter(prefix="/v1", route_class=schemas.JsonRoute)
 
 class _CsvResponse(Response):
     media_type = "text/csv"
+
+
+class _XmlResponse(Response):
+    media_type = "application/xml"
 
 
 @router.post("/sessions", tags=["Sessions"], status_code=201, openapi_extra={"security": [{"certificate": []}]})
@@ -75,7 +79,7 @@ async def list_balances(
 async def _read_statements(
     caller: CurrentCaller, query: Annotated[schemas.StatementsQuery, Query()]
 ) -> list[feed.Statement]:
-    message = feed_pb2.GetStatementsRequest(**query.model_dump())
+    message = feed_pb2.GetStatementsRequest(**query.model_dump(exclude={"version"}))
     with caller.connect() as gateway:
         call = gateway.feed.GetStatements(message, metadata=caller.metadata, timeout=feed.STATEMENT_TIMEOUT_S)
         parts = [part async for part in call]
@@ -96,6 +100,13 @@ def list_statements(statements: _Statements) -> schemas.StatementList:
 def export_statements(statements: _Statements) -> str:
     """Return the statements as CSV, with amounts in major units and times in the statement's time zone."""
     return feed.statements_to_csv(statements)
+
+
+@router.get("/statements.xml", tags=["Accounts"], response_class=_XmlResponse)
+async def export_camt053(caller: CurrentCaller, query: Annotated[schemas.Camt053Query, Query()]) -> Response:
+    """Return the statements as ISO 20022 camt.053, for an accounting program."""
+    statements = await _read_statements(caller, query)
+    return _XmlResponse(await asyncio.to_thread(camt053.statements_to_camt053, statements, query.version))
 
 
 @router.get("/events", tags=["Events"])

@@ -238,6 +238,10 @@ class Statement(Resource):
     opening_minor: Minor
     closing_minor: Minor
     movements: list[Movement]
+    iban: str
+    """Empty if the account has none."""
+    bic: str
+    """Empty if the bank has none."""
 
 
 class SessionList(Page[Session]):
@@ -375,3 +379,10 @@ class StatementsQuery(BankQuery):
     last_date: str = ""
     time_zone: str = ""
     """An IANA name, such as `Asia/Kolkata`. By default, the cluster's."""
+
+
+class Camt053Query(StatementsQuery):
+    """Also selects the version of the message."""
+
+    version: Literal["02", "08"] = "02"
+    """`02` for camt.053.001.02, which most programs read, or `08` for camt.053.001.08."""

@@ -5,6 +5,7 @@ import os
 import signal
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
@@ -37,10 +38,10 @@ if TYPE_CHECKING:
 @click.option(
     "-o",
     "--output",
-    type=click.Choice(["table", "wide", "json", "csv"]),
+    type=click.Choice(["table", "wide", "json", "csv", "camt053", "camt053.08"]),
     default="table",
     show_default=True,
-    help="With csv, statements go to stdout and other results to stderr.",
+    help="With csv or camt053, statements go to stdout and other results to stderr.",
 )
 def shell(
     *,
@@ -107,7 +108,11 @@ def shell(
         # In a script, the lines that follow a menu number are the answers to its prompts.
         prompt = repl.prompt_user if is_interactive else lambda _: next(script, "")
         interpreter = Interpreter(
-            session, is_json=output == "json", is_csv=output == "csv", is_interactive=is_interactive, prompt=prompt
+            session,
+            is_json=output == "json",
+            file_format=_file_format(output, lines),
+            is_interactive=is_interactive,
+            prompt=prompt,
         )
         try:
             if user:
@@ -122,6 +127,17 @@ def shell(
             session.close()
     interpreter.print_late_outcomes()
     sys.exit(interpreter.exit_code)
+
+
+def _file_format(output: str, lines: tuple[str, ...]) -> str:
+    """Return the format of the file that stdout is reserved for, if any. Even a greeting would spoil it."""
+    from orchestrator.shell.parser import ParseError, ShowStatement, parse
+
+    for line in lines:
+        with suppress(ParseError):  # reported when the line runs
+            if isinstance(command := parse(line), ShowStatement) and command.file_format:
+                return command.file_format
+    return "" if output in ("table", "wide", "json") else output
 
 
 def _read_stdin() -> Iterator[str]:

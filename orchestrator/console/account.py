@@ -17,6 +17,7 @@ from fastapi import APIRouter, Form, Query, Request, Response
 from pydantic import BaseModel
 
 from interbank import ClientError, InvalidArgument, Unauthenticated, Unavailable
+from interbank.camt053 import Version, statements_to_camt053
 from interbank.connection import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S
 from interbank.feed import STATEMENT_TIMEOUT_S, statements_from_proto, statements_to_csv
 from interbank.models import (
@@ -160,7 +161,8 @@ class _Period(BaseModel):
     first: str = ""
     last: str = ""
     user: str = ""
-    output: Literal["html", "csv"] = "html"
+    output: Literal["html", "csv", "xml"] = "html"
+    version: Version = "02"
 
 
 @router.get("/statement")
@@ -180,7 +182,10 @@ async def statement(
         return page(request, "account_statement.html.j2", to_problem(error).status, error=error.message, **context)
     if period.output == "html":
         return page(request, "account_statement.html.j2", statements=statements, **context)
-    headers = {"Content-Disposition": f'attachment; filename="statement-{first}-{last}.csv"'}
+    headers = {"Content-Disposition": f'attachment; filename="statement-{first}-{last}.{period.output}"'}
+    if period.output == "xml":
+        document = await asyncio.to_thread(statements_to_camt053, statements, period.version)
+        return Response(document, headers=headers, media_type="application/xml")
     return Response(await asyncio.to_thread(statements_to_csv, statements), headers=headers, media_type="text/csv")
 
 

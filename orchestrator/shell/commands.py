@@ -23,8 +23,10 @@ from interbank import (
     OutboxItem,
     OutboxState,
     new_payment_id,
+    statements_to_camt053,
     statements_to_csv,
 )
+from interbank.camt053 import Version
 from interbank.names import payment_id_from_key
 from interbank.retry import is_transient
 from interbank.sanitize import quote
@@ -85,9 +87,10 @@ def execute(session: ShellSession, command: Command) -> Output:  # noqa: PLR0911
             with _errors_with_key(key):
                 view = session.query(lambda client: client.payment(key, user))
             return rendering.render_lookup(user or session.user, view)
-        case parser.ShowStatement(first, last, zone, bank, user):
+        case parser.ShowStatement(first, last, zone, bank, user, file_format):
             return rendering.render_statements(
-                session.query(lambda client: client.statements(first, last, time_zone=zone, bank=bank, user=user))
+                session.query(lambda client: client.statements(first, last, time_zone=zone, bank=bank, user=user)),
+                file_format,
             )
         case parser.CancelPayment(key):
             with _errors_with_key(key):
@@ -119,12 +122,12 @@ class Interpreter:
         is_json: bool,
         is_interactive: bool,
         prompt: Callable[[str], str],
-        is_csv: bool = False,
+        file_format: str = "",
     ) -> None:
         self.has_quit = False
         self._session = session
         self._is_json = is_json
-        self._is_csv = is_csv
+        self._file_format = file_format
         self._is_interactive = is_interactive
         self._prompt = prompt
         self._exit_codes: dict[str | int, int] = {}  # in order: of payments by id, and of other lines by number
@@ -354,13 +357,17 @@ class Interpreter:
 
     def _print(self, output: Output, *, is_outcome: bool = False) -> int:
         """Print a result, and return its exit code."""
+        file_format = output.statements and (output.file_format or self._file_format)
         try:
-            if self._is_json:
-                click.echo(json.dumps(output.fields, ensure_ascii=False))
-            elif self._is_csv and output.statements:
+            if file_format == "csv":
                 click.echo(statements_to_csv(output.statements).encode(), nl=False)
+            elif file_format:
+                version: Version = "08" if file_format == "camt053.08" else "02"
+                click.echo(statements_to_camt053(output.statements, version), nl=False)
+            elif self._is_json:
+                click.echo(json.dumps(output.fields, ensure_ascii=False))
             else:
-                click.echo("\n".join(fit_terminal(output.lines)), err=self._is_csv)
+                click.echo("\n".join(fit_terminal(output.lines)), err=bool(self._file_format))
         except OSError as error:
             if not (output.payments or is_outcome):
                 raise

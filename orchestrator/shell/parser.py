@@ -42,6 +42,7 @@ payment ID                                   one payment, by its ID or KEY
 statement [2026-12 | 2026-12-31]             your accounts in a month or a day
 statement 2026-04-01..2027-03-31             ... or in a range of days or months
 statement ... [at BANK] [in ZONE]            one account; days in a time zone
+statement ... --format csv | camt053         for a program; also camt053.08
 outbox ls | send | cancel ID                 payments made on this machine
 watch [--for 10s]                            show new payments as they arrive
 balance, history, statement ... of USER      of another user, for auditors
@@ -59,6 +60,7 @@ MENU = """\
 5  logout"""
 
 _HISTORY_MAX = 500
+_STATEMENT_FORMATS = ("csv", "camt053", "camt053.08")
 _PERIOD = re.compile(r"([0-9]{4})-([0-9]{2})(?:-([0-9]{2}))?")
 _STATEMENT_USAGE = "write: statement 2026-12, statement 2026-12-31, or statement 2026-04-01..2027-03-31"
 _YEARS = range(1970, 9999)
@@ -178,6 +180,7 @@ class ShowStatement:
     time_zone: str = ""
     bank: str = ""
     user: str = ""
+    file_format: str = ""
 
 
 @dataclass(frozen=True)
@@ -406,6 +409,12 @@ def _parse_payment(words: list[str]) -> Command:
 
 
 def _parse_statement(words: list[str]) -> Command:
+    file_format = ""
+    if "--format" in words:
+        at = words.index("--format")
+        file_format, words = "".join(words[at + 1 : at + 2]).lower(), words[:at] + words[at + 2 :]
+        if file_format not in _STATEMENT_FORMATS:
+            raise ParseError(f"`--format` needs one of {', '.join(_STATEMENT_FORMATS)} after it")
     words, user = _split_user(words)
     options: dict[str, str] = {}
     while len(words) >= 2 and words[-2].lower() in {"at", "in"} - options.keys():
@@ -417,7 +426,7 @@ def _parse_statement(words: list[str]) -> Command:
     if last < first:
         raise ParseError(f"{last} is before {first}; {_STATEMENT_USAGE}")
     bank = parse_bank(options["at"]) if "at" in options else ""
-    return ShowStatement(first, last, options.get("in", ""), bank, user)
+    return ShowStatement(first, last, options.get("in", ""), bank, user, file_format)
 
 
 def _parse_days(text: str) -> tuple[str, str]:
@@ -487,7 +496,7 @@ _KEYWORDS = {
     "authorize": ("from", "for", "memo", "id"),
     **dict.fromkeys(("refund", "capture", "void"), ("of", "memo", "id")),
     "payment": ("of",),
-    "statement": ("at", "in", "of"),
+    "statement": ("at", "in", "of", "--format"),
     "watch": ("--for",),
 }
 

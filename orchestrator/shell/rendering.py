@@ -73,6 +73,7 @@ class Output(NamedTuple):
     fields: dict[str, Any]
     payments: Sequence[OutboxItem] = ()
     statements: Sequence[Statement] = ()
+    file_format: str = ""
 
 
 def relabel_fields(message: str) -> str:
@@ -162,11 +163,11 @@ def render_transaction(result: TransactionResult) -> Output:
     )
 
 
-def render_statements(statements: Sequence[Statement]) -> Output:
+def render_statements(statements: Sequence[Statement], file_format: str = "") -> Output:
     """Render `statement`."""
     lines = [line for statement in statements for line in _statement_lines(statement)]
     fields = {"statements": [statement.to_dict() for statement in statements]}
-    return Output(lines or [_NO_ACCOUNTS], fields, statements=statements)
+    return Output(lines or [_NO_ACCOUNTS], fields, statements=statements, file_format=file_format)
 
 
 def render_payment(item: OutboxItem, wait_reason: str = "", *, is_repeat: bool = False) -> Output:

@@ -15,6 +15,7 @@ import httpx
 import pytest
 from fastapi.routing import iter_route_contexts
 from playwright.sync_api import expect
+from pycamt.parser import Camt053Parser
 
 from orchestrator.console.main import create_app
 from tests.support.browser import assert_accessible
@@ -294,6 +295,12 @@ def test_an_auditor_pages_through_a_history_and_downloads_a_statement(cluster, o
         button(page, "Download CSV").click()
     rows = list(csv.DictReader(download.value.path().read_text().splitlines()))
     assert [row["memo"] for row in rows if row["amount"] == "-1.00"] == [f"'=tea {n}" for n in range(21)]
+    page.get_by_label("Version").select_option("08")
+    with page.expect_download() as download:
+        button(page, "Download camt.053").click()
+    document = Camt053Parser.from_file(download.value.path())
+    assert (download.value.suggested_filename[-4:], document.version) == (".xml", "camt.053.001.08")
+    assert "7479.00" in [each["ClosingBalance"] for each in document.get_statement_info()]
 
 
 def test_a_customer_cannot_read_another(cluster, open_page):

@@ -10,6 +10,7 @@ from uuid import uuid4
 
 import httpx
 import pytest
+from pycamt.parser import Camt053Parser
 
 import interbank
 from interbank.names import payment_id_from_key
@@ -194,6 +195,12 @@ def test_lists_page_by_cursor_and_agree_with_statements_and_balances(alice):
     csv = alice.get("/v1/statements.csv?bank=ICICI")
     assert csv.headers["content-type"].startswith("text/csv")
     assert re.search(rf"{ids[2]},bob@HDFC,-1\.00,[\d.]+,INR,'=1\+1", csv.text)
+    for query, version in (("", "02"), ("&version=08", "08")):
+        xml = alice.get(f"/v1/statements.xml?bank=ICICI{query}")
+        document = Camt053Parser(xml.content)
+        assert (xml.headers["content-type"], document.version) == ("application/xml", f"camt.053.001.{version}")
+        assert document.get_transactions()[-1]["RemittanceInformation"] == "=1+1"
+    assert alice.get("/v1/statements.xml?version=04").status_code == 400
 
 
 @pytest.mark.parametrize("path", ["payments", "balances", "statements", "statements.csv", "events"])

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from urllib.request import urlopen
 
 import pytest
+from pycamt.parser import Camt053Parser
 
 from interbank import Outbox, OutboxState, PaymentRequest, new_payment_id
 from orchestrator.config.paths import ClusterFolder
@@ -202,6 +203,16 @@ def test_watch_prints_a_payment_and_ctrl_c_ends_it(cluster):
             assert shell.wait(DEADLINE_S) == 0
         finally:
             shell.kill()
+
+
+@pytest.mark.parametrize(
+    ("line", "output", "version"), [("--format camt053 at SBI", "table", "02"), ("at SBI", "camt053.08", "08")]
+)
+def test_camt053_is_alone_on_stdout(cluster, line, output, version):
+    words = "shell", "-u", "alice", "-e", f"statement 2020-01 {line}", "-o", output
+    document = Camt053Parser(cluster.run(*words, password="alice123").stdout.encode())
+    assert document.version == f"camt.053.001.{version}"
+    assert [each["ClosingBalance"] for each in document.get_statement_info()] == ["2500.00"]
 
 
 def test_csv_is_alone_on_stdout(cluster):

@@ -42,6 +42,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from interbank.async_client import AsyncClient
+    from interbank.camt053 import statements_to_camt053
     from interbank.client import Client
     from interbank.errors import (
         Cancelled,
@@ -81,7 +82,7 @@ if TYPE_CHECKING:
     from interbank.outbox_sender import DeliveryError, OutboxSender
     from interbank.tls import CertificateError
 
-_MODULES = ("tls", "errors", "models", "feed", "client", "async_client", "outbox", "outbox_sender")
+_MODULES = ("tls", "errors", "models", "feed", "camt053", "client", "async_client", "outbox", "outbox_sender")
 
 __all__ = [
     "ActiveSession",
@@ -127,6 +128,7 @@ __all__ = [
     "Unavailable",
     "describe_reason",
     "new_payment_id",
+    "statements_to_camt053",
     "statements_to_csv",
 ]
 

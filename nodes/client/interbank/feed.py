@@ -107,6 +107,10 @@ class Statement:
     opening_minor: int
     closing_minor: int
     movements: tuple[Movement, ...]
+    iban: str = ""
+    """The account's IBAN, if it has one."""
+    bic: str = ""
+    """The bank's BIC, if it has one."""
 
     def local_time(self, at: datetime | None) -> datetime:
         """Convert a time, such as a movement's ``payment.decided_at``, to the statement's time zone."""
@@ -136,7 +140,9 @@ def _join_parts(parts: list[pb.GetStatementsResponse]) -> Statement:
     )
     period = first.start.ToDatetime(UTC), first.end.ToDatetime(UTC)
     balances = first.opening_minor, parts[-1].closing_minor
-    return Statement(first.account, first.currency, first.time_zone, *period, *balances, movements)
+    return Statement(
+        first.account, first.currency, first.time_zone, *period, *balances, movements, first.iban, first.bic
+    )
 
 
 def statements_to_csv(statements: Iterable[Statement]) -> str:

@@ -226,7 +226,8 @@ def test_every_command_has_examples_and_the_same_forms_of_output(args, command):
         return  # it has the one form that Prometheus reads
     [output] = [option for option in command.params if "--output" in option.opts]
     assert "-o" in output.opts
-    assert list(output.type.choices) == ["table", "wide", "json", *(["csv"] if args == "shell" else [])]
+    files = ["csv", "camt053", "camt053.08"] if args == "shell" else []
+    assert list(output.type.choices) == ["table", "wide", "json", *files]
 
 
 def test_a_command_works_with_all_standard_streams_closed(tmp_path):

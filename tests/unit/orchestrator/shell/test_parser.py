@@ -99,6 +99,15 @@ def test_a_statement_covers_a_month_a_day_or_a_range(line, fields):
     assert parse(line) == parser.ShowStatement(*fields)
 
 
+def test_a_statement_takes_a_known_format_anywhere():
+    wanted = parser.ShowStatement(bank="SBI", user="bob", file_format="camt053")
+    assert parse("statement --format camt053 at SBI of bob") == wanted
+    assert parse("statement at SBI of bob --format camt053") == wanted
+    for line in ("statement --format", "statement --format pdf"):
+        with pytest.raises(ParseError, match="one of csv, camt053"):
+            parse(line)
+
+
 @pytest.mark.parametrize(
     ("line", "message"),
     [

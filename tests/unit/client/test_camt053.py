@@ -1,0 +1,182 @@
+"""Statements as camt.053, judged by ISO's schemas and by other people's readers."""
+
+import csv
+import subprocess
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from functools import cache
+from pathlib import Path
+from uuid import UUID
+
+import pytest
+import xmlschema
+from lxml import etree
+from pycamt.parser import Camt053Parser
+
+from interbank import InvalidArgument, Movement, NotFound, PaymentView, Statement, statements_to_camt053
+from interbank.feed import statements_from_proto
+from interbank.sanitize import validate_memo
+from interbank.v1.feed_pb2 import GetStatementsResponse
+from tests.support.tools import require_programs, skip_for_lack_of
+
+SCHEMAS = Path(__file__).parents[3] / ".venv-schemas/camt053/xsd"
+START = datetime(2020, 3, 31, 18, 30, tzinfo=UTC)  # the first moment of April in India
+ID = "01890a5d-ac96-774b-bcce-b302099a8057"
+IBAN = "DE89370400440532013000"
+MEMO = "</Ustrd> &amp; ]]> \"'<!-- किराया \U0001ffff".ljust(140, "&")
+LONG = "x" * 63
+
+
+@pytest.fixture(params=["02", "08"])
+def version(request):
+    return request.param
+
+
+def payment(kind, payer, payee, minor, **fields):
+    view = PaymentView(ID, payer, payee, minor, "INR", "", "committed", "", "", START, START, kind)
+    return replace(view, **fields)
+
+
+def statement(account, payments=(), opening=100_000, currency="INR", **fields):
+    movements, balance = [], opening
+    for each in payments:
+        if account in (each.payer_account, each.payee_account):
+            change = -each.amount_minor if each.payer_account == account else each.amount_minor
+            movements.append(Movement(each, change, balance := balance + change))
+    period = START, START + timedelta(days=30)
+    return Statement(account, currency, "Asia/Kolkata", *period, opening, balance, tuple(movements), **fields)
+
+
+# All have one id, as they may if each was ordered by somebody else.
+PAYMENTS = [
+    payment("payment", "alice@HDFC", "alice@SBI", 12_345_678, memo="savings", end_to_end_id="<E2E & 1>"),
+    payment("payment", f"{LONG}a@SBI", "alice@HDFC", 5, memo=MEMO),
+    payment("refund", f"{LONG}b@SBI", "alice@HDFC", 200, memo=" "),
+    payment("capture", "alice@HDFC", "shop@SBI", 300),
+    payment("deposit", "@HDFC", "alice@HDFC", 400),
+    payment("withdrawal", "alice@HDFC", "@HDFC", 600, payment_id=str(UUID(int=1))),
+]
+STATEMENTS = [
+    statement("alice@HDFC", PAYMENTS, 20_000_000, iban=IBAN, bic="HDFCINBBXXX"),
+    statement("alice@SBI", PAYMENTS),
+    statement("alice@ICICI"),
+]
+AMOUNTS = ["-123456.78", "0.05", "2.00", "-3.00", "4.00", "-6.00", "123456.78"]
+
+
+def find(document, path):
+    root = etree.fromstring(document)
+    return [each.text for each in root.iterfind(f".//{path}", root.nsmap)]
+
+
+@cache
+def load_schemas(version):
+    path = SCHEMAS / f"camt.053.001.{version}.xsd"
+    if not path.exists():
+        skip_for_lack_of("the schemas: run `make .venv-schemas/.stamp`")
+    return etree.XMLSchema(file=str(path)), xmlschema.XMLSchema(path)
+
+
+def test_both_validators_accept_every_kind_name_and_currency(version):
+    account = f"{LONG}a@{'B' * 32}"
+    largest = [payment("kind_99", account, "bob@SBI", 10**15, end_to_end_id="e" * 35)]
+    others = [statement(account, largest, 10**15, currency) for currency in ("JPY", "KWD")]
+    document = statements_to_camt053([*STATEMENTS, *others], version)
+    first, second = load_schemas(version)
+    first.assertValid(etree.fromstring(document))
+    second.validate(document.decode())
+
+
+def test_pycamt_reads_the_entries_and_the_balances(version):
+    validate_memo(MEMO)
+    reader = Camt053Parser(statements_to_camt053(STATEMENTS, version))
+    assert [tuple(each.values()) for each in reader.get_statement_info()] == [
+        (IBAN, "INR", "200000.00", "76540.27", "2020-04-01", "2020-04-30"),
+        (None, "INR", "1000.00", "124456.78", "2020-04-01", "2020-04-30"),
+        (None, "INR", "1000.00", "1000.00", "2020-04-01", "2020-04-30"),
+    ]
+    entries = reader.get_transactions()
+
+    def column(name):
+        return [each.get(name) for each in entries]
+
+    assert ["-" * (each["CreditDebitIndicator"] == "DBIT") + each["Amount"] for each in entries] == AMOUNTS
+    assert {*column("BookingDate"), *column("ValueDate")} == {"2020-04-01"}
+    assert column("RemittanceInformation")[:4] == ["savings", MEMO, " ", None]
+    assert column("EndToEndId")[:2] == ["<E2E & 1>", "NOTPROVIDED"]
+    assert column("DebtorName") == ["alice", f"{LONG}a", f"{LONG}b", "alice", "HDFC", "alice", "alice"]
+    assert column("CreditorName")[3:6] == ["shop", "alice", "HDFC"]
+    assert column("TransactionFamilyCode") == ["ICDT", "RCDT", "ICDT", "RDDT", "CNTR", "CNTR", "RCDT"]
+    assert column("TransactionSubFamilyCode") == ["DMCT", "DMCT", "RRTN", "PMDD", "CDPT", "CWDL", "DMCT"]
+
+
+def test_aqbanking_reads_the_entries_and_the_closing_balances(version, tmp_path):
+    require_programs("aqbanking-cli")
+
+    def run(*words):
+        command = ["aqbanking-cli", "-D", tmp_path, *words, "-c", tmp_path / "context"]
+        output = subprocess.run(command, capture_output=True, check=True, text=True).stdout
+        return list(csv.reader(output.splitlines(), delimiter="\t", quoting=csv.QUOTE_NONE))
+
+    # It knows an account only by its IBAN, and merges those that have none.
+    statements = [*STATEMENTS[:2], replace(STATEMENTS[2], iban="GB82WEST12345698765432")]
+    (tmp_path / "in.xml").write_bytes(statements_to_camt053(statements, version))
+    run("import", "--importer=xml", "--profile=camt_053_001_04", "-f", tmp_path / "in.xml")
+    entries = run("listtrans", "-T", "$(valueAsString)\t$(dateAsString)\t$(purposeInOneLine)")
+    assert [each[0] for each in entries] == AMOUNTS
+    assert entries[0][1:] == ["01.04.2020", "alice@SBI savings"]
+    assert run("listbal", "-T", "$(valueAsString)") == [["76540.27"], ["124456.78"], ["1000.00"]]
+
+
+def test_the_summary_counts_and_sums_the_entries(version):
+    root = etree.fromstring(statements_to_camt053(STATEMENTS, version))
+    assert [" ".join(each.itertext()) for each in root.iterfind(".//{*}TxsSummry")] == [
+        "6 123471.83 123459.73 DBIT 3 6.05 3 123465.78",
+        "1 123456.78 123456.78 CRDT 1 123456.78 0 0.00",
+        "0 0.00 0.00 CRDT 0 0.00 0 0.00",
+    ]
+
+
+@pytest.mark.parametrize(("currency", "amount"), [("JPY", "12345678"), ("KWD", "12345.678")])
+def test_an_amount_has_the_decimals_of_its_currency(currency, amount):
+    document = statements_to_camt053([statement("alice@SBI", PAYMENTS, 0, currency)])
+    assert find(document, f"Ntry/Amt[@Ccy='{currency}']") == [amount]
+
+
+def test_references_differ_between_entries_and_never_change(version):
+    references = find(statements_to_camt053(STATEMENTS, version), "Ntry/AcctSvcrRef")
+    assert len(set(references)) == len(AMOUNTS)
+    assert references[0] == "e3187fc97ad0424c8e21eb34fcaa3220D"
+
+
+def test_both_parties_see_one_uetr():
+    documents = (statements_to_camt053([statement(each, PAYMENTS)], "08") for each in ("alice@HDFC", "shop@SBI"))
+    payers, payees = (find(each, "UETR") for each in documents)
+    assert payees == [payers[3]]
+
+
+def test_the_iban_and_the_bic_come_from_the_gateway():
+    part = GetStatementsResponse(account="alice@HDFC", currency="INR", time_zone="UTC", iban=IBAN, bic="HDFCINBB")
+    document = statements_to_camt053(statements_from_proto([part]))
+    assert find(document, "Acct/Id/IBAN") + find(document, "Svcr/FinInstnId/BIC") == [IBAN, "HDFCINBB"]
+
+
+def test_long_names_keep_different_account_ids():
+    first, second, _ = find(statements_to_camt053(STATEMENTS), "DbtrAcct/Id/Othr/Id")
+    assert first != second
+
+
+def test_an_open_period_closes_today_and_gets_a_new_id_with_each_movement():
+    end = datetime(2999, 1, 1, tzinfo=UTC)
+    early, same, late = (
+        statements_to_camt053([replace(statement("alice@HDFC", PAYMENTS[:count]), end=end)]) for count in (1, 1, 2)
+    )
+    assert find(early, "Stmt/Id") == find(same, "Stmt/Id") != find(late, "Stmt/Id")
+    assert find(late, "Bal/Dt/Dt")[1] == find(late, "Stmt/CreDtTm")[0][:10]
+
+
+def test_no_invalid_document_is_written():
+    with pytest.raises(NotFound):
+        statements_to_camt053([])
+    with pytest.raises(InvalidArgument, match="version"):
+        statements_to_camt053(STATEMENTS, "04")
