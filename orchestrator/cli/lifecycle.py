@@ -283,6 +283,7 @@ def restart(*, node: str | None, rolling: bool, wait_s: float, output: str, fold
     """Stop NODE gracefully, start it again, and wait until it is ready. This also starts a FATAL node.
 
     The replicas of a node are restarted one at a time, followers first, so that no payment fails.
+    A restart does not read cluster.yaml again: to apply a change, run `cluster down` and `cluster up`.
 
     \b
     Examples:

@@ -610,10 +610,11 @@ def _check_nodes(document: YamlDocument, nodes: dict[KeyPath, _NodeConfig]) -> N
     for key, node in nodes.items():
         processes += [f"{key[-1].lower()}-{number + 1}" for number in range(len(node.replicas))]
         for name in node.model_fields_set & ProcessConfig.model_fields.keys() if node.replicas else ():
-            document.report((*key, name), "cannot be combined with replicas: each replica has its own")
+            document.report((*key, name), "cannot be combined with replicas: move it into an entry of that list")
         if node.replicas and not node.database:
             message = (
-                "share one PostgreSQL database, which SQLite cannot replace: add `database: postgresql://...`"
+                "share one PostgreSQL database: add `database: postgresql://...`,"
+                " and run `cluster migrate` if the node has data in SQLite"
             )
             document.report((*key, "replicas"), message)
     for name, bank in document.section("banks").items():

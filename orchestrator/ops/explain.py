@@ -349,9 +349,11 @@ def _banks_of(payment: payment_pb2.Payment) -> list[str]:
 
 
 def conclude(evidence: Evidence) -> str:
-    """State in one sentence why the payment ended as it did, or what it is waiting for."""
+    """State why the payment ended as it did, or what it is waiting for, and whose records are missing."""
     trace = evidence.trace
     sentence = _conclude_from_trace(evidence, trace) if trace else _conclude_without_trace(evidence)
+    if banks := [node for node in evidence.errors if node != GATEWAY]:
+        sentence += f". The records of {' and '.join(banks)} could not be read"
     return escape_unprintable(f"{sentence}.")
 
 

@@ -98,10 +98,11 @@ def _target(config: ClusterConfig, node: str, url: str, password_file: Path | No
         password_file = password_file or (settings.password_file and config.folder.root / settings.password_file)
         require_standby = node != API and config.nodes[node].require_standby
         return PostgresLocation(url, config.folder.read_cluster_id(), password_file, require_standby)
-    if config.postgres is None or password_file:
-        raise CommandError(
-            f"--to {SUPERVISED} needs `postgres:` in {config.folder.config}, and no --password-file"
-        )
+    if password_file:
+        raise CommandError(f"--to {SUPERVISED} creates its own passwords: leave out --password-file")
+    if config.postgres is None:
+        example = "postgres: {address: localhost:5433}"
+        raise CommandError(f"--to {SUPERVISED} needs a server: add `{example}` to {config.folder.config}")
     return config.supervised_database(node)
 
 

@@ -63,6 +63,7 @@ KILLED = event(11, "HDFC", "backoff", "killed by signal 9")
 SENTENCES = [
     ("paid", Evidence(trace=trace(Outcome.COMMITTED), banks=[bank("ICICI", POSTED), bank("HDFC", POSTED)]), "It was paid: all of its banks voted yes, and the gateway decided to commit."),
     ("paid, one still holds it", Evidence(trace=trace(Outcome.COMMITTED), banks=[bank("ICICI", POSTED), bank("HDFC", HELD)]), "It was paid: all of its banks voted yes, and the gateway decided to commit; HDFC will post it when the decision arrives."),
+    ("paid, one is down", Evidence(trace=trace(Outcome.COMMITTED), errors={"HDFC": "it does not respond"}), "It was paid: all of its banks voted yes, and the gateway decided to commit. The records of HDFC could not be read."),
     ("no funds", Evidence(trace=trace(Outcome.DECLINED, Reason.INSUFFICIENT_FUNDS)), "It was not paid: ICICI found less than ₹1,000.00 available on alice@ICICI."),
     ("no payee", Evidence(trace=trace(Outcome.DECLINED, Reason.PAYEE_ACCOUNT_NOT_FOUND)), "It was not paid: HDFC has no account bob@HDFC."),
     ("no vote", Evidence(trace=trace(Outcome.DECLINED, Reason.BANK_UNAVAILABLE)), "It was not paid: not all votes arrived before its deadline."),
