@@ -41,6 +41,7 @@ async def create_payment(request: Request, body: schemas.PaymentRequest) -> Resp
         amount_minor=message.amount_minor,
         currency=message.currency,
         memo=message.memo,
+        end_to_end_id=message.end_to_end_id,
         direction=pb.DIRECTION_BETWEEN_OWN_ACCOUNTS if is_own else pb.DIRECTION_OUTGOING,
         outcome=result.outcome,
         reason=result.reason,

@@ -102,6 +102,8 @@ class Payment(Resource):
     amount_minor: Minor
     currency: str
     memo: str
+    end_to_end_id: OptionalText
+    """Of a payment: the payer's reference."""
     direction: Literal["outgoing", "incoming", "between_own_accounts"]
     created_at: datetime
     decided_at: datetime | None
@@ -288,9 +290,7 @@ class SessionRequest(StrictModel):
     """Replaces the password, and ends the user's other sessions. If no response arrives, try both passwords."""
 
 
-class PaymentRequest(StrictModel):
-    """A payment from an account of the caller. Accounts are written `user@BANK`."""
-
+class _Order(StrictModel):
     payer_account: str = Field(examples=["alice@ICICI"])
     payee_account: str = Field(examples=["bob@HDFC"])
     amount_minor: Amount
@@ -298,7 +298,14 @@ class PaymentRequest(StrictModel):
     memo: Memo = ""
 
 
-class AuthorizationRequest(PaymentRequest):
+class PaymentRequest(_Order):
+    """A payment from an account of the caller. Accounts are written `user@BANK`."""
+
+    end_to_end_id: str = ""
+    """A reference that the payee also sees: up to 35 characters, on one line. It need not be unique."""
+
+
+class AuthorizationRequest(_Order):
     """A reservation in an account of the caller."""
 
     duration_seconds: int = Field(AUTHORIZATION_DEFAULT_S, ge=1, le=AUTHORIZATION_MAX_S)

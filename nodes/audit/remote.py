@@ -101,6 +101,7 @@ class _RemoteReader:
             recoveries=recoveries,
             password_overrides={user: each for page in state for user, each in page.password_overrides.items()},
             windows=windows,
+            files=[each for page in state for each in page.files],
         )
 
     def bank_records(self, spool: IO[bytes]) -> BankRecords:

@@ -18,7 +18,7 @@ from interbank.v1 import audit_pb2_grpc
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Hold
 from nodes.core.models import Contradiction, Record
-from nodes.core.records import CHAIN_PAGE, RECORDS_PAGE, PasswordOverride, Recovery
+from nodes.core.records import CHAIN_PAGE, RECORDS_PAGE, PasswordOverride, Recovery, RegisteredFile
 from nodes.core.settlement import Window
 from nodes.core.validation import EPOCH_MAX
 from nodes.rpc.context import Context, current_caller
@@ -46,6 +46,8 @@ class StatePage(Record, frozen=True):
     recoveries: Sequence[Recovery] = ()
     password_overrides: Mapping[str, PasswordOverride] = {}
     windows: Sequence[Window] = ()
+    files: Sequence[RegisteredFile] = ()
+    """A registration between two pages can repeat one, but never hides one."""
 
 
 class SnapshotExpired(Exception):
@@ -121,6 +123,7 @@ class GatewayAuditService(_AuditService[GatewayStore]):
                 recoveries=(await store.recoveries())[rows],
                 password_overrides={user: overrides[user] for user in sorted(overrides)[rows]},
                 windows=(await store.windows())[first_window : first_window + _WINDOWS_PAGE],
+                files=await store.read_files(min(request.start, EPOCH_MAX), RECORDS_PAGE),
             )
 
         if request.include_passwords:

@@ -131,6 +131,14 @@ class PasswordOverride(Record, frozen=True):
     replaced_hash: str
 
 
+class RegisteredFile(Record, frozen=True):
+    """The hash of a payment file, under the name that ``user`` gave it. No hash chain covers it."""
+
+    user: str
+    name: str
+    sha256: bytes
+
+
 class GatewayRecords(Struct, frozen=True):
     """The contents of the gateway's database."""
 
@@ -144,6 +152,7 @@ class GatewayRecords(Struct, frozen=True):
     file_errors: Sequence[str] = ()
     """Damage found in the file that the records were read from."""
     windows: Sequence[Window] = ()
+    files: Sequence[RegisteredFile] = ()
 
 
 class BankRecords(Struct, frozen=True):

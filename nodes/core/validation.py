@@ -8,6 +8,8 @@ from binascii import unhexlify
 from collections.abc import Iterable, Sequence
 from operator import attrgetter
 
+from msgspec.structs import replace
+
 from interbank.money import AMOUNT_MAX, EXPONENTS, PAYMENT_MAX
 from interbank.names import (
     BANK_NAME_RULE,
@@ -45,6 +47,7 @@ INQUIRY_MAX = 1000
 FieldViolation = tuple[str, str]
 """(the field's name in the request, what it must be), as in google.rpc.BadRequest."""
 
+_END_TO_END_ID_MAX = 35
 _TERMS = attrgetter("reference", "initiator", "expires_at_us", "released_minor", "is_remainder")
 _NO_TERMS = None, "", 0, 0, False
 _NOT_USERS = frozenset({BY_OPERATOR, BY_GATEWAY})
@@ -69,7 +72,12 @@ class ProtocolError(ValueError):
 
 
 def parse_payment(
-    payment_id: str, accounts: tuple[str, str], amount_minor: int, currency: str, memo: str
+    payment_id: str,
+    accounts: tuple[str, str],
+    amount_minor: int,
+    currency: str,
+    memo: str,
+    end_to_end_id: str = "",
 ) -> Payment:
     """Return the payment that a request describes. ``accounts`` are the payer's and the payee's, as user@BANK.
 
@@ -86,12 +94,15 @@ def parse_payment(
         and currency in EXPONENTS
         and is_payment_id(payment_id)
         and not (memo and _check_memo(memo))
+        and not (end_to_end_id and _check_end_to_end_id(end_to_end_id))
     )
     if payer is None or payee is None or not is_valid:
-        raise ValidationError(_check_payment(payment_id, accounts, amount_minor, currency, memo))
+        violations = _check_payment(payment_id, accounts, amount_minor, currency, memo)
+        raise ValidationError(violations + _check_end_to_end_id(end_to_end_id))
     (payer_name, payer_bank), (payee_name, payee_bank) = payer, payee
     packed_id = unhexlify(payment_id.replace("-", ""))
-    return Payment(packed_id, payer_name, payer_bank, payee_name, payee_bank, amount_minor, currency, memo)
+    payment = Payment(packed_id, payer_name, payer_bank, payee_name, payee_bank, amount_minor, currency, memo)
+    return replace(payment, end_to_end_id=end_to_end_id) if end_to_end_id else payment
 
 
 def validate_followup(amount_minor: int | None, memo: str) -> None:
@@ -141,6 +152,12 @@ def _check_memo(memo: str) -> list[FieldViolation]:
         validate_memo(memo)
     except ValueError as error:
         return [("memo", str(error))]
+    return []
+
+
+def _check_end_to_end_id(text: str) -> list[FieldViolation]:
+    if len(text) > _END_TO_END_ID_MAX or _check_memo(text):
+        return [("end_to_end_id", f"must be up to {_END_TO_END_ID_MAX} characters, on one line")]
     return []
 
 

@@ -16,11 +16,12 @@ import click
 
 from interbank.connection import REQUEST_BYTES_MAX
 from interbank.money import normalize_currency
-from interbank.names import PeerKind, parse_time_zone
+from interbank.names import PeerKind, normalize_bank, normalize_bic, parse_time_zone
 from interbank.v1 import (
     account_pb2_grpc,
     audit_pb2_grpc,
     feed_pb2_grpc,
+    file_pb2_grpc,
     operator_pb2,
     operator_pb2_grpc,
     payment_pb2_grpc,
@@ -41,6 +42,7 @@ from nodes.common.process import (
 from nodes.common.tasks import cancel_all
 from nodes.gateway.api.accounts import AccountService
 from nodes.gateway.api.feed import FeedService
+from nodes.gateway.api.files import FileService
 from nodes.gateway.api.operator import OperatorService
 from nodes.gateway.api.payments import PaymentService
 from nodes.gateway.api.registry import RegistryService
@@ -52,6 +54,7 @@ from nodes.gateway.auth.users import load_users, load_users_incrementally
 from nodes.gateway.balance_monitor import BalanceMonitor
 from nodes.gateway.banks.registry import BankRegistry
 from nodes.gateway.batch import begin_epoch
+from nodes.gateway.directory import Directory
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.expiry import expire_authorizations
 from nodes.gateway.limits import ConfiguredLimits
@@ -82,6 +85,7 @@ _SERVICES = (
     payment_pb2_grpc.add_PaymentServiceServicer_to_server,
     account_pb2_grpc.add_AccountServiceServicer_to_server,
     feed_pb2_grpc.add_FeedServiceServicer_to_server,
+    file_pb2_grpc.add_FileServiceServicer_to_server,
     registry_pb2_grpc.add_RegistryServiceServicer_to_server,
     settlement_pb2_grpc.add_SettlementServiceServicer_to_server,
     operator_pb2_grpc.add_OperatorServiceServicer_to_server,
@@ -103,6 +107,7 @@ class GatewayOptions(NodeOptions):
     close_every: int | None
     banks: Path | None
     caps: Path | None
+    bic: tuple[tuple[str, str], ...]
     max_concurrent_calls: int
     rate_limit: int | None
 
@@ -131,6 +136,9 @@ class GatewayOptions(NodeOptions):
 @click.option("--time-zone", type=parse_time_zone, metavar="NAME", default="UTC", help="Of calendar days (IANA).")
 @click.option("--currency", type=normalize_currency, metavar="CODE", default="INR", help="Of limits and caps.")
 @click.option("--caps", type=FILE, help="The net debit cap of each bank that has one (JSON).")
+@click.option(
+    "--bic", type=(normalize_bank, normalize_bic), multiple=True, metavar="BANK BIC", help="The BIC of a bank."
+)
 @click.option(
     "--banks",
     type=FILE,
@@ -173,6 +181,7 @@ class Gateway(Node[GatewayStore]):
         users_version, self._users_digest = file_versions(options.users), _digest(options.users)
         self._users = load_users(options.users, options.currency)
         self._limits = ConfiguredLimits(self._users, options.caps, options.currency)
+        self._directory = Directory(self._users, dict(options.bic))
         self._issuer = TokenIssuer(load_token_keys(options.token_key), tls.identity.cluster)
         self._sessions: SessionManager | None = None
         log = open_event_log(options.log, "gateway")
@@ -233,7 +242,7 @@ class Gateway(Node[GatewayStore]):
         banks = BankRegistry(engine, self._server, log, self._issuer.public_keys, term)
         transactions = Transactions(engine, audit, self._issuer)
         payments = PaymentService(sessions, engine, audit, transactions)
-        feed = FeedService(sessions, engine, payments, self._options.time_zone)
+        feed = FeedService(sessions, engine, payments, self._options.time_zone, self._directory)
         balance_monitor = BalanceMonitor(engine.snapshots, log)
         status = GatewayStatusReporter(engine, balance_monitor)
         term.describe = status.describe
@@ -241,6 +250,7 @@ class Gateway(Node[GatewayStore]):
             payments,
             AccountService(engine, transactions),
             feed,
+            FileService(engine, self._directory, self._options.currency),
             RegistryService(engine, audit, banks),
             SettlementService(engine, audit, transactions),
             OperatorService(engine, audit),
@@ -304,6 +314,7 @@ class Gateway(Node[GatewayStore]):
         yield
         self._users, self._users_digest = users, digest
         self._limits.use_users(users)
+        self._directory.use_users(users)
         if self._sessions is not None:
             self._sessions.use_users(users)
         self._log.info("users_reloaded", file=str(self._options.users))

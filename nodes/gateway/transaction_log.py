@@ -159,6 +159,8 @@ def _to_line(decision: Decision) -> dict[str, object]:
         "created_at": format_time(decision.created_at_us),
         "decided_at": format_time(decision.decided_at_us),
     }
+    if payment.end_to_end_id:
+        line["end_to_end_id"] = payment.end_to_end_id
     return line if payment.kind is _PAYMENT else line | _terms(payment)
 
 

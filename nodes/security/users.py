@@ -5,6 +5,7 @@ The gateway reads the file to authenticate users, and the orchestrator to give e
     {"users": [{"name": "alice", "role": "customer",
                 "password_hash": "$argon2id$v=19$m=19456,t=2,p=1$<salt>$<hash>",
                 "accounts": {"HDFC": "5,000.00"}, "disabled": false,
+                "ibans": {"HDFC": "DE89370400440532013000"},
                 "limits": {"per_payment": "1,000.00", "per_day": "5,000.00"}}]}
 
 An error names its place by a path such as ``users[2].role``, and never contains a password hash.
@@ -17,17 +18,19 @@ from dataclasses import dataclass, field
 from decimal import Decimal
 from enum import IntEnum
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Literal, TypeVar
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, PlainValidator, ValidationError, ValidationInfo
 from pydantic_core import ErrorDetails
 
 from interbank.money import parse_amount
-from interbank.names import USER_NAME_RULE, normalize_bank, normalize_user
+from interbank.names import USER_NAME_RULE, normalize_bank, normalize_iban, normalize_user
 from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError, ConfigIssue, TransientError
 from nodes.core.limits import UserLimits
 from nodes.security.passwords import validate_password_hash
+
+_Value = TypeVar("_Value")
 
 _USERS_PER_STEP = 500
 _VALUE_SHOWN_MAX = 64
@@ -69,6 +72,8 @@ class User:
     banks: tuple[str, ...] = field(default=(), compare=False)
     """The banks at which the user has an account."""
     limits: UserLimits | None = None
+    ibans: Mapping[str, str] = field(default_factory=dict)
+    """By bank."""
 
 
 def read_users_file(path: Path) -> str:
@@ -105,6 +110,7 @@ def parse_user_batches(
     rows = _parse_rows(text, file)
     issues: list[ConfigIssue] = []
     first_index: dict[str, int] = {}
+    iban_owners: dict[str, str] = {}
     batch: list[User] = []
     for index, row in enumerate(rows):
         try:
@@ -116,6 +122,9 @@ def parse_user_batches(
             if (first := first_index.setdefault(user.name, index)) != index:
                 message = f'"{user.name}" is already the name of users[{first}]; case is ignored'
                 issues.append(ConfigIssue(f"users[{index}].name", message))
+            for bank, iban in user.ibans.items():
+                if (owner := iban_owners.setdefault(iban, f"{user.name}@{bank}")) != f"{user.name}@{bank}":
+                    issues.append(ConfigIssue(f"users[{index}].ibans.{bank}", f"is already the IBAN of {owner}"))
         if index % _USERS_PER_STEP == 0:
             yield batch
             batch = []
@@ -133,12 +142,25 @@ def _validate_user_name(name: str) -> str:
     return normalize_user(name)
 
 
-def _validate_bank_names(accounts: dict[str, int | None]) -> dict[str, int | None]:
+def _validate_bank_names(accounts: dict[str, _Value]) -> dict[str, _Value]:
     spellings: dict[str, str] = {}
     for name in accounts:
         if (first := spellings.setdefault(normalize_bank(name[:_VALUE_SHOWN_MAX]), name)) != name:
             raise ValueError(f"{first} and {name} are the same bank; keep one")
     return {bank: accounts[name] for bank, name in spellings.items()}
+
+
+def _validate_iban(iban: str) -> str:
+    if len(iban) > _VALUE_SHOWN_MAX:
+        raise ValueError("is too long for an IBAN")
+    return normalize_iban(iban)
+
+
+def _validate_iban_banks(ibans: dict[str, str], info: ValidationInfo) -> dict[str, str]:
+    ibans = _validate_bank_names(ibans)
+    if lacking := sorted(ibans.keys() - info.data.get("accounts", ibans).keys()):
+        raise ValueError(f"the user has no account at {lacking[0]}; add it to accounts, or remove its IBAN")
+    return ibans
 
 
 def _validate_amount(amount: object, info: ValidationInfo) -> int | None:
@@ -152,6 +174,7 @@ def _validate_amount(amount: object, info: ValidationInfo) -> int | None:
 
 
 _Amount = Annotated[int | None, PlainValidator(_validate_amount)]
+_Iban = Annotated[str, AfterValidator(_validate_iban)]
 
 
 class _Schema(BaseModel):
@@ -173,6 +196,7 @@ class _UserSchema(_Schema):
     role: Literal["customer", "operator", "auditor"]
     password_hash: Annotated[str, AfterValidator(validate_password_hash)]
     accounts: Annotated[dict[str, _Amount], AfterValidator(_validate_bank_names)] = {}
+    ibans: Annotated[dict[str, _Iban], AfterValidator(_validate_iban_banks)] = {}
     disabled: bool = False
     limits: _LimitsSchema | None = None
 
@@ -180,7 +204,8 @@ class _UserSchema(_Schema):
         balances = {bank: minor for bank, minor in self.accounts.items() if minor is not None}
         role = Role[self.role.upper()]
         limits = UserLimits(self.limits.per_payment, self.limits.per_day) if self.limits else None
-        return User(self.name, role, self.password_hash, balances, self.disabled, tuple(self.accounts), limits)
+        banks = tuple(self.accounts)
+        return User(self.name, role, self.password_hash, balances, self.disabled, banks, limits, self.ibans)
 
 
 def _parse_rows(text: str, file: object) -> list[object]:
@@ -209,6 +234,8 @@ def _to_issue(details: ErrorDetails, schema: type[_Schema], *prefix: str | int) 
         message = f"unknown key; known here: {', '.join(schema.model_fields)}"
     elif details["input"] is _DUPLICATE:
         message = "appears twice; keep one"
+    elif (details["type"], details["loc"]) == ("dict_type", ("ibans",)):
+        message = 'must be an object like {"HDFC": "DE89370400440532013000"}'
     else:
         message = _MESSAGES.get(details["type"], details["msg"].removeprefix("Value error, "))
     path = "".join(_format_step(step) for step in (*prefix, *details["loc"]))

@@ -45,6 +45,8 @@ async def copy_gateway(records: GatewayRecords, store: GatewayStore, time_zone: 
         totals.replay(decisions, time_zone)
     for page in _chain_pages(records.chain):
         await store.commit(GatewayChanges(chain=page))
+    for files in pages(records.files):
+        await store.commit(GatewayChanges(files=files))
     others = records.contradictions, records.resolutions, records.recoveries
     await store.commit(GatewayChanges((), *others, windows=records.windows, totals=totals))
     await store.commit_sessions(SessionChanges(overrides=records.password_overrides))

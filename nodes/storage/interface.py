@@ -26,7 +26,7 @@ from nodes.core.heuristic import Resolution
 from nodes.core.lease import Lease
 from nodes.core.ledger import Account, Entry, Hold, LedgerChanges
 from nodes.core.models import Contradiction, Decision, PaymentKey, Record, TransactionKey
-from nodes.core.records import BankRecords, GatewayRecords, PasswordOverride, Recovery
+from nodes.core.records import BankRecords, GatewayRecords, PasswordOverride, Recovery, RegisteredFile
 from nodes.core.settlement import Window
 from nodes.core.totals import Totals
 
@@ -113,6 +113,8 @@ class GatewayChanges(Record, frozen=True):
     windows: Sequence[Window] = ()
     totals: Totals | None = None
     """Replaces the stored totals."""
+    files: Sequence[RegisteredFile] = ()
+    """One with the user and the name of a stored one is ignored."""
 
 
 class DecisionFilter(Record, frozen=True):
@@ -295,6 +297,14 @@ class GatewayStore(Store):
     @abstractmethod
     async def password_overrides(self) -> dict[str, PasswordOverride]:
         """Return the passwords that users have changed, by user."""
+
+    @abstractmethod
+    async def file_hash(self, user: str, name: str) -> bytes | None:
+        """Return the hash of the payment file that a user registered under ``name``, or None."""
+
+    @abstractmethod
+    async def read_files(self, offset: int, limit: int) -> list[RegisteredFile]:
+        """Return up to ``limit`` registered files, ordered by user and name, without the first ``offset``."""
 
 
 class BankStore(Store):

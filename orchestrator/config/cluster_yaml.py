@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
 from ipaddress import ip_network
@@ -30,6 +30,7 @@ from interbank.names import (
     is_client_name,
     is_cluster_name,
     normalize_bank,
+    normalize_bic,
     parse_time_zone,
 )
 from interbank.sanitize import decode_text
@@ -251,6 +252,7 @@ class BankConfig(_NodeConfig):
     runs: Literal["here", "elsewhere"] = "here"
     net_debit_cap: str | None = None
     """An amount in the cluster's currency, as written."""
+    bic: Annotated[str, AfterValidator(normalize_bic)] = ""
 
 
 class WebhooksConfig(_Section):
@@ -430,6 +432,11 @@ class ClusterConfig(_Section):
         return {name: bank.public_address for name, bank in self.banks.items() if name not in local}
 
     @property
+    def bics(self) -> dict[str, str]:
+        """The BIC of each bank that has one."""
+        return {name: bank.bic for name, bank in self.banks.items() if bank.bic}
+
+    @property
     def local_banks(self) -> list[str]:
         """The names of the banks that have a process on this host."""
         return [name for name in self.banks if any(member.is_local for member in self.members_of(name))]
@@ -515,6 +522,7 @@ def load_config(path: Path) -> ClusterConfig:
         _check_addresses(document, nodes)
         _check_durations(document)
         _check_caps(document)
+        _check_bics(document, nodes)
         try:
             config = ClusterConfig.model_validate(document.content, context=ClusterFolder(path.parent, path.name))
         except ValidationError as error:
@@ -693,6 +701,13 @@ def _check_caps(document: YamlDocument) -> None:
                 parse_amount(cap, currency)
         except ValueError as error:
             document.report(("banks", name, "net_debit_cap"), str(error))
+
+
+def _check_bics(document: YamlDocument, nodes: Mapping[KeyPath, object]) -> None:
+    owners: dict[str, KeyPath] = {}
+    for key, node in nodes.items():
+        if isinstance(node, BankConfig) and node.bic and (owner := owners.setdefault(node.bic, key)) != key:
+            document.report((*key, "bic"), f"is already the BIC of {owner[-1]}")
 
 
 def _check_durations(document: YamlDocument) -> None:

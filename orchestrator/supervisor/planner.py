@@ -58,9 +58,9 @@ def cluster_settings(config: ClusterConfig) -> dict[str, Any]:
         settings[name] = server.model_dump(mode="json", exclude={"address", "listen"})
     for name, bank in config.banks.items():
         settings[f"banks.{name}"] = bank.model_dump(
-            mode="json", exclude={"address", "listen", "runs", "net_debit_cap"}
+            mode="json", exclude={"address", "listen", "runs", "net_debit_cap", "bic"}
         )
-    return settings
+    return settings | {"bic": config.bics}  # The gateway must also restart for the BIC of a new bank.
 
 
 def addable_banks(config: ClusterConfig, nodes: Nodes) -> list[str]:
@@ -123,7 +123,7 @@ def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -
             **config.settlement.model_dump(exclude_none=True),
             **config.gateway.limits.model_dump(exclude_none=True),
             **flags,
-        )
+        ) + [word for bank, bic in config.bics.items() for word in ("--bic", bank, bic)]
     return module_command(
         "nodes.bank",
         name=member.node,

@@ -60,7 +60,8 @@ class RunningNodes:
         self.revoked.write_text('{"revoked": []}')
         self.token_key = make_token_key(folder / "certs" / "token.key")
         users = [
-            {"name": name, "role": role, "password_hash": _cached_password_hash(f"{name}123"), "accounts": {}}
+            {"name": name, "role": role, "password_hash": _cached_password_hash(f"{name}123")}
+            | {"accounts": {bank: opening[name] / 100 for bank, opening in BANKS.items() if name in opening}}
             for name, role in USERS.items()
         ]
         (folder / "users.json").write_text(json.dumps({"users": users}))

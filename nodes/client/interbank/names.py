@@ -51,6 +51,8 @@ _ADDRESS = re.compile(
 )
 _PORT_MAX = 65535
 _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
+_IBAN = re.compile(r"[A-Z]{2}[0-9]{2}[A-Z0-9]{1,30}")
+_BIC = re.compile(r"[A-Z]{6}[A-Z2-9][A-NP-Z0-9]([A-Z0-9]{3})?")
 _NIL_UUID = "00000000-0000-0000-0000-000000000000"
 _KEY_NAMESPACE = UUID("6f0c1f6e-5b0a-4c57-9d3e-1b7a2c8e4f90")
 
@@ -142,6 +144,22 @@ def normalize_account(text: str) -> str:
     if account := split_account(text):
         return "@".join(account)
     raise _invalid_name(text, "account", "write user@BANK, such as bob@HDFC")
+
+
+def normalize_iban(text: str) -> str:
+    """Return an IBAN (ISO 13616) in upper case and without spaces. Raises ValueError."""
+    if not _IBAN.fullmatch(iban := fold_bank(text).replace(" ", "")):
+        raise ValueError(f"{quote(text)} is not an IBAN, such as DE89370400440532013000")
+    if int("".join(str(int(each, 36)) for each in iban[4:] + iban[:4])) % 97 != 1:
+        raise ValueError(f"the IBAN {iban} has wrong check digits: look for a typing error")
+    return iban
+
+
+def normalize_bic(text: str) -> str:
+    """Return a BIC (ISO 9362) in upper case and without the default branch, XXX. Raises ValueError."""
+    if not _BIC.fullmatch(bic := fold_bank(text)):
+        raise ValueError(f"{quote(text)} is not a BIC of 8 or 11 characters, such as HDFCINBB")
+    return bic[:8] + bic[8:].removesuffix("XXX")
 
 
 def _invalid_name(text: str, kind: str, rule: str) -> ValueError:

@@ -24,6 +24,7 @@ from nodes.gateway.api.statements import Statements, parse_period
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import payment_to_proto
+from nodes.gateway.directory import Directory
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.context import Context, current_caller, current_principal
 from nodes.rpc.errors import RETRY_AFTER_S, NotFound, Unavailable, invalid_fields
@@ -39,12 +40,18 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
     """Implements feed.proto, whose comments are the reference for clients."""
 
     def __init__(
-        self, sessions: SessionManager, engine: PaymentEngine, payments: PaymentService, time_zone: tzinfo
+        self,
+        sessions: SessionManager,
+        engine: PaymentEngine,
+        payments: PaymentService,
+        time_zone: tzinfo,
+        directory: Directory,
     ) -> None:
         self._sessions = sessions
         self._engine = engine
         self._payments = payments
         self._time_zone = time_zone
+        self._directory = directory
         self._statements = Statements(engine)
         self._wakeups: dict[str, set[asyncio.Event]] = {}
         """Those of the open streams, each under the watched user and under its session's token id."""
@@ -89,6 +96,7 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
                 raise Unavailable(message, retry_after_s=RETRY_AFTER_S)
             async for part in self._statements.read(user, accounts, period):
                 self._require_open()
+                part.iban, part.bic = self._directory.identify(part.account)
                 yield part
 
     async def drain_streams(self) -> None:

@@ -94,7 +94,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
     async def Pay(self, request: pb.PayRequest, context: Context) -> pb.PayResponse:
         """Execute one payment, and respond once its outcome is durable."""
         caller = current_caller()
-        payment = _parse_own_payment(request, current_principal().user)
+        payment = _parse_own_payment(request, current_principal().user, request.end_to_end_id)
         self._audit.record_payments(caller, [payment])
         failpoint("gateway.pay.admitted")
         authorization = PayerAuthorization(caller.token, fingerprint(payment), time.time_ns() // 1000)
@@ -398,7 +398,7 @@ class _PaymentStream:
             return
         for request in requests[:admitted]:
             try:
-                payment = _parse_own_payment(request, self._user)
+                payment = _parse_own_payment(request, self._user, request.end_to_end_id)
             except RpcError as error:
                 if isinstance(error, PermissionDenied):
                     self._audit.deny_payment(self._caller, request.payment_id, error.message)
@@ -453,11 +453,15 @@ async def _parse_page_token(store: GatewayStore, page_token: str, user: str) -> 
     raise invalid_fields(("page_token", "must be empty or an unchanged next_page_token"))
 
 
-def _parse_own_payment(request: pb.PayRequest | pb.AuthorizeRequest, user: str) -> Payment:
+def _parse_own_payment(
+    request: pb.PayRequest | pb.AuthorizeRequest, user: str, end_to_end_id: str = ""
+) -> Payment:
     """Validate a request, and require that it debits an account of ``user``. Raises `RpcError`."""
     accounts = request.payer_account, request.payee_account
     try:
-        payment = parse_payment(request.payment_id, accounts, request.amount_minor, request.currency, request.memo)
+        payment = parse_payment(
+            request.payment_id, accounts, request.amount_minor, request.currency, request.memo, end_to_end_id
+        )
     except ValidationError as error:
         raise invalid_fields(*error.violations) from error
     if payment.payer != user:

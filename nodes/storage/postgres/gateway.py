@@ -9,7 +9,7 @@ from nodes.common.failpoints import failpoint
 from nodes.core.followups import Followups
 from nodes.core.heuristic import Resolution
 from nodes.core.models import Contradiction, Decision, Outcome, PaymentKey, TransactionKey
-from nodes.core.records import PasswordOverride, Recovery
+from nodes.core.records import PasswordOverride, Recovery, RegisteredFile
 from nodes.core.settlement import Window
 from nodes.core.totals import Totals
 from nodes.storage import gateway_rows
@@ -23,6 +23,7 @@ from nodes.storage.postgres.tables import (
     OPEN_AUTHORIZATION,
     PASSWORD_OVERRIDE,
     RECOVERY,
+    REGISTERED_FILE,
     RESOLUTION,
     SESSION,
     SETTLEMENT_WINDOW,
@@ -128,6 +129,7 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
             (_COUNT, [committed, declined]) if decisions else None,
             *_change_authorizations(decisions),
             SETTLEMENT_WINDOW.insert(gateway_rows.windows_to_rows(changes.windows)),
+            REGISTERED_FILE.insert(changes.files, "ON CONFLICT DO NOTHING"),
             (_SAVE_TOTALS, gateway_rows.totals_to_row(changes.totals)) if changes.totals else None,
         )
         if decisions:
@@ -223,6 +225,14 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
 
     async def password_overrides(self) -> dict[str, PasswordOverride]:
         return {row.user: row.override for row in await PASSWORD_OVERRIDE.select(self._connection, "")}
+
+    async def file_hash(self, user: str, name: str) -> bytes | None:
+        found = await REGISTERED_FILE.select(self._connection, 'WHERE "user" = $1 AND name = $2', user, name)
+        return found[0].sha256 if found else None
+
+    async def read_files(self, offset: int, limit: int) -> list[RegisteredFile]:
+        clauses = 'ORDER BY "user", name LIMIT $1 OFFSET $2'
+        return await REGISTERED_FILE.select(self._connection, clauses, limit, offset)
 
 
 async def unknown_banks(connection: Connection, known: Collection[str], *, paid: bool) -> list[str]:

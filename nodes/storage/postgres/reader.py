@@ -54,6 +54,7 @@ async def gateway_records(connection: Connection) -> GatewayRecords:
         },
         file_errors=errors,
         windows=windows,
+        files=await tables.REGISTERED_FILE.select(connection, ""),
     )
 
 

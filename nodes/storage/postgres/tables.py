@@ -14,7 +14,7 @@ from nodes.core.hash_chain import ChainHead
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Entry
 from nodes.core.models import Contradiction, Decision, Kind, PaymentKey
-from nodes.core.records import Recovery
+from nodes.core.records import Recovery, RegisteredFile
 from nodes.storage.columns import CheckpointRow, Columns, OverrideRow, Stored
 from nodes.storage.gateway_rows import AuthorizationRow, WindowRow
 from nodes.storage.interface import Session
@@ -120,6 +120,7 @@ RESOLUTION = Table("resolution", Resolution, commit="is_commit")
 RECOVERY = Table("recovery", Recovery)
 OPEN_AUTHORIZATION = Table("open_authorization", AuthorizationRow)
 SETTLEMENT_WINDOW = Table("settlement_window", WindowRow)
+REGISTERED_FILE = Table("registered_file", RegisteredFile)
 SESSION = Table("session", Session)
 PASSWORD_OVERRIDE = Table("password_override", OverrideRow)
 

@@ -13,7 +13,7 @@ from nodes.common.failpoints import failpoint
 from nodes.core.followups import Followups
 from nodes.core.heuristic import Resolution
 from nodes.core.models import Contradiction, Decision, Outcome, PaymentKey, TransactionKey
-from nodes.core.records import GATEWAY, PasswordOverride, Recovery
+from nodes.core.records import GATEWAY, PasswordOverride, Recovery, RegisteredFile
 from nodes.core.settlement import Window
 from nodes.core.totals import Totals
 from nodes.storage import gateway_rows
@@ -30,6 +30,7 @@ from nodes.storage.sqlite.tables import (
     OPEN_AUTHORIZATION,
     PASSWORD_OVERRIDE,
     RECOVERY,
+    REGISTERED_FILE,
     RESOLUTION,
     SESSION,
     SETTLEMENT_WINDOW,
@@ -114,6 +115,8 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
             SETTLEMENT_WINDOW.insert(self._connection, gateway_rows.windows_to_rows(changes.windows))
         if changes.totals:
             self._execute("UPDATE totals SET sums = ?, checksum = ?", gateway_rows.totals_to_row(changes.totals))
+        if changes.files:
+            REGISTERED_FILE.insert(self._connection, changes.files, "ON CONFLICT DO NOTHING")
         if changes.contradictions:
             CONTRADICTION.insert(self._connection, changes.contradictions, "ON CONFLICT DO NOTHING")
             failpoint("gateway.conflict.before-commit")
@@ -233,6 +236,13 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
 
     async def password_overrides(self) -> dict[str, PasswordOverride]:
         return {row.user: row.override for row in PASSWORD_OVERRIDE.select(self._connection, "")}
+
+    async def file_hash(self, user: str, name: str) -> bytes | None:
+        found = REGISTERED_FILE.select(self._connection, "WHERE user = ? AND name = ?", user, name)
+        return found[0].sha256 if found else None
+
+    async def read_files(self, offset: int, limit: int) -> list[RegisteredFile]:
+        return REGISTERED_FILE.select(self._connection, "ORDER BY user, name LIMIT ? OFFSET ?", limit, offset)
 
 
 def unknown_banks(connection: apsw.Connection, known: Collection[str], *, paid: bool) -> list[str]:

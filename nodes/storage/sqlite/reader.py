@@ -80,6 +80,7 @@ def gateway_records(connection: apsw.Connection, path: Path) -> GatewayRecords:
             *window_errors,
         ],
         windows=windows,
+        files=tables.REGISTERED_FILE.select(connection, ""),
     )
 
 

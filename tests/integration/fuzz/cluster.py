@@ -30,6 +30,7 @@ from interbank.v1 import (
     bank_pb2,
     bank_pb2_grpc,
     feed_pb2_grpc,
+    file_pb2_grpc,
     operator_pb2_grpc,
     payment_pb2_grpc,
     registry_pb2_grpc,
@@ -46,6 +47,7 @@ from nodes.core.hash_chain import HashChain, genesis_head
 from nodes.core.models import PayerAuthorization, Payment, Prepare
 from nodes.gateway.api.accounts import AccountService
 from nodes.gateway.api.feed import FeedService
+from nodes.gateway.api.files import FileService
 from nodes.gateway.api.operator import OperatorService
 from nodes.gateway.api.payments import PaymentService
 from nodes.gateway.api.registry import RegistryService
@@ -58,6 +60,7 @@ from nodes.gateway.balance_monitor import BalanceMonitor
 from nodes.gateway.banks import handshake
 from nodes.gateway.banks.stream import Batch
 from nodes.gateway.batch import GatewayState, Tick
+from nodes.gateway.directory import Directory
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.status import GatewayStatusReporter
 from nodes.rpc.context import Caller
@@ -102,6 +105,7 @@ SERVICES = {
         "interbank.v1.PaymentService",
         "interbank.v1.AccountService",
         "interbank.v1.FeedService",
+        "interbank.v1.FileService",
         "interbank.v1.RegistryService",
         "interbank.v1.OperatorService",
         "interbank.v1.SettlementService",
@@ -455,8 +459,10 @@ class FuzzCluster:
         payment_pb2_grpc.add_PaymentServiceServicer_to_server(payments, services)
         accounts = AccountService(self.gateway, transactions)
         account_pb2_grpc.add_AccountServiceServicer_to_server(accounts, services)
+        directory = Directory(self.sessions._users, {"HDFC": "HDFCINBB"})
+        file_pb2_grpc.add_FileServiceServicer_to_server(FileService(self.gateway, directory, "INR"), services)
         feed_pb2_grpc.add_FeedServiceServicer_to_server(
-            FeedService(manager, self.gateway, payments, UTC), services
+            FeedService(manager, self.gateway, payments, UTC, directory), services
         )
         registry = RegistryService(self.gateway, audit_log, SimpleNamespace(dial=lambda *_: None))
         registry_pb2_grpc.add_RegistryServiceServicer_to_server(registry, services)

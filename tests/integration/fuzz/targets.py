@@ -26,6 +26,7 @@ from interbank.v1 import (
     audit_pb2,
     bank_pb2,
     feed_pb2,
+    file_pb2,
     operator_pb2,
     payment_pb2,
     registry_pb2,
@@ -63,6 +64,10 @@ _FOR_AUDITORS = frozenset(f"PaymentService/{method}" for method in ("GetPayment"
 _STATEMENTS = feed_pb2.GetStatementsRequest(
     first_date="2026-04-01", last_date="2027-03-31", time_zone="Asia/Dubai"
 )
+_RESOLVE = file_pb2.ResolveAccountsRequest(
+    accounts=["bob@HDFC", "bob@bic:HDFCINBB", "iban:DE89370400440532013000"]
+)
+_REGISTER_FILE = file_pb2.RegisterFileRequest(name="salaries", sha256=bytes(32))
 _SECRET = history.SECRET.memo.encode()
 ROOT = Path(__file__).parents[3]
 
@@ -371,6 +376,8 @@ def all_targets() -> list[Target]:
         RpcTarget("FeedService/WatchEvents", SHELL, lambda _: feed_pb2.WatchEventsRequest(after="start")),
         RpcTarget("FeedService/WatchUserEvents", API, lambda _: feed_pb2.WatchUserEventsRequest(user="alice")),
         RpcTarget("FeedService/GetStatements", SHELL, lambda _: _STATEMENTS),
+        RpcTarget("FileService/ResolveAccounts", SHELL, lambda _: _RESOLVE),
+        RpcTarget("FileService/RegisterFile", SHELL, lambda _: _REGISTER_FILE),
         RpcTarget("RegistryService/RegisterBank", HDFC, lambda _: _REGISTER),
         RpcTarget("RegistryService/GetDecisions", HDFC, _inquire),
         RpcTarget("OperatorService/TracePayment", OPERATOR, _trace_payment),

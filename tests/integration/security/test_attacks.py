@@ -118,6 +118,10 @@ def call(
     return lambda target: target.call(rpc, files=target.leaf(kind, name), node=node)
 
 
+def call_as(rpc: str, user: str) -> Callable[[AttackTarget], CallResult]:
+    return lambda target: target.call(rpc, metadata=target.as_user(user))
+
+
 def transact_as(kind: PeerKind, name: str) -> Callable[[AttackTarget], CallResult]:
     request = transact_request(decisions=[DecisionMessage(bytes(16), "alice", 1, commit=True)])
     return lambda target: target.stream(
@@ -249,6 +253,16 @@ ATTACKS: list[tuple[str, Callable[[AttackTarget], CallResult], Any]] = [
         (f"{name} calls {rpc}", call(f"SettlementService/{rpc}", kind, name), CODE.PERMISSION_DENIED)
         for rpc in ("ListWindows", "GetWindow", "CloseWindow", "SettleWindow")
         for kind, name in ((CLIENT, "shell"), (BANK, "HDFC"))
+    ),
+    *(
+        row
+        for rpc in ("FileService/ResolveAccounts", "FileService/RegisterFile")
+        for row in (
+            (f"a bank calls {rpc}", call(rpc, BANK, "HDFC"), CODE.PERMISSION_DENIED),
+            (f"{rpc} without a session", call(rpc, CLIENT, "shell"), CODE.UNAUTHENTICATED),
+            (f"an auditor calls {rpc}", call_as(rpc, "eve"), CODE.PERMISSION_DENIED),
+            (f"an operator calls {rpc}", call_as(rpc, "dave"), CODE.PERMISSION_DENIED),
+        )
     ),
     ("a client searches", call("OperatorService/SearchPayments", CLIENT, "shell"), CODE.PERMISSION_DENIED),
     ("a bank searches", call("OperatorService/SearchPayments", BANK, "HDFC"), CODE.PERMISSION_DENIED),

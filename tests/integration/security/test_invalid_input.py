@@ -9,7 +9,7 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 
 from interbank.names import PeerKind
-from interbank.v1 import bank_pb2, feed_pb2, operator_pb2, payment_pb2, registry_pb2, settlement_pb2
+from interbank.v1 import bank_pb2, feed_pb2, file_pb2, operator_pb2, payment_pb2, registry_pb2, settlement_pb2
 from nodes.core.models import DecisionMessage
 from tests.integration.security.target import CODE, AttackTarget, CallResult, transact_request
 from tests.support.prepares import make_prepare
@@ -49,6 +49,11 @@ def read(rpc: str, request: Message, *, user: str = "alice") -> Attack:
 def feed(method: str, user: str = "alice", /, **fields: str) -> Attack:
     request = getattr(feed_pb2, f"{method}Request")(**fields)
     return lambda target: target.stream(f"FeedService/{method}", [request], metadata=target.as_user(user))
+
+
+def files(method: str, **fields: Any) -> Attack:
+    request = getattr(file_pb2, f"{method}Request")(**fields)
+    return lambda target: target.call(f"FileService/{method}", request, metadata=target.as_user())
 
 
 def as_operator(rpc: str, request: Message, *, node: str = "gateway") -> Attack:
@@ -198,6 +203,16 @@ BANKS: list[tuple[str, Attack, Any]] = [
     ("a stream of noise", noise_to_bank, CODE.INTERNAL),
 ]
 
+FILES: list[tuple[str, Attack, Any]] = [
+    ("1001 accounts", files("ResolveAccounts", accounts=["bob@HDFC"] * 1001), INVALID),
+    ("no name", files("RegisterFile", sha256=bytes(32)), INVALID),
+    ("a name with NUL", files("RegisterFile", name="a\0", sha256=bytes(32)), INVALID),
+    ("a long name", files("RegisterFile", name="a" * 141, sha256=bytes(32)), INVALID),
+    ("a short hash", files("RegisterFile", name="a", sha256=bytes(31)), INVALID),
+    ("a long end-to-end id", pay(end_to_end_id="a" * 36), INVALID),
+    ("an end-to-end id with NUL", pay(end_to_end_id="a\0"), INVALID),
+]
+
 REGISTRY: list[tuple[str, Attack, Any]] = [
     ("a path as the name", register(name="../x"), CODE.PERMISSION_DENIED),
     ("another's name", register(name="SBI"), CODE.PERMISSION_DENIED),
@@ -257,6 +272,7 @@ ROWS = {
     "Pay": PAYMENTS,
     "read": READS,
     "Transact": BANKS,
+    "files": FILES,
     "registry": REGISTRY,
     "operator": OPERATORS,
     "any": ANY,

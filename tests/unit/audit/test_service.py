@@ -81,7 +81,14 @@ async def test_password_hashes_are_returned_only_on_request_which_is_logged(monk
     monkeypatch.setattr("nodes.audit.service.current_caller", lambda: "operator")
     overrides = {f"user{number}": PasswordOverride("new", "old") for number in range(RECORDS_PAGE + 1)}
     found, log = [Contradiction(bytes(16), "alice", 1, "a", "b")], Mock()
-    query = query_of(password_overrides=overrides, contradictions=found, resolutions=[], recoveries=[], windows=[])
+    query = query_of(
+        password_overrides=overrides,
+        contradictions=found,
+        resolutions=[],
+        recoveries=[],
+        windows=[],
+        read_files=[],
+    )
     pages = await read_pages(GatewayAuditService(query, log), include_passwords=is_requested)
     returned = {user: each for page in pages for user, each in page.password_overrides.items()}
     assert returned == (overrides if is_requested else {})
@@ -92,7 +99,7 @@ async def test_password_hashes_are_returned_only_on_request_which_is_logged(monk
 
 async def test_windows_are_paged():
     windows = [Window(number, 0, 0, {}, 0) for number in range(250)]
-    query = query_of(contradictions=[], resolutions=[], recoveries=[], windows=windows)
+    query = query_of(contradictions=[], resolutions=[], recoveries=[], windows=windows, read_files=[])
     pages = await read_pages(GatewayAuditService(query, Mock()))
     assert (len(pages), [each for page in pages for each in page.windows]) == (3, windows)
 

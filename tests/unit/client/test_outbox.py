@@ -303,3 +303,13 @@ def test_a_payment_without_a_memo_is_saved_as_it_would_be_paid(outbox):
     without_memo = replace(request(), memo=None)
     assert outbox.save("alice", without_memo) == outbox.save("alice", without_memo)
     assert [item.request.memo for item in outbox.waiting("alice")] == [""]
+
+
+def test_an_outbox_of_version_3_keeps_its_items_and_then_stores_end_to_end_ids(outbox):
+    old = outbox.save("alice", request())
+    connection = apsw.Connection(str(outbox.path))
+    connection.execute("ALTER TABLE item DROP COLUMN end_to_end_id; PRAGMA user_version = 3")
+    connection.close()
+    new = outbox.save("alice", replace(request(), end_to_end_id="E2E-1"))
+    assert outbox.waiting("alice") == [old, new]
+    assert new.request.end_to_end_id == "E2E-1"

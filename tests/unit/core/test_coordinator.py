@@ -506,6 +506,7 @@ def test_a_transaction_without_an_answer_does_not_hold_up_the_others_of_an_inqui
     [
         (replace(PAYMENT, memo=LOST_MEMO), PAYMENT, None),
         (replace(PAYMENT, memo=LOST_MEMO), replace(PAYMENT, memo="other"), None),
+        (replace(PAYMENT, memo=LOST_MEMO), replace(PAYMENT, end_to_end_id="E2E"), None),
         (replace(PAYMENT, memo=LOST_MEMO), replace(PAYMENT, amount_minor=5), IdempotencyConflict("amount_minor")),
         (replace(PAYMENT, memo=LOST_MEMO), replace(PAYMENT, kind=2), IdempotencyConflict("kind")),
         (replace(PAYMENT, memo=LOST_MEMO, reference=EARLIER), PAYMENT, IdempotencyConflict("original_id")),

@@ -155,3 +155,28 @@ def test_an_unreadable_file_is_named_with_the_remedy(tmp_path):
     path.write_bytes(b'{"users": [\xff]}')
     with pytest.raises(ConfigError, match="not UTF-8 text at byte 11"):
         read_users_file(path)
+
+
+IBAN = "DE89370400440532013000"
+
+
+def test_an_iban_may_be_written_in_groups():
+    [user] = parse_users(to_json(ALICE | {"ibans": {"hdfc": "de89 3704 0044 0532 0130 00"}}))
+    assert user.ibans == {"HDFC": IBAN}
+
+
+@pytest.mark.parametrize(
+    ("ibans", "error"),
+    [
+        ({"HDFC": IBAN}, "ibans.HDFC: is already the IBAN of alice@HDFC"),
+        ({"HDFC": IBAN[:-1] + "1"}, "has wrong check digits"),
+        ({"HDFC": "5,000.00"}, "is not an IBAN"),
+        ({"HDFC": HASH}, "ibans.HDFC: is too long for an IBAN"),
+        ({"SBI": "GB82WEST12345698765432"}, "ibans: the user has no account at SBI"),
+        (IBAN, f'ibans: must be an object like {{"HDFC": "{IBAN}"}}'),
+    ],
+)
+def test_an_iban_must_be_valid_unique_and_of_an_account(ibans, error):
+    [found] = errors(to_json(ALICE | {"ibans": {"HDFC": IBAN}}, ALICE | {"name": "bob", "ibans": ibans}))
+    assert found.startswith("users[1].")
+    assert error in found

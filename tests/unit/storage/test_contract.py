@@ -24,7 +24,7 @@ from nodes.core.hash_chain import (
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import BALANCE_MAX, Account, AccountStatus, Entry, Hold, LedgerChanges
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Contradiction, Decision, Kind, Outcome, TransactionKey
-from nodes.core.records import GATEWAY, PasswordOverride, Recovery
+from nodes.core.records import GATEWAY, PasswordOverride, Recovery, RegisteredFile
 from nodes.core.settlement import Window
 from nodes.core.totals import Flow, Totals
 from nodes.storage import database_at
@@ -65,6 +65,7 @@ KINDS = {
 END = 2**63 - 1
 PEER = ChainHead(4, 40, b"a" * 32)
 CONTRADICTION = Contradiction(b"x" * 16, "alice", 9, "HDFC holds it", "epoch 1")
+FILE = RegisteredFile("alice", 'März "1"', b"a" * 32)
 RESERVED = [Account("alice", "INR", 1000, 400), Account("@ICICI/INR", "INR", 0, 0)]
 """The accounts with `HOLD`."""
 POSTED = [Account("alice", "INR", 600), Account("@ICICI/INR", "INR", 400)]
@@ -426,6 +427,16 @@ async def test_sessions_and_passwords_are_created_changed_and_removed(gateway):
         await gateway.store.commit_sessions(SessionChanges(ended=["c"], created=[a]))
     store = await gateway.restart()
     assert (await store.sessions(), await store.password_overrides()) == ([c, a], {"alice": new})
+
+
+async def test_the_first_hash_of_a_file_is_kept_for_each_user_and_name(gateway):
+    of_bob, other = replace(FILE, user="bob", sha256=b"b" * 32), replace(FILE, name="april")
+    await gateway.store.commit(GatewayChanges(files=[of_bob, FILE, FILE]))
+    await gateway.store.commit(GatewayChanges(files=[replace(FILE, sha256=bytes(32)), other]))
+    store = await gateway.restart()
+    hashes = [await store.file_hash(user, FILE.name) for user in ("alice", "bob", "eve")]
+    assert hashes == [FILE.sha256, of_bob.sha256, None]
+    assert [await store.read_files(offset, 2) for offset in (0, 2, END)] == [[FILE, other], [of_bob], []]
 
 
 # -- kinds of transaction -------------------------------------------------------
@@ -819,6 +830,7 @@ async def test_a_copy_of_the_gateway_has_the_same_records_and_serves(gateway, ne
     recovery = await recover(store, 7)
     await commit_gateway(store, [decision(2)], contradictions=[CONTRADICTION], resolutions=[RESOLVED])
     await store.commit_sessions(SessionChanges(overrides={"alice": override}))
+    await store.commit(GatewayChanges(files=[FILE]))
     window = await store_window(store, WINDOW)
     await gateway.stop()
     copy = await start(GATEWAY, new_database("copy"))
@@ -836,6 +848,7 @@ async def test_a_copy_of_the_gateway_has_the_same_records_and_serves(gateway, ne
     assert await (await copy.restart()).history("bob", END, 5) == [decision(2)]
     assert await copy.store.counters() == Counters(1, 1)
     assert await copy.store.windows() == [window]
+    assert await copy.store.read_files(0, 5) == [FILE]
     totals = await copy.store.totals()
     assert (totals.sequence, totals.spent, totals.day_ends_at_us) == (2, {"alice": 100}, 66_600_000_000)
 

@@ -16,6 +16,7 @@ from nodes.core.models import BY_OPERATOR, Decision, Kind, Outcome, Payment, Rea
 from nodes.gateway.api import statements
 from nodes.gateway.api.feed import FeedService
 from nodes.gateway.api.payments import PaymentService
+from nodes.gateway.directory import Directory
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import Unauthenticated, Unavailable
 from tests.support.timing import run_ready_tasks
@@ -34,7 +35,8 @@ async def service(gateway, sessions, monkeypatch):
         gateway.banks[bank].balances = [Balance(account=f"alice@{bank}", currency="INR")]
     gateway.store.history_after = Mock(wraps=gateway.store.history_after)
     set_caller(ALICE)
-    return FeedService(sessions, gateway.engine, PaymentService(None, gateway.engine, gateway.audit, None), UTC)
+    payments = PaymentService(None, gateway.engine, gateway.audit, None)
+    return FeedService(sessions, gateway.engine, payments, UTC, Directory({}, {}))
 
 
 def payment(number, payer="bob@HDFC", payee="alice@ICICI", memo="", **fields):

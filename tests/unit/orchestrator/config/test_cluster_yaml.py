@@ -295,3 +295,12 @@ def test_the_file_may_come_from_windows(read, tmp_path, encoding):
 def test_a_missing_file_is_named(tmp_path):
     with pytest.raises(ConfigError, match=r"nowhere\.yaml: cannot be read: No such file"):
         load_config(tmp_path / "nowhere.yaml")
+
+
+@pytest.mark.parametrize(
+    ("bic", "error"), [("hdfcinbbxxx", "is already the BIC of HDFC"), ("SBI", "is not a BIC")]
+)
+def test_a_bic_must_be_valid_and_unique(read, bic, error):
+    [found] = errors(read, f"banks:\n  HDFC: {{address: a:1, bic: HDFCINBB}}\n  SBI: {{address: a:2, bic: {bic}}}")
+    assert "banks.SBI.bic" in found
+    assert error in found

@@ -46,3 +46,9 @@ def test_each_node_of_a_test_cluster_has_its_own_failpoint_file(config):
 )
 def test_a_bank_cannot_be_added_after_a_rename_or_to_a_test_cluster(config, running, extra, addable):
     assert addable_banks(config(extra), [node(name) for name in ("gateway", *running)]) == addable
+
+
+def test_the_gateway_gets_the_bic_of_a_new_bank_at_its_next_start(config):
+    before, plan = make_plan(config()), make_plan(config("  AXIS: {address: localhost:1003, bic: axisinbb002}"))
+    assert plan.nodes[0].command[-3:] == ["--bic", "AXIS", "AXISINBB002"]
+    assert [key for key, value in before.settings.items() if plan.settings[key] != value] == ["bic"]

@@ -1,0 +1,100 @@
+"""What the gateway provides for payment files: their hashes, IBANs and BICs, and end-to-end ids."""
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
+
+import grpc
+import pytest
+
+from interbank import IdempotencyConflict, PaymentRequest
+from interbank.names import PeerKind
+from interbank.v1 import feed_pb2, feed_pb2_grpc, file_pb2, file_pb2_grpc, payment_pb2, payment_pb2_grpc
+from tests.integration.nodes.test_client import connect
+from tests.support.running_nodes import DEADLINE_S, read_lines
+from tests.support.timing import wait_until
+
+pytestmark = pytest.mark.cluster
+
+
+def token_of(nodes, user):
+    with nodes.channel("gateway", nodes.client_files, PeerKind.CLIENT) as channel:
+        request = payment_pb2.LoginRequest(user=user, password=f"{user}123")
+        token = payment_pb2_grpc.PaymentServiceStub(channel).Login(request, timeout=DEADLINE_S).token
+    return [("authorization", f"Bearer {token}")]
+
+
+def call_files(nodes, token, request):
+    with nodes.channel("gateway", nodes.client_files, PeerKind.CLIENT) as channel:
+        method = getattr(file_pb2_grpc.FileServiceStub(channel), type(request).__name__.removesuffix("Request"))
+        return method(request, metadata=token, timeout=DEADLINE_S)
+
+
+def test_an_end_to_end_id_is_recorded_shown_to_the_payee_and_part_of_a_retry(nodes):
+    terms, reference = ("alice@ICICI", "bob@HDFC", "1", "INR"), "é" * 35
+    request = PaymentRequest.create(*terms, end_to_end_id=reference)
+    with connect(nodes) as alice, connect(nodes) as bob:
+        alice.login("alice", "alice123")
+        bob.login("bob", "bob123")
+        assert not alice.pay(*terms, idempotency_key=request.payment_id, end_to_end_id=reference).replayed
+        assert alice.pay_many([request])[0].replayed
+        other = replace(request, end_to_end_id="other")
+        [conflict] = alice.pay_many([other])
+        assert isinstance(conflict, IdempotencyConflict)
+        assert "end_to_end_id differs" in str(conflict)
+        seen = bob.payment(request.payment_id)
+    assert (seen.end_to_end_id, seen.fulfills(request), seen.fulfills(other)) == (reference, True, False)
+    assert replace(seen, end_to_end_id="").fulfills(request)  # as after a recovery
+    assert read_lines(nodes.folder / "transactions.json")[-1]["end_to_end_id"] == reference
+
+
+def test_concurrent_registrations_of_one_name_agree_and_survive_a_crash(nodes):
+    def register(user, content, **options):
+        request = file_pb2.RegisterFileRequest(name="März 1", sha256=bytes([content]) * 32, **options)
+        try:
+            return "replayed" if call_files(nodes, tokens[user], request).replayed else "new"
+        except grpc.RpcError as error:
+            return error.code().name
+
+    tokens = {user: token_of(nodes, user) for user in ("alice", "bob")}
+    assert register("alice", 9, dry_run=True) == "new"
+    with ThreadPoolExecutor(8) as threads:
+        answers = list(threads.map(partial(register, "alice"), [0, 1] * 4))
+    winner = answers.index("new") % 2
+    assert sorted(answers[winner::2]) == ["new", *["replayed"] * 3]
+    assert set(answers[1 - winner :: 2]) == {"FAILED_PRECONDITION"}
+    nodes.kill("gateway")
+    nodes.start("gateway")
+    assert register("alice", winner, dry_run=True) == "replayed"
+    assert register("alice", 9, dry_run=True) == "FAILED_PRECONDITION"
+    assert register("bob", 9) == "new"
+
+
+def test_accounts_resolve_by_a_reloaded_iban_and_by_bic_within_the_rate_limit(nodes):
+    def resolve(*accounts):
+        response = call_files(nodes, token, file_pb2.ResolveAccountsRequest(accounts=accounts))
+        assert response.currency == "INR"
+        return [each.account or each.error for each in response.results]
+
+    nodes.kill("gateway")
+    nodes.spawn("gateway", "--bic", "HDFC", "HDFCINBBXXX", "--rate-limit=200")
+    nodes.wait_ready("gateway")
+    token, iban = token_of(nodes, "bob"), "DE89370400440532013000"
+    assert resolve(f"iban:{iban}") == [f"no account has the IBAN {iban}"]
+    file = json.loads((nodes.folder / "users.json").read_text())
+    file["users"][1]["ibans"] = {"HDFC": iban}
+    (nodes.folder / "users.json").write_text(json.dumps(file))
+    wait_until(lambda: resolve(f"iban:{iban.lower()}") == ["bob@HDFC"], "the reload")
+    assert resolve("Bob@hdfc", "bob@bic:HDFCINBB", "bob@BIC:hdfcinbbxxx") == ["bob@HDFC"] * 3
+    assert resolve("bob@SBI", "zed@HDFC", "bob@bic:HDFCINBB123", "iban:DE88370400440532013000") == [
+        "there is no account bob@SBI",
+        "there is no account zed@HDFC",
+        "no bank has the BIC HDFCINBB123",
+        "the IBAN DE88370400440532013000 has wrong check digits: look for a typing error",
+    ]
+    with nodes.channel("gateway", nodes.client_files, PeerKind.CLIENT) as channel:
+        read = partial(feed_pb2_grpc.FeedServiceStub(channel).GetStatements, metadata=token, timeout=DEADLINE_S)
+        identifiers = {(part.account, part.iban, part.bic) for part in read(feed_pb2.GetStatementsRequest())}
+    assert identifiers == {("bob@HDFC", iban, "HDFCINBB"), ("bob@ICICI", "", "")}
+    assert 1 < len(resolve(*["bob@HDFC"] * 1000)) <= 201
