@@ -140,6 +140,10 @@ fuzz-http: setup .venv-schemathesis/.stamp ## check the HTTP API against its Ope
 bench-http: setup ## the rate of 64 callers over HTTP and over gRPC; OPTIONS="--rounds 10 --slice 2"
 	$(PY) -m tests.benchmarks.http_api $(OPTIONS)
 
+.PHONY: bench-files
+bench-files: setup ## time and memory of pay-file with 100,000 payments; OPTIONS="--payments 10000"
+	$(PY) -m tests.benchmarks.files $(OPTIONS)
+
 .PHONY: screenshot
 screenshot: setup ## retake docs/images/console.png; needs Chromium
 	$(PY) -m tests.e2e.screenshot

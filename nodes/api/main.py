@@ -14,7 +14,7 @@ from starlette.routing import Match
 
 from interbank.errors import Rejected
 from interbank.names import PeerKind
-from nodes.api import accounts, payments, webhooks
+from nodes.api import accounts, payment_files, payments, webhooks
 from nodes.api.openapi import add_documentation
 from nodes.api.webhook_client import WebhookClient
 from nodes.api.webhook_sender import Sender
@@ -64,6 +64,7 @@ def create_app(gateway: Gateway) -> FastAPI:
         telemetry={"tracing": False, "metrics": False, "logs": False},
     )
     app.include_router(payments.router)
+    app.include_router(payment_files.router)
     app.include_router(accounts.router)
     app.include_router(webhooks.router)
     add_documentation(app)

@@ -13,7 +13,7 @@ from markupsafe import Markup
 from pydantic.json_schema import models_json_schema
 
 from interbank import __version__
-from nodes.api.schemas import Declined, Payment, ProblemDocument
+from nodes.api.schemas import Declined, Payment, PaymentFile, ProblemDocument
 from nodes.web.problems import MEDIA_TYPE
 
 KEY_HEADER = "Idempotency-Key"
@@ -51,8 +51,8 @@ _ERRORS = {
     "401": _problem("The credentials are wrong, or the session has ended. Log in, and repeat the request."),
     "403": _problem("The user, the certificate or the origin is not allowed."),
     "404": _problem("The object or the bank does not exist, or belongs to another user."),
-    "413": _problem("The body has more than 16 KiB."),
-    "415": _problem("The body is not `application/json`."),
+    "413": _problem("The body has more than 16 KiB, or a payment file is too large."),
+    "415": _problem("The body is not `application/json`, or of the type of a payment file."),
     "421": _problem("The `Host` header does not name this server."),
     "429": _problem("A limit was exceeded. Repeat the request after `Retry-After`.", headers=_RETRY_AFTER),
     "431": _problem("The URL and the headers have more than 16 KiB."),
@@ -74,6 +74,20 @@ IDEMPOTENT: dict[str, Any] = {
     "openapi_extra": {"parameters": [_KEY]},
 }
 """The arguments of a route that creates a transaction."""
+_FILE = {media_type: {"schema": {"type": "string"}} for media_type in ("application/xml", "text/csv")}
+PAYMENT_FILE: dict[str, Any] = {
+    "response_model": PaymentFile,
+    "responses": {
+        200: {"description": "Every payment is paid, or a dry run found no mistake.", "content": _FILE},
+        400: _problem("The file is refused whole. `mistakes` has the `line`, `reason` and `message` of each."),
+        409: _problem("Some payments were declined, and all others are paid. `file` is the PaymentFile."),
+        422: _problem("The name belongs to a file with other content."),
+    },
+    "openapi_extra": {
+        "parameters": [_KEY | {"required": False, "description": "The name of a CSV, which requires it."}],
+        "requestBody": {"required": True, "content": _FILE},
+    },
+}
 
 
 def add_documentation(app: FastAPI) -> None:

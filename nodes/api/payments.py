@@ -111,8 +111,8 @@ async def void_authorization(
     return await _submit(request, "Void", pb.VoidRequest(**_fields(request, body), original_id=_to_id(key, "id")))
 
 
-def _fields(request: Request, body: schemas.StrictModel) -> dict[str, Any]:
-    """Return the fields of the gateway's request: the members of the body, and the id from the header."""
+def idempotency_key(request: Request) -> str:
+    """Return the text of the header. Raises `Problem` if it is missing."""
     keys = request.headers.getlist(KEY_HEADER)
     if len(keys) != 1:
         raise invalid_request(
@@ -122,9 +122,12 @@ def _fields(request: Request, body: schemas.StrictModel) -> dict[str, Any]:
         key = keys[0].encode("latin-1").decode()
     except UnicodeError:
         raise invalid_request((KEY_HEADER, "must be UTF-8")) from None
-    if quoted := _QUOTED.fullmatch(key):
-        key = re.sub(r"\\(.)", r"\1", quoted[1])
-    fields = body.model_dump() | {"payment_id": _to_id(key, KEY_HEADER)}
+    return re.sub(r"\\(.)", r"\1", quoted[1]) if (quoted := _QUOTED.fullmatch(key)) else key
+
+
+def _fields(request: Request, body: schemas.StrictModel) -> dict[str, Any]:
+    """Return the fields of the gateway's request: the members of the body, and the id from the header."""
+    fields = body.model_dump() | {"payment_id": _to_id(idempotency_key(request), KEY_HEADER)}
     if "amount_minor" in fields:
         fields["amount_minor"] = int(fields["amount_minor"]) if fields["amount_minor"] else None
         fields["currency"] = fields["currency"].upper()

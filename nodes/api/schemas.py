@@ -3,6 +3,7 @@
 import json
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable
+from dataclasses import dataclass
 from datetime import datetime
 from typing import Annotated, Any, Generic, Literal, Self, TypeVar
 
@@ -182,6 +183,41 @@ class Declined(ProblemDocument):
     """The error for a transaction that was recorded as declined."""
 
     payment: Payment
+
+
+class FileQuery(BaseModel):
+    """The options of a payment file. A misspelled one is an error, because the file would be paid."""
+
+    model_config = ConfigDict(extra="forbid", use_attribute_docstrings=True)
+
+    dry_run: bool = False
+    """Check the file, and pay nothing."""
+
+
+@dataclass(slots=True)  # a model would take five times the memory
+class FileOutcome:
+    """A payment of a file. `outcome` is `committed`, `declined` or `unknown`."""
+
+    line: int
+    id: str
+    end_to_end_id: str | None
+    outcome: str
+    reason: str | None
+
+
+class PaymentFile(Resource):
+    """What became of a file. After a dry run, there are no outcomes and their counts are 0."""
+
+    name: str
+    count: int
+    total_minor: Minor
+    currency: str
+    paid: int
+    """By this request."""
+    already_paid: int
+    declined: int
+    unknown: int
+    outcomes: list[FileOutcome]
 
 
 # -- sessions, balances and statements ------------------------------------------

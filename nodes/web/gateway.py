@@ -10,7 +10,14 @@ from interbank.errors import from_rpc_error
 from interbank.names import Identity, PeerKind
 from interbank.resolver import resolve
 from interbank.tls import Tls, dial
-from interbank.v1 import feed_pb2_grpc, operator_pb2_grpc, payment_pb2_grpc, settlement_pb2_grpc
+from interbank.v1 import (
+    feed_pb2_grpc,
+    file_pb2_grpc,
+    operator_pb2_grpc,
+    payment_pb2,
+    payment_pb2_grpc,
+    settlement_pb2_grpc,
+)
 
 _CALLS_PER_CHANNEL = 64
 """The gateway limits the streams of a connection, and gRPC would queue a payment behind as many watchers."""
@@ -25,6 +32,13 @@ class Stubs:
         self.feed = feed_pb2_grpc.FeedServiceStub(channel)
         self.operator = operator_pb2_grpc.OperatorServiceStub(channel)
         self.settlement = settlement_pb2_grpc.SettlementServiceStub(channel)
+        self.files = file_pb2_grpc.FileServiceStub(channel)
+        # A stream of one request. With the stub's method, a write to a rejected stream would hide the rejection.
+        self.pay_batch = channel.unary_stream(
+            "/interbank.v1.PaymentService/PayMany",
+            payment_pb2.PayManyRequest.SerializeToString,
+            payment_pb2.PayManyResponse.FromString,
+        )
         self.calls = 0
 
 

@@ -66,7 +66,8 @@ web_options = combine_options(
 class WebServer:
     """Serves an application as the process ``name``, whose certificate is of ``kind``. Raises `ConfigError`.
 
-    With mutual TLS, ``request.state.client_certificate`` is the caller's certificate in DER.
+    With mutual TLS, ``request.state.client_certificate`` is the caller's certificate in DER. A route that takes a
+    larger body than 16 KiB sets ``request.state.body_bytes_max`` before it reads.
     """
 
     def __init__(self, name: str, options: WebOptions, kind: PeerKind, security: Security) -> None:
@@ -125,7 +126,7 @@ class WebServer:
 
         problem = self._check_headers(scope)
         try:
-            await (problem.to_response() if problem else app)(scope, _limited(receive), send_and_note)
+            await (problem.to_response() if problem else app)(scope, _limited(scope, receive), send_and_note)
         finally:
             # Without the query, the headers and the body, any of which may contain a secret.
             duration_ms = round((time.perf_counter() - started_s) * 1000, 3)
@@ -242,14 +243,15 @@ def _listening(address: str) -> Iterator[list[socket.socket]]:
         yield sockets
 
 
-def _limited(receive: Receive) -> Receive:
+def _limited(scope: Scope, receive: Receive) -> Receive:
     size = 0
 
     async def receive_within_limit() -> Message:
         nonlocal size
         message = await receive()
-        if (size := size + len(message.get("body", b""))) > _BODY_BYTES_MAX:
-            raise HTTPException(413, f"a request's body may have at most {_BODY_BYTES_MAX} bytes")
+        limit = scope["state"].get("body_bytes_max", _BODY_BYTES_MAX)
+        if (size := size + len(message.get("body", b""))) > limit:
+            raise HTTPException(413, f"a request's body may have at most {limit} bytes")
         return message
 
     return receive_within_limit

@@ -63,11 +63,12 @@ def shell(
     Exit code of a non-interactive shell, for the first line that failed, by its state at the end:
       1  it could not be executed
       2  it is not a valid command
-      3  the payment was declined
+      3  the payment was declined, or some of a file's
       4  the payment is queued, and the next shell will send it: do not pay again
       5  no new payment: the line repeats one whose outcome was never shown, and that was paid
       6  the same, but that one was not paid
-      7  a refund, authorize, capture or void got no response: repeat it with the same id
+      7  a refund, authorize, capture or void got no response: repeat it with the same id;
+         or pay-file stopped: run it again
     \b
     Examples:
       cluster shell

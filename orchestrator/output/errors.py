@@ -18,7 +18,8 @@ ALREADY_PAID = 5
 ALREADY_FAILED = 6
 """The same, but it had not been paid."""
 OUTCOME_UNKNOWN = 7
-"""Non-interactive `cluster shell`: a refund, authorization, capture or void got no response, and is not queued."""
+"""Non-interactive `cluster shell`: a refund, authorization, capture or void got no response, and is not queued.
+Or `pay-file` stopped before every payment had an outcome."""
 AUDIT_FAILED = 8
 """`cluster audit`, and one bit of `cluster status`: records disagree, or money was created or lost."""
 STATUS_UNKNOWN = 64

@@ -45,6 +45,7 @@ from orchestrator.output.errors import (
 from orchestrator.output.pipes import discard_stdout, exit_with_reader
 from orchestrator.shell import parser, rendering
 from orchestrator.shell.parser import Command, ParseError, Simple
+from orchestrator.shell.pay_file import pay_file
 from orchestrator.shell.rendering import Output, describe_item, relabel_fields
 from orchestrator.shell.session import ShellSession
 
@@ -189,6 +190,11 @@ class Interpreter:
                 return self._run(parser.LogIn(self._prompt_until_valid("User: ", parser.parse_user)))
             case parser.Pay():
                 return self._pay(command)
+            case parser.PayFile():
+                output, code = pay_file(self._session, command, self._prompt if self._is_interactive else None)
+                self._print(output, is_outcome=True)
+                self._exit_codes[len(self._exit_codes)] = code
+                return code
             case parser.Authorize() | parser.FollowUp():
                 return self._transact(command)
             case Simple.SEND_OUTBOX:

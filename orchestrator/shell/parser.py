@@ -31,6 +31,8 @@ balance [BANK]                               your balance at one bank, or at all
 pay USER@BANK AMOUNT from BANK [memo "..."]  pay from your account at a bank
 pay ... id KEY                               pay once, however often it is run
 pay ... --force                              pay even if it looks like a repeat
+pay-file FILE [id KEY]                       pay a pain.001, or a CSV named KEY
+pay-file ... [--dry-run] [--report PATH]     only check it; where outcomes go
 refund ID [AMOUNT]                           return a payment, or a part of it
 authorize USER@BANK AMOUNT from BANK         reserve money; add: for 3d
 capture ID [AMOUNT]                          take what was authorized for you
@@ -80,6 +82,8 @@ _QUOTES = {
 _DURATION = re.compile(r"([0-9]{1,7})([smhd])")
 _UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 _OPTIONS = {"memo": 'memo "..."', "id": "id KEY", "--force": "--force", "for": "for 3d", "of": "of PAYER"}
+_OPTIONS |= {"--dry-run": "--dry-run", "--report": "--report PATH"}
+_FLAGS = ("--force", "--dry-run")
 _WORD = re.compile(r"\S+")
 
 
@@ -118,6 +122,16 @@ class Pay:
     memo: str
     key: str = ""
     is_forced: bool = False
+
+
+@dataclass(frozen=True)
+class PayFile:
+    """Pay a pain.001, or a CSV named ``key``. Without a path for the ``report``, it goes beside the file."""
+
+    path: str
+    key: str = ""
+    report: str = ""
+    is_dry_run: bool = False
 
 
 @dataclass(frozen=True)
@@ -201,6 +215,7 @@ Command = (
     Simple
     | LogIn
     | Pay
+    | PayFile
     | Authorize
     | FollowUp
     | CancelPayment
@@ -348,6 +363,13 @@ def _parse_pay(verb: str, words: list[str]) -> Command:
     return Authorize(payment, timedelta(**{_UNITS[match[2]]: int(match[1])}))
 
 
+def _parse_pay_file(words: list[str]) -> Command:
+    if not words or words[0].startswith("--") or "\0" in "".join(words):
+        raise ParseError("write: pay-file FILE [id KEY] [--dry-run] [--report PATH]")
+    options = _parse_options(words[1:], ("id", "--dry-run", "--report"), "the file")
+    return PayFile(words[0], options.get("id", ""), options.get("--report", ""), "--dry-run" in options)
+
+
 def _parse_followup(verb: str, words: list[str]) -> Command:
     names = ("memo", "id", "of")
     amount = list(takewhile(lambda word: word.lower() not in names, words[1:]))
@@ -383,8 +405,8 @@ def _parse_options(words: list[str], names: tuple[str, str, str], after: str) ->
             else:
                 advice = "only {}, {} and {} may follow {}".format(*map(_OPTIONS.get, names), after)
             raise ParseError(f"{quote(word)} is unexpected; {advice}")
-        value = "" if name == "--force" else next(remaining, None)
-        if value is None or value == "--force":
+        value = "" if name in _FLAGS else next(remaining, None)
+        if value is None or value in _FLAGS:
             example = f'{name} "May rent"' if name in ("memo", "id") else _OPTIONS[name]
             raise ParseError(f"`{name}` needs a text after it; write: {example}")
         options[name], previous = value, name
@@ -471,6 +493,7 @@ _PARSERS: dict[str, Callable[[list[str]], Command]] = {
     "balance": _parse_balance,
     **{verb: partial(_parse_pay, verb) for verb in ("pay", "authorize")},
     **{verb: partial(_parse_followup, verb) for verb in ("refund", "capture", "void")},
+    "pay-file": _parse_pay_file,
     "history": _parse_history,
     "payment": _parse_payment,
     "statement": _parse_statement,
@@ -486,13 +509,14 @@ _SIMPLE = {
     "quit": Simple.QUIT,
     "exit": Simple.QUIT,
 }
-COMMAND_WORDS = tuple(name for name in (*_PARSERS, *_SIMPLE) if name.isalpha())
+COMMAND_WORDS = tuple(name for name in (*_PARSERS, *_SIMPLE) if name != "?")
 _KEYWORDS = {
     "balance": ("of",),
     "history": ("-n", "of"),
     "logout": ("everywhere",),
     "outbox": ("ls", "send", "cancel"),
     "pay": ("from", "memo", "id", "--force"),
+    "pay-file": ("id", "--dry-run", "--report"),
     "authorize": ("from", "for", "memo", "id"),
     **dict.fromkeys(("refund", "capture", "void"), ("of", "memo", "id")),
     "payment": ("of",),

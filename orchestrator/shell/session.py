@@ -10,19 +10,21 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from tenacity import Retrying
 
 from interbank import (
     Client,
     Event,
+    FileResult,
     NotFound,
     Outbox,
     OutboxError,
     OutboxItem,
     OutboxState,
     Page,
+    PaymentFile,
     PaymentRequest,
     ResourceExhausted,
     SessionInfo,
@@ -126,7 +128,7 @@ class ShellSession:
         self.pending = PendingPayments(outbox)
         self._client = client
         self._outbox = outbox
-        self._currency = currency
+        self.currency = currency
         self._passwords = passwords
         self._patience_s = patience_s
         self._sends_at_login = sends_at_login
@@ -326,6 +328,11 @@ class ShellSession:
             # After an error the user would pay again, although this payment is sent once the outbox works.
             return replace(item, state=OutboxState.UNKNOWN), str(error)
 
+    def pay_file(self, file: PaymentFile, **options: Any) -> FileResult:
+        """Call `Client.pay_file`."""
+        timeout = self._patience_s or _RATE_LIMIT_WAIT_S
+        return self.query(lambda client: client.pay_file(file, timeout=timeout, **options))
+
     def transact(self, command: Authorize | FollowUp, key: str) -> TransactionResult:
         """Send a refund, an authorization, a capture or a void under ``key``. The outbox holds only payments."""
         call: Callable[..., TransactionResult]
@@ -335,7 +342,7 @@ class ShellSession:
             call = partial(self._client.authorize, *accounts, request.amount, request.currency)
             call = partial(call, duration=command.duration, memo=request.memo)
         else:
-            amount = () if command.amount is None else (command.amount, self._currency)
+            amount = () if command.amount is None else (command.amount, self.currency)
             call = getattr(self._client, command.verb)
             call = partial(call, command.original, *amount, payer=command.payer, memo=command.memo)
         return Retrying(**policy(self._patience_s))(lambda: self.query(lambda _: call(idempotency_key=key)))
@@ -399,9 +406,9 @@ class ShellSession:
         accounts = f"{self._require_worker().user}@{command.from_bank}", command.payee_account
         payment_id = payment_id_from_key(command.key) if command.key else new_payment_id()
         try:
-            amount_minor = parse_amount(command.amount, self._currency)
-            request = PaymentRequest(payment_id, *accounts, amount_minor, self._currency, command.memo)
-            parse_payment(request.payment_id, accounts, amount_minor, self._currency, command.memo)
+            amount_minor = parse_amount(command.amount, self.currency)
+            request = PaymentRequest(payment_id, *accounts, amount_minor, self.currency, command.memo)
+            parse_payment(request.payment_id, accounts, amount_minor, self.currency, command.memo)
         except (ValueError, ValidationError) as error:
             raise CommandError(str(error)) from error
         return request

@@ -22,6 +22,8 @@ the same methods for asyncio, and also batches concurrent calls of `pay`.
     requests = [interbank.PaymentRequest.create(payer, payee, "9.50", "INR", idempotency_key=key) for ...]
     answers = client.pay_many(requests)                 # a PaymentResult or a ClientError for each
 
+Files. `Client.pay_file` pays an ISO 20022 pain.001 or a CSV once, however often it is called, and reports on it.
+
 Outages. An `Outbox` keeps payments on disk, and `OutboxSender` sends them in order until each has an outcome:
 
     outbox = interbank.Outbox("outbox.db")
@@ -80,9 +82,21 @@ if TYPE_CHECKING:
     )
     from interbank.outbox import CannotCancel, Outbox, OutboxError, OutboxItem, OutboxState
     from interbank.outbox_sender import DeliveryError, OutboxSender
+    from interbank.payment_files import FileResult, InvalidFile, PaymentFile, read_payment_file
     from interbank.tls import CertificateError
 
-_MODULES = ("tls", "errors", "models", "feed", "camt053", "client", "async_client", "outbox", "outbox_sender")
+_MODULES = (
+    "tls",
+    "errors",
+    "models",
+    "feed",
+    "camt053",
+    "payment_files",
+    "client",
+    "async_client",
+    "outbox",
+    "outbox_sender",
+)
 
 __all__ = [
     "ActiveSession",
@@ -101,9 +115,11 @@ __all__ = [
     "Event",
     "EventPage",
     "FailedPrecondition",
+    "FileResult",
     "IdempotencyConflict",
     "Internal",
     "InvalidArgument",
+    "InvalidFile",
     "Movement",
     "NotFound",
     "NotStarted",
@@ -114,6 +130,7 @@ __all__ = [
     "OutboxState",
     "OutcomeUnknown",
     "Page",
+    "PaymentFile",
     "PaymentRequest",
     "PaymentResult",
     "PaymentView",
@@ -128,6 +145,7 @@ __all__ = [
     "Unavailable",
     "describe_reason",
     "new_payment_id",
+    "read_payment_file",
     "statements_to_camt053",
     "statements_to_csv",
 ]

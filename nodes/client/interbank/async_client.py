@@ -52,6 +52,7 @@ from interbank.errors import (
     from_rpc_error,
 )
 from interbank.feed import STATEMENT_TIMEOUT_S, Event, EventPage, Statement, Subscription, statements_from_proto
+from interbank.file_payer import FilePayer, FileSource, OnProgress
 from interbank.models import (
     HISTORY_PAGE_SIZE,
     ActiveSession,
@@ -70,10 +71,11 @@ from interbank.models import (
     parse_key,
 )
 from interbank.names import Identity, PeerKind, fold_user
+from interbank.payment_files import FileResult
 from interbank.resolver import resolve
 from interbank.retry import Answer, Attempts, Request, Result, login_errors, policy, seconds, split_batches, unwrap
 from interbank.tls import PathLike, Pem, Tls, dial, load_client_tls, refresh_for_peer, reload_if_changed
-from interbank.v1 import feed_pb2, feed_pb2_grpc, payment_pb2_grpc
+from interbank.v1 import feed_pb2, feed_pb2_grpc, file_pb2_grpc, payment_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
 
 _EXPIRY_INTERVAL_S = 0.1
@@ -256,6 +258,31 @@ class AsyncClient:
                 calls = (self._settle(self.send, each, seconds(timeout), user) for each in batch)
                 answers += await asyncio.gather(*calls)
         return answers
+
+    async def pay_file(
+        self,
+        source: FileSource,
+        key: str = "",
+        *,
+        dry_run: bool = False,
+        progress: OnProgress | None = None,
+        timeout: float | None = PAY_TIMEOUT_S,
+    ) -> FileResult:
+        """Pay a pain.001 or a CSV, like `Client.pay_file`. The file is read in a thread."""
+        user = self._credentials[0]
+
+        async def call(name: str, request: Message) -> Any:
+            return await self._authorized(
+                lambda: getattr(file_pb2_grpc.FileServiceStub(self._channel), name), request, user
+            )
+
+        async def send(batch: list[PaymentRequest]) -> list[Answer]:
+            return await asyncio.gather(
+                *(self._attempt(self.send, each, ATTEMPT_TIMEOUT_S, user) for each in batch)
+            )
+
+        payer = FilePayer(user, call, send, asyncio.sleep, asyncio.to_thread, timeout)
+        return await payer.pay(source, key, dry_run=dry_run, progress=progress)
 
     async def send(
         self, request: PaymentRequest, timeout: float | None = ATTEMPT_TIMEOUT_S, *, as_user: str = ""

@@ -1,11 +1,12 @@
 """The blocking client."""
 
+import operator
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from datetime import date, timedelta
 from decimal import Decimal
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 from uuid import UUID
 
 import grpc
@@ -30,6 +31,7 @@ from interbank.errors import (
 )
 from interbank.failpoints import failpoint, has_failpoint_hook
 from interbank.feed import STATEMENT_TIMEOUT_S, Event, EventPage, Statement, Subscription, statements_from_proto
+from interbank.file_payer import FilePayer, FileSource, OnProgress
 from interbank.models import (
     HISTORY_PAGE_SIZE,
     ActiveSession,
@@ -47,9 +49,10 @@ from interbank.models import (
     parse_key,
 )
 from interbank.names import fold_user
+from interbank.payment_files import FileResult
 from interbank.retry import Answer, Attempts, Request, Result, login_errors, policy, seconds, split_batches, unwrap
 from interbank.tls import PathLike, Pem, Tls, load_client_tls
-from interbank.v1 import feed_pb2, feed_pb2_grpc, payment_pb2_grpc
+from interbank.v1 import feed_pb2, feed_pb2_grpc, file_pb2_grpc, payment_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
 
 _Metadata = tuple[tuple[str, str], ...]
@@ -74,7 +77,7 @@ class Client(Connection):
     cluster.yaml. Alternatively, give ``ca``, ``certificate`` and ``key`` as paths or as PEM bytes, and
     ``revoked``, the path of revoked.json. Raises `CertificateError`. Replaced files are reloaded.
 
-    With ``retry=False``, every method makes one attempt. All methods raise `ClientError`.
+    With ``retry=False``, every method but `pay_file` makes one attempt. All methods raise `ClientError`.
 
     Threads and greenlets may share a client. It connects on first use, and again in a forked process.
     """
@@ -102,6 +105,7 @@ class Client(Connection):
         super()._open()
         self._stub = payment_pb2_grpc.PaymentServiceStub(self._channel)
         self._feed = feed_pb2_grpc.FeedServiceStub(self._channel)
+        self._files = file_pb2_grpc.FileServiceStub(self._channel)
         # On the wire, this is a stream of one request. The stub's method needs threads, which hang under gevent.
         self._pay_many = self._channel.unary_stream(
             "/interbank.v1.PaymentService/PayMany",
@@ -191,6 +195,32 @@ class Client(Connection):
             else:
                 answers += self._settle(self._send_all, batch, timeout, user)
         return answers
+
+    def pay_file(
+        self,
+        source: FileSource,
+        key: str = "",
+        *,
+        dry_run: bool = False,
+        progress: OnProgress | None = None,
+        timeout: float | None = PAY_TIMEOUT_S,
+    ) -> FileResult:
+        """Pay a pain.001, or a CSV named ``key``, given as a path, as bytes or from `read_payment_file`.
+
+        The same file again pays only what is left. An error is raised only before the first payment: `InvalidFile`
+        for any mistake, `IdempotencyConflict` if the name belongs to other content. ``dry_run`` stops there, and
+        returns no outcomes. ``progress(done, count)`` is called after each batch. After ``timeout`` seconds
+        without any outcome, the remaining payments are returned as `OutcomeUnknown`: call it again.
+        """
+        user = self._session.user
+        call = _as_async(lambda name, request: self._authorized(lambda: getattr(self._files, name), request, user))
+        send = _as_async(lambda batch: self._send_all(batch, ATTEMPT_TIMEOUT_S, user))
+        payer = FilePayer(user, call, send, _as_async(time.sleep), _as_async(operator.call), timeout)
+        try:
+            payer.pay(source, key, dry_run=dry_run, progress=progress).send(None)
+        except StopIteration as finished:
+            return cast("FileResult", finished.value)
+        raise AssertionError("a blocking function has suspended")
 
     def send(
         self, request: PaymentRequest, timeout: float | None = ATTEMPT_TIMEOUT_S, *, as_user: str = ""
@@ -490,6 +520,13 @@ class Client(Connection):
         call = self._stub.Pay.future(request, **options)
         failpoint("client.pay.after-send")
         return call.result()
+
+
+def _as_async(function: Callable[..., Any]) -> Callable[..., Coroutine[None, None, Any]]:
+    async def call(*arguments: object) -> Any:
+        return function(*arguments)
+
+    return call
 
 
 def password_change(user: str, password: str, new_password: str) -> pb.LoginRequest:

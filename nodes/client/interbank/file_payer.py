@@ -1,0 +1,158 @@
+"""Paying a file: the one procedure behind both clients, the shell and the HTTP API.
+
+Read and validate the file, resolve its accounts, register its hash, then pay one batch after another. Nothing is
+kept on the client: a second run sends the same ids, and the gateway replays the outcomes that it has on record.
+"""
+
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from tenacity import AsyncRetrying
+
+from interbank.connection import BATCH_MAX, PAY_TIMEOUT_S
+from interbank.errors import ClientError, OutcomeUnknown, Rejected
+from interbank.models import PaymentRequest, PaymentResult
+from interbank.payment_files import FileResult, InvalidFile, PaymentFile, file_payment_id, read_payment_file
+from interbank.retry import Answer, is_transient, policy, seconds, split_batches
+from interbank.tls import PathLike
+from interbank.v1 import file_pb2
+
+FileSource = PathLike | bytes | PaymentFile
+OnProgress = Callable[[int, int], object]
+
+_ACCOUNTS_PER_CALL = 1000
+_PREPARED_AT_ONCE = 4 * BATCH_MAX
+_RETRY_AFTER_S = 0.25
+
+
+@dataclass(frozen=True)
+class FilePayer:
+    """Pays files as ``user``. If none of its four functions suspends, it needs no event loop."""
+
+    user: str
+    call: Callable[[str, Any], Awaitable[Any]]
+    """Makes one attempt at the method of FileService with this name."""
+    send: Callable[[list[PaymentRequest]], Awaitable[list[Answer]]]
+    """Makes one attempt at a batch."""
+    sleep: Callable[[float], Awaitable[None]]
+    offload: Callable[..., Awaitable[Any]]
+    """Calls a function that may take seconds, like `asyncio.to_thread`."""
+    timeout: float | None = PAY_TIMEOUT_S
+
+    async def pay(
+        self, source: FileSource, key: str, *, dry_run: bool, progress: OnProgress | None = None
+    ) -> FileResult:
+        """Implement `Client.pay_file`."""
+        currency = (await self._call("ResolveAccounts", file_pb2.ResolveAccountsRequest())).currency
+        file = source
+        if not isinstance(file, PaymentFile):
+            file = await self.offload(read_payment_file, source, key, currency)
+        accounts = await self._resolve(file)
+        mistakes = await self.offload(list, self._find_mistakes(file, accounts, currency))
+        request = file_pb2.RegisterFileRequest(
+            name=file.name, sha256=file.sha256, dry_run=dry_run or bool(mistakes)
+        )
+        is_replayed = (await self._call("RegisterFile", request)).replayed
+        # An account may have been removed since an earlier run. A refusal would say that nothing was paid.
+        if mistakes and not is_replayed:
+            raise InvalidFile(mistakes, file.name, file.format)
+        if dry_run:
+            return FileResult(file, [])
+        outcomes: list[Answer] = []
+        for batch in self._batches(file, accounts):
+            answers = [batch] if isinstance(batch, ClientError) else await self._settle(batch)
+            outcomes += (_qualify(each, is_replayed=is_replayed) for each in answers)
+            if progress:
+                progress(len(outcomes), file.count)
+            if any(isinstance(each, ClientError) and not isinstance(each, Rejected) for each in answers):
+                break  # every later batch would wait out the timeout as well
+        unsent = OutcomeUnknown("this run stopped before this payment; submit the same file again")
+        ids = (file_payment_id(self.user, file.name, position) for position in range(len(outcomes), file.count))
+        return FileResult(file, [*outcomes, *map(unsent.for_payment, ids)])
+
+    async def _call(self, method: str, request: object) -> Any:
+        return await AsyncRetrying(sleep=self.sleep, **policy(seconds(self.timeout)))(self.call, method, request)
+
+    async def _resolve(self, file: PaymentFile) -> dict[str, file_pb2.ResolvedAccount]:
+        texts = list({text for each in file.instructions for text in (each.payer, each.payee)})
+        results: list[file_pb2.ResolvedAccount] = []
+        while part := texts[len(results) : len(results) + _ACCOUNTS_PER_CALL]:
+            results += (
+                await self._call("ResolveAccounts", file_pb2.ResolveAccountsRequest(accounts=part))
+            ).results
+        return dict(zip(texts, results, strict=True))
+
+    def _find_mistakes(
+        self, file: PaymentFile, accounts: dict[str, file_pb2.ResolvedAccount], currency: str
+    ) -> Iterator[tuple[int, str, str]]:
+        for each in file.instructions:
+            payer, payee = accounts[each.payer], accounts[each.payee]
+            if each.currency != currency:
+                yield each.line, "AM03", f"the currency must be {currency}, not {each.currency}"
+            elif payer.error:
+                yield each.line, "AC02", f"payer: {payer.error}"
+            elif payer.account.partition("@")[0] != self.user:
+                yield each.line, "AG01", f"payer: {each.payer} is not an account of {self.user}"
+            elif payee.error:
+                yield each.line, "AC03", f"payee: {payee.error}"
+            elif payer.account == payee.account:
+                yield each.line, "AC03", f"payee: {payee.account} is also the account that pays"
+
+    def _batches(
+        self, file: PaymentFile, accounts: dict[str, file_pb2.ResolvedAccount]
+    ) -> Iterator[list[PaymentRequest] | ClientError]:
+        for start in range(0, file.count, _PREPARED_AT_ONCE):
+            yield from split_batches(
+                PaymentRequest(
+                    file_payment_id(self.user, file.name, position),
+                    accounts[each.payer].account or each.payer,
+                    accounts[each.payee].account or each.payee,
+                    each.amount_minor,
+                    each.currency,
+                    each.memo,
+                    each.end_to_end_id,
+                )
+                for position, each in enumerate(file.instructions[start : start + _PREPARED_AT_ONCE], start)
+            )
+
+    async def _settle(self, batch: list[PaymentRequest]) -> list[Answer]:
+        """Retry until the timeout passes without an outcome. Under a rate limit, a batch may take much longer."""
+        answers: dict[str, Answer] = {}
+        remaining, deadline = batch, time.monotonic() + seconds(self.timeout)
+        while True:
+            sent, replies = remaining, await self.send(remaining)
+            answers.update(zip((each.payment_id for each in sent), replies, strict=True))
+            remaining = [each for each, reply in zip(sent, replies, strict=True) if is_transient(reply)]
+            if len(remaining) < len(sent):
+                deadline = time.monotonic() + seconds(self.timeout)
+            if not remaining or time.monotonic() > deadline:
+                return [
+                    each.for_payment(key) if isinstance(each, ClientError) else each
+                    for key, each in answers.items()
+                ]
+            await self.sleep(max(getattr(each, "retry_after_s", None) or _RETRY_AFTER_S for each in replies))
+
+
+def summarize(result: FileResult) -> dict[str, Any]:
+    """Return the figures that the shell and the HTTP API show. After a dry run, the last four are 0."""
+    file = result.file
+    paid = sum(
+        isinstance(each, PaymentResult) and each.outcome == "committed" and not each.replayed
+        for each in result.outcomes
+    )
+    return {
+        **{name: getattr(file, name) for name in ("name", "count", "total_minor", "currency")},
+        "paid": paid,
+        "already_paid": result.committed - paid,
+        "declined": result.rejected,
+        "unknown": result.pending,
+    }
+
+
+def _qualify(answer: Answer, *, is_replayed: bool) -> Answer:
+    """Report an error as final only if no attempt, in this run or an earlier one, can have made the payment."""
+    if isinstance(answer, ClientError) and (is_replayed or not isinstance(answer, Rejected)):
+        return OutcomeUnknown(answer.message).for_payment(answer.payment_id or "")
+    return answer

@@ -1,0 +1,95 @@
+"""The shell's `pay-file`. It needs no outbox: running it again continues where it stopped."""
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryFile
+
+import click
+
+from interbank import ClientError, FileResult, InvalidFile, PaymentFile, pain, read_payment_file
+from interbank.file_payer import summarize
+from interbank.money import format_money
+from interbank.sanitize import quote
+from orchestrator.config.files import atomic_write
+from orchestrator.output.console import Progress
+from orchestrator.output.errors import DECLINED, FAILED, OK, OUTCOME_UNKNOWN, CommandError
+from orchestrator.shell.parser import PayFile
+from orchestrator.shell.rendering import Output
+from orchestrator.shell.session import ShellSession
+
+_RUN_AGAIN = "Run the same command again: it continues, and pays nothing twice."
+
+
+def pay_file(session: ShellSession, command: PayFile, prompt: Callable[[str], str] | None) -> tuple[Output, int]:
+    """Return the summary and the exit code. With ``prompt``, ask first. An error precedes any payment."""
+    source = Path(command.path).expanduser()
+    try:
+        file = read_payment_file(source, command.key, session.currency)
+        total = format_money(file.total_minor, file.currency)
+        click.echo(f"{quote(file.name)}: {file.count:,} payments, {total} in total.", err=True)
+        report = None if command.is_dry_run else _report_path(command, is_csv=file.format == "csv")
+        if report is None or prompt:
+            checked = session.pay_file(file, dry_run=True)
+            if report is None or (prompt and prompt("Pay them? Type yes: ").strip().lower() != "yes"):
+                return Output(["The file is valid. This run paid nothing."], summarize(checked)), OK
+        return _pay(session, file, report)
+    except InvalidFile as error:
+        if not command.is_dry_run and (refusal := error.report()):
+            report = _report_path(command, is_csv=False)
+            # The record of what an earlier version of this file has paid must not be replaced by a rejection.
+            earlier = report.read_bytes() if os.access(report, os.R_OK) else b""
+            has_outcomes = pain.element("OrgnlMsgId", error.name).encode() in earlier and b"<TxSts>" in earlier
+            if not has_outcomes and _write_report(report, refusal):
+                click.echo(f"Report: {report}", err=True)
+        raise CommandError(f"{source} is refused, and this run paid nothing:\n{error}") from error
+    except OSError as error:
+        raise CommandError(f"cannot read {source}: {error.strerror}") from error
+
+
+def _pay(session: ShellSession, file: PaymentFile, report: Path) -> tuple[Output, int]:
+    try:
+        with Progress(file.count) as bar:
+            bar.update("Paying")
+            result = session.pay_file(file, progress=lambda done, _: bar.update("Paying", done))
+        is_written = _write_report(report, result.report())
+    except (KeyboardInterrupt, SystemExit):
+        with suppress(OSError):  # after SIGHUP there is no terminal
+            click.echo(f"Interrupted; some payments may have been made. {_RUN_AGAIN}", err=True)
+        raise
+    return _render(result, report if is_written else None)
+
+
+def _render(result: FileResult, report: Path | None) -> tuple[Output, int]:
+    fields = summarize(result) | {"report": report and str(report)}
+    counts = "{paid:,} paid now, {already_paid:,} already paid, {declined:,} declined, {unknown:,} unknown."
+    lines = [counts.format(**fields), *([f"Report: {report}"] if report else [])]
+    if fields["unknown"]:
+        cause = next(each for each in result.outcomes if isinstance(each, ClientError) and each.may_have_moved)
+        click.echo(f"error: {cause.message}. {_RUN_AGAIN}", err=True)
+    code = OUTCOME_UNKNOWN if fields["unknown"] else DECLINED if fields["declined"] else OK if report else FAILED
+    return Output(lines, fields), code
+
+
+def _report_path(command: PayFile, *, is_csv: bool) -> Path:
+    """Return where the report goes. Raises `CommandError` if it cannot be written there."""
+    source = Path(command.path).expanduser()
+    beside = source.with_name(f"{source.stem}.report.{'csv' if is_csv else 'xml'}")
+    path = Path(command.report).expanduser() if command.report else beside
+    try:
+        if path.exists() and (not path.is_file() or path.samefile(source)):
+            raise CommandError(f"the report would replace {path}; name another file with --report")
+        TemporaryFile(dir=path.parent).close()
+    except OSError as error:
+        raise CommandError(f"cannot write {path}: {error.strerror}; name another file with --report") from error
+    return path
+
+
+def _write_report(path: Path, content: bytes) -> bool:
+    try:
+        atomic_write(path, content)
+    except OSError as error:
+        click.echo(f"error: cannot write {path}: {error.strerror}. {_RUN_AGAIN}", err=True)
+        return False
+    return True
