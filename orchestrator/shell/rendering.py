@@ -27,7 +27,7 @@ from interbank.errors import GATEWAY
 from interbank.money import format_money
 from interbank.sanitize import quote
 from orchestrator.output.console import render_table
-from orchestrator.output.local_time import to_local
+from orchestrator.output.local_time import format_local, to_local
 
 _STATES = {
     OutboxState.NEVER_SENT: "never sent",
@@ -109,7 +109,12 @@ def render_password_change(user: str) -> Output:
 def render_sessions(sessions: Sequence[ActiveSession]) -> Output:
     """Render `sessions`."""
     rows = [
-        (_local(each.created_at), _local(each.expires_at), each.certificate, "this one" if each.is_current else "")
+        (
+            format_local(each.created_at),
+            format_local(each.expires_at),
+            each.certificate,
+            "this one" if each.is_current else "",
+        )
         for each in sessions
     ]
     lines = render_table([("SINCE", "UNTIL", "CERTIFICATE", ""), *rows])
@@ -154,7 +159,7 @@ def render_transaction(result: TransactionResult) -> Output:
     if result.outcome != "committed":
         line = f"Not {done}: {describe_reason(result.reason)}"
     elif result.expires_at:
-        line = f"Authorized {what} until {_local(result.expires_at)}"
+        line = f"Authorized {what} until {format_local(result.expires_at)}"
     else:
         released = f"; {format_money(result.released_minor, result.currency)} released"
         line = f"{done.capitalize()} {what}{released if result.released_minor else ''}"
@@ -174,7 +179,7 @@ def render_payment(item: OutboxItem, wait_reason: str = "", *, is_repeat: bool =
     """Render `pay` and `outbox cancel`. With ``is_repeat``, an earlier shell requested the payment."""
     lines = [describe_item(item, wait_reason)]
     if is_repeat:
-        requested_at = _local(datetime.fromtimestamp(item.saved_at, UTC))
+        requested_at = format_local(datetime.fromtimestamp(item.saved_at, UTC))
         lines.append(
             f"No new payment was made: this one was requested at {requested_at},"
             " and its outcome had not been shown. To pay again, add --force to the line."
@@ -258,7 +263,7 @@ def _describe_outcome(view: PaymentView) -> str:
     if view.amount_minor and not view.moved_minor:
         parts[0] += f" {format_money(view.amount_minor, view.currency)}"
     if view.authorization_state == "authorized" and view.expires_at:
-        parts[0] += f" until {_local(view.expires_at)}"
+        parts[0] += f" until {format_local(view.expires_at)}"
     elif view.authorization_state in ("voided", "expired"):
         parts.append(view.authorization_state)
     amounts = {"captured": view.captured_minor, "released": view.released_minor, "refunded": view.refunded_minor}
@@ -278,7 +283,7 @@ def _history_row(view: PaymentView, user: str) -> tuple[str, ...]:
             f"{'by' if view.direction == 'incoming' else 'for'} {counterparty}" if view.amount_minor else "-"
         )
     return (
-        _local(view.decided_at or view.created_at),
+        format_local(view.decided_at or view.created_at),
         view.payment_id,
         f"{direction} {own.removeprefix(f'{user}@')}",
         counterparty,
@@ -316,7 +321,7 @@ def _statement_lines(statement: Statement) -> list[str]:
 def _outbox_table(items: Sequence[OutboxItem]) -> list[str]:
     rows = [
         (
-            _local(datetime.fromtimestamp(item.saved_at, UTC)),
+            format_local(datetime.fromtimestamp(item.saved_at, UTC)),
             item.request.payment_id,
             f"to {item.request.payee_account} from {item.request.payer_account}",
             format_money(item.request.amount_minor, item.request.currency),
@@ -334,10 +339,6 @@ def _json_fields(record: ActiveSession | PaymentRequest | PaymentView | SessionI
 
 def _item_fields(item: OutboxItem) -> dict[str, Any]:
     return {**_json_fields(item.request), "state": item.state.name.lower(), "reason": item.reason}
-
-
-def _local(at: datetime) -> str:
-    return to_local(at).strftime("%Y-%m-%d %H:%M:%S")
 
 
 def _utc(at: datetime) -> str:
