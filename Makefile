@@ -47,6 +47,7 @@ check: setup .venv-proto/.stamp ## format, lint, types, import contracts, wire c
 	$(PY) -m mypy
 	.venv/bin/lint-imports
 	cd proto && ../.venv-proto/bin/buf lint
+	for image in tests/compatibility/*/grpc.binpb.gz; do .venv-proto/bin/buf breaking proto --against $$image || exit; done
 	$(PY) -m tests.support.stubs $(PROTO_PY)
 
 test: setup ## all tests, including those on real clusters
@@ -157,6 +158,10 @@ proto: .venv-proto/.stamp ## regenerate the stubs from proto/**/*.proto
 		--plugin=protoc-gen-mypy_grpc=.venv-proto/bin/protoc-gen-mypy_grpc --mypy_grpc_out=quiet:nodes/client \
 		proto/interbank/v1/*.proto
 	rm -f nodes/client/interbank/v1/{access,error_details}_pb2_grpc.{py,pyi}
+
+.PHONY: record-formats
+record-formats: setup .venv-proto/.stamp ## record a release's wire and file formats; VERSION=1.1; needs PostgreSQL
+	$(PY) -m tests.compatibility.recording .venv-proto/bin/buf $(or $(VERSION),$(error name the release, as in VERSION=1.1))
 
 lock: ## pin changed requirements, or with NEWEST=1 upgrade all; needs uv
 	$(COMPILE) pyproject.toml -o requirements/runtime.txt

@@ -105,13 +105,24 @@ def test_the_library_requires_exactly_what_it_imports(library):
     providers = packages_distributions()
     needed = {name.replace("_", "-") for module in imported for name in providers[module]}
     needed.remove("googleapis-common-protos")  # shares the namespace `google` with protobuf
-    assert requirements(library) == needed
+    assert requirements(library) == needed | {"sepaxml"}  # whose schemas are read as files
 
 
 def test_the_server_carries_a_copy_of_the_library_and_does_not_require_it(server, library):
     assert {name for name in files(server) if "interbank/" in name} == files(library)
     assert requirements(library) < requirements(server)
     assert "interbank" not in requirements(server)
+
+
+def test_the_server_has_every_module_template_static_file_and_migration(server):
+    sources = [path for package in ("nodes", "orchestrator") for path in (ROOT / package).rglob("*.*")]
+    expected = {
+        str(path.relative_to(ROOT))
+        for path in sources
+        if path.is_file() and LIBRARY not in path.parents and "__pycache__" not in path.parts
+    }
+    expected |= {f"orchestrator/templates/{name}" for name in ("cluster.yaml", "users.json")}
+    assert {name for name in files(server) if not name.startswith("interbank/")} == expected
 
 
 def test_both_wheels_give_the_plugin_one_name_so_that_pytest_loads_it_once(server, library):

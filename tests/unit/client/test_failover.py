@@ -1,6 +1,7 @@
 """Clients of two real servers, each behind a relay that can turn into a black hole."""
 
 import asyncio
+import inspect
 import socket
 from collections import Counter
 from contextlib import AsyncExitStack
@@ -132,7 +133,7 @@ def dns(monkeypatch):
 
 
 def call(method, *args, **options):
-    is_async = asyncio.iscoroutinefunction(method)
+    is_async = inspect.iscoroutinefunction(method)
     return method(*args, **options) if is_async else asyncio.to_thread(method, *args, **options)
 
 

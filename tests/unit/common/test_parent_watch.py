@@ -1,11 +1,13 @@
 """A node ends when the process that started it is gone."""
 
 import os
-import select
 import subprocess
 import sys
 
 import pytest
+
+from tests.support.processes import is_alive
+from tests.support.timing import wait_until
 
 _CHILD = """
 import sys, threading
@@ -46,10 +48,10 @@ def test_a_process_exits_when_its_parent_is_killed_even_if_the_lifeline_stays_op
     read_end, write_end = pipe
     command = [sys.executable, "-c", _PARENT, str(read_end)]
     with subprocess.Popen(command, pass_fds=[read_end], stdout=subprocess.PIPE) as parent:
-        descriptor = os.pidfd_open(int(parent.stdout.readline()))
+        child = int(parent.stdout.readline())
         parent.kill()
         parent.wait(10)
-    exited, _, _ = select.select([descriptor], [], [], 10)
-    os.close(descriptor)
-    os.close(write_end)
-    assert exited
+    try:
+        wait_until(lambda: not is_alive(child), "the child has exited", 10)
+    finally:
+        os.close(write_end)

@@ -1,6 +1,7 @@
 """The daemon with real processes: fake nodes that misbehave on request."""
 
 import asyncio
+import os
 import shutil
 import subprocess
 import sys
@@ -28,7 +29,8 @@ def test_sigterm_stops_the_gateway_then_the_banks_and_leaves_nothing_behind(make
     long_path.mkdir(parents=True)
     cluster = make_cluster(long_path)
     assert cluster.up()["gateway"]["counters"] == {"committed": 3, "declined": 1}
-    assert cluster.daemon().num_threads() == 1
+    if hasattr(os, "pidfd_open"):  # Without it, as in conda-forge's Python, threads wait for the children.
+        assert cluster.daemon().num_threads() == 1
     children = cluster.daemon().children(recursive=True)
     cluster.daemon().terminate()
     assert cluster.daemons[0].wait(TIMEOUT_S) == 0

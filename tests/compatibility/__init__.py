@@ -1,0 +1,15 @@
+"""The wire and file formats of each release, and the tests that today's code still honors them.
+
+`make record-formats` writes a folder for the release, such as 1.0/. Never change a released one.
+
+    grpc.binpb.gz            the buf image of proto/, for `buf breaking` in `make check`
+    openapi.json.gz          the OpenAPI document
+    cluster.yaml users.json  the configuration of the recorded cluster
+    sqlite/ postgresql/      its databases: the files, and the dumps after `cluster migrate`
+    outbox.db.gz             an outbox with a committed payment, and one whose outcome is unknown
+    responses.json.gz        what its HTTP API responded, by path
+"""
+
+from pathlib import Path
+
+RECORDINGS = sorted(Path(__file__).parent.glob("[0-9]*"))

@@ -1,0 +1,149 @@
+"""Records the formats of this checkout, and restores a recorded cluster. Arguments: the path of buf, a version."""
+
+import gzip
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from uuid import UUID
+
+import psycopg
+import yaml
+
+import interbank
+from interbank.outbox import Outbox, OutboxState
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.pki.certificates import ensure_certificates
+from orchestrator.supervisor.postmaster import find_programs
+from tests.compatibility.openapi import current_document
+from tests.e2e.test_webhooks import ENDPOINTS, Customer
+from tests.support.every_kind import authorization, write_history
+from tests.support.in_process_cluster import BANKS, InProcessCluster
+from tests.support.postgres import CLUSTER_ID, PASSWORD, Postgres
+from tests.support.running_cluster import ROOT, RunningCluster
+
+NODES = "gateway", *BANKS, "api"
+RENT = {"payer_account": "alice@ICICI", "payee_account": "bob@HDFC", "amount_minor": "125", "currency": "INR"}
+PAYMENT_FILE = b"payer,payee,amount,currency,end_to_end_id\nalice@ICICI,bob@HDFC,0.20,INR,INV-18\n"
+_YEAR_2200_US = 7_258_118_400_000_000
+
+
+def pay(customer: Customer, key: str):
+    body = RENT | {"memo": "café", "end_to_end_id": "INV-17"}
+    return customer.post("/v1/payments", json=body, headers={"Idempotency-Key": key}).raise_for_status()
+
+
+def connect(cluster: RunningCluster) -> interbank.Client:
+    client = interbank.Client(f"localhost:{cluster.gateway_port}", certs=cluster.folder / "certs", name="shell")
+    client.login("alice", "alice123")
+    return client
+
+
+def record(target: Path, buf: str, scratch: Path) -> None:
+    """Write a recording into ``target``. It has no certificate and no key."""
+    files = {"openapi.json.gz": json.dumps(current_document()).encode()}
+    build = buf, "build", ROOT / "proto", "--exclude-source-info", "--exclude-imports", "-o", "-"
+    files["grpc.binpb.gz"] = subprocess.check_output(build)
+    folder = ClusterFolder(scratch / "cluster")
+    with RunningCluster(folder.root, is_web=True) as cluster, Postgres(scratch / "postgres") as postgres:
+        users = folder.root / "users.json"
+        users.write_text(json.dumps(_with_opening_balances(json.loads(users.read_text())), indent=2) + "\n")
+        files |= {"cluster.yaml": (ROOT / "cluster.yaml").read_bytes(), "users.json": users.read_bytes()}
+        _create_certificates(folder)
+        files["responses.json.gz"] = json.dumps(_make_history(cluster)).encode()
+        files["outbox.db.gz"] = folder.outbox.read_bytes()
+        for node in NODES:
+            files[f"sqlite/{node}.db.gz"] = folder.database(node).read_bytes()
+        assert not [path for path in folder.state.glob("*-wal") if path.stat().st_size]
+        for node in NODES:
+            url = postgres.create_database().url
+            cluster.run("migrate", node, "--to", url, "--password-file", str(postgres.password_file))
+            dump = f"{find_programs()}/pg_dump", "--inserts", "--no-owner", "--schema=interbank", url
+            sql = subprocess.check_output(dump, env={**os.environ, "PGPASSWORD": PASSWORD})
+            files[f"postgresql/{node}.sql.gz"] = re.sub(rb"(?m)^\\.*\n", b"", sql)  # commands for psql
+    shutil.rmtree(target, ignore_errors=True)
+    for name, content in files.items():
+        assert b"PRIVATE KEY" not in content, name
+        (target / name).parent.mkdir(parents=True, exist_ok=True)
+        (target / name).write_bytes(gzip.compress(content, mtime=0) if name.endswith(".gz") else content)
+
+
+def _with_opening_balances(users: dict) -> dict:
+    """Give alice and bob the accounts that `write_history` opens."""
+    for user in users["users"]:
+        if user["name"] in ("alice", "bob"):
+            user["accounts"] = dict.fromkeys(BANKS, "10.00")
+    return users
+
+
+def _make_history(cluster: RunningCluster) -> dict:
+    """Fill the databases and the outbox, and stop the cluster. Return bob's responses by path."""
+    folder = ClusterFolder(cluster.folder)
+    write_history(folder.state)
+    stopped, still_open = InProcessCluster(folder.state), authorization(10, _YEAR_2200_US)
+    assert stopped.submit(still_open).decision.is_committed
+    stopped.stop()
+    cluster.run("up", "--wait", "60s")
+    with Customer(cluster, "alice") as alice, Customer(cluster, "bob") as bob, connect(cluster) as client:
+        assert alice.log_in()
+        assert bob.log_in()
+        endpoint = bob.register("http://127.0.0.1:9/")
+        pay(alice, "rent")
+        bob.attempts(endpoint, 1)
+        bob.call("PATCH", endpoint["path"], enabled=False)  # or its responses would change with every retry
+        assert client.pay_file(PAYMENT_FILE, "wages").outcomes[0].outcome == "committed"
+        outbox = Outbox(folder.outbox)
+        for key in "known", "unknown":
+            request = interbank.PaymentRequest.create(
+                "alice@ICICI", "bob@HDFC", "0.10", "INR", idempotency_key=key, end_to_end_id=key
+            )
+            outbox.mark_sent(item := outbox.save("alice", request))
+            assert client.pay_many([request])[0].outcome == "committed"
+            if key == "known":
+                outbox.settle(item, OutboxState.COMMITTED, "")
+        paths = "/v1/payments?limit=100", "/v1/balances", "/v1/events?limit=100", ENDPOINTS
+        responses = {path: bob.call("GET", path) for path in paths}
+    cluster.run("down")
+    return responses | {"open_authorization": str(UUID(bytes=still_open.payment_id))}
+
+
+def restore(recording: Path, cluster: RunningCluster, postgres: Postgres | None) -> None:
+    """Give a new cluster the recorded files, and with ``postgres`` the recorded dumps in place of SQLite's."""
+    folder = ClusterFolder(cluster.folder)
+    text = (recording / "cluster.yaml").read_text()
+    config = yaml.safe_load(re.sub(r"(?<=localhost:)\d+", lambda port: cluster.ports.get(port[0], port[0]), text))
+    shutil.copyfile(recording / "users.json", folder.root / "users.json")
+    folder.config.write_text(yaml.safe_dump(config))
+    _create_certificates(folder)
+    del config["console"]  # It has no data, and is slow to start.
+    folder.outbox.write_bytes(read(recording / "outbox.db.gz"))
+    for node in NODES:
+        if postgres:
+            url = postgres.create_database().url
+            with psycopg.connect(url, password=PASSWORD) as connection:
+                connection.execute(read(recording / f"postgresql/{node}.sql.gz"))
+            section = config["banks"][node] if node in BANKS else config[node]
+            section.update(database=url, password_file=str(postgres.password_file))
+        else:
+            folder.database(node).write_bytes(read(recording / f"sqlite/{node}.db.gz"))
+    folder.config.write_text(yaml.safe_dump(config))
+
+
+def read(path: Path) -> bytes:
+    return gzip.decompress(path.read_bytes())
+
+
+def _create_certificates(folder: ClusterFolder) -> None:
+    list(ensure_certificates(load_config(folder.config)))
+    folder.cluster_id.write_text(CLUSTER_ID)
+    folder.state.mkdir(mode=0o700, exist_ok=True)
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as temporary:
+        record(Path(__file__).with_name(sys.argv[2]), sys.argv[1], Path(temporary))

@@ -1,0 +1,52 @@
+"""Today's nodes start on the files of each release, and carry on where that one stopped."""
+
+import json
+
+import pytest
+
+from interbank import IdempotencyConflict
+from interbank.outbox import Outbox, OutboxState
+from tests.compatibility import RECORDINGS
+from tests.compatibility.recording import PAYMENT_FILE, connect, pay, read, restore
+from tests.e2e.test_webhooks import Customer
+from tests.support.running_cluster import RunningCluster
+
+pytestmark = pytest.mark.cluster
+
+
+def only_fields_of(recorded, value):
+    """Return ``value`` without the fields that were added since ``recorded``."""
+    if isinstance(recorded, dict) and isinstance(value, dict):
+        return {name: only_fields_of(recorded[name], value[name]) for name in recorded if name in value}
+    if isinstance(recorded, list) and isinstance(value, list) and len(recorded) == len(value):
+        return list(map(only_fields_of, recorded, value))
+    return value
+
+
+@pytest.mark.parametrize("store", ["sqlite", "postgresql"])
+@pytest.mark.parametrize("recording", RECORDINGS, ids=lambda path: path.name)
+def test_an_upgraded_cluster_has_its_history_pays_nothing_twice_and_passes_the_audit(
+    recording, store, tmp_path, request
+):
+    responses = json.loads(read(recording / "responses.json.gz"))
+    capture = f"/v1/authorizations/{responses.pop('open_authorization')}/capture"
+    with RunningCluster(tmp_path, is_web=True) as cluster:
+        restore(recording, cluster, request.getfixturevalue("postgres") if store == "postgresql" else None)
+        cluster.run("up", "--wait", "60s")
+        with Customer(cluster, "alice") as alice, Customer(cluster, "bob") as bob, connect(cluster) as client:
+            assert alice.log_in()
+            assert bob.log_in()
+            for path, recorded in responses.items():
+                assert only_fields_of(recorded, bob.call("GET", path)) == recorded, path
+
+            assert pay(alice, "rent").headers["Idempotent-Replayed"] == "true"
+            with pytest.raises(IdempotencyConflict):
+                client.pay_file(PAYMENT_FILE + b"\n", "wages", dry_run=True)
+            assert [each.replayed for each in client.pay_file(PAYMENT_FILE, "wages").outcomes] == [True]
+            items = Outbox(tmp_path / "state/outbox.db").all_items()
+            assert [item.state for item in items] == [OutboxState.COMMITTED, OutboxState.UNKNOWN]
+            assert [each.replayed for each in client.pay_many(item.request for item in items)] == [True, True]
+
+            assert pay(alice, "new").headers.get("Idempotent-Replayed") != "true"
+            bob.post(capture, headers={"Idempotency-Key": "capture"}).raise_for_status()
+        assert cluster.run("audit").stdout.endswith("all records agree\n")
