@@ -1,9 +1,13 @@
 """The HTTP API of a real cluster, called over mutual TLS."""
 
+import asyncio
 import json
 import re
+import signal
 import socket
 import ssl
+import subprocess
+import sys
 from contextlib import ExitStack
 from urllib.parse import quote
 from uuid import uuid4
@@ -16,12 +20,14 @@ import interbank
 from interbank.names import payment_id_from_key
 from orchestrator.chaos.harness.cluster import poll
 from orchestrator.config.paths import ClusterFolder
-from tests.support.running_cluster import DEADLINE_S, RunningCluster
+from tests.support.payment_files import csv_file, pain001_file
+from tests.support.running_cluster import DEADLINE_S, RunningCluster, environment
 
 pytestmark = pytest.mark.cluster
 
 CALLS_MAX = 4
 PAYMENT = {"payer_account": "alice@ICICI", "payee_account": "bob@HDFC", "amount_minor": "100", "currency": "INR"}
+IBAN = "GB33BUKB20201555555555"
 JSON = {"Content-Type": "application/json"}
 
 
@@ -34,6 +40,9 @@ def cluster(tmp_path_factory):
         config.write_text(
             text.replace("\ngateway:", f"\ngateway:\n  limits: {{max_concurrent_calls: {CALLS_MAX}}}")
         )
+        users = json.loads((cluster.folder / "users.json").read_text())
+        next(each for each in users["users"] if each["name"] == "bob")["ibans"] = {"ICICI": IBAN}
+        (cluster.folder / "users.json").write_text(json.dumps(users))
         cluster.run("up")
         yield cluster
 
@@ -378,6 +387,127 @@ def test_a_request_that_never_ends_or_is_not_http_gets_a_problem(cluster, start,
     with tls_context(cluster).wrap_socket(raw, server_hostname="localhost") as tls, tls.makefile("rb") as response:
         tls.sendall(start + b"x" * 24_000)
         assert json.loads(response.read().partition(b"\r\n\r\n")[2])["status"] == status
+
+
+def post_file(client, content, key="", query="", **headers):
+    headers |= {"Content-Type": "text/csv", "Idempotency-Key": key} if key else {"Content-Type": "application/xml"}
+    return client.post(f"/v1/payment_files{query}", content=content, headers=headers)
+
+
+def pay_files(cluster, *arguments, expect=0):
+    """Run `pay-file` with each of the arguments in one shell; return the results and the messages."""
+    lines = [word for each in arguments for word in ("-e", f"pay-file {each}")]
+    options = "-u", "alice", "-o", "json", "--keep-going", "--wait", "1s"
+    done = cluster.run("shell", *options, *lines, password="alice123", expect=expect)
+    return [*map(json.loads, done.stdout.splitlines()[1:])], done.stderr
+
+
+def counts(summary):
+    return tuple(summary[name] for name in ("paid", "already_paid", "declined", "unknown"))
+
+
+def balance(client, bank):
+    return int(client.get("/v1/balances", params={"bank": bank}).json()["data"][0]["available_minor"])
+
+
+def test_a_file_is_paid_once_by_shell_http_and_library_and_its_name_is_kept(cluster, alice, bob):
+    content, before = pain001_file("once", "alice@SBI", [(IBAN, "1.00"), (IBAN, "2.00")]), balance(bob, "ICICI")
+    (cluster.folder / "once.xml").write_bytes(content)
+    assert counts(post_file(alice, content + b" ", query="?dry_run=true").json()) == (0, 0, 0, 0)
+    results, messages = pay_files(cluster, "once.xml --dry-run", "once.xml", "once.xml")
+    assert [*map(counts, results)] == [(0, 0, 0, 0), (2, 0, 0, 0), (0, 2, 0, 0)]
+    assert "2 payments, ₹3.00 in total" in messages
+    again = post_file(alice, content)
+    assert (again.status_code, counts(again.json())) == (200, (0, 2, 0, 0))
+    payment = bob.get(f"/v1/payments/{again.json()['outcomes'][1]['id']}").json()
+    assert (payment["payee_account"], payment["end_to_end_id"]) == ("bob@ICICI", "E1")
+
+    async def pay_again():
+        address = f"localhost:{cluster.gateway_port}"
+        async with interbank.AsyncClient(address, cluster.folder / "certs", "shell") as client:
+            await client.login("alice", "alice123")
+            return await client.pay_file(content)
+
+    assert asyncio.run(pay_again()).replayed == 2
+    for query in ("", "?dry_run=true"):
+        assert problem(post_file(alice, content + b" ", query=query))[:2] == (422, "idempotency_conflict")
+    (cluster.folder / "once.xml").write_bytes(content.replace(b"1.00", b"9.00"))
+    (cluster.folder / "broken.xml").write_bytes(content.replace(b"1.00", b"0.00"))
+    results, _ = pay_files(cluster, "once.xml", "broken.xml --report once.report.xml", expect=1)
+    assert [each["exit_code"] for each in results] == [1, 1]
+    assert "<GrpSts>ACSC" in (cluster.folder / "once.report.xml").read_text()
+    assert balance(bob, "ICICI") == before + 300
+
+
+def test_a_file_with_a_mistake_on_its_last_line_or_no_place_for_its_report_pays_nothing(cluster, alice):
+    cursor, good = feed_end(alice), csv_file("alice@SBI", [("bob@HDFC", "0.01")] * 1100)
+    for row, reason in [
+        ("alice@SBI,nobody@HDFC,1", "AC03"),
+        ("alice@SBI,DE02120300000000202051,1", "AC03"),
+        ("bob@HDFC,alice@SBI,1", "AG01"),
+        ("alice@NONE,bob@HDFC,1", "AC02"),
+        ("alice@SBI,bob@HDFC,1.001", "AM12"),
+    ]:
+        response = post_file(alice, good + f"{row},,".encode(), "refused")
+        assert problem(response) == (400, "invalid_file", "no", "line 1102")
+        assert [(each["line"], each["reason"]) for each in response.json()["mistakes"]] == [(1102, reason)]
+    foreign = pain001_file("refused", "alice@SBI", [("bob@HDFC", "1")]).replace(b"INR", b"EUR")
+    response = post_file(alice, foreign, Accept="application/xml")
+    assert (response.status_code, "<Cd>AM03" in response.text) == (400, True)
+    assert problem(post_file(alice, good, "refused", "?dryrun=true"))[0] == 400
+    (cluster.folder / "foreign.xml").write_bytes(foreign)
+    (cluster.folder / "good.csv").write_bytes(good)
+    lines = "foreign.xml", "good.csv id k --report ./good.csv", "good.csv id k --report no/r", "good.csv", "none"
+    results, _ = pay_files(cluster, *lines, expect=1)
+    for result, text in zip(results, ["line 2", "replace", "cannot write", "key", "cannot read"], strict=True):
+        assert text in result["error"]
+    assert "<GrpSts>RJCT" in (cluster.folder / "foreign.report.xml").read_text()
+    assert (feed_end(alice), post_file(alice, good, "refused", "?dry_run=true").status_code) == (cursor, 200)
+
+
+def test_a_file_with_a_decline_is_no_success_and_never_advises_a_new_key(cluster, alice):
+    content = csv_file("alice@SBI", [("bob@HDFC", "1"), ("bob@HDFC", "900000")])
+    response = post_file(alice, content, "part")
+    assert problem(response) == (409, "payments_declined", "no")
+    assert [each["reason"] for each in response.json()["file"]["outcomes"]] == [None, "insufficient_funds"]
+    (cluster.folder / "part.csv").write_bytes(content)
+    assert counts(pay_files(cluster, "part.csv id part", expect=3)[0][0]) == (0, 1, 1, 0)
+    report = post_file(alice, content, "part", Accept="text/csv")
+    assert (report.status_code, report.content) == (409, (cluster.folder / "part.report.csv").read_bytes())
+
+
+def test_a_file_is_not_read_before_its_sender_is_authenticated(cluster):
+    head = b"POST /v1/payment_files HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/xml\r\n"
+    raw = socket.create_connection(("localhost", int(cluster.ports["5443"])), DEADLINE_S)
+    with tls_context(cluster).wrap_socket(raw, server_hostname="localhost") as connection:
+        connection.sendall(head + b"Content-Length: 100000000\r\n\r\n<")
+        assert connection.recv(12) == b"HTTP/1.1 401"
+
+
+def test_a_file_whose_run_was_killed_continues(cluster, alice, bob):
+    (cluster.folder / "killed.csv").write_bytes(csv_file("alice@SBI", [("bob@HDFC", "0.01")] * 1500))
+    before = balance(alice, "SBI"), balance(bob, "HDFC")
+    program = f"""import os, interbank
+client = interbank.Client("localhost:{cluster.gateway_port}", "certs", "shell")
+client.login("alice", "alice123")
+client.pay_file("killed.csv", "killed", progress=lambda *_: os.kill(os.getpid(), 9))"""
+    killed = subprocess.run([sys.executable, "-c", program], cwd=cluster.folder, env=environment(), check=False)
+    assert killed.returncode == -signal.SIGKILL
+    paid, already_paid, *_ = counts(pay_files(cluster, "killed.csv id killed")[0][0])
+    assert (paid + already_paid, paid > 0, already_paid > 0) == (1500, True, True)
+    assert (balance(alice, "SBI"), balance(bob, "HDFC")) == (before[0] - 1500, before[1] + 1500)
+
+
+def test_a_file_stops_at_an_outage_and_continues_after_it(cluster, alice):
+    content = csv_file("alice@SBI", [("bob@HDFC", "0.01")] * 1100)
+    (cluster.folder / "outage.csv").write_bytes(content)
+    cluster.run("chaos", "kill", "SBI")
+    results, messages = pay_files(cluster, "outage.csv id outage", expect=7)
+    assert (counts(results[0]), "Run the same command again" in messages) == ((0, 0, 0, 1100), True)
+    report = (cluster.folder / "outage.report.csv").read_text()
+    assert (report.count(",PDNG,"), "stopped before" in report.splitlines()[-1]) == (1100, True)
+    cluster.run("restart", "SBI")
+    assert counts(post_file(alice, content, "outage").json()) == (1100, 0, 0, 0)
 
 
 def test_a_restart_ends_open_streams_cleanly_and_keeps_sessions(cluster, alice):
