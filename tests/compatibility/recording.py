@@ -47,7 +47,7 @@ def connect(cluster: RunningCluster) -> interbank.Client:
 def record(target: Path, buf: str, scratch: Path) -> None:
     """Write a recording into ``target``. It has no certificate and no key."""
     files = {"openapi.json.gz": json.dumps(current_document()).encode()}
-    build = buf, "build", ROOT / "proto", "--exclude-source-info", "--exclude-imports", "-o", "-"
+    build = buf, "build", ROOT / "proto", "--exclude-source-info", "-o", "-"
     files["grpc.binpb.gz"] = subprocess.check_output(build)
     folder = ClusterFolder(scratch / "cluster")
     with RunningCluster(folder.root, is_web=True) as cluster, Postgres(scratch / "postgres") as postgres:
