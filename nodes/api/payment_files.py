@@ -44,7 +44,12 @@ async def pay_file(
     key = idempotency_key(request) if media_type == "text/csv" or KEY_HEADER in request.headers else ""
     wants_report = media_type in request.headers.get("accept", "").lower() and not query.dry_run
     payer = FilePayer(
-        user, partial(_call, caller), partial(_send, caller), asyncio.sleep, asyncio.to_thread, CALL_TIMEOUT_S
+        user,
+        partial(_call, caller),
+        lambda batch: asyncio.create_task(_send(caller, batch)),
+        asyncio.sleep,
+        asyncio.to_thread,
+        CALL_TIMEOUT_S,
     )
     try:
         with _in_progress.hold(request.state.client_certificate.hex()):

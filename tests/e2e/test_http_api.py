@@ -485,7 +485,7 @@ def test_a_file_is_not_read_before_its_sender_is_authenticated(cluster):
 
 
 def test_a_file_whose_run_was_killed_continues(cluster, alice, bob):
-    (cluster.folder / "killed.csv").write_bytes(csv_file("alice@SBI", [("bob@HDFC", "0.01")] * 1500))
+    (cluster.folder / "killed.csv").write_bytes(csv_file("alice@SBI", [("bob@HDFC", "0.01")] * 2200))
     before = balance(alice, "SBI"), balance(bob, "HDFC")
     program = f"""import os, interbank
 client = interbank.Client("localhost:{cluster.gateway_port}", "certs", "shell")
@@ -494,8 +494,8 @@ client.pay_file("killed.csv", "killed", progress=lambda *_: os.kill(os.getpid(),
     killed = subprocess.run([sys.executable, "-c", program], cwd=cluster.folder, env=environment(), check=False)
     assert killed.returncode == -signal.SIGKILL
     paid, already_paid, *_ = counts(pay_files(cluster, "killed.csv id killed")[0][0])
-    assert (paid + already_paid, paid > 0, already_paid > 0) == (1500, True, True)
-    assert (balance(alice, "SBI"), balance(bob, "HDFC")) == (before[0] - 1500, before[1] + 1500)
+    assert (paid + already_paid, paid > 0, already_paid > 0) == (2200, True, True)
+    assert (balance(alice, "SBI"), balance(bob, "HDFC")) == (before[0] - 2200, before[1] + 2200)
 
 
 def test_a_file_stops_at_an_outage_and_continues_after_it(cluster, alice):

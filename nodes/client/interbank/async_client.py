@@ -276,10 +276,8 @@ class AsyncClient:
                 lambda: getattr(file_pb2_grpc.FileServiceStub(self._channel), name), request, user
             )
 
-        async def send(batch: list[PaymentRequest]) -> list[Answer]:
-            return await asyncio.gather(
-                *(self._attempt(self.send, each, ATTEMPT_TIMEOUT_S, user) for each in batch)
-            )
+        def send(batch: list[PaymentRequest]) -> Awaitable[list[Answer]]:
+            return asyncio.gather(*(self._attempt(self.send, each, ATTEMPT_TIMEOUT_S, user) for each in batch))
 
         payer = FilePayer(user, call, send, asyncio.sleep, asyncio.to_thread, timeout)
         return await payer.pay(source, key, dry_run=dry_run, progress=progress)

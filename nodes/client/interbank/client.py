@@ -1,11 +1,12 @@
 """The blocking client."""
 
-import operator
 import time
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from datetime import date, timedelta
 from decimal import Decimal
+from functools import partial
 from typing import Any, NamedTuple, cast
 from uuid import UUID
 
@@ -213,13 +214,21 @@ class Client(Connection):
         without any outcome, the remaining payments are returned as `OutcomeUnknown`: call it again.
         """
         user = self._session.user
-        call = _as_async(lambda name, request: self._authorized(lambda: getattr(self._files, name), request, user))
-        send = _as_async(lambda batch: self._send_all(batch, ATTEMPT_TIMEOUT_S, user))
-        payer = FilePayer(user, call, send, _as_async(time.sleep), _as_async(operator.call), timeout)
+        threads = ThreadPoolExecutor(2)
+
+        async def call(name: str, request: object) -> Any:
+            return self._authorized(lambda: getattr(self._files, name), request, user)
+
+        def send(batch: list[PaymentRequest]) -> Awaitable[list[Answer]]:
+            return _Blocking(threads.submit(self._send_all, batch, ATTEMPT_TIMEOUT_S, user).result)
+
+        payer = FilePayer(user, call, send, partial(_Blocking, time.sleep), _Blocking, timeout)
         try:
             payer.pay(source, key, dry_run=dry_run, progress=progress).send(None)
         except StopIteration as finished:
             return cast("FileResult", finished.value)
+        finally:
+            threads.shutdown(wait=False)
         raise AssertionError("a blocking function has suspended")
 
     def send(
@@ -522,11 +531,15 @@ class Client(Connection):
         return call.result()
 
 
-def _as_async(function: Callable[..., Any]) -> Callable[..., Coroutine[None, None, Any]]:
-    async def call(*arguments: object) -> Any:
-        return function(*arguments)
+class _Blocking:
+    """A call that blocks when it is awaited, and so needs no event loop."""
 
-    return call
+    def __init__(self, function: Callable[..., Any], *arguments: object) -> None:
+        self._call = partial(function, *arguments)
+
+    def __await__(self) -> Generator[None, None, Any]:
+        yield from ()
+        return self._call()
 
 
 def password_change(user: str, password: str, new_password: str) -> pb.LoginRequest:

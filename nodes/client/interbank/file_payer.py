@@ -1,13 +1,13 @@
 """Paying a file: the one procedure behind both clients, the shell and the HTTP API.
 
-Read and validate the file, resolve its accounts, register its hash, then pay one batch after another. Nothing is
+Read and validate the file, resolve its accounts, register its hash, then pay it in batches. Nothing is
 kept on the client: a second run sends the same ids, and the gateway replays the outcomes that it has on record.
 """
 
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 from tenacity import AsyncRetrying
 
@@ -35,7 +35,7 @@ class FilePayer:
     call: Callable[[str, Any], Awaitable[Any]]
     """Makes one attempt at the method of FileService with this name."""
     send: Callable[[list[PaymentRequest]], Awaitable[list[Answer]]]
-    """Makes one attempt at a batch."""
+    """Starts one attempt at a batch, which proceeds even before it is awaited."""
     sleep: Callable[[float], Awaitable[None]]
     offload: Callable[..., Awaitable[Any]]
     """Calls a function that may take seconds, like `asyncio.to_thread`."""
@@ -61,14 +61,18 @@ class FilePayer:
         if dry_run:
             return FileResult(file, [])
         outcomes: list[Answer] = []
-        for batch in self._batches(file, accounts):
-            answers = [batch] if isinstance(batch, ClientError) else await self._settle(batch)
+        # The next batch starts before this one is awaited, so that the client and the nodes work at the same time.
+        started = ((batch, self.send(batch)) for batch in self._batches(file, accounts))
+        following = next(started, None)
+        while following:
+            current, following = following, next(started, None)
+            answers = await self._settle(*current)
             outcomes += (_qualify(each, is_replayed=is_replayed) for each in answers)
             if progress:
                 progress(len(outcomes), file.count)
             if any(isinstance(each, ClientError) and not isinstance(each, Rejected) for each in answers):
                 break  # every later batch would wait out the timeout as well
-        unsent = OutcomeUnknown("this run stopped before this payment; submit the same file again")
+        unsent = OutcomeUnknown("this run stopped before this payment's outcome; submit the same file again")
         ids = (file_payment_id(self.user, file.name, position) for position in range(len(outcomes), file.count))
         return FileResult(file, [*outcomes, *map(unsent.for_payment, ids)])
 
@@ -102,9 +106,9 @@ class FilePayer:
 
     def _batches(
         self, file: PaymentFile, accounts: dict[str, file_pb2.ResolvedAccount]
-    ) -> Iterator[list[PaymentRequest] | ClientError]:
+    ) -> Iterator[list[PaymentRequest]]:
         for start in range(0, file.count, _PREPARED_AT_ONCE):
-            yield from split_batches(
+            batches = split_batches(
                 PaymentRequest(
                     file_payment_id(self.user, file.name, position),
                     accounts[each.payer].account or each.payer,
@@ -116,13 +120,14 @@ class FilePayer:
                 )
                 for position, each in enumerate(file.instructions[start : start + _PREPARED_AT_ONCE], start)
             )
+            yield from cast("Iterator[list[PaymentRequest]]", batches)  # a valid file has none that is too large
 
-    async def _settle(self, batch: list[PaymentRequest]) -> list[Answer]:
+    async def _settle(self, batch: list[PaymentRequest], attempt: Awaitable[list[Answer]]) -> list[Answer]:
         """Retry until the timeout passes without an outcome. Under a rate limit, a batch may take much longer."""
         answers: dict[str, Answer] = {}
         remaining, deadline = batch, time.monotonic() + seconds(self.timeout)
         while True:
-            sent, replies = remaining, await self.send(remaining)
+            sent, replies = remaining, await attempt
             answers.update(zip((each.payment_id for each in sent), replies, strict=True))
             remaining = [each for each, reply in zip(sent, replies, strict=True) if is_transient(reply)]
             if len(remaining) < len(sent):
@@ -133,6 +138,7 @@ class FilePayer:
                     for key, each in answers.items()
                 ]
             await self.sleep(max(getattr(each, "retry_after_s", None) or _RETRY_AFTER_S for each in replies))
+            attempt = self.send(remaining)
 
 
 def summarize(result: FileResult) -> dict[str, Any]:
