@@ -128,7 +128,8 @@ def test_a_payment_is_returned_as_recorded_and_its_replay_is_marked(alice, bob):
     assert first.json().items() >= (PAYMENT | {"outcome": "committed"}).items()
     assert alice.get("/v1/payments/a/1").json().items() >= first.json().items()
     assert bob.get(f"/v1/payments/{first.json()['id']}?payer=alice").json()["direction"] == "incoming"
-    own = pay(alice, "own", payee_account="alice@SBI").json()
+    own = pay(alice, "own", payee_account="alice@SBI", end_to_end_id="E2E-1").json()
+    assert (own["end_to_end_id"], first.json()["end_to_end_id"]) == ("E2E-1", None)
     assert alice.get("/v1/payments/own").json().items() >= own.items()
 
 

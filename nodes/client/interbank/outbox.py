@@ -51,13 +51,13 @@ CREATE TABLE item (
     saved_at REAL NOT NULL,
     sent_at REAL,
     is_acknowledged INTEGER NOT NULL DEFAULT 0,
+    end_to_end_id TEXT NOT NULL DEFAULT '',
     UNIQUE (user, payment_id)
 ) STRICT;
 CREATE INDEX item_waiting ON item (user, number) WHERE state <= 2;
 CREATE INDEX item_unacknowledged ON item (user, saved_at) WHERE is_acknowledged = 0;
 """
-_UPGRADE = "ALTER TABLE item ADD COLUMN end_to_end_id TEXT NOT NULL DEFAULT ''"
-"""From version 3, which `_SCHEMA` creates, to version 4."""
+_UPGRADE_FROM_3 = "ALTER TABLE item ADD COLUMN end_to_end_id TEXT NOT NULL DEFAULT ''"
 _COLUMNS = ", ".join(["user, state, reason, saved_at", *(field.name for field in fields(PaymentRequest))])
 _ONE = "WHERE user = ? AND payment_id = ?"
 
@@ -351,7 +351,7 @@ def _initialize(connection: apsw.Connection, path: Path) -> None:
     _rewrite_wal(connection)
     version = connection.pragma("user_version")  # read again, now under the exclusive lock
     if version < _SCHEMA_VERSION:
-        connection.execute(_UPGRADE if version else _SCHEMA + _UPGRADE)
+        connection.execute(_UPGRADE_FROM_3 if version else _SCHEMA)
         connection.pragma("user_version", _SCHEMA_VERSION)
     connection.execute("COMMIT")
     connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)

@@ -451,6 +451,7 @@ def _pay(rng: random.Random) -> payment_pb2.PayRequest:
         amount_minor=100 if is_repeated else rng.randint(1, 100),
         currency="INR",
         memo="rent",
+        end_to_end_id="E2E-1",
     )
 
 

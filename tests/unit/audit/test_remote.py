@@ -14,7 +14,7 @@ from nodes.core.hash_chain import ChainHead, ChainPage, PeerCheckpoint
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Entry
 from nodes.core.models import Outcome, Reason
-from nodes.core.records import Recovery
+from nodes.core.records import Recovery, RegisteredFile
 from nodes.core.settlement import Window
 
 ENTRY = Entry(bytes(16), "alice", 1, 1, Outcome.COMMITTED, Reason.NONE, 7, "alice", "bob", 5, "INR")
@@ -68,6 +68,13 @@ def test_a_window_that_was_recorded_after_the_snapshot_is_left_out():
     gateway = FakeNode(head=bank_pb2.ChainHead(number=1), read_state=lambda _: state_of(windows=windows))
     with read_snapshot(gateway, {"SBI": FakeNode()}) as (records, _):
         assert (records.windows, records.chain.actions) == (windows[:1], [(1, windows[0].action)])
+
+
+def test_the_registered_files_of_every_page_are_read():
+    files = [RegisteredFile("alice", name, bytes(32)) for name in "ab"]
+    gateway = FakeNode(read_state=lambda request: state_of(1 - request.start, files=[files[request.start]]))
+    with read_snapshot(gateway, {"SBI": FakeNode()}) as (records, _):
+        assert records.files == files
 
 
 def audit_bank_that_sends(page):

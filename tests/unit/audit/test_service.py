@@ -20,7 +20,7 @@ from nodes.audit.service import (
 from nodes.core.hash_chain import ChainHead, ChainPage, PeerCheckpoint
 from nodes.core.ledger import Hold
 from nodes.core.models import Contradiction
-from nodes.core.records import RECORDS_PAGE, PasswordOverride
+from nodes.core.records import RECORDS_PAGE, PasswordOverride, RegisteredFile
 from nodes.core.settlement import Window
 from nodes.rpc.errors import RpcError
 
@@ -95,6 +95,16 @@ async def test_password_hashes_are_returned_only_on_request_which_is_logged(monk
     assert [each for page in pages for each in page.contradictions] == found
     logged = {call.args for call in log.record.call_args_list}
     assert logged == ({("operator", "read-password-hashes")} if is_requested else set())
+
+
+async def test_registered_files_are_paged():
+    files = [RegisteredFile("alice", str(number), bytes(32)) for number in range(RECORDS_PAGE + 1)]
+    store = Mock(
+        **dict.fromkeys(("contradictions", "resolutions", "recoveries", "windows"), AsyncMock(return_value=[]))
+    )
+    store.read_files = AsyncMock(side_effect=lambda offset, limit: files[offset : offset + limit])
+    pages = await read_pages(GatewayAuditService(lambda read: read(SimpleNamespace(store=store)), Mock()))
+    assert [each for page in pages for each in page.files] == files
 
 
 async def test_windows_are_paged():
