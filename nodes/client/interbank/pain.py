@@ -1,16 +1,17 @@
 """ISO 20022 payment initiation: reading pain.001 and writing pain.002. `interbank.payment_files` is the interface.
 
-A file is read as a stream, twice: libxml2 validates it, then Expat extracts the payments. A tree of 100,000
+A file is streamed: libxml2 validates each chunk, then Expat extracts its payments. A tree of 100,000
 payments would take several hundred megabytes, and libxml2 knows an element's line only up to 65,535.
 """
 
 import re
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 from html import escape
 from importlib.resources import files
+from itertools import chain, islice
 from textwrap import wrap
 from types import SimpleNamespace
 from typing import Any
@@ -18,7 +19,7 @@ from uuid import uuid4
 from xml.parsers import expat
 
 from interbank.errors import FailedPrecondition
-from interbank.sanitize import escape_unprintable, quote
+from interbank.sanitize import describe_character, escape_unprintable, quote
 
 Fields = dict[str, tuple[int, str]]
 """The line and the text of each field of a payment, by the name of its CSV column."""
@@ -28,6 +29,8 @@ MISTAKES_MAX = 20
 
 _REPEATED_MAX = 10_000
 """A repeated element is no longer appended to a memo that is already far too long."""
+_DEPTH_MAX = 100
+"""SplmtryData may hold any XML, and the validator needs memory for each level."""
 _URN = "urn:iso:std:iso:20022:tech:xsd:"
 _VERSIONS = ("pain.001.001.03", "pain.001.001.09")
 _EARLIEST_ZONE = timezone(timedelta(hours=14))
@@ -42,7 +45,7 @@ _PAYMENT = {
     **{f"RmtInf/Strd/{path}": "reference" for path in ("RfrdDocInf/Nb", "CdtrRefInf/Ref", "AddtlRmtInf")},
 }
 _FIELDS = {
-    **{"GrpHdr/NbOfTxs": "file_count", "GrpHdr/CtrlSum": "file_sum"},
+    **{"GrpHdr/MsgId": "name", "GrpHdr/NbOfTxs": "file_count", "GrpHdr/CtrlSum": "file_sum"},
     **{"PmtInf": "PmtInf", "PmtInf/NbOfTxs": "PmtInf_count", "PmtInf/CtrlSum": "PmtInf_sum"},
     **{"PmtInf/PmtInfId": "batch_id", "PmtInf/PmtMtd": "method", "PmtInf/CdtTrfTxInf": "payment"},
     **{f"PmtInf/ReqdExctnDt{path}": "date" for path in ("", "/Dt", "/DtTm")},
@@ -70,23 +73,18 @@ class Reader:
             self._etree, self._schemas = etree, files("sepaxml") / "schemas"
         except ImportError:
             raise FailedPrecondition("to read pain.001, run: pip install 'interbank[iso20022]'") from None
-        self.name = self.format = ""
+        self.name, self.name_line, self.format = "", 1, ""
         self._chunks, self._add, self._note = chunks, add, note
         self._count, self._sum = 0, Decimal(0)
 
     def read(self) -> None:
-        """Set ``name`` and ``format``, then read the payments unless the file violates its schema."""
+        """Set ``name`` and ``format``, and read the payments for as long as the file follows its schema."""
         if not self._read_head(next(self._chunks())):
             return
         xsd = self._etree.fromstring((self._schemas / f"{self.format}.xsd").read_bytes())
         # A memo's length is checked later, without the indentation of its wrapped lines.
         xsd.findall(".//*[@name='Ustrd']")[0].set("type", "xs:string")
-        schema = self._etree.XMLSchema(xsd)
-        if faulty := {chunk for chunk, _, _ in self._validate(schema, ())}:
-            for _, line, message in self._validate(schema, faulty):
-                self._note(line, "FF01", message)
-        else:
-            self._extract()
+        self._extract(self._valid_chunks(self._etree.XMLSchema(xsd)))
 
     def _read_head(self, head: str) -> bool:
         # A DOCTYPE can only precede the root, which must be in this part. NUL would make a parser guess UTF-16.
@@ -107,44 +105,58 @@ class Reader:
         what = (
             f"is a {self.format}" if namespace == _URN + self.format else f"has the namespace {quote(namespace)}"
         )
-        advice = f"export it as {' or '.join(_VERSIONS)}, in the namespace {_URN}pain.001.001.03 or .09"
+        advice = f"export it as pain.001.001.03 or .09, in the namespace {_URN}pain.001.001.03 or .09"
         self._note(root.sourceline or 1, "FF01", f"the file {what}; {advice}")
         return False
 
-    def _validate(self, schema: Any, faulty: Container[int]) -> Iterator[tuple[int, int, str]]:
-        """Yield (chunk, line, message) for the first errors.
+    def _valid_chunks(self, schema: Any) -> Iterator[str]:
+        """Yield chunks, and "" at the end of a valid file. At the first chunk with errors, note them and stop."""
+        for number, (chunk, errors) in enumerate(self._validate(schema)):
+            if errors:
+                _, located = next(islice(self._validate(schema, number), number, None))
+                for line, message in located or errors:
+                    self._note(line, "FF01", message)
+                return
+            yield chunk
 
-        A streaming validator reports no lines, so the ``faulty`` chunks of an earlier run are fed tag by tag.
+    def _validate(self, schema: Any, faulty: int = -1) -> Iterator[tuple[str, list[tuple[int, str]]]]:
+        """Yield each chunk with the (line, message) of the errors so far.
+
+        A streaming validator reports no lines, so the ``faulty`` chunk of an earlier run is fed tag by tag.
         """
         target: Any = SimpleNamespace(close=lambda: None)  # builds no tree
         parser = self._etree.XMLParser(schema=schema, target=target, encoding="utf-8", resolve_entities=False)
-        line = text_line = 1
-        seen = number = 0
-        try:
-            for number, chunk in enumerate(self._chunks()):
-                for piece in _TAG_OR_TEXT.findall(chunk) if number in faulty else [chunk]:
-                    text_line = text_line if piece[0] in "< \t\n" else line
+        line, last_text = 1, (1, " ")
+        errors: list[tuple[int, str]] = []
+        for number, chunk in enumerate(chain(self._chunks(), [""])):
+            try:
+                for piece in _TAG_OR_TEXT.findall(chunk) if number == faulty else filter(None, [chunk]):
+                    last_text = last_text if piece[0] in "< \t\n" else (line, piece[0])
                     parser.feed(piece.encode())
-                    for error in [*parser.feed_error_log.filter_from_errors()][seen:]:
-                        seen += 1
-                        is_text = error.type_name == "SCHEMAV_CVC_COMPLEX_TYPE_2_3"
-                        yield number, text_line if is_text else line, _shorten(error.message)
+                    for error in islice(parser.feed_error_log.filter_from_errors(), len(errors), MISTAKES_MAX):
+                        if error.type_name == "SCHEMAV_CVC_COMPLEX_TYPE_2_3":  # reported at the next tag
+                            first = describe_character(last_text[1])
+                            errors.append((last_text[0], f"remove the text between elements, from {first} on"))
+                        else:
+                            errors.append((line, _shorten(error.message)))
                     line += piece.count("\n")
-                    if seen > MISTAKES_MAX:
-                        return
-            parser.close()
-        except self._etree.XMLSyntaxError as error:
-            problem = re.sub(r"^line \d+: b.(.*).$", r"\1", error.msg)
-            yield number, error.lineno or line, f"the file is not well-formed XML: {_shorten(problem)}"
+                    if len(errors) == MISTAKES_MAX:
+                        break
+                if not chunk:
+                    parser.close()
+            except self._etree.XMLSyntaxError as error:  # after another error, it repeats that one's message
+                problem = _shorten(re.sub(r"^line \d+: b.(.*).$", r"\1", error.msg))
+                errors = errors or [(error.lineno or line, f"the file is not well-formed XML: {problem}")]
+            yield chunk, errors
 
-    def _extract(self) -> None:
+    def _extract(self, chunks: Iterable[str]) -> None:
         tree: dict[str, Any] = {}  # the children of each element by name, and its field under ""
         for path, field in _FIELDS.items():
             node = tree
             for name in ("Document", "CstmrCdtTrfInitn", *path.split("/")):
                 node = node.setdefault(name, {})
             node[""] = field
-        parser, stack, ignored = expat.ParserCreate("utf-8"), [tree], dict[str, Any]()
+        parser, stack, ignored = expat.ParserCreate("utf-8", intern=None), [tree], dict[str, Any]()
         texts: list[str] = []
         lines: list[int] = []
         scopes: list[Fields] = [{}]  # of the file, the open PmtInf and its open payment
@@ -152,19 +164,22 @@ class Reader:
 
         def start(name: str, attributes: dict[str, str]) -> None:
             stack.append(node := stack[-1].get(name.partition(":")[2] if ":" in name else name, ignored))
+            if "" not in node:
+                return
+            lines.append(parser.CurrentLineNumber)
+            if node[""] in ("payment", "PmtInf"):
+                scopes.append({})
+                return
             texts.clear()
-            if "" in node:
-                lines.append(parser.CurrentLineNumber)
-                if node[""] in ("payment", "PmtInf"):
-                    scopes.append({})
-                elif "Ccy" in attributes:
-                    scopes[-1]["currency"] = lines[-1], attributes["Ccy"]
+            parser.CharacterDataHandler = texts.append
+            if "Ccy" in attributes:
+                scopes[-1]["currency"] = lines[-1], attributes["Ccy"]
 
         def end(_: str) -> None:
             nonlocal before
             if not (field := stack.pop().get("")):
                 return
-            line, fields = lines.pop(), scopes[-1]
+            line, fields, parser.CharacterDataHandler = lines.pop(), scopes[-1], None
             if field == "payment":
                 self._end_payment(line, scopes.pop(), scopes[-1])
             elif field == "PmtInf":
@@ -176,17 +191,18 @@ class Reader:
             elif field != "date" and len(fields[field][1]) < _REPEATED_MAX:
                 fields[field] = fields[field][0], " ".join([fields[field][1], *"".join(texts).split()])
 
-        parser.buffer_text = True
         parser.StartElementHandler, parser.EndElementHandler = start, end
-        parser.CharacterDataHandler = texts.append
         try:
-            for chunk in self._chunks():
-                parser.Parse(chunk)
-            parser.Parse("", True)
+            for chunk in chunks:
+                parser.Parse(chunk, not chunk)
+                if len(stack) > _DEPTH_MAX:
+                    self._note(parser.CurrentLineNumber, "FF01", "the elements are nested too deeply")
+                    return
+                if not chunk:
+                    self.name_line, self.name = scopes[0]["name"][0], " ".join(scopes[0]["name"][1].split())
+                    self._check_totals("file", scopes[0], self._count, self._sum)
         except expat.ExpatError as error:
             self._note(error.lineno, "FF01", f"the file is not well-formed XML: {expat.ErrorString(error.code)}")
-        else:
-            self._check_totals("file", scopes[0], self._count, self._sum)
 
     def _end_payment(self, line: int, fields: Fields, batch: Fields) -> None:
         self._count += 1

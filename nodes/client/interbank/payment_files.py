@@ -1,5 +1,6 @@
 """Payment files, which are ISO 20022 pain.001 or CSV, and the reports of their outcomes. Nothing here connects."""
 
+import codecs
 import csv
 import io
 import re
@@ -21,8 +22,8 @@ from interbank import pain
 from interbank.errors import ClientError, IdempotencyConflict, InvalidArgument, PermissionDenied, Rejected
 from interbank.models import PaymentResult, describe_reason
 from interbank.money import PAYMENT_MAX, format_amount, format_money, normalize_currency, parse_amount
-from interbank.names import normalize_account, normalize_user
-from interbank.sanitize import detect_encoding, escape_formula, quote, validate_memo
+from interbank.names import normalize_account, normalize_bic, normalize_iban, normalize_user
+from interbank.sanitize import MEMO_MAX, detect_encoding, escape_formula, quote, validate_memo
 
 FILE_BYTES_MAX = 128 * 2**20
 FILE_PAYMENTS_MAX = 200_000
@@ -194,7 +195,7 @@ class _Reader:
     def _check_encoding(self) -> bool:
         line = 1
         try:
-            if self._encoding.lower() in ("punycode", "idna"):  # no character sets, and slow enough for an attack
+            if codecs.lookup(self._encoding).name in ("punycode", "idna"):  # slow enough for an attack
                 raise LookupError
             with self._open() as text:
                 text.reconfigure(errors="surrogateescape")
@@ -210,16 +211,18 @@ class _Reader:
 
     def _check_name(self, key: str) -> None:
         if self._xml is None:
-            if problem := _check_text(key, 140) if key.strip() else "is missing":
+            if problem := _check_text(key, MEMO_MAX) if key.strip() else "is missing":
                 self._note(1, "FF01", f"a CSV needs a key, such as salaries-2027-01; the key {problem}")
         elif not self._mistakes:
             if problem := _check_text(self._xml.name, _REFERENCE_MAX) if self._xml.name else "must not be blank":
-                self._note(1, "FF01", f"the MsgId {problem}")
+                self._note(self._xml.name_line, "FF01", f"the MsgId {problem}")
             elif key not in ("", self._xml.name):
-                self._note(1, "FF01", f"a pain.001 is named by its MsgId, {quote(self._xml.name)}; omit the key")
+                self._note(self._xml.name_line, "FF01", "a pain.001 is named by its MsgId; omit the key")
 
     def _read_csv(self) -> None:
         delimiter = ";" if ";" in next(self._chunks(), "").lstrip().partition("\n")[0] else ","
+        if sum(map(self._content.count, (delimiter.encode(), b"\n", b"\r"))) > 50 * FILE_PAYMENTS_MAX:
+            return self._note(1, "FF01", "the file has too many cells; split it")  # each takes memory
         header: list[str] = []
         with self._open() as text:
             rows, end = csv.reader(text, delimiter=delimiter, strict=True, skipinitialspace=True), 0
@@ -256,7 +259,7 @@ class _Reader:
         if payer and payer == payee:
             self._note(fields["payee"][0], "AC03", f"the payee {payee} is also the payer; name another account")
         amount_minor = self._amount(*fields["amount"], fields.get("currency", (line, ""))[1])
-        texts = self._text(fields, "memo", 140), self._text(fields, "end_to_end_id", _REFERENCE_MAX)
+        texts = self._text(fields, "memo", MEMO_MAX), self._text(fields, "end_to_end_id", _REFERENCE_MAX)
         ids = fields.get("instruction_id", (line, ""))[1], intern(fields.get("batch_id", (line, ""))[1])
         self._instructions.append(Instruction(line, payer, payee, amount_minor, self._currency, *texts, *ids))
 
@@ -292,7 +295,9 @@ class _Reader:
 
     def _text(self, fields: pain.Fields, name: str, length_max: int) -> str:
         line, text = fields.get(name, (0, ""))
-        if problem := _check_text(text := " ".join(text.split()), length_max):
+        if len(text := text.strip()) <= length_max and text.isprintable():
+            return text
+        if problem := _check_text(text := " ".join(text.split()), length_max):  # joins wrapped lines
             self._note(line, "FF01", f"the {name} {problem}")
         return text
 
@@ -309,13 +314,10 @@ def _check_text(text: str, length_max: int) -> str:
 
 
 def _normalize_account(text: str) -> str:
-    if match := re.fullmatch(r"(.*)@bic:([A-Z0-9]{8}([A-Z0-9]{3})?)", text, re.ASCII | re.IGNORECASE):
-        return f"{normalize_user(match[1])}@bic:{match[2].upper()}"
-    if match := re.fullmatch(r"(?:iban:)?([A-Z]{2}\d\d[A-Z0-9 ]{1,40})", text, re.ASCII | re.IGNORECASE):
-        iban = match[1].replace(" ", "").upper()
-        if int("".join(str(int(each, 36)) for each in iban[4:] + iban[:4])) % 97 != 1:
-            raise ValueError(f"the IBAN {iban} has wrong check digits; look for a typing error")
-        return f"iban:{iban}"
+    if match := re.fullmatch("(?i)(.*)@bic:(.*)", text):
+        return f"{normalize_user(match[1])}@bic:{normalize_bic(match[2])}"
+    if match := re.fullmatch("(?i)(?:iban:)?([A-Z]{2}[0-9]{2}[^@]+)", text):
+        return f"iban:{normalize_iban(match[1])}"
     return normalize_account(text)
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import atheris
 
-with atheris.instrument_imports(include=["nodes", "orchestrator"]):
+with atheris.instrument_imports(include=["interbank", "nodes", "orchestrator"]):
     from tests.integration.fuzz.targets import RpcTarget, all_targets
 
 _SEEDS = 200

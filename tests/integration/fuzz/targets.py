@@ -18,9 +18,12 @@ from google.protobuf import descriptor_pool
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health_pb2
+from lxml import etree
 from msgspec.structs import replace
 
+from interbank.errors import Rejected
 from interbank.names import Identity
+from interbank.payment_files import FileResult, InvalidFile, file_payment_id, read_payment_file
 from interbank.v1 import (
     account_pb2,
     audit_pb2,
@@ -34,7 +37,7 @@ from interbank.v1 import (
 )
 from nodes.common.errors import ConfigError
 from nodes.core.models import DecisionMessage, Kind, Prepare, Reason, Vote, VoteKind
-from nodes.core.validation import format_payment_id
+from nodes.core.validation import format_payment_id, parse_payment
 from nodes.rpc.errors import RpcError
 from nodes.security.users import parse_users
 from nodes.wire.codec import decisions_to_proto, key_to_proto, prepares_to_proto, votes_to_proto
@@ -53,6 +56,7 @@ from tests.integration.fuzz.cluster import (
     FuzzCluster,
 )
 from tests.integration.fuzz.mutation import Mutator, change_text
+from tests.support.example_files import CSV, pain001
 from tests.support.in_process_cluster import complete
 from tests.support.prepares import make_prepare
 
@@ -414,6 +418,8 @@ def all_targets() -> list[Target]:
         TextTarget("cluster.yaml", [_read("cluster.yaml")], _load_config, ConfigError),
         TextTarget("users.json", [_read("users.json")], lambda text: parse_users(text, "INR"), ConfigError),
         TextTarget("a shell line", _SHELL_LINES, shell_parser.parse, shell_parser.ParseError),
+        TextTarget("a pain.001", [pain001("03"), pain001("09")], _read_and_report, InvalidFile),
+        TextTarget("a CSV of payments", [CSV, CSV.replace(",", ";")], _read_and_report, InvalidFile),
     ]
 
 
@@ -539,6 +545,21 @@ def _known_key(rng: random.Random) -> bank_pb2.TransactionKey:
 
 def _read(name: str) -> str:
     return (ROOT / name).read_text()
+
+
+def _read_and_report(text: str) -> None:
+    """Check that the gateway accepts each payment of an accepted file, and that every report is well-formed."""
+    try:
+        file = read_payment_file(text.encode(), "" if text.startswith("<") else "key", "INR")
+    except InvalidFile as error:
+        etree.fromstring(error.report() or "<none/>")
+        raise
+    for each in file.instructions:
+        terms = each.amount_minor, each.currency, each.memo, each.end_to_end_id
+        parse_payment(file_payment_id("alice", file.name, 0), ("alice@HDFC", "bob@HDFC"), *terms)
+    report = FileResult(file, [Rejected(text)] * file.count).report()
+    if file.format != "csv":
+        etree.fromstring(report)
 
 
 def _load_config(text: str) -> object:

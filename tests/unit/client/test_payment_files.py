@@ -1,0 +1,353 @@
+"""Reading payment files, and their reports. SAMPLE_DATA names a folder with banks' files and ISO's schemas."""
+
+import csv
+import os
+import re
+import sys
+from datetime import UTC, date, datetime, timedelta
+from hashlib import sha256
+from pathlib import Path
+from uuid import UUID
+
+import pytest
+import xmlschema
+from lxml import etree
+from sepaxml import SepaTransfer
+
+from interbank import errors, payment_files
+from interbank.models import PaymentResult
+from interbank.payment_files import FileResult, InvalidFile, file_payment_id, read_payment_file
+from tests.support.example_files import CSV, pain001
+
+SAMPLE_DATA = os.environ.get("SAMPLE_DATA", "")
+needs_samples = pytest.mark.skipif(not SAMPLE_DATA, reason="needs SAMPLE_DATA, a folder with pain001/ and xsd/")
+both_versions = pytest.mark.parametrize("version", ["03", "09"])
+IBAN, OTHER_IBAN = "DE89370400440532013000", "GB82WEST12345698765432"
+PAYMENTS = [
+    (15, "alice@HDFC", "bob@bic:ICICINBB", 1050, "INR", "café for May", "E<1", "I1", "B1"),
+    (21, "alice@HDFC", f"iban:{IBAN}", 200, "INR", "RF18539007547034", "E2", "", "B1"),
+    (30, "alice@SBI", "carol@SBI", 300, "INR", "", "E3", "", "B2"),
+]
+PAID = PaymentResult(file_payment_id("alice", "M", 0), "committed", "", replayed=False)
+DECLINED = PaymentResult(file_payment_id("alice", "M", 1), "declined", "insufficient_funds", replayed=True)
+UNKNOWN = errors.OutcomeUnknown("no <response> \x1b" + "x" * 200)
+
+
+def refusal(content, key=""):
+    with pytest.raises(InvalidFile) as caught:
+        read_payment_file(content.encode() if isinstance(content, str) else content, key)
+    return caught.value
+
+
+def has_mistake(error, line, code, words):
+    return any(each[:2] == (line, code) and words in each.message for each in error.mistakes)
+
+
+def texts(report, path):
+    return [each.text for each in etree.fromstring(report).iterfind(f".//{{*}}{path}")]
+
+
+@both_versions
+def test_a_pain001_is_read_from_a_path(version, tmp_path):
+    (path := tmp_path / "file").write_bytes(content := pain001(version).encode())
+    file = read_payment_file(path)
+    assert file.instructions == PAYMENTS
+    assert (file.name, file.format, file.sha256) == ("M&1", f"pain.001.001.{version}", sha256(content).digest())
+    assert (file.count, file.total_minor, file.currency) == (3, 1550, "INR")
+
+
+ENCODINGS = pytest.mark.parametrize(
+    "encoding", ["utf-8-sig", "utf-16", "utf-16be", "utf-16le", "utf-32", "ISO-8859-1", "windows-1252", "utf-7"]
+)
+
+
+def encode(text, encoding):
+    return text.replace("UTF-8", encoding.removesuffix("-sig")).encode(encoding)
+
+
+@ENCODINGS
+def test_the_encoding_makes_no_difference(encoding):
+    assert read_payment_file(encode(pain001(), encoding)).instructions == PAYMENTS
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("\n", "\r\n"),
+        ("\n", "\r"),
+        (r"<(/?)(?=[A-Z])|xmlns", lambda match: "xmlns:p" if match[1] is None else f"<{match[1]}p:"),
+        ("café", "ca<!-- <CdtTrfTxInf> --><![CDATA[f]]>&#233;"),
+        ("for May", "for&#10;" + " " * 150 + "&#9;May "),
+        (">10.50<", "> +010.5000 <"),
+        ("M&amp;1", "M<!--" + "x" * 70_000 + "-->&amp;1"),
+    ],
+    ids=["CRLF", "CR", "prefix", "comment", "wrapped memo", "padded amount", "split MsgId"],
+)
+def test_the_notation_makes_no_difference(old, new):
+    file = read_payment_file(re.sub(old, new, pain001()).encode())
+    assert (file.name, file.instructions) == ("M&1", PAYMENTS)
+
+
+@both_versions
+@pytest.mark.parametrize("batch", [True, False])
+def test_a_file_written_by_sepaxml_is_read(version, batch):
+    debtor = {"name": "A", "IBAN": IBAN, "BIC": "COBADEFFXXX", "batch": batch, "currency": "EUR"}
+    transfer = SepaTransfer(debtor, schema=f"pain.001.001.{version}")
+    for amount in (1, 123_456):
+        payment = {"name": "B", "IBAN": OTHER_IBAN, "amount": amount, "description": "wages", "endtoend_id": "E"}
+        transfer.add_payment(payment | {"execution_date": date(2020, 1, 1)})
+    file = read_payment_file(transfer.export(validate=False, pretty_print=batch))
+    expected = [(f"iban:{IBAN}", f"iban:{OTHER_IBAN}", amount, "EUR", "wages", "E") for amount in (1, 123_456)]
+    assert [each[1:7] for each in file.instructions] == expected
+
+
+XML_MISTAKES = [
+    ("pain.001.001.0", "pain.008.001.0", 2, "FF01", "is a pain.008.001.0"),
+    ("urn:iso", "urn:other", 2, "FF01", "namespace 'urn:other"),
+    ("M&amp;1", " ", 4, "FF01", "MsgId must not be blank"),
+    ("<NbOfTxs>3", "<NbOfTxs>4", 5, "AM18", "NbOfTxs is 4, but the count of the file's payments is 3"),
+    (">15.5<", ">15.51<", 6, "AM10", "CtrlSum is 15.51"),
+    ("</GrpHdr>", "\n\n stray\n\n</GrpHdr>", 9, "FF01", "text between elements"),
+    (">TRF<", ">CHK<", 9, "AG03", "use TRF"),
+    ("<NbOfTxs>2", "<NbOfTxs>3", 10, "AM18", "PmtInf's payments is 2"),
+    (">12.50<", ">15.50<", 11, "AM10", "PmtInf's payments is 12.5"),
+    ("2020-01-01<", "12020-01-01<", 12, "CH03", "in the future"),
+    ("2020-01-01<", "2020-02-30<", 12, "FF01", "'2020-02-30' is not a valid"),
+    (">Alice<", ">Al ice<", 13, "AC02", "U+0020 SPACE"),
+    ("E&lt;1", "E&#127;", 15, "FF01", "the end_to_end_id must be one line"),
+    (">10.50<", ">10.505<", 16, "AM12", "2 decimals"),
+    (">10.50<", ">0.00<", 16, "AM01", "zero"),
+    (">10.50<", ">-1<", 16, "FF01", "less than the minimum"),
+    (">10.50<", ">1000000000000.01<", 16, "AM02", "at most"),
+    ('"INR"', '"ABC"', 16, "AM03", "ISO 4217"),
+    ("<Amt>", "<Amount/><Amt>", 16, "FF01", "'Amount': This element is not expected"),
+    ("café", "x" * 140, 19, "FF01", "at most 140 characters, has 148"),
+    ("café", "&#x202e;", 19, "FF01", "RIGHT-TO-LEFT OVERRIDE"),
+    ("café", "A & B", 19, "FF01", "not well-formed"),
+    ("café", "&secret;", 19, "FF01", "Entity 'secret' not defined"),
+    ("café", "\udce9", 19, "FF01", "cannot be read as UTF-8"),
+    ('"INR">2', '"EUR">2', 22, "AM03", "in EUR, the first in INR"),
+    ("DE89", "DE88", 23, "AC03", "check digits"),
+    ("<NbOfTxs>1", "<NbOfTxs>3", 27, "AM18", "PmtInf's payments is 1"),
+    (
+        '<InstdAmt Ccy="INR">3</InstdAmt>',
+        '<EqvtAmt><Amt Ccy="INR">3</Amt><CcyOfTrf>EUR</CcyOfTrf></EqvtAmt>',
+        *(31, "AM03", "use InstdAmt"),
+    ),
+    ("carol@SBI", "ALICE@sbi", 32, "AC03", "also the payer"),
+    ("carol@SBI", "carol", 32, "AC03", "ClrSysMmbId or BIC"),
+    ("<CdtrAcct><Id><Othr><Id>carol@SBI</Id></Othr></Id></CdtrAcct>", "", 30, "AC03", "incomplete"),
+    ("</Document>\n", "", 35, "FF01", "not well-formed"),
+]
+
+
+@both_versions
+@pytest.mark.parametrize("case", XML_MISTAKES, ids=[case[-1] for case in XML_MISTAKES])
+def test_a_mistake_in_a_pain001_has_its_line_and_reason(version, case):
+    error = refusal(pain001(version).replace(*case[:2], 1).encode(errors="surrogateescape"))
+    assert has_mistake(error, *case[2:]), error
+
+
+@pytest.mark.parametrize(("amount", "code"), [("0", "AM01"), ("ten", "FF01"), ("<", "FF01")])
+def test_a_line_beyond_65535_is_exact(amount, code):
+    text = pain001().replace("</GrpHdr>", "</GrpHdr>" + "\n" * 140_000).replace(">10.50<", f">{amount}<")
+    assert refusal(text).mistakes[-1][:2] == (140_016, code)
+
+
+def test_a_date_is_refused_only_if_it_is_in_the_future_everywhere():
+    def dated(tag, moment):
+        return pain001("09").replace("<Dt>2020-01-01</Dt>", f"<{tag}>{moment.isoformat()}</{tag}>").encode()
+
+    now, hour = datetime.now(UTC), timedelta(hours=1)
+    earliest = now.replace(tzinfo=None) + 14 * hour
+    for tag, moment, step in [("Dt", earliest.date(), 48 * hour), ("DtTm", earliest, hour), ("DtTm", now, hour)]:
+        assert read_payment_file(dated(tag, moment)).count == 3
+        assert has_mistake(refusal(dated(tag, moment + step)), 12, "CH03", "future")
+
+
+@ENCODINGS
+@pytest.mark.parametrize(
+    "doctype",
+    [
+        '[<!ENTITY a "ha"><!ENTITY b "&a;&a;&a;&a;"><!ENTITY x "&b;&b;&b;&b;">]',
+        '[<!ENTITY x SYSTEM "file:///etc/passwd">]',
+        '[<!ENTITY % p SYSTEM "http://127.0.0.1:9/">%p;]',
+        'SYSTEM "file:///dev/zero"',
+    ],
+    ids=["expansion", "external", "parameter", "subset"],
+)
+def test_a_doctype_is_refused(doctype, encoding):
+    text = pain001().replace("<Document", f"<!DOCTYPE Document {doctype}><Document").replace("café", "&x;")
+    content = encode(text, encoding).replace(b"<!", b"+ADw-!") if encoding == "utf-7" else encode(text, encoding)
+    assert refusal(content).mistakes == [(2, "FF01", "a DOCTYPE is not allowed; remove it")]
+
+
+def test_a_doctype_cannot_hide_behind_a_long_comment():
+    assert refusal(pain001().replace("<Document", f"<!--{'x' * 70_000}--><!DOCTYPE Document><Document"))
+
+
+@pytest.mark.parametrize("encoding", ["klingon", "punycode", "zlib"])
+def test_an_encoding_that_is_no_character_set_is_refused(encoding):
+    assert "save it as UTF-8" in refusal(pain001().replace("UTF-8", encoding).replace("é", "e")).message
+
+
+def test_size_payments_and_mistakes_are_capped(monkeypatch):
+    assert len(refusal(CSV + "alice@HDFC,bob@HDFC,0,INR,,\n" * 100, "k").mistakes) == 20
+    monkeypatch.setattr(payment_files, "FILE_PAYMENTS_MAX", 2)
+    assert has_mistake(refusal(pain001()), 30, "AM18", "more than 2 payments")
+    assert has_mistake(refusal(CSV + "," * 100, "k"), 1, "FF01", "too many cells")
+    monkeypatch.setattr(payment_files, "FILE_BYTES_MAX", 1000)
+    assert has_mistake(refusal(pain001()), 1, "FF01", "larger than")
+
+
+def test_supplementary_data_is_ignored_unless_it_is_nested_without_end():
+    def supplemented(xml):
+        return pain001("09").replace("</Cstmr", f"<SplmtryData><Envlp>{xml}</Envlp></SplmtryData></Cstmr").encode()
+
+    assert read_payment_file(supplemented("<PmtInf><CdtTrfTxInf/></PmtInf>")).instructions == PAYMENTS
+    assert has_mistake(refusal(supplemented("<a>" * 50_000 + "</a>" * 50_000)), 35, "FF01", "nested too deeply")
+
+
+@pytest.mark.parametrize("defect", [">10.50<", "<PmtMtd>TRF</PmtMtd>", "</Document>"])
+def test_a_schema_error_at_the_edge_of_a_chunk_is_found(defect):
+    text = pain001().replace(defect, {">10.50<": ">x<"}.get(defect, ""), 1)
+    for shift in range(-30, 30, 3):
+        padding = " " * (65_535 - pain001().index(defect) + shift)
+        assert refusal(text.replace("</GrpHdr>", f"</GrpHdr>{padding}")).mistakes == refusal(text).mistakes
+
+
+def test_only_a_pain001_needs_the_extra(monkeypatch):
+    monkeypatch.setitem(sys.modules, "lxml", None)
+    assert read_payment_file(CSV.encode(), "k").count == 2
+    with pytest.raises(errors.FailedPrecondition, match=r"interbank\[iso20022\]"):
+        read_payment_file(pain001().encode())
+
+
+def test_a_csv_needs_a_key_and_a_pain001_takes_none():
+    assert "needs a key" in refusal(CSV).message
+    assert "at most 140" in refusal(CSV, "k" * 141).message
+    assert has_mistake(refusal(pain001(), "other"), 4, "FF01", "omit the key")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_csv_is_read_as_excel_writes_it(encoding):
+    text = 'Amount;Payee;Payer;Memo;\r\n1234,5;Bob@icici;alice@HDFC;"é;\r\nb";\r\n;;;;\r\n'
+    file = read_payment_file(f"{text}7;{IBAN};alice@HDFC;;\r\n".encode(encoding), "May", "INR")
+    assert (file.name, file.format) == ("May", "csv")
+    assert [each[:6] for each in file.instructions] == [
+        (2, "alice@HDFC", "bob@ICICI", 123_450, "INR", "é; b"),
+        (5, "alice@HDFC", f"iban:{IBAN}", 700, "INR", ""),
+    ]
+
+
+CSV_MISTAKES = [
+    (CSV, "", 1, "AM18", "no payments"),
+    ("payee,", "", 1, "FF01", "header must name"),
+    ("currency", "curency", 1, "FF01", "curency"),
+    ("memo", "amount", 1, "FF01", "header must name"),
+    ("10.50", "1,000.50", 2, "FF01", "quote a value"),
+    ("10.50", '"10,50"', 2, "AM12", "decimal mark"),
+    ("10.50", "-1", 2, "AM12", "not an amount"),
+    ("INR", "", 2, "AM03", "currency is missing"),
+    ("bob@ICICI", "bob", 2, "AC03", "user@BANK"),
+    ("E1", "E" * 36, 2, "FF01", "at most 35"),
+    ("rent", "\0", 2, "FF01", "U+0000"),
+    ('two"', "two", 3, "FF01", "quotation marks"),
+    ("two", "\udce9", 3, "FF01", "save it as UTF-8"),
+    (CSV, "payer;payee;amount;currency\na@A;b@B;1,234;INR", 2, "AM12", "ambiguous"),
+]
+
+
+@pytest.mark.parametrize("case", CSV_MISTAKES, ids=[case[-1] for case in CSV_MISTAKES])
+def test_a_mistake_in_a_csv_has_its_line_and_reason(case):
+    error = refusal(CSV.replace(*case[:2], 1).encode(errors="surrogateescape"), "k")
+    assert has_mistake(error, *case[2:]), error
+    assert error.report() is None
+
+
+def test_payment_ids_depend_on_user_name_and_position_and_never_change():
+    assert file_payment_id("alice", "M", 258) == "abe17683-cfa2-82be-945b-48e500000102"
+    assert UUID(file_payment_id("alice", "M", 0)).version == 8
+    assert len({file_payment_id(*each, 0) for each in [("a", "bc"), ("ab", "c"), ("a", "c")]}) == 3
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "statuses", "codes"),
+    [
+        ([PAID, PAID, PAID], "ACSC ACSC ACSC ACSC ACSC ACSC", ""),
+        ([PAID, DECLINED, UNKNOWN], "PART PART PDNG ACSC RJCT PDNG", "AM04 NARR"),
+        ([DECLINED, DECLINED, errors.PermissionDenied("no")], "RJCT RJCT RJCT RJCT RJCT RJCT", "AM04 AM04 AG01"),
+        ([DECLINED, UNKNOWN, errors.NotStarted("down")], "PDNG PDNG PDNG RJCT PDNG PDNG", "AM04 NARR NARR"),
+    ],
+)
+def test_a_pain002_has_the_status_of_the_group_each_batch_and_each_payment(outcomes, statuses, codes):
+    report = FileResult(read_payment_file(pain001().encode()), outcomes).report()
+    assert [each for tag in ("GrpSts", "PmtInfSts", "TxSts") for each in texts(report, tag)] == statuses.split()
+    assert texts(report, "Cd") == codes.split()
+    given_back = "OrgnlMsgId", "OrgnlPmtInfId", "OrgnlInstrId", "OrgnlEndToEndId", "InstdAmt"
+    assert " ".join(each for tag in given_back for each in texts(report, tag)) == (
+        "M&1 B1 B2 I1 E<1 E2 E3 10.50 2.00 3.00"
+    )
+
+
+@needs_samples
+@pytest.mark.parametrize(("version", "answer"), [("03", "03"), ("09", "10")])
+def test_a_pain002_is_valid_by_its_schema(version, answer):
+    path = Path(SAMPLE_DATA, f"xsd/pain.002.001.{answer}.xsd")
+    first, second = etree.XMLSchema(file=str(path)), xmlschema.XMLSchema(path)
+    reports = [FileResult(read_payment_file(pain001(version).encode()), [PAID, DECLINED, UNKNOWN]).report()]
+    reports += [refusal(pain001(version).replace(*case[:2], 1)).report() for case in XML_MISTAKES[3:20]]
+    for report in reports:
+        first.assertValid(etree.fromstring(report))
+        second.validate(report.decode())
+
+
+def test_a_refusal_is_reported_under_the_msgid():
+    report = refusal(pain001().replace(">15.5<", ">1<")).report()
+    assert [texts(report, tag) for tag in ("OrgnlMsgId", "GrpSts", "Cd")] == [["M&1"], ["RJCT"], ["AM10"]]
+    assert refusal("<Document/>").report() is None
+
+
+def test_a_csv_report_has_each_outcome_and_no_formula():
+    file = read_payment_file(CSV.replace("rent for May,E1", "=cmd();@x,+1").encode(), "k")
+    result = FileResult(file, [PAID, DECLINED])
+    first, second = csv.DictReader(result.report().decode().splitlines())
+    assert (first["memo"], first["end_to_end_id"], first["status"]) == ("'=cmd();'@x", "'+1", "ACSC")
+    assert (second["line"], second["payment_id"], second["reason_code"]) == ("3", DECLINED.payment_id, "AM04")
+    assert (result.committed, result.rejected, result.pending, result.replayed) == (1, 1, 0, 1)
+
+
+ISO_NAMESPACE = ('xmlns="[^"]*"', 'xmlns="urn:iso:std:iso:20022:tech:xsd:pain.001.001.03"')
+SAMPLES = {
+    "goldman_v08": [("is a pain.001.001.08", ("001.001.08", "001.001.09"))],
+    "goldman_sepa": [
+        ("'YYYY-MM-DD'", ("YYYY-MM-DD", "2024-05-10")),
+        ("'Bank BIC'", ("Bank BIC", "COBADEFF")),
+        ("'IBAN'", (">IBAN<", f">{IBAN}<")),
+        ("also the payer", (rf"(?s)(<CdtrAcct>.*){IBAN}", rf"\g<1>{OTHER_IBAN}")),
+    ],
+    "crossriver_rtp": [
+        ("NO-BREAK SPACE", ("\xa0", " ")),
+        ("'JOHNDOE99'", ("JOHNDOE99", "JOHNDOE9")),
+        ("also the payer", (r"(?s)(<CdtrAcct>.*)1123456789", r"\g<1>2")),
+    ],
+    "postfinance_musterfile": [
+        ("six-interbank-clearing", ISO_NAMESPACE),
+        ("NbOfTxs is 7", ("<NbOfTxs>7", "<NbOfTxs>8")),
+        ("EqvtAmt", (r"(?s)<EqvtAmt>.*</EqvtAmt>", '<InstdAmt Ccy="CHF">1</InstdAmt>')),
+        ("method TRA", (">TRA<", ">TRF<")),
+        ("incomplete", ("014295803", "robert@POST")),
+        ("check digits", (r"IT11\d+|CH010023512312312365L", IBAN)),
+        ("also the payer", (r"(?s)(.*)CH5109000000250092291", rf"\g<1>{IBAN}")),
+    ],
+}
+
+
+@needs_samples
+@pytest.mark.parametrize("name", SAMPLES)
+def test_a_banks_sample_is_refused_for_each_defect_and_accepted_when_mended(name):
+    text = Path(SAMPLE_DATA, f"pain001/{name}.xml").read_text("utf-8")
+    for words, mend in SAMPLES[name]:
+        assert words in refusal(text).message
+        text = re.sub(*mend, text)
+    assert read_payment_file(text.encode()).count == text.count("<CdtTrfTxInf>")
