@@ -29,8 +29,8 @@ MISTAKES_MAX = 20
 
 _REPEATED_MAX = 10_000
 """A repeated element is no longer appended to a memo that is already far too long."""
-_DEPTH_MAX = 100
-"""SplmtryData may hold any XML, and the validator needs memory for each level."""
+_DEPTH_MAX, _NAMES_MAX, _TAG_BYTES_MAX = 100, 2000, 2**19
+"""SplmtryData may hold any XML, and the validator needs memory for each level, name and attribute."""
 _URN = "urn:iso:std:iso:20022:tech:xsd:"
 _VERSIONS = ("pain.001.001.03", "pain.001.001.09")
 _EARLIEST_ZONE = timezone(timedelta(hours=14))
@@ -156,7 +156,8 @@ class Reader:
             for name in ("Document", "CstmrCdtTrfInitn", *path.split("/")):
                 node = node.setdefault(name, {})
             node[""] = field
-        parser, stack, ignored = expat.ParserCreate("utf-8", intern=None), [tree], dict[str, Any]()
+        names: dict[str, str] = {}
+        parser, stack, ignored = expat.ParserCreate("utf-8", intern=names), [tree], dict[str, Any]()
         texts: list[str] = []
         lines: list[int] = []
         scopes: list[Fields] = [{}]  # of the file, the open PmtInf and its open payment
@@ -192,11 +193,16 @@ class Reader:
                 fields[field] = fields[field][0], " ".join([fields[field][1], *"".join(texts).split()])
 
         parser.StartElementHandler, parser.EndElementHandler = start, end
+        fed_bytes = 0
         try:
             for chunk in chunks:
                 parser.Parse(chunk, not chunk)
                 if len(stack) > _DEPTH_MAX:
                     self._note(parser.CurrentLineNumber, "FF01", "the elements are nested too deeply")
+                    return
+                fed_bytes += len(chunk.encode())
+                if len(names) > _NAMES_MAX or fed_bytes - parser.CurrentByteIndex > _TAG_BYTES_MAX:
+                    self._note(parser.CurrentLineNumber, "FF01", "too many different names, or too long a tag")
                     return
                 if not chunk:
                     self.name_line, self.name = scopes[0]["name"][0], " ".join(scopes[0]["name"][1].split())
@@ -242,11 +248,11 @@ def _account(fields: Fields, role: str, line: int) -> tuple[int, str]:
     if iban := fields.get(f"{role}_iban"):
         return iban[0], f"iban:{iban[1]}"
     line, user = fields.get(f"{role}_user", (line, ""))
-    if (user := user.strip()) and "@" not in user:
-        if bank := fields.get(f"{role}_bank"):
-            return line, f"{user}@{bank[1].strip()}"
-        if bic := fields.get(f"{role}_bic"):
-            return line, f"{user}@bic:{bic[1]}"
+    user, bank = user.strip(), fields.get(f"{role}_bank", (line, ""))[1].strip()
+    if user and bank and user.partition("@")[2].upper() != bank.upper():
+        return line, f"{user}@{bank}"  # which is invalid if the user names another bank than the agent does
+    if user and "@" not in user and (bic := fields.get(f"{role}_bic")):
+        return line, f"{user}@bic:{bic[1]}"
     return line, user
 
 

@@ -223,6 +223,28 @@ def test_only_a_pain001_needs_the_extra(monkeypatch):
         read_payment_file(pain001().encode())
 
 
+@pytest.mark.parametrize("amount", ["1,200.00", "₹12,000.5"])
+def test_an_amount_that_is_split_at_its_comma_is_not_paid_in_part(amount):
+    row = "payer,payee,amount,memo\nalice@ICICI,bob@HDFC,"
+    with pytest.raises(InvalidFile, match="split at its comma"):
+        read_payment_file(f"{row}{amount}".encode(), "key", "INR")
+    assert read_payment_file(f'{row}"{amount}",200.00'.encode(), "key", "INR").total_minor > 100_000
+
+
+def test_an_account_and_its_agent_must_name_the_same_bank():
+    assert read_payment_file(pain001("03").replace(">Alice<", ">Alice@hdfc<").encode()).instructions == PAYMENTS
+    assert refusal(pain001("03").replace(">Alice<", ">Alice@SBI<")).mistakes[0].code == "AC02"
+
+
+@pytest.mark.parametrize("form", ["<a{}/>", ' a{}=""'], ids=["elements", "attributes"])
+def test_a_file_with_endless_names_is_refused_before_it_takes_much_memory(form):
+    names = "".join(map(form.format, range(300_000)))
+    data = f"<a>{names}</a>" if "<" in form else f"<a{names}/>"
+    end = "</CstmrCdtTrfInitn>"
+    error = refusal(pain001("09").replace(end, f"<SplmtryData><Envlp>{data}</Envlp></SplmtryData>{end}"))
+    assert "too many different names" in error.message
+
+
 def test_a_csv_needs_a_key_and_a_pain001_takes_none():
     assert "needs a key" in refusal(CSV).message
     assert "at most 140" in refusal(CSV, "k" * 141).message
