@@ -46,6 +46,7 @@ banks:
     # The most that this bank may owe the others until it has settled; by default there is no cap. `cluster up`
     # applies a change to a running cluster. The limits of users are in users.json. See docs/limits.md.
     #   net_debit_cap: 50,000.00
+    # For payment files and statements, a bank may have a BIC, such as `bic: HDFCINBB`.
   ICICI:
     address: localhost:60052
   SBI:
