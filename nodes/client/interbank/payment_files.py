@@ -31,7 +31,7 @@ FILE_PAYMENTS_MAX = 200_000
 _REFERENCE_MAX = 35
 _COLUMNS = ("payer", "payee", "amount", "currency", "memo", "end_to_end_id")
 _DECLARATION = re.compile(rb"""<\?xml[^>]*?encoding\s*=\s*["']([\w.-]+)""")
-_SPLIT_AMOUNT = re.compile(r"\D*\d{1,3}(,\d{2,3})*,\d{3}\.\d+(?=,|$)")
+_SPLIT_AMOUNT = re.compile(r"[^\d,]*\d{1,3}(,\d{2,3})*,\d{3}(\.\d+)?( ?[A-Z]{3})?(?=,|$)")
 """An unquoted 1,200.00 in a row that lacks its last value would pay 1, with the memo 200.00."""
 _WIDE_ENCODINGS = {
     b"\xff\xfe\0\0": "utf-32",
@@ -248,10 +248,11 @@ class _Reader:
                         continue
                     if delimiter == ";":  # as Excel writes where the comma is the decimal mark
                         fields["amount"] = line, re.sub(r"^(\D*\d+),(\d+\D*)$", r"\1.\2", fields["amount"][1])
-                    elif (split := _SPLIT_AMOUNT.match(",".join(row[header.index("amount") :]))) and (
+                    elif (split := _SPLIT_AMOUNT.match(",".join(cells[header.index("amount") :]))) and (
                         "," not in fields["amount"][1]
                     ):
-                        self._note(line, "AM12", f"{quote(split[0])} is split at its comma; quote the amount")
+                        advice = "if that is one amount, quote it; if not, give the amount its decimals"
+                        self._note(line, "AM12", f"{quote(split[0])} is split at its comma; {advice}")
                     self._add(line, fields)
             except csv.Error as error:
                 self._note(end + 1, "FF01", f"the row is not valid CSV ({error}); check its quotation marks")

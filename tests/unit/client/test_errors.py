@@ -84,6 +84,7 @@ def test_only_errors_that_end_a_payment_finally_are_rejections():
     assert refused == {
         client.Rejected,
         client.FailedPrecondition,
+        client.InvalidFile,
         IdempotencyConflict,
         InvalidArgument,
         PermissionDenied,

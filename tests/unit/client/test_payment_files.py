@@ -223,12 +223,13 @@ def test_only_a_pain001_needs_the_extra(monkeypatch):
         read_payment_file(pain001().encode())
 
 
-@pytest.mark.parametrize("amount", ["1,200.00", "₹12,000.5"])
+@pytest.mark.parametrize("amount", ["1,200.00", "₹12,000.5", "1,200", "1,200.00 INR "])
 def test_an_amount_that_is_split_at_its_comma_is_not_paid_in_part(amount):
     row = "payer,payee,amount,memo\nalice@ICICI,bob@HDFC,"
     with pytest.raises(InvalidFile, match="split at its comma"):
         read_payment_file(f"{row}{amount}".encode(), "key", "INR")
     assert read_payment_file(f'{row}"{amount}",200.00'.encode(), "key", "INR").total_minor > 100_000
+    assert read_payment_file(f"{row}1.00,200".encode(), "key", "INR").total_minor == 100
 
 
 def test_an_account_and_its_agent_must_name_the_same_bank():
