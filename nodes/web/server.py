@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Literal
 
+import anyio
 import click
 import uvicorn
 from google.protobuf.json_format import MessageToDict
@@ -127,6 +128,8 @@ class WebServer:
         problem = self._check_headers(scope)
         try:
             await (problem.to_response() if problem else app)(scope, _limited(scope, receive), send_and_note)
+        except* anyio.BrokenResourceError:
+            pass  # FastAPI raises it if the reader of server-sent events leaves while some are unsent
         finally:
             # Without the query, the headers and the body, any of which may contain a secret.
             duration_ms = round((time.perf_counter() - started_s) * 1000, 3)
