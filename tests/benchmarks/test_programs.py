@@ -11,7 +11,7 @@ import pytest
 from tests.support.running_cluster import ROOT, environment
 from tests.support.tools import skip_for_lack_of
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(420)]  # one test starts up to eight clusters in turn
 
 BENCH_PYTHON = ROOT / ".venv-bench/bin/python"
 HAS_POSTGRES = shutil.which("initdb") or any(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
@@ -25,7 +25,7 @@ def run(python, module, options):
         small = ["--rounds", "1", "--slice", "0.3", "--scratch", scratch]
         command = [python, "-m", f"tests.benchmarks.{module}", *options.split(), *small]
         env = environment(PYTHONPATH=f"{ROOT}:{ROOT}/nodes/client")
-        done = subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True, check=False, timeout=110)
+        done = subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True, check=False, timeout=400)
         assert done.returncode == 0, done.stderr
         assert not list(Path(scratch).iterdir())
     return [line.split("|")[1].strip() for line in done.stdout.splitlines()[2:] if "|" in line], done.stderr
