@@ -182,14 +182,15 @@ def _register_another_address(context: ScenarioContext) -> None:
 
 
 def _send_out_of_order(context: ScenarioContext) -> None:
+    epoch = context.cluster.leader_status(GATEWAY).gateway.epoch  # a bank refuses the stream of an older one
     with context.impersonate(GATEWAY, context.bank) as channel:
-        messages = _out_of_order_messages(context.bank)
+        messages = _out_of_order_messages(context.bank, epoch)
         responses = bank_pb2_grpc.BankServiceStub(channel).Transact(messages, timeout=_CALL_TIMEOUT_S)
         while not context.fired_at_s() and next(responses, None):
             pass
 
 
-def _out_of_order_messages(bank: str) -> Iterator[bank_pb2.TransactRequest]:
+def _out_of_order_messages(bank: str, epoch: int) -> Iterator[bank_pb2.TransactRequest]:
     late, unknown = (parse_payment_id(new_payment_id()) for _ in range(2))
     abort = bank_pb2.Decisions(payment_ids=[late], payers=[PAYERS[0]], epochs=[1], commits=[False])
     commit = bank_pb2.Decisions(payment_ids=[unknown], payers=[PAYERS[0]], epochs=[1], commits=[True])
@@ -209,7 +210,7 @@ def _out_of_order_messages(bank: str) -> Iterator[bank_pb2.TransactRequest]:
     )
     contents = ((None, abort), (prepare, None), (None, abort), (None, commit))
     for number, (prepares, decisions) in enumerate(contents, 1):
-        yield bank_pb2.TransactRequest(epoch=1, number=number, prepares=prepares, decisions=decisions)
+        yield bank_pb2.TransactRequest(epoch=epoch, number=number, prepares=prepares, decisions=decisions)
         time.sleep(_MESSAGE_INTERVAL_S)  # so that each message gets its own batch
 
 
