@@ -377,6 +377,20 @@ def test_the_console_stops_cleanly_while_a_page_is_open(cluster, open_page):
     assert "Traceback" not in (cluster.folder / "logs/console.stderr").read_text()
 
 
+def test_a_page_is_live_though_one_of_its_scripts_arrives_late(cluster, open_page, api):
+    page = open_page(cluster, "bob")
+
+    def wait_for_htmx(route):
+        page.wait_for_function("() => window.htmx", polling=10)
+        page.evaluate("() => new Promise((resolve) => setTimeout(resolve))")  # after any timer that htmx has set
+        route.continue_()
+
+    page.route("**/hx-sse.min.js", wait_for_htmx)
+    page.reload()
+    send(api, "/payments", "alice@HDFC", "bob@HDFC", 1, "late script")
+    expect(page.get_by_role("cell", name="late script")).to_be_visible()
+
+
 def test_a_page_says_when_it_has_lost_the_console_the_api_or_the_gateway(cluster, open_page, api):
     nodes, page = cluster.nodes(), open_page(cluster, "bob")
     page.route("**/account/live*", lambda route: route.abort())
