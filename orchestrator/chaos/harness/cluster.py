@@ -122,7 +122,9 @@ class ClusterHandle:
         """Make all nodes serve again with an operator's commands, if need be. Raises `CommandError`."""
         socket, env = self.folder.control_socket, {"CLUSTER_FILE": str(self.folder.config)}
         if not is_responding(socket):
-            self.run("up", check=False, env=env)
+            done = self.run("up", check=False, env=env)  # it also exits with an error for a mere warning
+            if done.returncode and not is_responding(socket):
+                raise CommandError(f"`cluster up` failed: {done.stderr.strip()}")
 
         def is_settled(nodes: Nodes) -> bool:
             return all_ready(nodes) or any(node["state"] == "FATAL" for node in nodes)

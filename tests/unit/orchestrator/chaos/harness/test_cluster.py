@@ -1,10 +1,13 @@
 """A temporary cluster removes its folder, unless something went wrong."""
 
+import socket
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from orchestrator.chaos.harness.cluster import ClusterSpec, TempCluster, poll
+from orchestrator.output.errors import CommandError
+from orchestrator.proxy.addresses import split_address
 
 SPEC = ClusterSpec(["HDFC"], {"payer": "1.00"}, "profile: test", "shop.test")
 
@@ -25,6 +28,16 @@ def test_any_thread_can_create_a_cluster_and_leaves_nothing(tmp_path):
     with ThreadPoolExecutor() as threads:
         assert threads.submit(create).result().name == "shop.test"
     assert not list(tmp_path.iterdir())
+
+
+def test_a_cluster_that_cannot_be_restored_says_why(tmp_path):
+    with TempCluster(SPEC, tmp_path) as cluster:
+        _, port = split_address(cluster.config.addresses["HDFC"])
+        with (
+            socket.create_server(("127.0.0.1", port)),
+            pytest.raises(CommandError, match=f"port {port} is in use"),
+        ):
+            cluster.restore_service()
 
 
 def test_poll_returns_the_first_satisfying_result_or_the_last():
