@@ -210,12 +210,12 @@ class ClusterHandle:
         """Load `tls_files`, for programs that create their own clients."""
         return load_tls(self.tls_files, kind=PeerKind.CLIENT, name="shell")
 
-    def connect(self, user: str | None = None, *, retry: bool = False) -> Client:
+    def connect(self, user: str | None = None, *, retry: bool = False, renew: bool = False) -> Client:
         """Return a client, logged in as ``user`` if one is given. Raises `ClientError`."""
         with ExitStack() as on_error:
             client = on_error.enter_context(Client(self.address, self.load_tls(), retry=retry))
             if user is not None:
-                client.login(user, self.password, renew=False)
+                client.login(user, self.password, renew=renew)
             on_error.pop_all()
         return client
 

@@ -48,7 +48,8 @@ _ALWAYS_JUSTIFIED = {"bank_unavailable", "aborted_by_bank", "account_frozen", "p
 
 class _KindWorker(Worker):
     def __init__(self, name: str, user: str, cluster: ClusterHandle, history: History, seed: int) -> None:
-        super().__init__(name, user, cluster.connect, history)
+        # After an attempt without a response, an ended session raises `OutcomeUnknown`, which `call` passes on.
+        super().__init__(name, user, partial(cluster.connect, renew=True), history)
         self._config = cluster.config
         self._random = Random(f"{seed}/{name}")
 
