@@ -58,16 +58,21 @@ class Bank(Process):
         self.ledger = self.state.participant.ledger
         self.ledger._CACHED_ACCOUNTS_MAX = world.cached_accounts
         self._lost_streams = 0
+        self._newest_epoch = 0
 
     # -- what arrives -----------------------------------------------------------
 
     def open(self, message: Message) -> None:
         """Accept a stream from the gateway."""
+        self._newest_epoch = max(self._newest_epoch, message.body)
         self.inbox.append(StreamOpened(self._stream(message.body)))
 
     def receive(self, message: Message) -> None:
         """Receive a message on the gateway's stream, and authorize its prepares."""
         epoch, batch = message.body
+        if epoch < self._newest_epoch:
+            late = {(each.payment.reference, self._newest_epoch) for each in batch.prepares}
+            self._world.observer.late_references |= late
         authorized = list(map(_is_authorized, batch.prepares))
         event = Received(batch.prepares, authorized, batch.decisions, self._stream(epoch), 1, head=batch.head)
         if batch.barrier is not None:

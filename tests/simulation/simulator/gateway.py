@@ -338,6 +338,8 @@ class Gateway(Process):
         for bank in sorted({*effects.prepares, *effects.decision_messages}):
             world.maybe_crash(GATEWAY, "before sending to a bank")
             messages = effects.prepares.get(bank, []), effects.decision_messages.get(bank, [])
+            if bank in self.list_changed_streams():
+                world.observer.early_prepares |= {(each.payment.key, each.epoch) for each in messages[0]}
             self.channels[bank].send(Batch(*messages, self.state.chain.head))
         if not self.list_changed_streams():
             self.barrier.send_barrier()

@@ -105,13 +105,16 @@ class GatewayRuleChecks:
 
     def _check_veto(self, decision: Decision) -> None:
         """On streams that keep their order, a bank knows all that a correct gateway knows about an original."""
-        if (
-            self._world.network.is_fifo
-            and decision.payment.reference not in self._world.observer.forged_references
-        ):
-            is_veto = decision.reason in (Reason.NOT_AUTHORIZED, Reason.EXCEEDS_REFUNDABLE, Reason.ABORTED_BY_BANK)
-            is_veto &= decision.payment.reference is not None
-            require(not is_veto, "I10 no bank rejects a follow-up that the gateway has rightly started", decision)
+        observer, reference = self._world.observer, decision.payment.reference
+        if not self._world.network.is_fifo or reference is None or reference in observer.forged_references:
+            return
+        vetoes = {Reason.NOT_AUTHORIZED, Reason.EXCEEDS_REFUNDABLE, Reason.ABORTED_BY_BANK}
+        if (reference, decision.epoch) in observer.late_references:
+            vetoes.discard(Reason.ABORTED_BY_BANK)  # A hold that the bank's opening message could not list.
+        is_right = (
+            decision.reason not in vetoes or (decision.payment.key, decision.epoch) in observer.early_prepares
+        )
+        require(is_right, "I10 no bank rejects a follow-up that the gateway has rightly started", decision)
 
     def _check_totals(self) -> None:
         limiter, totals, end = self._coordinator.limiter, self._coordinator.totals, len(self._log)

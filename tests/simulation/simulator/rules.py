@@ -66,7 +66,7 @@ def find_objections(followup: Payment | Hold, records: Records, now_us: int | No
         return {Reason.EXCEEDS_REFUNDABLE} if total_minor > original.amount_minor else set()
     if original is None or original.kind != Kind.AUTHORIZATION:
         return {Reason.NOT_AN_AUTHORIZATION}
-    found = {ENDED[each.kind] for each in earlier}
+    found = {ENDED[each.kind] for each in earlier if each.kind in ENDED}
     if followup.amount_minor > original.amount_minor:
         found.add(Reason.EXCEEDS_AUTHORIZED)
     if now_us is not None and (now_us >= original.expires_at_us) != (followup.kind == Kind.EXPIRY):
