@@ -342,6 +342,23 @@ async def test_a_new_stream_starts_with_the_in_doubt_decisions_and_gets_the_barr
     assert (first.barrier, bool(second.barrier)) == (None, True)
 
 
+async def test_no_prepare_precedes_the_in_doubt_decisions_on_a_new_stream(gateway):
+    """The bank would decline the refund of a payment that it has not posted yet."""
+    await gateway.begin()
+    gateway.banks[2].batches.clear()
+    gateway.store.may_commit.clear()
+    call = asyncio.create_task(gateway.engine.pay(replace(OTHER, payment_id=b"3" * 16), AUTHORIZATION))
+    gateway.vote_yes("HDFC", "ICICI")
+    await gateway.store.is_suspended.wait()
+    assert gateway.engine.coordinator.count_awaited_banks() == 1, "the suspended batch has the prepare"
+    in_doubt = [key_to_proto(TransactionKey(*OTHER.key, 1))]
+    gateway.engine.bank_connected("SBI", pb.TransactResponse(in_doubt=in_doubt))
+    await gateway.resume_commit()
+    [batch] = gateway.banks[2].batches
+    assert (len(batch.prepares), batch.decisions) == (1, [DecisionMessage(*OTHER.key, 1, False)])
+    call.cancel()
+
+
 async def test_a_snapshot_fails_at_once_if_a_stream_is_lost_during_the_commit_before_its_barrier(gateway):
     await gateway.suspend_commit()
     errors = []
