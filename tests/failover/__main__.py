@@ -70,7 +70,7 @@ def _run(folder: Path, schedule: Sequence[str], seed: int, *, is_synchronous: bo
         errors += [*workload.stop(_DRAIN_TIMEOUT_S), *outboxes.stop()]
 
     click.echo(_format_gaps(events, history.attempts) + "\n")
-    verdicts = judge(cluster.config, [*history.attempts, *outboxes.attempts()], history.reads, errors)
+    verdicts = judge(cluster.config, [*history.attempts, *outboxes.attempts()], history, errors)
     for each in verdicts:
         click.echo(f"{'ok    ' if each.is_passed else 'FAILED'} {each.claim} ({each.examined:,} examined)")
         click.echo("".join(f"         {finding}\n" for finding in each.findings), nl=False)

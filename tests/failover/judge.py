@@ -7,24 +7,29 @@ from pathlib import Path
 
 from orchestrator.chaos.harness import checker
 from orchestrator.chaos.harness.checker import Verdict
-from orchestrator.chaos.harness.workload import COMMITTED, Attempt, ReadOp
+from orchestrator.chaos.harness.workload import COMMITTED, Attempt, History
 from orchestrator.chaos.run import HOT_USER
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.proxy.addresses import GATEWAY
 
 
 def judge(
-    config: ClusterConfig, attempts: Sequence[Attempt], reads: Sequence[ReadOp] = (), errors: Sequence[str] = ()
+    config: ClusterConfig, attempts: Sequence[Attempt], history: History, errors: Sequence[str] = ()
 ) -> list[Verdict]:
-    """Check a cluster whose nodes are stopped. ``attempts`` has every payment that was ever requested."""
+    """Check a cluster whose nodes are stopped.
+
+    ``attempts`` has every payment that was ever requested; ``history`` the reads and the other transactions.
+    """
     banks = {bank: config.database(bank) for bank in config.banks}
     logs = [config.folder.transaction_log(member.name) for member in config.members_of(GATEWAY)]
     unequal = (f"{path} differs from {logs[0]}" for path in logs if _read(path) != _read(logs[0]))
     gateway = config.database(GATEWAY)
     return [
-        *checker.check_databases(gateway, banks, attempts, is_complete=True, transaction_logs=logs),
+        *checker.check_databases(
+            gateway, banks, attempts, is_complete=True, transaction_logs=logs, history=history
+        ),
         checker.verdict("equal logs", "these files are equal byte for byte", len(logs), unequal),
-        *checker.check_history(attempts, reads, may_lack_funds=HOT_USER, errors=errors),
+        *checker.check_history(attempts, history.reads, may_lack_funds=HOT_USER, errors=errors),
     ]
 
 

@@ -64,7 +64,8 @@ DOCTORS = {
 def test_the_judge_notices_what_was_doctored(run, tmp_path, doctor, check):
     root, attempts = shutil.copytree(run[0], tmp_path / "copy"), list(run[1])
     doctor(root, attempts)
-    failed = [each.name for each in judge(load_config(root / "cluster.yaml"), attempts) if not each.is_passed]
+    verdicts = judge(load_config(root / "cluster.yaml"), attempts, History())
+    failed = [each.name for each in verdicts if not each.is_passed]
     assert check in failed if check else not failed
 
 
