@@ -17,7 +17,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
-from urllib.request import ProxyHandler, build_opener
 
 import httpx
 import pytest
@@ -207,8 +206,8 @@ def process(*command, **options):
 
 
 def fetch(url):
-    with suppress(OSError), build_opener(ProxyHandler({})).open(f"http://{url}", timeout=5) as response:
-        return response.read().decode()
+    with suppress(httpx.HTTPError):
+        return httpx.get(f"http://{url}", trust_env=False, timeout=5).raise_for_status().text
     return ""
 
 
