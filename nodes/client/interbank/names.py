@@ -27,6 +27,7 @@ that listens at another bank's address fails the handshake.
 
 import re
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 from functools import lru_cache
@@ -50,6 +51,7 @@ _ADDRESS = re.compile(
     re.ASCII,
 )
 _PORT_MAX = 65535
+_TIME_ZONE_MAX = 64
 _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 _IBAN = re.compile(r"[A-Z]{2}[0-9]{2}[A-Z0-9]{1,30}")
 _BIC = re.compile(r"[A-Z]{6}[A-Z2-9][A-NP-Z0-9]([A-Z0-9]{3})?")
@@ -262,7 +264,8 @@ def parse_identity(uri: str) -> Identity:
 
 def parse_time_zone(name: str) -> ZoneInfo:
     """Return the time zone with this IANA name. Raises ValueError."""
-    try:
-        return ZoneInfo(name)
-    except (KeyError, ValueError, OSError, TypeError, RecursionError):  # it imports the name's folder from tzdata
-        raise ValueError(f"{name!r} is not an IANA time zone, such as Asia/Kolkata or UTC") from None
+    # ZoneInfo imports the name's folder from tzdata, which for a deep one takes seconds on Python 3.15.
+    if len(name) <= _TIME_ZONE_MAX:
+        with suppress(KeyError, ValueError, OSError, TypeError):
+            return ZoneInfo(name)
+    raise ValueError(f"{name!r} is not an IANA time zone, such as Asia/Kolkata or UTC")
