@@ -9,6 +9,7 @@ how many payments others make, and after a restore it would silently point to an
 
 import asyncio
 import hashlib
+import re
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Set
 from contextlib import contextmanager, suppress
@@ -31,6 +32,7 @@ from nodes.rpc.errors import RETRY_AFTER_S, NotFound, Unavailable, invalid_field
 
 _BEGINNING = "start"
 """The cursor of a feed that has no events yet."""
+_CURSOR = re.compile(r"[A-Za-z0-9_-]{32}")
 _PAGE_SIZE_DEFAULT = 100
 _PAGE_SIZE_MAX = 500
 _DRAIN_S = 0.2
@@ -177,7 +179,7 @@ async def _resolve_cursor(state: GatewayState, cursor: str, user: str) -> int:
     """Return the sequence of the event that a cursor names. Raises `InvalidArgument`."""
     if cursor in ("", _BEGINNING):
         return 0
-    with suppress(ValueError):
+    if _CURSOR.fullmatch(cursor):
         for decision in await state.store.decisions_of(urlsafe_b64decode(cursor)[:PAYMENT_ID_BYTES]):
             if decision.is_visible_to(user) and _cursor_of(decision, user) == cursor:
                 return decision.sequence
