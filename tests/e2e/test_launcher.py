@@ -90,8 +90,9 @@ def test_no_code_from_the_current_folder_is_run(installed, tmp_path, environment
     assert call(installed, "up", cwd=tmp_path, **environment).stdout == expected_output(installed, "up")
 
 
-def test_no_code_from_the_current_folder_is_run_during_the_setup(tmp_path):
+def test_no_code_from_the_current_folder_is_run_during_the_setup(tmp_path, monkeypatch):
     """Without -P, Python would take ``venv`` and ``pip`` from there."""
+    monkeypatch.delenv("CLUSTER_PYTHON", raising=False)
     home, called = tmp_path / "home", tmp_path / "called"
     python = tmp_path / "python3"
     (home / "requirements").mkdir(parents=True)

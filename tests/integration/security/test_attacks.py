@@ -421,8 +421,11 @@ def test_a_method_path_that_is_not_valid_text_is_rejected_and_ends_no_node(targe
 def test_user_input_stays_on_one_line_of_the_log(target):
     bank = 'HDFC"}\n{"event":"forged","bank":"HDFC'
     target.call(BALANCE, payment_pb2.GetBalanceRequest(bank=bank), metadata=target.as_user())
-    wait_until(lambda: "forged" in (target.nodes.folder / "gateway.log").read_text(), "the line of the call")
-    lines = (target.nodes.folder / "gateway.log").read_text().splitlines()
-    events = [json.loads(line) for line in lines]
+
+    def read_whole_lines():
+        return (target.nodes.folder / "gateway.log").read_text().rpartition("\n")[0]
+
+    wait_until(lambda: "forged" in read_whole_lines(), "the line of the call")
+    events = [json.loads(line) for line in read_whole_lines().splitlines()]
     assert not [event for event in events if event["event"] == "forged"]
     assert [event for event in events if event.get("request") == {"bank": bank}]
