@@ -93,7 +93,11 @@ class BenchLoad:
         """The temporary cluster for this load."""
         banks = [f"BANK{number:02}" for number in range(1, self.banks + 1)]
         balances = {f"payer-{number}": _OPENING_BALANCE for number in range(self.payers)}
-        return ClusterSpec(banks, balances, "liveness: {hung_after: 5m}", "bench.local", self.replicas, "10s")
+        # The load saturates the machine. A slow one should show as latency, not as takeovers and declines.
+        settings = "liveness: {hung_after: 5m}"
+        return ClusterSpec(
+            banks, balances, settings, "bench.local", self.replicas, lease_duration="10s", payment_timeout="30s"
+        )
 
     def generator_config(self, cluster: ClusterHandle, user: str = "") -> GeneratorConfig:
         """Configure the generator for a cluster of `cluster_spec`, or for ``user`` in any running cluster."""

@@ -76,6 +76,7 @@ class ClusterSpec:
     replicas: int = 0
     """How many processes each node has on a supervised PostgreSQL server; 0 for a single one on SQLite."""
     lease_duration: str = "1500ms"
+    payment_timeout: str = "2s"
     limits: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     """The limits of those customers who have any, as written in users.json."""
 
@@ -274,15 +275,15 @@ class TempCluster(ClusterHandle):
 
 
 def _format_config(spec: ClusterSpec) -> str:
-    def node() -> str:
+    def node(*settings: str) -> str:
         addresses = ", ".join(f"localhost:{reserve_port()}" for _ in range(spec.replicas or 1))
-        keys = [f"replicas: [{addresses}]" if spec.replicas > 1 else f"address: {addresses}"]
+        keys = [f"replicas: [{addresses}]" if spec.replicas > 1 else f"address: {addresses}", *settings]
         keys += [f"database: {SUPERVISED}", f"lease_duration: {spec.lease_duration}"] if spec.replicas else []
         return f"{{{', '.join(keys)}}}"
 
     lines = [
         f"name: {spec.name}",
-        f"gateway: {node()}",
+        "gateway: " + node(f"payment_timeout: {spec.payment_timeout}"),
         "banks:",
         *(f"  {bank}: {node()}" for bank in spec.banks),
         *([f"postgres: {{address: localhost:{reserve_port()}}}"] if spec.replicas else []),
