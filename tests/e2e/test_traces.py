@@ -225,7 +225,7 @@ def test_a_bank_that_hangs_has_an_error_and_then_aborts(receiver, tmp_path):
         with (tmp_path / "cluster.yaml").open("a") as config:
             config.write("\nliveness: {hung_after: 1m}\n")
         endpoint = f"http://127.0.0.1:{receiver.server_port}/v1/traces"
-        cluster.run("up", OTEL_EXPORTER_OTLP_TRACES_ENDPOINT=endpoint, OTEL_BSP_SCHEDULE_DELAY="1000000")
+        cluster.run("up", OTEL_EXPORTER_OTLP_TRACES_ENDPOINT=endpoint, OTEL_BSP_SCHEDULE_DELAY="20")
         bank = psutil.Process(cluster.nodes()["ICICI"]["pid"])
         with (
             Client(f"localhost:{cluster.gateway_port}", tmp_path / "certs", "shell") as client,
@@ -237,10 +237,23 @@ def test_a_bank_that_hangs_has_an_error_and_then_aborts(receiver, tmp_path):
                 assert client.pay(PAYER, PAYEE, "1.00", "INR").reason == "bank_unavailable"
             finally:
                 bank.resume()
-    # Only the shutdown can have exported them.
-    statuses = {(service, name): span.status.code for service, name, span in receiver.find(trace_id)}
+        statuses = {(service, name): span.status.code for service, name, span in receiver.find(trace_id)}
     assert {key for key, code in statuses.items() if code == Status.STATUS_CODE_ERROR} == {("ICICI", "prepare")}
     assert {("HDFC", "abort"), ("ICICI", "abort")} <= statuses.keys()
+
+
+def test_a_shutdown_exports_the_spans_that_are_still_queued(receiver, tmp_path):
+    with RunningCluster(tmp_path) as cluster:
+        endpoint = f"http://127.0.0.1:{receiver.server_port}"
+        cluster.run("up", OTEL_EXPORTER_OTLP_ENDPOINT=endpoint, OTEL_BSP_SCHEDULE_DELAY="1000000")
+        with (
+            Client(f"localhost:{cluster.gateway_port}", tmp_path / "certs", "shell") as client,
+            current_span() as trace_id,
+        ):
+            client.login("alice", "alice123")
+            client.pay(PAYER, PAYEE, "1.00", "INR")
+    # The shutdown does not wait for a slow bank, so only the gateway's own spans are certain.
+    assert ("gateway", "decide") in [each[:2] for each in receiver.find(trace_id, count=2)]
 
 
 def test_a_collector_that_never_answers_harms_neither_payments_nor_the_shutdown(tmp_path):
