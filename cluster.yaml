@@ -67,6 +67,9 @@ api:
 # The web console; see docs/console.md. It serves plain HTTP on loopback, and HTTPS on any other address.
 console:
   address: localhost:5080
+  # Behind a reverse proxy: the URL that browsers use, and the networks whose X-Forwarded-For is believed.
+  # public_url: https://pay.example.org
+  # trusted_proxies: [127.0.0.1/32]
 
 # Programs that pay, such as [till, webshop]. `up` or `cluster certs renew` issues a certificate for each: copy
 # certs/client/till.crt and till.key to where the program runs. To lock one out, run `cluster certs revoke till`;

@@ -2,21 +2,24 @@
 
 import asyncio
 import errno
+import html
 import socket
 import ssl
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from ipaddress import ip_address
 from typing import Literal
+from urllib.parse import urlsplit
 
 import anyio
 import click
 import uvicorn
 from google.protobuf.json_format import MessageToDict
-from starlette.datastructures import Headers
+from starlette.datastructures import Headers, MutableHeaders
 from starlette.exceptions import HTTPException
-from starlette.responses import JSONResponse
+from starlette.responses import HTMLResponse, JSONResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol
 
@@ -46,6 +49,7 @@ _RESPONSE_HEADERS = [
     ("x-content-type-options", "nosniff"),
     ("referrer-policy", "same-origin"),
     ("cache-control", "no-store"),
+    ("x-accel-buffering", "no"),  # nginx would hold back server-sent events
 ]
 
 
@@ -69,9 +73,21 @@ class WebServer:
 
     With mutual TLS, ``request.state.client_certificate`` is the caller's certificate in DER. A route that takes a
     larger body than 16 KiB sets ``request.state.body_bytes_max`` before it reads.
+
+    Behind a reverse proxy, ``public_url`` is the origin that browsers use, such as ``https://pay.example.org``,
+    and ``request.url`` begins with it. ``request.client.host`` is always an IP address: the peer's or, if the peer
+    is in one of the networks ``trusted_proxies``, the last one of X-Forwarded-For that is in none of them.
     """
 
-    def __init__(self, name: str, options: WebOptions, kind: PeerKind, security: Security) -> None:
+    def __init__(
+        self,
+        name: str,
+        options: WebOptions,
+        kind: PeerKind,
+        security: Security,
+        public_url: str = "",
+        trusted_proxies: Sequence[str] = (),
+    ) -> None:
         self.log = open_event_log(options.log, name)
         self.tls = load_server_tls(options.tls_files, kind=kind)
         self.watch = FileWatch(lambda message: self.log.warning("reload_failed", error=message))
@@ -79,6 +95,7 @@ class WebServer:
         self._name, self._options, self._security = name, options, security
         self._context = _ssl_context(self.tls, security)
         self._hosts = {*LOOPBACK_HOSTS, self.tls.identity.tls_name, *map(str.lower, options.hosts)}
+        self._public_url, self._trusted_proxies = public_url, list(trusted_proxies)
 
     async def serve(self, app: ASGIApp, stop: asyncio.Event) -> None:
         """Serve until ``stop`` is set. Raises `TransientError` if the address cannot be bound."""
@@ -94,7 +111,8 @@ class WebServer:
             lifespan="off",
             log_config=None,
             access_log=False,
-            proxy_headers=False,
+            proxy_headers=bool(self._trusted_proxies),
+            forwarded_allow_ips=self._trusted_proxies,
             server_header=False,
             headers=_RESPONSE_HEADERS,
             timeout_graceful_shutdown=_DRAIN_S,
@@ -125,9 +143,14 @@ class WebServer:
             status = message.get("status", status)
             await send(message)
 
-        problem = self._check_headers(scope)
+        if not (scope["client"] and _is_ip_address(scope["client"][0])):  # uvicorn takes any text from a proxy
+            scope["client"] = scope["state"]["peer"]
+        if problem := self._check_headers(scope):
+            app = _refusal(problem, scope)
+        elif self._public_url:
+            self._use_public_url(scope)
         try:
-            await (problem.to_response() if problem else app)(scope, _limited(scope, receive), send_and_note)
+            await app(scope, _limited(scope, receive), send_and_note)
         except* anyio.BrokenResourceError:
             pass  # FastAPI raises it if the reader of server-sent events leaves while some are unsent
         finally:
@@ -148,14 +171,51 @@ class WebServer:
         headers = Headers(scope=scope)
         host = headers.get("host", "").lower()
         name = host[1:].partition("]")[0] if host.startswith("[") else host.partition(":")[0]
-        if name not in self._hosts:
-            return Problem(421, "unknown_host", "the Host header must name this server, as cluster.yaml does")
-        if headers.get("origin", own := f"{scope['scheme']}://{host}").lower() != own:
-            return Problem(403, "foreign_origin", "requests from other origins are not allowed")
+        public = urlsplit(self._public_url)
+        # Unless told otherwise, a proxy sends the address or the label of its upstream, which DNS cannot rebind.
+        is_proxied = self._public_url and (name == public.hostname or "." not in name or _is_ip_address(name))
+        advice = (
+            "Behind a proxy, set console.public_url in cluster.yaml to the URL that browsers use."
+            if self._name == "console"
+            else f"The name of this server is {self._name}.address in cluster.yaml."
+        )
+        if name not in self._hosts and not is_proxied:
+            return Problem(421, "unknown_host", f"The host {truncate(host)!r} is not this server. {advice}")
+        origins = [self._public_url] if self._public_url else []
+        if name in self._hosts and host != public.netloc:
+            origins.append(f"{scope['scheme']}://{host}")
+        if "origin" in headers and headers["origin"].lower() not in origins:
+            detail = f"Requests from {truncate(headers['origin'])!r} are not allowed, only from {origins[0]}."
+            return Problem(403, "foreign_origin", f"{detail} {advice}")
         if "upgrade" in headers:  # the parser has skipped the body, and a capture without one takes everything
             detail = "send the request as HTTP/1.1, without the header Upgrade"
             return Problem(400, "invalid_request", detail, headers={"Connection": "close"})
         return None
+
+    def _use_public_url(self, scope: Scope) -> None:
+        """Make ``request.url`` public, unless the request's Origin shows that the browser bypasses the proxy."""
+        headers = MutableHeaders(scope=scope)
+        if headers.get("origin", self._public_url).lower() == self._public_url:
+            scope["scheme"], headers["host"] = self._public_url.split("://")
+
+
+def _is_ip_address(text: str) -> bool:
+    try:
+        ip_address(text)
+    except ValueError:
+        return False
+    return "%" not in text  # a zone can be any text
+
+
+def _refusal(problem: Problem, scope: Scope) -> Response:
+    """Return a page for a browser, and otherwise the document. A style sheet would be refused like the request."""
+    if "text/html" not in Headers(scope=scope).get("accept", ""):
+        return problem.to_response()
+    page = (
+        '<!doctype html><html lang="en"><meta name="viewport" content="width=device-width">'
+        f"<title>Request refused</title><h1>Request refused</h1><p>{html.escape(problem.detail)}</p></html>"
+    )
+    return HTMLResponse(page, problem.status, problem.headers)
 
 
 class _Protocol(HttpToolsProtocol):
@@ -166,8 +226,9 @@ class _Protocol(HttpToolsProtocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
+        self.app_state = {"peer": self.client}
         if connection := transport.get_extra_info("ssl_object"):
-            self.app_state = {"client_certificate": connection.getpeercert(binary_form=True)}
+            self.app_state["client_certificate"] = connection.getpeercert(binary_form=True)
 
     def data_received(self, data: bytes) -> None:
         for start in range(0, len(data), _PARSED_AT_ONCE):

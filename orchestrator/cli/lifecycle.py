@@ -171,6 +171,8 @@ def _show_outcome(config: "ClusterConfig", nodes: Nodes, wait_s: float, output: 
             click.echo(f"{export_hint(node['name'])}, and start it there.", err=True)
         elif node.get("url") and node["is_ready"] and output != "json":
             click.echo(f"The {'HTTP API' if node['name'] == API else 'console'} is at {node['url']}", err=True)
+            if node["name"] != API and config.console and config.console.public_url:
+                click.echo(f"Behind its proxy, it is at {config.console.public_url}", err=True)
     if has_program_changed(config.folder.control_socket):
         _warn(PROGRAM_CHANGED)
     for drift in check_drift(config, nodes):

@@ -127,6 +127,18 @@ def _parse_network(text: str) -> str:
         raise ValueError(f"{text!r} is not a network, such as 10.1.0.0/16 or 10.1.2.3/32") from None
 
 
+def _parse_public_url(text: str) -> str:
+    """Return the URL as browsers write it in the header Origin."""
+    scheme, _, authority = text.lower().removesuffix("/").partition("://")
+    default_port = ":443" if scheme == "https" else ":80"
+    address = next(filter(is_address, (authority, authority + default_port)), None)
+    if scheme not in ("http", "https") or address is None:
+        raise ValueError(f"{text!r} must be a scheme and a host without a path, such as https://pay.example.org")
+    if scheme == "http" and not _LOOPBACK_HOST.fullmatch(split_address(address)[0]):
+        raise ValueError(f"{text!r} must begin with https://, because browsers send passwords to it")
+    return f"{scheme}://{encode_address(address).removesuffix(default_port)}"
+
+
 def _require(is_valid: Callable[[str], bool], message: str) -> AfterValidator:
     def validate(value: str) -> str:
         if not is_valid(value):
@@ -274,9 +286,13 @@ class ApiConfig(ServerConfig, _StoreConfig):
 
 
 class ConsoleConfig(ServerConfig):
-    """Where the console listens."""
+    """Where the console listens, and the reverse proxy in front of it, if any."""
 
     address: Address = "localhost:5080"
+    public_url: Annotated[str, AfterValidator(_parse_public_url)] = ""
+    """Where browsers reach the proxy."""
+    trusted_proxies: tuple[Annotated[str, AfterValidator(_parse_network)], ...] = ()
+    """The networks whose X-Forwarded-For is believed."""
 
     @property
     def has_tls(self) -> bool:
@@ -285,7 +301,7 @@ class ConsoleConfig(ServerConfig):
 
     @property
     def url(self) -> str:
-        """Where browsers reach it."""
+        """Where it is reached without a proxy."""
         return f"{'https' if self.has_tls else 'http'}://{self.address}"
 
 

@@ -37,12 +37,22 @@ class ConsoleOptions(WebOptions):
 
     file: Path
     tls: bool
+    public_url: str
+    trusted_proxies: tuple[str, ...]
 
 
 @click.command()
 @web_options
 @click.option("--file", type=FILE, required=True, help="cluster.yaml, beside certs/ with the operator's key.")
 @click.option("--tls", is_flag=True, help="Serve HTTPS. Only loopback may do without.")
+@click.option("--public-url", default="", metavar="https://HOST", help="Where browsers reach a reverse proxy.")
+@click.option(
+    "--trusted-proxy",
+    "trusted_proxies",
+    multiple=True,
+    metavar="CIDR",
+    help="May set X-Forwarded-For. Repeatable.",
+)
 def main(**values: Any) -> None:
     """Serve the console until SIGTERM or SIGINT."""
     options = ConsoleOptions(**values)
@@ -52,7 +62,14 @@ def main(**values: Any) -> None:
 
 async def _serve(options: ConsoleOptions, stop: asyncio.Event) -> None:
     config = load_config(options.file)
-    server = WebServer("console", options, PeerKind.CLIENT, "tls" if options.tls else "plain")
+    server = WebServer(
+        "console",
+        options,
+        PeerKind.CLIENT,
+        "tls" if options.tls else "plain",
+        options.public_url,
+        options.trusted_proxies,
+    )
     folder = config.folder
     files = TlsFiles(options.ca, folder.certificate("operator"), folder.key("operator"), options.revoked)
     operator_tls: Tls

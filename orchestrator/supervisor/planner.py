@@ -166,8 +166,11 @@ def _web_command(
     if member.node == API and config.api:
         allowed = [word for network in config.api.webhooks.allow for word in ("--webhook-allow", network)]
         return module_command("nodes.api", **flags) + allowed
-    tls = ["--tls"] if config.console and config.console.has_tls else []
-    return module_command("orchestrator.console", file=folder.config, **flags) + tls
+    assert config.console is not None
+    options = ["--tls"] if config.console.has_tls else []
+    options += ["--public-url", config.console.public_url] if config.console.public_url else []
+    options += [word for network in config.console.trusted_proxies for word in ("--trusted-proxy", network)]
+    return module_command("orchestrator.console", file=folder.config, **flags) + options
 
 
 def _advertised_address(config: ClusterConfig, member: Member) -> str:

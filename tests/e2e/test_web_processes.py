@@ -13,13 +13,16 @@ from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 
+PUBLIC_URL = "https://pay.example.org"
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     """Start a cluster whose console listens on all interfaces, while another program has the API's port."""
     with RunningCluster(tmp_path_factory.mktemp("web"), is_web=True) as cluster:
         config, port = cluster.folder / "cluster.yaml", cluster.ports["5080"]
-        config.write_text(config.read_text().replace(f":{port}\n", f":{port}\n  listen: 0.0.0.0\n"))
+        keys = f"  listen: 0.0.0.0\n  public_url: {PUBLIC_URL}\n  trusted_proxies: [127.0.0.1/32]\n"
+        config.write_text(config.read_text().replace(f":{port}\n", f":{port}\n{keys}"))
         cluster.console_url = f"https://localhost:{port}"
         with socket.create_server(("127.0.0.1", int(cluster.ports["5443"]))):
             cluster.first_up = cluster.run("up", "--wait=50s", expect=None)
@@ -56,6 +59,13 @@ def test_up_prints_urls_that_answer(cluster):
             assert client.get(url + path).status_code == 200
     logged = map(json.loads, cluster.run("logs", "--grep", "/login|/openapi", "-o", "json").stdout.splitlines())
     assert {line["node"] for line in logged} == {"api", "console"}
+
+
+def test_the_console_accepts_a_login_from_its_public_url(cluster):
+    with connect(cluster) as client:
+        form = {"user": "alice", "password": "alice123"}
+        response = client.post(f"{cluster.console_url}/login", data=form, headers={"Origin": PUBLIC_URL})
+    assert response.status_code == 303
 
 
 def test_only_the_supervisor_gets_the_details_of_the_status(cluster):

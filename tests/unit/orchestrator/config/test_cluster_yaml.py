@@ -304,3 +304,23 @@ def test_a_bic_must_be_valid_and_unique(read, bic, error):
     [found] = errors(read, f"banks:\n  HDFC: {{address: a:1, bic: HDFCINBB}}\n  SBI: {{address: a:2, bic: {bic}}}")
     assert "banks.SBI.bic" in found
     assert error in found
+
+
+@pytest.mark.parametrize(
+    ("written", "origin"),
+    [
+        ("HTTPS://Pay.Example.org:443/", "https://pay.example.org"),
+        ("https://bücher.example:8443", "https://xn--bcher-kva.example:8443"),
+        ("http://[::1]", "http://[::1]"),
+    ],
+)
+def test_the_public_url_is_normalized_as_browsers_do(read, written, origin):
+    assert read(f"{MINIMAL}console: {{public_url: '{written}'}}").console.public_url == origin
+
+
+@pytest.mark.parametrize(
+    "url", ["a.org", "http://a.org", "https://a.org/pay", "https://u@a.org", "https://a.org?b", "https://"]
+)
+def test_a_public_url_must_be_a_secure_origin(read, url):
+    with pytest.raises(ConfigError, match=r"console\.public_url: .* must"):
+        read(f"{MINIMAL}console: {{public_url: '{url}'}}")
