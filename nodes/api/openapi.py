@@ -51,6 +51,7 @@ _ERRORS = {
     "401": _problem("The credentials are wrong, or the session has ended. Log in, and repeat the request."),
     "403": _problem("The user, the certificate or the origin is not allowed."),
     "404": _problem("The object or the bank does not exist, or belongs to another user."),
+    "408": _problem("The request stalled on its way. Repeat it."),
     "413": _problem("The body has more than 16 KiB, or a payment file is too large."),
     "415": _problem("The body is not `application/json`, or of the type of a payment file."),
     "421": _problem("The `Host` header does not name this server."),

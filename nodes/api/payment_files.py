@@ -28,6 +28,8 @@ router = APIRouter(prefix="/v1")
 _UPLOAD_TIMEOUT_S = 120.0
 _in_progress = ConcurrencyLimit("files", per_identity=2, total=4)
 """A file is in memory from its upload until its response."""
+_in_progress_by_user = ConcurrencyLimit("files", per_identity=2)
+"""Or one user with two clients could take every place."""
 
 
 @router.post("/payment_files", tags=["Payments"], **PAYMENT_FILE)
@@ -52,7 +54,7 @@ async def pay_file(
         CALL_TIMEOUT_S,
     )
     try:
-        with _in_progress.hold(request.state.client_certificate.hex()):
+        with _in_progress.hold(request.state.client_identity), _in_progress_by_user.hold(user):
             result = await payer.pay(await _read_body(request), key, dry_run=query.dry_run)
             return await asyncio.to_thread(_respond, result, media_type if wants_report else "")
     except RpcError as error:

@@ -1,8 +1,18 @@
 """Leaky buckets, on which all rate limits are built."""
 
 from collections.abc import Callable, Hashable
+from ipaddress import IPv6Address, IPv6Network
 
 from cachetools import LRUCache
+
+
+def source_of(host: str) -> str:
+    """Return the key under which an IP address is limited. For IPv6 that is its /48, which one site may own."""
+    try:
+        address = IPv6Address(host)
+    except ValueError:
+        return host
+    return str(address.ipv4_mapped or IPv6Network((int(address), 48), strict=False))
 
 
 class LeakyBuckets:

@@ -129,6 +129,21 @@ def uptime_s() -> float:
 # -- files and sockets --------------------------------------------------------------
 
 
+def raise_descriptor_limit(wanted: int) -> int:
+    """Raise the limit on open files to ``wanted``, as far as the hard limit permits, and return the limit."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft < wanted:
+        soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    return soft
+
+
+def set_send_timeout(connection: socket.socket, timeout_s: float) -> None:
+    """Have the kernel end a TCP connection whose peer takes no data for so long. Does nothing except on Linux."""
+    if IS_LINUX:
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(timeout_s * 1000))
+
+
 def fsync(descriptor: int) -> None:
     """Make a file or directory durable. On macOS, the plain system call leaves the data in the drive's cache."""
     if command := getattr(fcntl, "F_FULLFSYNC", None):

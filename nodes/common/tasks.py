@@ -6,7 +6,7 @@ from collections.abc import Coroutine
 _CANCEL_AGAIN_S = 0.5
 
 
-async def first_to_end(*coroutines: Coroutine[None, None, None]) -> None:
+async def first_to_end(*coroutines: Coroutine[None, None, object]) -> None:
     """Run the coroutines concurrently until one ends, cancel the others, and raise its exception if it failed."""
     tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
     try:

@@ -5,12 +5,12 @@ bounded only by connections x streams per connection x message size, all three o
 """
 
 import errno
-import resource
 import socket
 from typing import Any
 
 from interbank.tls import MESSAGE_BYTES_MAX, PING_OPTIONS
 from nodes.common.errors import TransientError
+from nodes.common.platform import raise_descriptor_limit
 
 _CONNECTIONS_MAX = 1024
 """For each address that the server listens on; a host name may have an IPv4 and an IPv6 address."""
@@ -55,11 +55,7 @@ def server_options(max_message_bytes: int) -> list[tuple[str, Any]]:
 
 def _connection_limit() -> int:
     """Raise the limit on open files if possible, and return how many connections leave enough for other files."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = _ADDRESSES * _CONNECTIONS_MAX + _RESERVED_DESCRIPTORS
-    if soft < wanted:
-        soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    soft = raise_descriptor_limit(_ADDRESSES * _CONNECTIONS_MAX + _RESERVED_DESCRIPTORS)
     return min(_CONNECTIONS_MAX, (soft - _RESERVED_DESCRIPTORS) // _ADDRESSES)
 
 

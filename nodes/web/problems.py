@@ -65,7 +65,7 @@ class Problem(Exception):
         """Whether and how to retry."""
         if self.status == HTTPStatus.PAYMENT_REQUIRED:
             return "new_key"
-        is_transient = self.status in (401, 429) or self.status >= 500 or self.code == "certificate_rejected"
+        is_transient = self.status in (401, 408, 429) or self.status >= 500 or self.code == "certificate_rejected"
         return "same_key" if is_transient else "no"
 
     def to_json(self) -> dict[str, object]:

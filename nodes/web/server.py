@@ -7,8 +7,9 @@ import socket
 import ssl
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, aclosing, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from ipaddress import ip_address
 from typing import Literal
 from urllib.parse import urlsplit
@@ -21,25 +22,26 @@ from starlette.datastructures import Headers, MutableHeaders
 from starlette.exceptions import HTTPException
 from starlette.responses import HTMLResponse, JSONResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
-from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol
 
 from interbank.names import PeerKind
 from interbank.tls import Tls
 from nodes.common.errors import TransientError
 from nodes.common.file_watch import FileWatch
 from nodes.common.process import ProcessOptions, combine_options, process_options
-from nodes.common.tasks import cancel_all
+from nodes.common.tasks import cancel_all, first_to_end
 from nodes.rpc.node_service import process_status
 from nodes.security.tls import load_server_tls, reload_server_tls
 from nodes.telemetry.logs import open_event_log, truncate
+from nodes.web.connections import Acceptor, Connection
 from nodes.web.problems import Problem
 
 Security = Literal["plain", "tls", "mutual"]
 
 LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 _BODY_BYTES_MAX = 16 * 1024
-_HEAD_BYTES_MAX = 16 * 1024
-_PARSED_AT_ONCE = 4096
+_BODY_STALL_S = 10.0
+_BODY_BYTES_PER_S = 4096
+"""A body is given up when it has fallen `_BODY_STALL_S` behind this rate. Being ahead earns nothing."""
 _DRAIN_S = 2
 _RESPONSE_HEADERS = [
     (
@@ -71,8 +73,9 @@ web_options = combine_options(
 class WebServer:
     """Serves an application as the process ``name``, whose certificate is of ``kind``. Raises `ConfigError`.
 
-    With mutual TLS, ``request.state.client_certificate`` is the caller's certificate in DER. A route that takes a
-    larger body than 16 KiB sets ``request.state.body_bytes_max`` before it reads.
+    With mutual TLS, ``request.state.client_certificate`` is the caller's certificate in DER, and
+    ``request.state.client_identity`` its SPIFFE ID, by which limits must go. A route that takes a larger body than
+    16 KiB sets ``request.state.body_bytes_max`` before it reads.
 
     Behind a reverse proxy, ``public_url`` is the origin that browsers use, such as ``https://pay.example.org``,
     and ``request.url`` begins with it. ``request.client.host`` is always an IP address: the peer's or, if the peer
@@ -103,10 +106,8 @@ class WebServer:
         async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
             await self._handle(app, scope, receive, send)
 
-        self._context.sni_callback = lambda connection, *_: setattr(connection, "context", self._context)
         config = uvicorn.Config(
             guarded,
-            http=_Protocol,
             ws="none",
             lifespan="off",
             log_config=None,
@@ -116,18 +117,29 @@ class WebServer:
             server_header=False,
             headers=_RESPONSE_HEADERS,
             timeout_graceful_shutdown=_DRAIN_S,
-            ssl_context_factory=None if self._security == "plain" else lambda *_: self._context,
         )
         server = _Server(config)
-        with _listening(self._options.listen) as sockets:
-            stopping = asyncio.create_task(stop.wait())
-            stopping.add_done_callback(lambda _: setattr(server, "should_exit", True))
-            watching = asyncio.create_task(self.watch.run())
-            self.log.info("started", listen=self._options.listen)
+        acceptor = Acceptor(
+            partial(Connection, config, server.server_state),
+            lambda: None if self._security == "plain" else self._context,
+            self._trusted_proxies,
+        )
+
+        async def accept_until_stopped() -> None:
             try:
-                await server.serve(sockets)
+                with _listening(self._options.listen) as sockets:
+                    self.log.info("started", listen=self._options.listen)
+                    await first_to_end(stop.wait(), self.watch.run(), *map(acceptor.accept, sockets))
             finally:
-                await cancel_all(stopping, watching)
+                server.should_exit = True
+
+        async with aclosing(acceptor):
+            accepting = asyncio.create_task(accept_until_stopped())
+            try:
+                await server.serve(sockets=[])  # it keeps the header Date current, and drains at the end
+                await accepting
+            finally:
+                await cancel_all(accepting)
 
     def _reload(self) -> None:
         if (tls := reload_server_tls(self.tls)) != self.tls:
@@ -218,53 +230,6 @@ def _refusal(problem: Problem, scope: Scope) -> Response:
     return HTMLResponse(page, problem.status, problem.headers)
 
 
-class _Protocol(HttpToolsProtocol):
-    """Adds what uvicorn lacks: the client's certificate (Kludex/uvicorn#3132), and a limit on URL and headers."""
-
-    _head_bytes = 0
-    """Received since the parser last completed the headers or a part of a body, so that trailers count too."""
-
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        super().connection_made(transport)
-        self.app_state = {"peer": self.client}
-        if connection := transport.get_extra_info("ssl_object"):
-            self.app_state["client_certificate"] = connection.getpeercert(binary_form=True)
-
-    def data_received(self, data: bytes) -> None:
-        for start in range(0, len(data), _PARSED_AT_ONCE):
-            if self._head_bytes >= _HEAD_BYTES_MAX or self.transport.is_closing():
-                detail = f"a request's URL and headers may have at most {_HEAD_BYTES_MAX} bytes"
-                return self._refuse(Problem(431, "too_large", detail))
-            part = data[start : start + _PARSED_AT_ONCE]
-            self._head_bytes += len(part)
-            super().data_received(part)
-        return None
-
-    def on_headers_complete(self) -> None:
-        self._head_bytes = 0
-        super().on_headers_complete()
-
-    def on_body(self, body: bytes) -> None:
-        self._head_bytes = 0
-        super().on_body(body)
-
-    def shutdown(self) -> None:
-        super().shutdown()
-        if self.cycle and self.cycle.response_started and not self.cycle.response_complete:
-            self.transport.abort()  # a stream of events would never drain
-
-    def send_400_response(self, msg: str) -> None:  # noqa: ARG002
-        self._refuse(Problem(400, "invalid_request", "the request is not valid HTTP/1.1"))
-
-    def _refuse(self, problem: Problem) -> None:
-        if not self.transport.is_closing():
-            response = problem.to_response()
-            headers = [*self.server_state.default_headers, *response.raw_headers, (b"connection", b"close")]
-            lines = b"".join(b"%s: %s\r\n" % each for each in headers)
-            self.transport.write(STATUS_LINE[problem.status] + lines + b"\r\n" + response.body)
-            self.transport.close()
-
-
 class _Server(uvicorn.Server):
     @contextmanager
     def capture_signals(self) -> Iterator[None]:
@@ -295,7 +260,8 @@ def _listening(address: str) -> Iterator[list[socket.socket]]:
                 socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)
             ):
                 try:
-                    sockets.append(stack.enter_context(socket.create_server(target[:2], family=family)))
+                    listener = socket.create_server(target[:2], family=family, backlog=socket.SOMAXCONN)
+                    sockets.append(stack.enter_context(listener))
                 except OSError as error:
                     if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
                         raise
@@ -308,13 +274,22 @@ def _listening(address: str) -> Iterator[list[socket.socket]]:
 
 
 def _limited(scope: Scope, receive: Receive) -> Receive:
-    size = 0
+    """Limit the size of a request's body, and the time that the application waits for it."""
+    size, allowance_s, has_more = 0, _BODY_STALL_S, True
 
     async def receive_within_limit() -> Message:
-        nonlocal size
-        message = await receive()
+        nonlocal size, allowance_s, has_more
+        deadline_s = time.monotonic() + allowance_s
+        try:
+            async with asyncio.timeout(allowance_s if has_more else None):
+                message = await receive()
+        except TimeoutError:
+            detail = f"the request's body stalled after {size} bytes; send the request again"
+            raise HTTPException(408, detail, {"Connection": "close"}) from None
+        received, has_more = len(message.get("body", b"")), message.get("more_body", False)
+        allowance_s = min(_BODY_STALL_S, deadline_s - time.monotonic() + received / _BODY_BYTES_PER_S)
         limit = scope["state"].get("body_bytes_max", _BODY_BYTES_MAX)
-        if (size := size + len(message.get("body", b""))) > limit:
+        if (size := size + received) > limit:
             raise HTTPException(413, f"a request's body may have at most {limit} bytes")
         return message
 

@@ -18,8 +18,10 @@ from pycamt.parser import Camt053Parser
 
 import interbank
 from interbank.names import payment_id_from_key
+from interbank.tls import TlsFiles
 from orchestrator.chaos.harness.cluster import poll
 from orchestrator.config.paths import ClusterFolder
+from tests.support.credentials import Authority
 from tests.support.payment_files import csv_file, pain001_file
 from tests.support.running_cluster import DEADLINE_S, RunningCluster, environment
 
@@ -262,7 +264,9 @@ def test_only_a_valid_certificate_of_a_client_is_accepted(cluster, connect):
     for name in ("HDFC", "gateway", "operator", "api"):
         assert problem(log_in(connect(certificate=name), "alice"))[0] == 403, name
     lost = connect("bob", "lost")
-    cluster.run("certs", "revoke", "lost")
+    with lost.stream("GET", "/v1/events/stream?cursor=now") as stream:
+        cluster.run("certs", "revoke", "lost")
+        assert json.loads([*server_sent_events(stream)][-1]["data"])["code"] == "certificate_rejected"
     assert poll(lambda: lost.get("/v1/balances").status_code != 200, DEADLINE_S)
     assert problem(lost.get("/v1/balances")) == (403, "certificate_rejected", "same_key")
 
@@ -483,6 +487,40 @@ def test_a_file_is_not_read_before_its_sender_is_authenticated(cluster):
     with tls_context(cluster).wrap_socket(raw, server_hostname="localhost") as connection:
         connection.sendall(head + b"Content-Length: 100000000\r\n\r\n<")
         assert connection.recv(12) == b"HTTP/1.1 401"
+
+
+def begin_upload(cluster, client, context, length):
+    """Send the head of an upload. Return the connection, and the status: 100 if the API waits for the file."""
+    raw = socket.create_connection(("localhost", int(cluster.ports["5443"])), DEADLINE_S)
+    connection = context.wrap_socket(raw, server_hostname="localhost")
+    connection.sendall(
+        "POST /v1/payment_files HTTP/1.1\r\nHost: localhost\r\nContent-Type: text/csv\r\n"
+        f"Idempotency-Key: {uuid4()}\r\nAuthorization: {client.headers['Authorization']}\r\n"
+        f"Content-Length: {length}\r\nExpect: 100-continue\r\n\r\n".encode()
+    )
+    return connection, int(connection.recv(4096).split()[1])
+
+
+def test_neither_a_copy_of_a_certificate_nor_a_second_client_gives_more_places_for_files(
+    cluster, connect, tmp_path
+):
+    original = certificate_of(cluster, "shell")
+    twin = Authority(tmp_path).twin(TlsFiles(tmp_path, original, original.with_suffix(".key")))
+    twin.certificate.with_suffix(".key").symlink_to(twin.key)
+    callers = [*[("alice", "shell")] * 2, ("bob", "shell.twin"), ("alice", "till"), ("bob", "till")]
+    uploads = [begin_upload(cluster, connect(user, name), tls_context(cluster, name), 9) for user, name in callers]
+    for connection, _ in uploads:
+        connection.close()
+    assert [status for _, status in uploads] == [100, 100, 429, 429, 100]
+
+
+def test_an_upload_that_outlasts_its_session_pays_nothing(cluster, connect, alice):
+    content, before = b"payer,payee,amount,currency\nalice@ICICI,bob@HDFC,0.37,INR\n", feed_end(alice)
+    connection, status = begin_upload(cluster, thief := connect("alice"), tls_context(cluster), len(content))
+    with connection:
+        thief.delete("/v1/sessions/current").raise_for_status()
+        connection.sendall(content)
+        assert (status, connection.recv(12), feed_end(alice)) == (100, b"HTTP/1.1 401", before)
 
 
 def test_a_file_whose_run_was_killed_continues(cluster, alice, bob):

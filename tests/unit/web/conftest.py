@@ -29,6 +29,7 @@ async def large():
 @app.get("/live")
 async def live():
     async def events():
+        asyncio.current_task().set_name("live")
         yield "data: first\n\n"
         await asyncio.Event().wait()
 
