@@ -26,6 +26,8 @@ class Principal(NamedTuple):
     user: str
     role: int
     token_id: str
+    bank_token: str = ""
+    """What banks receive with this user's payments (`nodes.security.tokens`)."""
 
 
 class Caller(NamedTuple):
@@ -35,7 +37,7 @@ class Caller(NamedTuple):
     thumbprint: str
     principal: Principal | None
     token: str = ""
-    """The bearer token that authenticated the principal."""
+    """The bearer token that authenticated the principal. It must never be sent to a bank."""
 
     @property
     def audit_fields(self) -> dict[str, str]:

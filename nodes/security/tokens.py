@@ -1,4 +1,4 @@
-"""Access tokens: JWTs that the gateway issues at login, and that the gateway and every bank verify.
+"""The JWTs that the gateway issues: access tokens for clients, and bank tokens that show banks who is calling.
 
 A token follows RFC 9068, with the restrictions of RFC 8725. The only algorithm is ES256. The header has ``alg``,
 ``typ`` and ``kid`` and nothing else, so a token cannot supply its own key or require an extension. Every claim is
@@ -10,13 +10,15 @@ so a stolen token is useless without that certificate's key.
     sub   the user                       cnf            {"x5t#S256": <certificate thumbprint>}
     role  as in interbank.v1.Role
 
-The token of an operator's request has the subject ``@operator``, which no user can have. It belongs to no session
-and is never returned to a caller. It shows the banks that the operator's certificate made the request.
+A bank never receives an access token. It receives a bank token, which has the same form, user, role and lifetime,
+but names no session and no certificate, so the gateway accepts it from nobody. The bank token of an operator's
+request has the subject ``@operator``, which no user can have.
 """
 
 import math
 import time
 from collections.abc import Callable, Mapping
+from functools import lru_cache
 from typing import NamedTuple
 
 import jwt
@@ -34,6 +36,8 @@ LEEWAY_S = 5
 """The tolerated clock skew."""
 
 _OPERATOR_LIFETIME_S = 60
+_UNBOUND = "none"
+"""The session and the certificate of a bank token. No session id and no thumbprint is this short."""
 _ALGORITHM = "ES256"
 _TYPE = "at+jwt"
 _LENGTH_MAX = 2048
@@ -110,6 +114,7 @@ class TokenIssuer:
         self._cluster = cluster
         self._clock = clock
         self._cache: LRUCache[str, AccessToken] = LRUCache(_CACHED_MAX)
+        self._bank_tokens = lru_cache(_CACHED_MAX)(self._sign)
         self._published: dict[str, float] = {}
         """The PEM of each key that banks may need, and when the key expires."""
         self.use_keys(keys)
@@ -124,6 +129,7 @@ class TokenIssuer:
         self._published = {pem: min(self._published[pem], self._clock()) for pem in self.public_keys()}
         self._published |= {public_key_to_pem(key): until for key, until in self._keys.values()}
         self._cache.clear()
+        self._bank_tokens.cache_clear()
 
     def public_keys(self) -> list[str]:
         """Return the PEM of every key that banks need to verify the tokens of payments in flight."""
@@ -132,8 +138,22 @@ class TokenIssuer:
 
     def issue(self, user: str, role: int, *, token_id: str, thumbprint: str, now: float) -> tuple[str, float]:
         """Return a token that is bound to the certificate with ``thumbprint``, and the Unix time of its expiry."""
-        issued_at = int(now)
-        expires_at = issued_at + (_OPERATOR_LIFETIME_S if user == BY_OPERATOR else LIFETIME_S_MAX)
+        expires_at = int(now) + LIFETIME_S_MAX
+        return self._sign(user, role, int(now), expires_at, token_id, thumbprint), expires_at
+
+    def bank_token(self, claims: AccessToken) -> str:
+        """Return the token that banks receive in place of the verified access token with these ``claims``."""
+        return self._bank_tokens(
+            claims.user, claims.role, claims.not_before, claims.expires_at, _UNBOUND, _UNBOUND
+        )
+
+    def operator_bank_token(self, now: float) -> str:
+        """Return the token that banks receive with a request that an operator makes at the Unix time ``now``."""
+        return self._sign(
+            BY_OPERATOR, Role.OPERATOR, int(now), int(now) + _OPERATOR_LIFETIME_S, _UNBOUND, _UNBOUND
+        )
+
+    def _sign(self, user: str, role: int, issued_at: int, expires_at: int, token_id: str, thumbprint: str) -> str:
         claims = {
             "iss": _issuer(self._cluster),
             "aud": self._cluster,
@@ -145,7 +165,7 @@ class TokenIssuer:
             "jti": token_id,
             "cnf": {"x5t#S256": thumbprint},
         }
-        return jwt.encode(claims, self._signing_key, _ALGORITHM, {"typ": _TYPE, "kid": self.key_id}), expires_at
+        return jwt.encode(claims, self._signing_key, _ALGORITHM, {"typ": _TYPE, "kid": self.key_id})
 
     def verify(self, token: str, thumbprint: str, now: float) -> AccessToken:
         """Return the claims of a token that is valid ``now`` for the certificate with ``thumbprint``.

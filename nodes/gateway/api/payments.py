@@ -93,11 +93,11 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
 
     async def Pay(self, request: pb.PayRequest, context: Context) -> pb.PayResponse:
         """Execute one payment, and respond once its outcome is durable."""
-        caller = current_caller()
-        payment = _parse_own_payment(request, current_principal().user, request.end_to_end_id)
-        self._audit.record_payments(caller, [payment])
+        principal = current_principal()
+        payment = _parse_own_payment(request, principal.user, request.end_to_end_id)
+        self._audit.record_payments(current_caller(), [payment])
         failpoint("gateway.pay.admitted")
-        authorization = PayerAuthorization(caller.token, fingerprint(payment), time.time_ns() // 1000)
+        authorization = PayerAuthorization(principal.bank_token, fingerprint(payment), time.time_ns() // 1000)
         answer = await self._engine.pay(payment, authorization)
         failpoint("gateway.pay.before-response")
         if not isinstance(answer, Decided):
@@ -364,8 +364,8 @@ class _PaymentStream:
                     )
                 await self._user_window.wait()
                 # The user may have ended the session while the message waited, perhaps because it was stolen.
-                self._sessions.authenticate(self._caller.token, self._caller.thumbprint)
-                self._start(request.payments)
+                principal = self._sessions.authenticate(self._caller.token, self._caller.thumbprint)
+                self._start(request.payments, principal.bank_token)
                 await self._window.wait()
         finally:
             self._results.put(None)
@@ -384,11 +384,11 @@ class _PaymentStream:
             if not is_reading and not self._window.used:
                 return
 
-    def _start(self, requests: Sequence[pb.PayRequest]) -> None:
+    def _start(self, requests: Sequence[pb.PayRequest], bank_token: str) -> None:
         """Queue the valid payments in the engine, and reject the others individually."""
         self._window.acquire(len(requests))
         self._user_window.acquire(len(requests))
-        now_us, token, reply = time.time_ns() // 1000, self._caller.token, self._reply
+        now_us, reply = time.time_ns() // 1000, self._reply
         accepted: list[Request] = []
         admitted, over_limit = admit_items(len(requests))
         if over_limit is not None:
@@ -405,7 +405,7 @@ class _PaymentStream:
                 self._reject([request], error)
             else:
                 # What was requested with which token, for the banks to verify (`nodes.bank.authorization`).
-                authorization = PayerAuthorization(token, fingerprint(payment), now_us)
+                authorization = PayerAuthorization(bank_token, fingerprint(payment), now_us)
                 accepted.append(Request(payment, reply, authorization, request.payment_id))
         if accepted:
             self._audit.record_payments(self._caller, [each.payment for each in accepted])

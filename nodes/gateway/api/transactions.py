@@ -13,10 +13,9 @@ from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import payment_id_from_request, payment_to_proto, rejection_error
 from nodes.gateway.engine import PaymentEngine
-from nodes.rpc.context import current_caller
+from nodes.rpc.context import current_caller, current_principal
 from nodes.rpc.errors import RETRY_AFTER_S, NotFound, PermissionDenied, Unavailable, invalid_fields
 from nodes.security.tokens import TokenIssuer
-from nodes.security.users import Role
 from nodes.storage.interface import GatewayStore
 
 _REFUND_IDS_MAX = 1000
@@ -38,16 +37,12 @@ class Transactions:
     async def submit(self, payment: Payment) -> Decided:
         """Return the durable outcome of ``payment``. Raises `RpcError` if it was not started.
 
-        With the initiator `BY_OPERATOR`, call it only from an RPC that requires the operator's certificate.
+        With the initiator `BY_OPERATOR`, call it only from an RPC that only operators may call.
         """
         caller, now = current_caller(), time.time()
         self._audit.record_request(caller, payment)
-        token = caller.token
-        if payment.initiator == BY_OPERATOR:
-            token_id = format_payment_id(payment.payment_id)
-            token, _ = self._issuer.issue(
-                BY_OPERATOR, Role.OPERATOR, token_id=token_id, thumbprint=caller.thumbprint, now=now
-            )
+        is_operator = payment.initiator == BY_OPERATOR
+        token = self._issuer.operator_bank_token(now) if is_operator else current_principal().bank_token
         answer = await self._engine.pay(payment, PayerAuthorization(token, fingerprint(payment), int(now * 1e6)))
         if not isinstance(answer, Decided):
             raise rejection_error(answer)

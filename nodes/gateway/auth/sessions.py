@@ -130,7 +130,7 @@ class SessionManager:
             or self._deadlines.get(claims.token_id, -math.inf) <= self._monotonic()
         ):
             raise Unauthenticated("this session has ended: log in again", about=claims.user)
-        return Principal(claims.user, claims.role, claims.token_id)
+        return Principal(claims.user, claims.role, claims.token_id, self._tokens.bank_token(claims))
 
     def is_enabled(self, user: str) -> bool:
         """Return whether ``user`` exists and is not disabled."""

@@ -63,7 +63,7 @@ from nodes.gateway.batch import GatewayState, Tick
 from nodes.gateway.directory import Directory
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.status import GatewayStatusReporter
-from nodes.rpc.context import Caller
+from nodes.rpc.context import Caller, Principal
 from nodes.rpc.health_service import HealthService
 from nodes.rpc.interceptors.authentication import AuthenticationInterceptor
 from nodes.rpc.interceptors.authorization import AuthorizationInterceptor, load_access_rules
@@ -311,7 +311,6 @@ class FuzzCluster:
         epoch = complete(self.store.begin_epoch())
         issuer = TokenIssuer(TokenKeys(ec.generate_private_key(ec.SECP256R1())), CLUSTER)
         self._issuer = issuer
-        self._authenticate = lambda token, thumbprint: issuer.verify(token, thumbprint, time.time())
         self._tokens = {
             name: issuer.issue(name, role, token_id=name, thumbprint="", now=time.time())[0]
             for name, role in _ROLES.items()
@@ -428,6 +427,10 @@ class FuzzCluster:
         """Add the payer's authorization to a prepare."""
         return replace(prepare, authorization=self._authorization(prepare.payment))
 
+    def _authenticate(self, token: str, thumbprint: str) -> Principal:
+        claims = self._issuer.verify(token, thumbprint, time.time())
+        return Principal(claims.user, claims.role, claims.token_id, self._issuer.bank_token(claims))
+
     def _authorization(self, payment: Payment) -> PayerAuthorization:
         return PayerAuthorization(self._tokens[payment.payer], fingerprint(payment), time.time_ns() // 1000)
 
@@ -448,7 +451,7 @@ class FuzzCluster:
         audit_log: Any = _NullAuditLog()
         # The token of the calls has no session, since a fuzzed logout would end it.
         manager: Any = SimpleNamespace(
-            authenticate=lambda *_: None,
+            authenticate=self._authenticate,
             is_enabled=self.sessions.is_enabled,
             log_in=self.sessions.log_in,
             log_out=self.sessions.log_out,

@@ -229,7 +229,8 @@ class Prepares(google.protobuf.message.Message):
     def currencies(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
     @property
     def tokens(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
-        """The payers' distinct tokens. With the next three fields they form the payer authorization;
+        """The payers' distinct bank tokens, which prove a login but which the gateway accepts from nobody.
+        With the next three fields they form the payer authorization;
         a bank votes no on a payment that is not authorized.
         """
 
