@@ -5,13 +5,20 @@ iteration of the event loop. The outcome is in the database, under the same paym
 """
 
 from collections.abc import Iterable
+from functools import cached_property
+
+from cachetools import TTLCache
 
 from nodes.common.failpoints import failpoint
 from nodes.core.models import Payment
 from nodes.core.validation import format_payment_id
-from nodes.rpc.context import Caller
+from nodes.rpc.context import Caller, peer_host
+from nodes.rpc.interceptors.base import Call, require_decoded
 from nodes.telemetry.audit_log import AuditLog, Denial, encode_actor
-from nodes.telemetry.logs import peer_name, truncate
+from nodes.telemetry.logs import describe, peer_name, truncate
+
+_REPEATED_READ_S = 60
+_READS_TRACKED = 10_000
 
 
 class PaymentAuditLog(AuditLog):
@@ -42,6 +49,24 @@ class PaymentAuditLog(AuditLog):
             currency=payment.currency,
             **about,
         )
+
+    def record_console_call(self, call: Call, *, is_read: bool) -> None:
+        """Record that a user called a method for operators.
+
+        An open page repeats its reads every second, so the same read of a session is recorded once a minute.
+        """
+        caller, request = call.authenticated_caller, describe(require_decoded(call.request))
+        if is_read:
+            read = caller, call.method, str(request)
+            if read in self._recent_reads:
+                return
+            self._recent_reads[read] = None
+        rpc, host = call.method.rpartition("/")[2], peer_host(call.context)
+        self.record(caller, "read" if is_read else "request", rpc=rpc, request=request, host=host)
+
+    @cached_property
+    def _recent_reads(self) -> TTLCache[tuple[Caller, str, str], None]:
+        return TTLCache(_READS_TRACKED, _REPEATED_READ_S)
 
     def deny_payment(self, caller: Caller, payment_id: str, details: str) -> None:
         """Record that one payment on a PayMany stream was denied."""

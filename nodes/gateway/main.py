@@ -63,7 +63,9 @@ from nodes.gateway.transaction_log import TransactionLog
 from nodes.gateway.window_schedule import DAY_S, close_windows, parse_times
 from nodes.replica.node import Node, Term
 from nodes.rpc.context import Principal
-from nodes.rpc.errors import Unavailable
+from nodes.rpc.errors import RETRY_AFTER_S, Unavailable
+from nodes.rpc.interceptors.authorization import AccessRule
+from nodes.rpc.interceptors.base import Call
 from nodes.rpc.interceptors.limits import Limits
 from nodes.rpc.server import NodeServer
 from nodes.security.signing_keys import load_token_keys, retired_keys_path
@@ -178,7 +180,7 @@ class Gateway(Node[GatewayStore]):
     def __init__(self, options: GatewayOptions) -> None:
         self._options = options
         tls = load_server_tls(options.tls_files, kind=PeerKind.GATEWAY)
-        users_version, self._users_digest = file_versions(options.users), _digest(options.users)
+        self._users_version, self._users_digest = file_versions(options.users), _digest(options.users)
         self._users = load_users(options.users, options.currency)
         self._limits = ConfiguredLimits(self._users, options.caps, options.currency)
         self._directory = Directory(self._users, dict(options.bic))
@@ -194,10 +196,11 @@ class Gateway(Node[GatewayStore]):
             log,
             authenticate=self._authenticate,
             denied=self._audit.deny,
+            on_console_call=self._admit_console_call,
             limits=Limits(options.max_concurrent_calls, options.rate_limit, _EXEMPT_FROM_LIMITS),
             max_message_bytes=REQUEST_BYTES_MAX,
         )
-        server.watch.add(self._reload_users, options.users, loaded=users_version)
+        server.watch.add(self._reload_users, options.users, loaded=self._users_version)
         if options.caps:
             server.watch.add(self._limits.reload_caps, options.caps)
         server.watch.add(self._reload_token_keys, options.token_key, retired_keys_path(options.token_key))
@@ -300,6 +303,12 @@ class Gateway(Node[GatewayStore]):
             raise Unavailable("this replica is no longer the leader")
         return self._sessions.authenticate(token, thumbprint)
 
+    def _admit_console_call(self, call: Call, rule: AccessRule) -> None:
+        # After a stall, the call of an operator who was disabled meanwhile may come before the next poll.
+        if not rule.is_read_only and file_versions(self._options.users) != self._users_version:
+            raise Unavailable("a change of the users is not in force yet; try again", retry_after_s=RETRY_AFTER_S)
+        self._audit.record_console_call(call, is_read=rule.is_read_only)
+
     def _describe(self, status: operator_pb2.GetStatusResponse) -> None:
         super()._describe(status)
         self._limits.describe(status)
@@ -309,10 +318,10 @@ class Gateway(Node[GatewayStore]):
 
     def _reload_users(self) -> Iterator[None]:
         """Reload the users file in steps, between which payments continue."""
-        digest = _digest(self._options.users)
+        version, digest = file_versions(self._options.users), _digest(self._options.users)
         users = yield from load_users_incrementally(self._options.users, self._options.currency)
         yield
-        self._users, self._users_digest = users, digest
+        self._users, self._users_version, self._users_digest = users, version, digest
         self._limits.use_users(users)
         self._directory.use_users(users)
         if self._sessions is not None:

@@ -23,7 +23,7 @@ from nodes.common.file_watch import FileWatch
 from nodes.rpc.context import Context
 from nodes.rpc.health_service import HealthService
 from nodes.rpc.interceptors.authentication import Authenticate, AuthenticationInterceptor
-from nodes.rpc.interceptors.authorization import AuthorizationInterceptor, load_access_rules
+from nodes.rpc.interceptors.authorization import AccessRule, AuthorizationInterceptor, load_access_rules
 from nodes.rpc.interceptors.base import Call, Interceptor
 from nodes.rpc.interceptors.errors import ErrorInterceptor
 from nodes.rpc.interceptors.limits import Limits, LimitsInterceptor
@@ -47,8 +47,9 @@ class NodeServer:
     """The server of one node. `add` its services, then `start` it.
 
     ``authenticate`` verifies bearer tokens, and is required if any method needs a session. ``denied`` is called
-    for each call that fails authentication or authorization. A request larger than ``max_message_bytes`` fails
-    with RESOURCE_EXHAUSTED.
+    for each call that fails authentication or authorization, and ``on_console_call`` as
+    `AuthorizationInterceptor` describes. A request larger than ``max_message_bytes`` fails with
+    RESOURCE_EXHAUSTED.
     """
 
     def __init__(  # noqa: PLR0913 - keyword options
@@ -59,6 +60,7 @@ class NodeServer:
         *,
         authenticate: Authenticate | None = None,
         denied: Callable[[Denial], None] = lambda _: None,
+        on_console_call: Callable[[Call, AccessRule], None] = lambda _call, _rule: None,
         limits: Limits | None = None,
         max_message_bytes: int = _MESSAGE_BYTES_MAX,
     ) -> None:
@@ -75,6 +77,7 @@ class NodeServer:
         self._log = log
         self._authenticate = authenticate
         self._denied = denied
+        self._on_console_call = on_console_call
         self._logging = LoggingInterceptor(log, _MONITORING_METHODS)
         self._limits = LimitsInterceptor(limits or Limits())
         self._max_message_bytes = max_message_bytes
@@ -104,7 +107,7 @@ class NodeServer:
             ErrorInterceptor(self._log, self._denied),
             *filter(None, [router]),
             self._authentication,
-            AuthorizationInterceptor(rules),
+            AuthorizationInterceptor(rules, self._on_console_call),
             self._limits,
         ]
         server = grpc.aio.server(

@@ -3,8 +3,8 @@
 Each line has the time (``at``), the caller's ``certificate`` and ``thumbprint``, the ``user`` if there is one, and
 the ``action``. Lines are not synced to disk. A full file is renamed and never deleted.
 
-Only denials are rate limited, for each certificate, because anybody can cause any number of them. The next denial
-that is written says how many were ``suppressed``.
+Only denials are rate limited, for each certificate and user, because anybody can cause any number of them. The
+next denial that is written says how many were ``suppressed``.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ from nodes.telemetry.logs import format_time, truncate
 _MAX_BYTES = 64 * 1024 * 1024
 _DENIAL_BURST = 1000
 _DENIALS_PER_S = 1.0
-_CERTIFICATES_TRACKED = 1000
+_CALLERS_TRACKED = 1000
 
 
 class Actor(Protocol):
@@ -52,7 +52,7 @@ class AuditLog:
         self._file = LogFile(path, _MAX_BYTES, keep_all=True)
         self._clock = clock
         self._pending: list[str] = []
-        self._denials = LeakyBuckets(clock, leak_rate=_DENIALS_PER_S, max_keys=_CERTIFICATES_TRACKED)
+        self._denials = LeakyBuckets(clock, leak_rate=_DENIALS_PER_S, max_keys=_CALLERS_TRACKED)
         self._suppressed = 0
 
     def record(self, actor: Actor, action: str, /, **fields: object) -> None:
@@ -62,9 +62,10 @@ class AuditLog:
         self.flush()
 
     def deny(self, denial: Denial) -> None:
-        """Queue a line for a denial, unless its certificate has caused too many."""
-        if self._denials.add(denial.thumbprint) > _DENIAL_BURST:
-            self._denials.add(denial.thumbprint, -1)
+        """Queue a line for a denial, unless its certificate has caused too many for the same user."""
+        key = denial.thumbprint, denial.about.get("user")
+        if self._denials.add(key) > _DENIAL_BURST:
+            self._denials.add(key, -1)
             self._suppressed += 1
             return
         line = {

@@ -17,13 +17,13 @@ import grpc
 
 from interbank.names import PeerKind
 from interbank.v1 import payment_pb2, payment_pb2_grpc
-from nodes.gateway.auth.login_limiter import PER_CERTIFICATE, PER_USER
+from nodes.gateway.auth.login_limiter import PER_SOURCE, PER_USER
 from tests.support.running_nodes import RunningNodes
 
 # The rate limit counts by user and by certificate, so the attempts are spread over several of each.
 _EXISTING = ("alice", "bob", "charlie", "dave", "eve")
 _UNKNOWN = ("allie", "rob", "charly", "dana", "even")
-_PAIRS_PER_CERTIFICATE = PER_CERTIFICATE.burst // 2
+_PAIRS_PER_CERTIFICATE = PER_SOURCE.burst // 2
 _P_MIN = 0.01
 _DIFFERENCE_MAX = 0.02
 

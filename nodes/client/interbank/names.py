@@ -231,6 +231,11 @@ class Identity:
     name: str = ""
 
     @property
+    def is_console(self) -> bool:
+        """Whether this is the console: a client whose name is reserved, and which many people use at once."""
+        return self.name == "console" and self.kind is PeerKind.CLIENT
+
+    @property
     def path(self) -> str:
         """The path of the SPIFFE URI, without the leading slash."""
         kind = self.kind.name.lower()

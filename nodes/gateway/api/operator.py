@@ -3,6 +3,8 @@
 import time
 from collections.abc import Mapping
 
+from google.protobuf.field_mask_pb2 import FieldMask
+
 from interbank.names import is_user_name
 from interbank.v1 import bank_pb2, operator_pb2_grpc, payment_pb2
 from interbank.v1 import operator_pb2 as pb
@@ -25,12 +27,17 @@ from nodes.gateway.codec import keys_from_request, payment_id_from_request, paym
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.snapshots import SnapshotUnavailable
 from nodes.rpc.context import Context, current_caller
-from nodes.rpc.errors import FailedPrecondition, NotFound, Unavailable, invalid_fields
+from nodes.rpc.errors import FailedPrecondition, NotFound, PermissionDenied, Unavailable, invalid_fields
+from nodes.security.users import Role
 from nodes.telemetry.audit_log import AuditLog
 from nodes.telemetry.logs import describe
 from nodes.wire.codec import head_to_proto, hold_from_proto, key_from_proto, reference_to_proto
 
 _RETRY_AFTER_S = 1.0
+_CUSTOMER_FIELDS = FieldMask(
+    paths=["payment", "epoch", "kind", "reference", "payer_voted_at_us", "payee_voted_at_us", "initiator"]
+)
+_CUSTOMER_BANK_FIELDS = FieldMask(paths=["key", "state", "reason", "at_us", "held_at_us"])
 
 
 class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
@@ -43,16 +50,26 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
     async def TracePayment(self, request: pb.TracePaymentRequest, context: Context) -> pb.TracePaymentResponse:
         """Return the gateway's and the banks' records of a payment id, for each initiator who used it."""
         payment_id = payment_id_from_request(request.payment_id)
-        if not await self._engine.query(lambda state: _traces(state, payment_id)):
-            raise NotFound(f"no user has a payment {request.payment_id}")
+        principal = current_caller().principal
+        viewer = principal.user if principal and principal.role == Role.CUSTOMER else BY_OPERATOR
+        if not await self._engine.query(lambda state: _traces(state, payment_id, viewer)):
+            if viewer == BY_OPERATOR:
+                raise NotFound(f"no user has a payment {request.payment_id}")
+            if (
+                self._engine.coordinator.may_lack_records
+            ):  # A customer might conclude that it is safe to pay again.
+                raise Unavailable("the gateway's records may be incomplete", retry_after_s=_RETRY_AFTER_S)
+            raise NotFound(f"{viewer} has no payment {request.payment_id}")
         responses, errors = await fan_out(
             self._engine.sorted_connections(), lambda connection: connection.get_transactions(payment_id)
         )
         # Read again: a payment may have been decided while the banks were queried.
-        traces = await self._engine.query(lambda state: _traces(state, payment_id))
+        traces = await self._engine.query(lambda state: _traces(state, payment_id, viewer))
         for payer, trace in traces.items():
             trace.banks.extend(_bank_traces(responses, errors, payer))
-        return pb.TracePaymentResponse(traces=traces.values())
+        return pb.TracePaymentResponse(
+            traces=traces.values() if viewer == BY_OPERATOR else map(_for_customer, traces.values())
+        )
 
     async def SearchPayments(
         self, request: pb.SearchPaymentsRequest, context: Context
@@ -64,6 +81,8 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         self, request: pb.CreateSnapshotRequest, context: Context
     ) -> pb.CreateSnapshotResponse:
         """Take a consistent snapshot of all ledgers."""
+        if request.retain_state and current_caller().principal:  # It would displace that of a running backup.
+            raise PermissionDenied("retain_state needs the operator's certificate")
         try:
             snapshot = await self._engine.snapshots.take(retain_state=request.retain_state)
         except SnapshotUnavailable as error:
@@ -79,6 +98,22 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         """Return every bank's totals."""
         responses, errors = await fan_out(self._engine.sorted_connections(), lambda each: each.get_totals())
         return pb.CollectTotalsResponse(banks=responses.values(), unavailable_banks=errors.keys())
+
+    # -- what the console does by itself, once the interceptors have authorized and recorded it
+
+    async def AuthorizeOverview(
+        self, request: pb.AuthorizeOverviewRequest, context: Context
+    ) -> pb.AuthorizeOverviewResponse:
+        """Confirm that this replica still leads, because a successor may have ended the session."""
+        await self._engine.confirm_lease()
+        return pb.AuthorizeOverviewResponse()
+
+    async def AuthorizeChaos(
+        self, request: pb.AuthorizeChaosRequest, context: Context
+    ) -> pb.AuthorizeChaosResponse:
+        """Do the same as `AuthorizeOverview`, under another access rule."""
+        await self._engine.confirm_lease()
+        return pb.AuthorizeChaosResponse()
 
     # -- in-doubt transactions --------------------------------------------------
 
@@ -160,20 +195,27 @@ def _terms(bank: str, hold: Hold) -> tuple[object, ...]:
     return *banks, *amounts, hold.kind, hold.reference, hold.expires_at_us
 
 
-async def _traces(state: GatewayState, payment_id: bytes) -> dict[str, pb.PaymentTrace]:
-    """Return the gateway's part of the trace of each decided or in-flight payment with an id, by initiator."""
+async def _traces(state: GatewayState, payment_id: bytes, viewer: str) -> dict[str, pb.PaymentTrace]:
+    """Return the gateway's part of the trace of each decided or in-flight payment with an id, by initiator.
+
+    ``viewer`` is `BY_OPERATOR`, or the customer to whose payments the result is restricted.
+    """
     resolutions = {each.transaction: f"{each.actor}: {each.reason}" for each in await state.store.resolutions()}
     pending = [each for each in state.coordinator.in_flight.values() if each.payment.payment_id == payment_id]
     records: list[Decision | PendingPayment] = [*await state.store.decisions_of(payment_id), *pending]
     traces = {}
     for record in records:
         payment = record.payment
+        is_visible = record.is_visible_to(viewer) if isinstance(record, Decision) else viewer == payment.key[1]
+        if not is_visible and viewer != BY_OPERATOR:
+            continue
         if isinstance(record, Decision):
-            epoch, message = record.epoch, await describe_payment(state.store, record, BY_OPERATOR)
+            epoch, message = record.epoch, await describe_payment(state.store, record, viewer)
             window = state.windows.number_of(record.sequence)
         else:
-            epoch, message, window = state.coordinator.epoch, payment_to_proto(record, BY_OPERATOR), 0
-        message.ClearField("direction")  # The operator is not a party.
+            epoch, message, window = state.coordinator.epoch, payment_to_proto(record, viewer), 0
+        if viewer == BY_OPERATOR:
+            message.ClearField("direction")  # The operator is not a party.
         traces[payment.key[1]] = pb.PaymentTrace(
             payment=message,
             initiator=payment.key[1],
@@ -187,6 +229,17 @@ async def _traces(state: GatewayState, payment_id: bytes) -> dict[str, pb.Paymen
             window=window,
         )
     return traces
+
+
+def _for_customer(trace: pb.PaymentTrace) -> pb.PaymentTrace:
+    """Copy what a customer may see of a trace, so that a new field is private until it is listed here."""
+    shown = pb.PaymentTrace(resolution=trace.resolution and "by hand")
+    _CUSTOMER_FIELDS.MergeMessage(trace, shown)
+    for bank in trace.banks:
+        copy = shown.banks.add(bank=bank.bank, error=bank.error and "it does not respond")
+        for transaction in bank.transactions:
+            _CUSTOMER_BANK_FIELDS.MergeMessage(transaction, copy.transactions.add())
+    return shown
 
 
 def _bank_traces(

@@ -264,10 +264,12 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
 
     async def Login(self, request: pb.LoginRequest, context: Context) -> pb.LoginResponse:
         """Start a session, and change the password if the request has a new one."""
-        caller = current_caller()
-        result = await self._sessions.log_in(request.user, request.password, caller, request.new_password)
+        caller, host = current_caller(), peer_host(context)
+        result = await self._sessions.log_in(
+            request.user, request.password, caller, request.new_password, host=host
+        )
         action = "change-password" if request.new_password else "login"
-        self._audit.record(caller, action, user=result.user, session=result.token_id, host=peer_host(context))
+        self._audit.record(caller, action, user=result.user, session=result.token_id, host=host)
         failpoint("gateway.login.before-response")
         return pb.LoginResponse(
             token=result.token,
@@ -277,10 +279,15 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         )
 
     async def Logout(self, request: pb.LogoutRequest, context: Context) -> pb.LogoutResponse:
-        """End the session of this call, or all sessions of its user."""
+        """End the session of this call, another one of its user, or all of them."""
+        principal, ended = current_principal(), {}
+        if request.session_id:
+            if all(each.token_id != request.session_id for each in self._sessions.list_sessions(principal.user)):
+                raise NotFound(f"{principal.user} has no such session; it may have ended already")
+            principal, ended = principal._replace(token_id=request.session_id), {"ended": request.session_id}
         # Recorded first, because the sessions end even if the call is cancelled during the commit.
-        self._audit.record(current_caller(), "logout-everywhere" if request.everywhere else "logout")
-        await self._sessions.log_out(current_principal(), everywhere=request.everywhere)
+        self._audit.record(current_caller(), "logout-everywhere" if request.everywhere else "logout", **ended)
+        await self._sessions.log_out(principal, everywhere=request.everywhere)
         failpoint("gateway.logout.before-response")
         return pb.LogoutResponse()
 
@@ -295,6 +302,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
                     expires_at=timestamp_to_proto(int(session.expires_at * 1_000_000)),
                     certificate=session.certificate,
                     is_current=session.token_id == principal.token_id,
+                    id=session.token_id,
                 )
                 for session in self._sessions.list_sessions(principal.user)
             ],

@@ -48,7 +48,7 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
 
     async def CloseWindow(self, request: pb.CloseWindowRequest, context: Context) -> pb.CloseWindowResponse:
         """Close a window, unless it is closed."""
-        _validate(request)
+        _attribute_and_validate(request)
         caller = current_caller()
 
         async def close(state: GatewayState) -> tuple[Window, bool]:
@@ -68,7 +68,7 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
         Only the decision log says which are left, so calls may overlap or be interrupted, and a bank cannot keep
         a claim by voting that it is already settled.
         """
-        _validate(request)
+        _attribute_and_validate(request)
         try:
             validate_memo(request.reference)
         except ValueError as error:
@@ -108,7 +108,10 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
         return decided.decision.reason.name.lower().replace("_", " ")
 
 
-def _validate(request: pb.CloseWindowRequest | pb.SettleWindowRequest) -> None:
+def _attribute_and_validate(request: pb.CloseWindowRequest | pb.SettleWindowRequest) -> None:
+    """Make the user of a token the request's actor. Only the operator's certificate may declare one."""
+    if principal := current_caller().principal:
+        request.actor = principal.user
     if not request.number:
         raise invalid_fields(("number", "must be the number of a window"))
     if not is_user_name(request.actor):

@@ -20,10 +20,12 @@ import secrets
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from interbank.names import USER_NAME_RULE, fold_user, is_user_name
+from nodes.common.limits import source_of
 from nodes.common.platform import lower_thread_priority
 from nodes.core.records import PasswordOverride
 from nodes.gateway.auth.login_limiter import LoginLimiter
@@ -46,7 +48,7 @@ from nodes.storage.interface import Session, SessionChanges
 _Result = TypeVar("_Result")
 
 LOGINS_IN_FLIGHT_MAX = 64
-"""Running and queued logins. One certificate may have half of them."""
+"""Running and queued logins. One certificate may have half of them, and one address at the console an eighth."""
 SESSIONS_PER_USER_MAX = 1000
 """One more login ends the user's oldest session."""
 _NICE_INCREMENT = 5
@@ -92,6 +94,7 @@ class SessionManager:
         self._in_flight = ConcurrencyLimit(
             "logins", per_identity=LOGINS_IN_FLIGHT_MAX // 2, total=LOGINS_IN_FLIGHT_MAX
         )
+        self._console_in_flight = ConcurrencyLimit("logins", per_identity=LOGINS_IN_FLIGHT_MAX // 8)
         # One login runs at a time. Two would triple the 99th percentile of payment latency. Also, the rate limit
         # counts a running login as failed, and could reject another because of it.
         self._running = asyncio.Lock()
@@ -140,8 +143,10 @@ class SessionManager:
         """Return the seconds until a session expires, which are not positive if it has ended."""
         return self._deadlines.get(token_id, 0) - self._monotonic()
 
-    async def log_in(self, name: str, password: str, caller: Caller, new_password: str = "") -> LoginResult:
-        """Create a session that is bound to the certificate of ``caller``.
+    async def log_in(
+        self, name: str, password: str, caller: Caller, new_password: str = "", *, host: str = ""
+    ) -> LoginResult:
+        """Create a session that is bound to the certificate of ``caller``, whose IP address is ``host``.
 
         A ``new_password`` replaces the current one, and ends the user's other sessions. Raises `InvalidArgument`,
         `Unauthenticated`, or `ResourceExhausted` for the rate limit and for too many logins in flight.
@@ -152,13 +157,17 @@ class SessionManager:
         if not is_password(password):
             raise invalid_fields(("password", f"must be {PASSWORD_RULE}"))
         client = caller.identity.uri
-        self._limiter.check(name, client)
-        with self._in_flight.hold(client):
+        source = f"{client} {source_of(host)}"
+        self._limiter.check(name, source)
+        with (
+            self._in_flight.hold(client),
+            self._console_in_flight.hold(source) if caller.identity.is_console else nullcontext(),
+        ):
             async with self._running:
                 if new_password:
                     # Validate it first. Otherwise this error would confirm a guess without an audit log entry.
                     await self._validate_new_password(name, new_password)
-                user = await self._verify_password(name, password, client)
+                user = await self._verify_password(name, password, source)
                 new_hash = await self._hash_new_password(user, new_password) if new_password else ""
         # Nothing suspends from here until the commit is queued, so the user cannot change in between.
         if new_hash:
@@ -213,14 +222,14 @@ class SessionManager:
                 outdated.append(name)
         return outdated
 
-    async def _verify_password(self, name: str, password: str, client: str) -> User:
-        self._limiter.charge(name, client)
+    async def _verify_password(self, name: str, password: str, source: str) -> User:
+        self._limiter.charge(name, source)
         # The dummy hash is computed for existing users too, so that both cases take equally long.
         user, dummy = self._users.get(name), self._dummy_hash(name)
         is_correct = await self._offload(verify_password, password, user.password_hash if user else dummy)
         if user is None or not is_correct or self._users.get(name) != user:
             raise _wrong_password(name if name in self._users else "")
-        self._limiter.refund(name, client)
+        self._limiter.refund(name, source)
         return user
 
     def _dummy_hash(self, name: str) -> str:

@@ -7,6 +7,7 @@ stream the token is checked again for each message, and the certificate whenever
 A call may come through a proxy, which passes on its caller's certificate. Certificates are public, so that is
 believed only from Envoy and the HTTP API, for clients, and from another replica of this node, for anybody but the
 gateway. A replica must also present the fencing token of the lease, so that a node's key alone is not enough.
+The console forwards no certificate, only the address of its user, which counts for rate limits and the audit log.
 """
 
 import asyncio
@@ -27,6 +28,7 @@ from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, Peer, read_forwarded_p
 
 FENCING_TOKEN_KEY = "x-fencing-token"  # noqa: S105 - the name of metadata
 _PROXIES = PeerKind.PROXY, PeerKind.API
+_HOST_MAX = 64
 
 Authenticate = Callable[[str, str], Principal]
 """Takes a token and the thumbprint of the caller's certificate, and returns the user. Raises `RpcError`."""
@@ -48,7 +50,7 @@ class AuthenticationInterceptor(Interceptor):
     async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
         """Verify the certificate, and the bearer token if the method requires a session."""
         identity = self.verify_certificate(call)
-        rule = self._rules.get(call.method, DENY_ALL)
+        rule = self._rules.get(call.method, DENY_ALL).for_identity(identity)
         # A certificate that may not call the method is denied by the next interceptor, whatever its token.
         if rule.roles and identity.kind in rule.peers:
             token = _bearer_token(call.metadata)
@@ -91,10 +93,14 @@ class AuthenticationInterceptor(Interceptor):
         if call.proxy is None and (sender.kind in _PROXIES or sender == self._tls.identity):
             self._read_forwarded(call)
         if call.proxy is None:
+            if sender.is_console:
+                _read_forwarded_host(call)
             return sender
         identity = self._verify_peer(call, call.peer)
         if sender.kind in _PROXIES:
             is_allowed = identity.kind is PeerKind.CLIENT and self._tls.identity.kind is PeerKind.GATEWAY
+            # The console makes these calls directly, so a proxy's key need not reach them.
+            is_allowed &= self._rules.get(call.method, DENY_ALL).console is None
         else:
             token = str(dict(call.metadata).get(FENCING_TOKEN_KEY, "")).encode()
             if not token or not secrets.compare_digest(token, self.fencing_token.encode()):
@@ -110,8 +116,7 @@ class AuthenticationInterceptor(Interceptor):
                 call.peer, call.proxy = read_forwarded_peer(",".join(values)), call.peer
             except ValueError:
                 raise PermissionDenied(f"{FORWARDED_CERTIFICATE_KEY} must have exactly one Cert") from None
-            # The last address is the one that the proxy itself appended.
-            forwarded_host.set(str(dict(call.metadata).get(FORWARDED_FOR_KEY, "")).rpartition(",")[2].strip())
+            _read_forwarded_host(call)
 
     def _verify_peer(self, call: Call, peer: Peer) -> Identity:
         identity, cluster = peer.identity, self._tls.identity.cluster
@@ -138,9 +143,17 @@ class AuthenticationInterceptor(Interceptor):
             return True
         # A client's session outlasts a CA rotation, because its token is bound to the old certificate. That
         # certificate cannot start another session.
-        if identity.kind is PeerKind.CLIENT and self._rules.get(call.method, DENY_ALL).roles:
+        if (
+            identity.kind is PeerKind.CLIENT
+            and self._rules.get(call.method, DENY_ALL).for_identity(identity).roles
+        ):
             return True
         return peer.is_signed_by_any(self._tls.ca_pem)
+
+
+def _read_forwarded_host(call: Call) -> None:
+    # The last address is the one that the proxy itself appended.
+    forwarded_host.set(str(dict(call.metadata).get(FORWARDED_FOR_KEY, "")).rpartition(",")[2].strip()[:_HOST_MAX])
 
 
 def _bearer_token(metadata: Metadata) -> str:

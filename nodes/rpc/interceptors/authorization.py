@@ -2,9 +2,11 @@
 
 A rule names the kinds of certificate that may call a method and, if the method requires a session, the roles of
 the user. A call is denied unless a rule allows it, and a server that has a method without a rule does not start.
+
+Some methods for operators have a second rule, under which the console calls them with the token of its user.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 from google.protobuf import descriptor_pool
@@ -12,7 +14,7 @@ from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
 
 from interbank.models import describe_role
-from interbank.names import PeerKind
+from interbank.names import Identity, PeerKind
 from interbank.v1 import access_pb2
 from nodes.common.errors import ConfigError
 from nodes.rpc.errors import PermissionDenied
@@ -26,6 +28,16 @@ class AccessRule(NamedTuple):
 
     peers: frozenset[PeerKind]
     roles: frozenset[int]
+    console: "AccessRule | None" = None
+
+    @property
+    def is_read_only(self) -> bool:
+        """Whether a console rule's method changes nothing, which is so exactly if an auditor may call it."""
+        return access_pb2.ROLE_AUDITOR in self.roles
+
+    def for_identity(self, identity: Identity) -> "AccessRule":
+        """Return the rule that applies to a certificate."""
+        return self.console if self.console and identity.is_console else self
 
 
 DENY_ALL = AccessRule(frozenset(), frozenset())
@@ -33,15 +45,25 @@ _ANY_CERTIFICATE = AccessRule(frozenset(PeerKind), frozenset())
 
 
 class AuthorizationInterceptor(Interceptor):
-    """Denies the calls that ``rules``, keyed by ``/package.Service/Method``, do not allow."""
+    """Denies the calls that ``rules``, keyed by ``/package.Service/Method``, do not allow.
 
-    def __init__(self, rules: Mapping[str, AccessRule]) -> None:
+    ``on_console_call`` is called before each call that a console rule allows to a user, with that rule.
+    It may raise `RpcError`.
+    """
+
+    def __init__(
+        self,
+        rules: Mapping[str, AccessRule],
+        on_console_call: Callable[[Call, AccessRule], None] = lambda _call, _rule: None,
+    ) -> None:
         super().__init__()
         self._rules = rules
+        self._on_console_call = on_console_call
 
     async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
         """Check the method's rule. Once is enough for a stream, because a change of role ends the session."""
-        rule, caller = self._rules.get(call.method, DENY_ALL), call.authenticated_caller
+        declared, caller = self._rules.get(call.method, DENY_ALL), call.authenticated_caller
+        rule = declared.for_identity(caller.identity)
         if caller.identity.kind not in rule.peers:
             raise PermissionDenied(f"the certificate of {caller.identity.path} may not call {_name(call)}")
         if rule.roles:
@@ -52,6 +74,8 @@ class AuthorizationInterceptor(Interceptor):
                 raise PermissionDenied(
                     f"{_name(call)} needs the role {allowed}; {user} has the role {describe_role(role)}"
                 )
+            if rule is declared.console:
+                self._on_console_call(call, rule)
         return await proceed(call)
 
 
@@ -69,11 +93,14 @@ def _access_rule(method: MethodDescriptor) -> AccessRule:
     if service in _STANDARD_SERVICES:
         return _ANY_CERTIFICATE  # their .proto files belong to gRPC, and cannot carry a rule
     declared = method.GetOptions().Extensions[access_pb2.access]
-    if not declared.peers:
+    console = None
+    if declared.HasField("console"):
+        console = AccessRule(frozenset({PeerKind.CLIENT}), frozenset(declared.console.roles))
+    elif not declared.peers:
         raise ConfigError(
             f"/{service}/{method.name} has no access rule: declare who may call it in its .proto file"
         )
-    return AccessRule(frozenset(map(PeerKind, declared.peers)), frozenset(declared.roles))
+    return AccessRule(frozenset(map(PeerKind, declared.peers)), frozenset(declared.roles), console)
 
 
 def _name(call: Call) -> str:

@@ -4,6 +4,8 @@ A call over a limit is rejected at once with RESOURCE_EXHAUSTED and RetryInfo; n
 between identities, and nodes and operators have none, so clients cannot use up what health checks and two-phase
 commit need. Limits follow the identity and not the certificate, because a client keeps its old certificates after
 a renewal, and can derive a second one from each: an ECDSA signature (r, s) is equally valid as (r, -s).
+
+Strangers share the console's identity, so its limits apply to each user, and before a login to each address.
 """
 
 import time
@@ -18,7 +20,8 @@ from typing import NamedTuple
 from google.protobuf.message import Message
 
 from interbank.names import PeerKind
-from nodes.common.limits import LeakyBuckets
+from nodes.common.limits import LeakyBuckets, source_of
+from nodes.rpc.context import peer_host
 from nodes.rpc.errors import RETRY_AFTER_S, ResourceExhausted
 from nodes.rpc.health_service import WATCH_METHOD
 from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
@@ -67,32 +70,39 @@ class LimitsInterceptor(Interceptor):
 
     async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
         """Admit a client's call if it is within both limits."""
-        identity = call.authenticated_caller.identity
+        caller = call.authenticated_caller
+        identity = caller.identity
         if identity.kind is not PeerKind.CLIENT or call.method in self._exempt_methods:
             return await proceed(call)
-        client = identity.path
+        client = key = identity.path
+        if identity.is_console:
+            key += (
+                f" for {caller.principal.user}"
+                if caller.principal
+                else f" at {source_of(peer_host(call.context))}"
+            )
         try:
-            self._concurrency.acquire(client)
+            self._concurrency.acquire(key)
         except ResourceExhausted:
             self.rejections[client, "max_concurrent_calls"] += 1
             raise
         try:
             if self._rate:
-                if error := self._charge(client, 1).error:
+                if error := self._charge(client, key, 1).error:
                     raise error
-                _admit.set(partial(self._charge, client))
+                _admit.set(partial(self._charge, client, key))
             return await proceed(call)
         finally:
-            self._concurrency.release(client)
+            self._concurrency.release(key)
 
-    def _charge(self, client: str, count: int) -> Admission:
-        """Admit as many of ``count`` requests as fit into the client's bucket."""
-        admitted = min(count, int(self._rate - self._buckets.add(client, 0)))
-        level = self._buckets.add(client, admitted)
+    def _charge(self, client: str, key: str, count: int) -> Admission:
+        """Admit as many of ``count`` requests as fit into the bucket of ``key``."""
+        admitted = min(count, int(self._rate - self._buckets.add(key, 0)))
+        level = self._buckets.add(key, admitted)
         if admitted == count:
             return Admission(count)
         self.rejections[client, "rate_limit"] += count - admitted
-        message = f"{client} exceeds its rate limit of {self._rate} requests per second; retry later"
+        message = f"{key} exceeds its rate limit of {self._rate} requests per second; retry later"
         # Until the rejected requests fit, or as many of them as ever can.
         excess = level + min(count - admitted, self._rate) - self._rate
         return Admission(admitted, ResourceExhausted(message, retry_after_s=excess / self._rate))

@@ -96,8 +96,8 @@ _LOG = event_log(_Discard())
 CLUSTER = "payments.test"
 OPENING_BALANCES = {"alice": 10**15, "bob": 10**15}
 BANKS = ("HDFC", "ICICI")
-AUDITOR = "eve"
-_ROLES = {**dict.fromkeys(OPENING_BALANCES, Role.CUSTOMER), AUDITOR: Role.AUDITOR}
+AUDITOR, OPERATOR_USER = "eve", "dave"
+_ROLES = {**dict.fromkeys(OPENING_BALANCES, Role.CUSTOMER), AUDITOR: Role.AUDITOR, OPERATOR_USER: Role.OPERATOR}
 _PASSWORD_HASH = hash_password("alice123")
 _COMMON_SERVICES = ["interbank.v1.AuditService", "interbank.v1.NodeService", "grpc.health.v1.Health"]
 SERVICES = {
@@ -539,5 +539,6 @@ def _short_name(name: str) -> str:
 OPERATOR = Identity(CLUSTER, PeerKind.OPERATOR)
 GATEWAY = Identity(CLUSTER, PeerKind.GATEWAY)
 API = Identity(CLUSTER, PeerKind.API)
+CONSOLE = Identity(CLUSTER, PeerKind.CLIENT, "console")
 SHELL = Identity(CLUSTER, PeerKind.CLIENT, "shell")
 HDFC = Identity(CLUSTER, PeerKind.BANK, "HDFC")

@@ -47,9 +47,11 @@ from tests.integration.fuzz import history
 from tests.integration.fuzz.cluster import (
     API,
     AUDITOR,
+    CONSOLE,
     GATEWAY,
     HDFC,
     OPERATOR,
+    OPERATOR_USER,
     SERVICES,
     SHELL,
     CallResult,
@@ -112,6 +114,7 @@ class RpcTarget:
         cluster = await self._current_cluster()
         # Chosen by the bytes, since these alone must reproduce a finding.
         user = AUDITOR if self._rpc in _FOR_AUDITORS and crc32(content) % 3 == 0 else "alice"
+        user = OPERATOR_USER if self._peer == CONSOLE else user
         before = cluster.changes()
         try:
             call = await self._send(cluster, content, user)
@@ -386,6 +389,10 @@ def all_targets() -> list[Target]:
         RpcTarget("RegistryService/GetDecisions", HDFC, _inquire),
         RpcTarget("OperatorService/TracePayment", OPERATOR, _trace_payment),
         RpcTarget("OperatorService/SearchPayments", OPERATOR, _search_payments),
+        RpcTarget("OperatorService/AuthorizeOverview", CONSOLE, lambda _: operator_pb2.AuthorizeOverviewRequest()),
+        RpcTarget(
+            "OperatorService/AuthorizeChaos", CONSOLE, lambda _: operator_pb2.AuthorizeChaosRequest(action="kill")
+        ),
         RpcTarget("OperatorService/CollectTotals", OPERATOR, lambda _: operator_pb2.CollectTotalsRequest()),
         RpcTarget(
             "OperatorService/CreateSnapshot",

@@ -8,6 +8,7 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.context import Caller, Principal
 from nodes.storage.interface import GatewayChanges
 
+OPERATOR = Caller(Identity("payments.test", PeerKind.OPERATOR), "thumbprint", None)
 ALICE = Caller(
     Identity("payments.test", PeerKind.CLIENT, "shell"), "thumbprint", Principal("alice", 1, "session-1")
 )

@@ -85,23 +85,52 @@ class AccessRule(google.protobuf.message.Message):
 
     PEERS_FIELD_NUMBER: builtins.int
     ROLES_FIELD_NUMBER: builtins.int
+    CONSOLE_FIELD_NUMBER: builtins.int
     @property
     def peers(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___PeerKind.ValueType]:
-        """The kinds of peer that may call. Never empty."""
+        """The kinds of peer that may call. Empty only if `console` is present."""
 
     @property
     def roles(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___Role.ValueType]:
         """The roles that may call. If empty, the certificate is sufficient and no token is required."""
+
+    @property
+    def console(self) -> Global___ConsoleRule:
+        """If present, the console (client/console) may call as well, under this rule instead of the above."""
 
     def __init__(
         self,
         *,
         peers: collections.abc.Iterable[Global___PeerKind.ValueType] | None = ...,
         roles: collections.abc.Iterable[Global___Role.ValueType] | None = ...,
+        console: Global___ConsoleRule | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["peers", b"peers", "roles", b"roles"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["console", b"console"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["console", b"console", "peers", b"peers", "roles", b"roles"]) -> None: ...
 
 Global___AccessRule: typing_extensions.TypeAlias = AccessRule
+
+@typing.final
+class ConsoleRule(google.protobuf.message.Message):
+    """What the console needs for an RPC that other clients may not call."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ROLES_FIELD_NUMBER: builtins.int
+    @property
+    def roles(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___Role.ValueType]:
+        """The roles that may call. The gateway writes the call to its audit log, with the user's name.
+        If empty, no token is required.
+        """
+
+    def __init__(
+        self,
+        *,
+        roles: collections.abc.Iterable[Global___Role.ValueType] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["roles", b"roles"]) -> None: ...
+
+Global___ConsoleRule: typing_extensions.TypeAlias = ConsoleRule
 
 ACCESS_FIELD_NUMBER: builtins.int
 SENSITIVE_FIELD_NUMBER: builtins.int

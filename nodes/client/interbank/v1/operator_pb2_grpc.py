@@ -141,6 +141,16 @@ class OperatorServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_operator__pb2.CollectTotalsRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_operator__pb2.CollectTotalsResponse.FromString,
                 _registered_method=True)
+        self.AuthorizeOverview = channel.unary_unary(
+                '/interbank.v1.OperatorService/AuthorizeOverview',
+                request_serializer=interbank_dot_v1_dot_operator__pb2.AuthorizeOverviewRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_operator__pb2.AuthorizeOverviewResponse.FromString,
+                _registered_method=True)
+        self.AuthorizeChaos = channel.unary_unary(
+                '/interbank.v1.OperatorService/AuthorizeChaos',
+                request_serializer=interbank_dot_v1_dot_operator__pb2.AuthorizeChaosRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_operator__pb2.AuthorizeChaosResponse.FromString,
+                _registered_method=True)
 
 
 class OperatorServiceServicer(object):
@@ -148,7 +158,8 @@ class OperatorServiceServicer(object):
     """
 
     def TracePayment(self, request, context):
-        """Returns all records of a payment id, from the gateway and from the banks.
+        """Returns all records of a payment id, from the gateway and from the banks. A customer gets
+        only the payments of their own history, without operators' notes and the banks' accounts.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -193,6 +204,20 @@ class OperatorServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AuthorizeOverview(self, request, context):
+        """Succeeds if the user may see the nodes' status, which the console collects once for all viewers.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AuthorizeChaos(self, request, context):
+        """Succeeds if the user may break a demo cluster. The console then has the supervisor do so.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_OperatorServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -225,6 +250,16 @@ def add_OperatorServiceServicer_to_server(servicer, server):
                     servicer.CollectTotals,
                     request_deserializer=interbank_dot_v1_dot_operator__pb2.CollectTotalsRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_operator__pb2.CollectTotalsResponse.SerializeToString,
+            ),
+            'AuthorizeOverview': grpc.unary_unary_rpc_method_handler(
+                    servicer.AuthorizeOverview,
+                    request_deserializer=interbank_dot_v1_dot_operator__pb2.AuthorizeOverviewRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_operator__pb2.AuthorizeOverviewResponse.SerializeToString,
+            ),
+            'AuthorizeChaos': grpc.unary_unary_rpc_method_handler(
+                    servicer.AuthorizeChaos,
+                    request_deserializer=interbank_dot_v1_dot_operator__pb2.AuthorizeChaosRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_operator__pb2.AuthorizeChaosResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -390,6 +425,60 @@ class OperatorService(object):
             '/interbank.v1.OperatorService/CollectTotals',
             interbank_dot_v1_dot_operator__pb2.CollectTotalsRequest.SerializeToString,
             interbank_dot_v1_dot_operator__pb2.CollectTotalsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AuthorizeOverview(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.OperatorService/AuthorizeOverview',
+            interbank_dot_v1_dot_operator__pb2.AuthorizeOverviewRequest.SerializeToString,
+            interbank_dot_v1_dot_operator__pb2.AuthorizeOverviewResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AuthorizeChaos(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.OperatorService/AuthorizeChaos',
+            interbank_dot_v1_dot_operator__pb2.AuthorizeChaosRequest.SerializeToString,
+            interbank_dot_v1_dot_operator__pb2.AuthorizeChaosResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -340,14 +340,18 @@ class LogoutRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     EVERYWHERE_FIELD_NUMBER: builtins.int
+    SESSION_ID_FIELD_NUMBER: builtins.int
     everywhere: builtins.bool
     """End all sessions of the user, not only this one."""
+    session_id: builtins.str
+    """End the user's session with this id instead of the calling one. Fails with NOT_FOUND if there is none."""
     def __init__(
         self,
         *,
         everywhere: builtins.bool = ...,
+        session_id: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["everywhere", b"everywhere"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["everywhere", b"everywhere", "session_id", b"session_id"]) -> None: ...
 
 Global___LogoutRequest: typing_extensions.TypeAlias = LogoutRequest
 
@@ -402,10 +406,13 @@ class Session(google.protobuf.message.Message):
     EXPIRES_AT_FIELD_NUMBER: builtins.int
     CERTIFICATE_FIELD_NUMBER: builtins.int
     IS_CURRENT_FIELD_NUMBER: builtins.int
+    ID_FIELD_NUMBER: builtins.int
     certificate: builtins.str
     """The identity of the certificate that the session is bound to, such as client/shell."""
     is_current: builtins.bool
     """Whether this is the session of the call's own token."""
+    id: builtins.str
+    """Names the session in LogoutRequest and in the audit log. It is not a credential."""
     @property
     def created_at(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
     @property
@@ -417,9 +424,10 @@ class Session(google.protobuf.message.Message):
         expires_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         certificate: builtins.str = ...,
         is_current: builtins.bool = ...,
+        id: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["created_at", b"created_at", "expires_at", b"expires_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["certificate", b"certificate", "created_at", b"created_at", "expires_at", b"expires_at", "is_current", b"is_current"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["certificate", b"certificate", "created_at", b"created_at", "expires_at", b"expires_at", "id", b"id", "is_current", b"is_current"]) -> None: ...
 
 Global___Session: typing_extensions.TypeAlias = Session
 

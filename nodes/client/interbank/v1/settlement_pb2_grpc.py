@@ -27,6 +27,7 @@ if _version_not_supported:
 
 class SettlementServiceStub(object):
     """Served by the gateway. A window that does not exist yet is NOT_FOUND.
+    In a call with a token, `actor` is ignored, and the token's user is recorded.
     """
 
     def __init__(self, channel):
@@ -59,6 +60,7 @@ class SettlementServiceStub(object):
 
 class SettlementServiceServicer(object):
     """Served by the gateway. A window that does not exist yet is NOT_FOUND.
+    In a call with a token, `actor` is ignored, and the token's user is recorded.
     """
 
     def ListWindows(self, request, context):
@@ -124,6 +126,7 @@ def add_SettlementServiceServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class SettlementService(object):
     """Served by the gateway. A window that does not exist yet is NOT_FOUND.
+    In a call with a token, `actor` is ignored, and the token's user is recorded.
     """
 
     @staticmethod

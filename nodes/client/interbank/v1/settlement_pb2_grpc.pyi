@@ -92,7 +92,9 @@ _SettlementServiceSettleWindowType = typing_extensions.TypeVar(
 )
 
 class SettlementServiceStub(typing.Generic[_SettlementServiceListWindowsType, _SettlementServiceGetWindowType, _SettlementServiceCloseWindowType, _SettlementServiceSettleWindowType]):
-    """Served by the gateway. A window that does not exist yet is NOT_FOUND."""
+    """Served by the gateway. A window that does not exist yet is NOT_FOUND.
+    In a call with a token, `actor` is ignored, and the token's user is recorded.
+    """
 
     @typing.overload
     def __init__(self: SettlementServiceStub[
@@ -170,7 +172,9 @@ SettlementServiceAsyncStub: typing_extensions.TypeAlias = SettlementServiceStub[
 ]
 
 class SettlementServiceServicer(metaclass=abc.ABCMeta):
-    """Served by the gateway. A window that does not exist yet is NOT_FOUND."""
+    """Served by the gateway. A window that does not exist yet is NOT_FOUND.
+    In a call with a token, `actor` is ignored, and the token's user is recorded.
+    """
 
     @abc.abstractmethod
     def ListWindows(

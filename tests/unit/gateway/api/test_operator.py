@@ -17,7 +17,7 @@ from nodes.rpc.context import set_caller
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from nodes.wire.codec import key_to_proto, votes_to_proto
 from tests.support.timing import run_ready_tasks
-from tests.unit.gateway.support import ALICE, settle
+from tests.unit.gateway.support import ALICE, OPERATOR, settle
 
 PAYMENT = Payment(bytes(range(16)), "alice", "HDFC", "bob", "SBI", 5, "INR", "")
 ACCOUNTS = {"HDFC": ("alice", "@SBI/INR"), "SBI": ("@HDFC/INR", "bob")}
@@ -27,6 +27,7 @@ FUTURE_EPOCH = 9
 
 @pytest.fixture
 def service(gateway):
+    set_caller(OPERATOR)
     return OperatorService(gateway.engine, gateway.audit)
 
 

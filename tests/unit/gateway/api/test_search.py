@@ -8,6 +8,8 @@ from nodes.core.settlement import Window
 from nodes.core.validation import format_payment_id
 from nodes.gateway.api import search
 from nodes.gateway.api.operator import OperatorService
+from nodes.rpc.context import set_caller
+from tests.unit.gateway.support import OPERATOR
 
 LOG = [
     ("alice", "HDFC", "bob", "SBI", Reason.INSUFFICIENT_FUNDS),
@@ -75,6 +77,7 @@ async def test_one_call_reads_a_bounded_part_of_the_log(service, user):
 
 
 async def test_a_trace_names_the_settlement_window(service):
+    set_caller(OPERATOR)
     for sequence, window in ((2, 1), (3, 2)):
         request = pb.TracePaymentRequest(payment_id=format_payment_id(bytes([sequence] * 16)))
         assert (await service.TracePayment(request, None)).traces[0].window == window

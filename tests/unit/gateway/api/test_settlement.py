@@ -27,7 +27,7 @@ SETTLE = pb.SettleWindowRequest(number=1, actor="priya", reference="RTGS 1")
 
 @pytest.fixture(autouse=True)
 def _caller(monkeypatch):
-    monkeypatch.setattr("nodes.gateway.api.settlement.current_caller", Mock())
+    monkeypatch.setattr("nodes.gateway.api.settlement.current_caller", Mock(return_value=Mock(principal=None)))
 
 
 @pytest.mark.parametrize(

@@ -2,10 +2,11 @@
 
 import pytest
 
-from nodes.gateway.auth.login_limiter import PER_CERTIFICATE, PER_USER, PER_USER_AND_CERTIFICATE, LoginLimiter
+from nodes.common.limits import source_of
+from nodes.gateway.auth.login_limiter import PER_SOURCE, PER_USER, PER_USER_AND_SOURCE, LoginLimiter
 from nodes.rpc.errors import ResourceExhausted
 
-BURST = PER_USER_AND_CERTIFICATE.burst
+BURST = PER_USER_AND_SOURCE.burst
 
 
 @pytest.fixture
@@ -30,7 +31,7 @@ def test_a_guesser_is_stopped_without_locking_the_user_out(limiter):
 
 
 def test_password_spraying_is_stopped_without_locking_the_users_out(limiter):
-    assert count_allowed(limiter, [(f"user-{number}", "thief") for number in range(100)]) == PER_CERTIFICATE.burst
+    assert count_allowed(limiter, [(f"user-{number}", "thief") for number in range(100)]) == PER_SOURCE.burst
     limiter.check("user-0", "shell")
 
 
@@ -39,6 +40,18 @@ def test_many_certificates_guessing_at_one_user_are_stopped(limiter, clock):
     limiter.check("bob", "thief-1")
     clock.now_s += PER_USER.interval_s
     limiter.check("alice", "shell")
+
+
+def test_guessers_at_many_sources_do_not_keep_a_user_from_a_source_that_was_used_before(limiter):
+    limiter.charge("alice", "home")
+    limiter.refund("alice", "home")
+    count_allowed(limiter, [("alice", f"thief-{number}") for number in range(100)])
+    assert count_allowed(limiter, [("alice", "home")] * 100) == BURST
+
+
+def test_the_addresses_of_one_site_are_one_source():
+    assert source_of("2001:db8:1:2::1") == source_of("2001:db8:1:ff::9") != source_of("2001:db8:2::1")
+    assert source_of("::ffff:192.0.2.1") == source_of("192.0.2.1") != source_of("::ffff:192.0.2.2")
 
 
 def test_correct_passwords_neither_count_nor_make_up_for_wrong_ones(limiter):
@@ -61,12 +74,12 @@ def test_the_error_says_when_one_more_attempt_is_allowed(limiter, clock):
 
 def test_a_rejected_attempt_is_not_counted(limiter, clock):
     count_allowed(limiter, [("alice", "shell")] * 1000)
-    clock.now_s += PER_USER_AND_CERTIFICATE.interval_s * BURST + 1
+    clock.now_s += PER_USER_AND_SOURCE.interval_s * BURST + 1
     assert count_allowed(limiter, [("alice", "shell")] * 1000) == BURST
 
 
 def test_a_certificate_cannot_evict_its_own_bucket(limiter, clock):
     count_allowed(limiter, [("alice", "thief")] * 100)
     count_allowed(limiter, [(f"user-{number}", "thief") for number in range(11_000)])
-    clock.now_s += 2 * PER_CERTIFICATE.interval_s
+    clock.now_s += 2 * PER_SOURCE.interval_s
     assert count_allowed(limiter, [("alice", "thief")]) == 0

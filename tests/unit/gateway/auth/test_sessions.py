@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from interbank.names import Identity, PeerKind
 from nodes.gateway.auth import sessions as module
-from nodes.gateway.auth.login_limiter import PER_USER_AND_CERTIFICATE
+from nodes.gateway.auth.login_limiter import PER_USER_AND_SOURCE
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.rpc.context import Caller
 from nodes.rpc.errors import ResourceExhausted, RpcError, Unauthenticated
@@ -231,7 +231,7 @@ async def test_a_password_of_128_characters_is_checked(sessions: SessionManager)
 
 
 async def test_concurrent_correct_passwords_do_not_count_as_wrong(sessions: SessionManager) -> None:
-    count = PER_USER_AND_CERTIFICATE.burst * 3
+    count = PER_USER_AND_SOURCE.burst * 3
     result = await asyncio.gather(*(sessions.log_in("alice", "alice123", caller()) for _ in range(count)))
     assert len({each.token for each in result}) == count
 
@@ -257,7 +257,7 @@ async def test_a_rate_limited_login_is_rejected_without_queuing(
     sessions: SessionManager, hashing: SlowHashing
 ) -> None:
     hashing.go.set()
-    for _ in range(PER_USER_AND_CERTIFICATE.burst):
+    for _ in range(PER_USER_AND_SOURCE.burst):
         await login_error(sessions, "alice", "guess")
     hashing.go.clear()
     other = asyncio.create_task(sessions.log_in("eve", "right", caller(OTHER)))
@@ -276,7 +276,7 @@ async def test_a_login_rejected_for_load_does_not_count_as_wrong(
     ]
     assert await asyncio.to_thread(hashing.entered.acquire, timeout=10)
     busy = "this node has too many logins in flight; retry later"
-    for _ in range(PER_USER_AND_CERTIFICATE.burst * 2):
+    for _ in range(PER_USER_AND_SOURCE.burst * 2):
         assert (await login_error(sessions, "alice", "right")).message == busy
     hashing.go.set()
     await asyncio.gather(*tasks, return_exceptions=True)

@@ -9,7 +9,7 @@ from google.rpc.status_pb2 import Status
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from interbank.names import Identity, PeerKind
-from nodes.rpc.context import Caller
+from nodes.rpc.context import Caller, Principal
 from nodes.rpc.errors import ResourceExhausted
 from nodes.rpc.interceptors.limits import ConcurrencyLimit, Limits, LimitsInterceptor, admit_items
 from tests.support.credentials import CLUSTER
@@ -48,11 +48,11 @@ async def test_nodes_and_operators_have_no_limits(tmp_path, kind, name):
         await asyncio.gather(*(watch.read() for watch in watches))
 
 
-async def admit(interceptor, name="shell", method="Pay", items=0):
+async def admit(interceptor, name="shell", method="Pay", items=0, principal=None):
     async def proceed(_):
         return admit_items(items)
 
-    caller = Caller(Identity(CLUSTER, PeerKind.CLIENT, name), "", None)
+    caller = Caller(Identity(CLUSTER, PeerKind.CLIENT, name), "", principal)
     return await interceptor.intercept(SimpleNamespace(authenticated_caller=caller, method=method), proceed)
 
 
@@ -63,6 +63,14 @@ async def test_a_batch_is_admitted_only_as_far_as_the_rate_limit_allows(clock):
     assert interceptor.rejections == {("client/shell", "rate_limit"): 991}
     clock.now_s += error.retry_after_s
     assert await admit(interceptor, items=9) == (9, None)
+
+
+async def test_each_user_of_the_console_has_a_quota_of_their_own(clock):
+    interceptor = LimitsInterceptor(Limits(rate_limit=1), clock)
+    await admit(interceptor, "console", principal=Principal("bob", 1, "first"))
+    with pytest.raises(ResourceExhausted):
+        await admit(interceptor, "console", principal=Principal("bob", 1, "second"))
+    await admit(interceptor, "console", principal=Principal("alice", 1, "third"))
 
 
 async def test_an_exempt_method_is_served_when_the_quota_is_used_up(clock):
