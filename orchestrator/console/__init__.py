@@ -1,5 +1,5 @@
 """The web console: pages rendered by the server, kept current by server-sent events and htmx.
 
-Users log in at the gateway with the console's certificate, and a customer's calls carry only that session.
-The screens for operators and auditors call with the operator's certificate, after `sessions` has checked the role.
+The console has no power of its own. Its certificate reads the nodes' status. Every other call carries the token of
+the person who is logged in, and the gateway authorizes it by that person's role.
 """

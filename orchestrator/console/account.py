@@ -6,17 +6,14 @@ Sending a form again therefore never pays twice.
 
 import asyncio
 import shlex
-import ssl
-from contextlib import suppress
 from datetime import datetime
 from typing import Annotated, Any, Literal
 from zoneinfo import ZoneInfo
 
-import httpx
 from fastapi import APIRouter, Form, Query, Request, Response
 from pydantic import BaseModel
 
-from interbank import ClientError, InvalidArgument, Unauthenticated, Unavailable
+from interbank import ClientError, InvalidArgument, PermissionDenied, Unauthenticated, Unavailable
 from interbank.camt053 import Version, statements_to_camt053
 from interbank.connection import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S
 from interbank.feed import STATEMENT_TIMEOUT_S, statements_from_proto, statements_to_csv
@@ -30,12 +27,11 @@ from interbank.models import (
     new_payment_id,
     parse_key,
 )
-from interbank.names import Identity, PeerKind
 from interbank.v1 import feed_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.web.problems import to_problem
 from orchestrator.console.pages import live, page, render
-from orchestrator.console.sessions import AnyUser, Customer, CustomerOrAuditor, Session
+from orchestrator.console.sessions import CurrentSession, Session
 from orchestrator.console.state import Console, CurrentConsole
 
 router = APIRouter(prefix="/account")
@@ -43,7 +39,7 @@ router = APIRouter(prefix="/account")
 
 @router.get("")
 async def account(
-    request: Request, console: CurrentConsole, session: CustomerOrAuditor, user: str = "", after: str = ""
+    request: Request, console: CurrentConsole, session: CurrentSession, user: str = "", after: str = ""
 ) -> Response:
     """Show balances, the form to pay, and the page of the history that follows the token ``after``."""
     if session.role == "auditor" and not user:
@@ -53,13 +49,15 @@ async def account(
 
 
 @router.get("/live")
-async def account_live(request: Request, console: CurrentConsole, session: Customer, after: str = "") -> Response:
-    """Keep balances and history current. Not for auditors, each of whose reads goes into the audit log."""
+async def account_live(
+    request: Request, console: CurrentConsole, session: CurrentSession, after: str = ""
+) -> Response:
+    """Keep the user's own balances and history current. Each read of an auditor would go into the audit log."""
 
     async def fragment() -> str:
         return render(request, "account_activity.html.j2", **await _read_activity(console, session, "", after))
 
-    return live(request, fragment)
+    return await live(request, fragment)
 
 
 async def _read_activity(console: Console, session: Session, user: str, after: str) -> dict[str, Any]:
@@ -95,12 +93,12 @@ class _Order(BaseModel):
 
 @router.post("/transactions")
 async def transact(
-    request: Request, console: CurrentConsole, session: Customer, order: Annotated[_Order, Form()]
+    request: Request, console: CurrentConsole, session: CurrentSession, order: Annotated[_Order, Form()]
 ) -> Response:
     """Make one attempt. A receipt replaces the form; any other answer replaces only its message and its id."""
     try:
         result, line = await _send(console, session, order)
-    except Unauthenticated:
+    except (Unauthenticated, PermissionDenied):
         raise
     except ClientError as error:
         problem = to_problem(error)
@@ -140,7 +138,7 @@ async def _send(console: Console, session: Session, order: _Order) -> tuple[Paym
 
 @router.get("/payments/{payment_id}/actions")
 async def payment_actions(
-    request: Request, console: CurrentConsole, session: AnyUser, payment_id: str, of: str = ""
+    request: Request, console: CurrentConsole, session: CurrentSession, payment_id: str, of: str = ""
 ) -> Response:
     """Show a part of a payment's page: what its payee can do, and the customer's webhooks. ``of`` is its payer."""
     if session.role != "customer":
@@ -152,7 +150,7 @@ async def payment_actions(
     return page(request, "account_actions.html.j2", payment=payment, payment_id=new_payment_id())
 
 
-# -- statements and webhooks ----------------------------------------------------
+# -- statements -----------------------------------------------------------------
 
 
 class _Period(BaseModel):
@@ -167,7 +165,7 @@ class _Period(BaseModel):
 
 @router.get("/statement")
 async def statement(
-    request: Request, console: CurrentConsole, session: CustomerOrAuditor, period: Annotated[_Period, Query()]
+    request: Request, console: CurrentConsole, session: CurrentSession, period: Annotated[_Period, Query()]
 ) -> Response:
     """Show or download a statement for each account."""
     today = datetime.now(ZoneInfo(console.config.time_zone)).date()
@@ -187,33 +185,3 @@ async def statement(
         document = await asyncio.to_thread(statements_to_camt053, statements, period.version)
         return Response(document, headers=headers, media_type="application/xml")
     return Response(await asyncio.to_thread(statements_to_csv, statements), headers=headers, media_type="text/csv")
-
-
-@router.get("/webhooks")
-async def webhooks(request: Request, _: Customer) -> Response:
-    """Show the page that loads `webhook_attempts`."""
-    return page(request, "account_webhooks.html.j2", user="")
-
-
-@router.get("/webhooks/attempts")
-async def webhook_attempts(
-    request: Request, console: CurrentConsole, session: Customer, payment_id: str = ""
-) -> Response:
-    """Show the newest attempts to deliver the user's events, or those of one payment, from the HTTP API."""
-    attempts = None
-    if api := console.config.api:
-        tls = console.server.tls
-        context = ssl.create_default_context(cadata=tls.ca_pem.decode())
-        context.load_cert_chain(tls.files.certificate, tls.files.key)
-        # Other nodes' certificates may be valid for the same host, but only the API's has this name.
-        name = Identity(tls.identity.cluster, PeerKind.API).tls_name
-        with suppress(httpx.HTTPError):
-            async with httpx.AsyncClient(verify=context, trust_env=False, timeout=CALL_TIMEOUT_S) as client:
-                response = await client.get(
-                    f"https://{api.address}/v1/webhook_attempts",
-                    params={"payment_id": payment_id} if payment_id else {},
-                    headers=session.metadata,
-                    extensions={"sni_hostname": name},
-                )
-            attempts = response.raise_for_status().json()["data"]
-    return page(request, "account_attempts.html.j2", attempts=attempts)

@@ -12,11 +12,12 @@ from typing import Annotated
 
 from fastapi import APIRouter, Form, Request, Response
 
+from interbank.v1.operator_pb2 import AuthorizeChaosRequest
 from nodes.web.problems import Problem, invalid_request
 from orchestrator.console.monitor import PAYMENT_ROLES
 from orchestrator.console.overview import show_cluster, stream_cluster
 from orchestrator.console.pages import toast
-from orchestrator.console.sessions import Operator
+from orchestrator.console.sessions import CurrentSession, Session
 from orchestrator.console.state import Console, CurrentConsole
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY
@@ -39,22 +40,28 @@ router = APIRouter()
 
 
 @router.get("/chaos")
-async def chaos(request: Request, console: CurrentConsole, _: Operator) -> Response:
+async def chaos(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
     """Show the diagram with all controls, or how to enable them."""
+    await _authorize(console, session)
     return show_cluster(request, console, "chaos")
 
 
 @router.get("/chaos/live")
-async def chaos_stream(request: Request, console: CurrentConsole, _: Operator) -> Response:
+async def chaos_stream(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
     """Keep it current."""
-    return stream_cluster(request, console, "chaos")
+    await _authorize(console, session)
+    return await stream_cluster(request, console, "chaos")
 
 
 @router.post("/chaos")
 async def act(
-    request: Request, console: CurrentConsole, session: Operator, action: Annotated[str, Form(max_length=100)]
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    action: Annotated[str, Form(max_length=100)],
 ) -> Response:
     """Perform an action: ``load on|off``, ``kill|pause|resume PROCESS``, ``cut BANK``, or ``heal ID|all``."""
+    await _authorize(console, session, action)
     if not console.config.demo:
         raise Problem(403, "demo_only", "this needs `demo: true` in cluster.yaml")
     try:
@@ -63,6 +70,13 @@ async def act(
         raise Problem(409, "fault_not_possible", str(error)) from error
     console.server.log.info("chaos", user=session.user, action=action)
     return toast(request, text, command and f"./cluster chaos {command}")
+
+
+async def _authorize(console: Console, session: Session, action: str = "") -> None:
+    """Have the gateway authorize and record an action. Only what harms nothing is allowed without the gateway."""
+    is_harmless = action in ("", "load off") or action.startswith(("resume ", "heal "))
+    request, roles = AuthorizeChaosRequest(action=action), ("operator",) if is_harmless else ()
+    await session.authorize(console, lambda gateway: gateway.operator.AuthorizeChaos, request, in_outage=roles)
 
 
 async def _perform(console: Console, action: str, user: str) -> tuple[str, str]:

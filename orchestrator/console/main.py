@@ -2,7 +2,7 @@
 
 import asyncio
 import sys
-from contextlib import AsyncExitStack, aclosing
+from contextlib import aclosing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -12,23 +12,21 @@ from fastapi import FastAPI
 from fastapi.staticfiles import StaticFiles
 
 from interbank.names import PeerKind
-from interbank.tls import Tls, TlsFiles
 from nodes.common.process import FILE, exit_with_parent, run_node
 from nodes.common.tasks import first_to_end
-from nodes.security.tls import load_server_tls
 from nodes.web.gateway import Gateway
 from nodes.web.problems import EXPECTED_ERRORS
 from nodes.web.server import WebOptions, WebServer, web_options
 from orchestrator.chaos.harness.report import STATIC_FOLDER
 from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.config.users import read_users, users_with_demo_password
-from orchestrator.console import account, chaos, overview, payments, sessions, settlement
+from orchestrator.console import account, chaos, overview, payments, security, sessions, settlement, webhooks
 from orchestrator.console.demo_load import DemoLoad
 from orchestrator.console.monitor import Monitor
 from orchestrator.console.pages import respond_with_error
 from orchestrator.console.state import Console
 
-_SCREENS = (overview.router, chaos.router, sessions.router, account.router, settlement.router, payments.router)
+_SCREENS = (overview, chaos, sessions, security, account, webhooks, settlement, payments)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,7 +41,7 @@ class ConsoleOptions(WebOptions):
 
 @click.command()
 @web_options
-@click.option("--file", type=FILE, required=True, help="cluster.yaml, beside certs/ with the operator's key.")
+@click.option("--file", type=FILE, required=True, help="cluster.yaml.")
 @click.option("--tls", is_flag=True, help="Serve HTTPS. Only loopback may do without.")
 @click.option("--public-url", default="", metavar="https://HOST", help="Where browsers reach a reverse proxy.")
 @click.option(
@@ -70,22 +68,10 @@ async def _serve(options: ConsoleOptions, stop: asyncio.Event) -> None:
         options.public_url,
         options.trusted_proxies,
     )
-    folder = config.folder
-    files = TlsFiles(options.ca, folder.certificate("operator"), folder.key("operator"), options.revoked)
-    operator_tls: Tls
-
-    def load_operator_tls() -> None:
-        nonlocal operator_tls
-        operator_tls = load_server_tls(files, kind=PeerKind.OPERATOR)
-
-    load_operator_tls()
-    server.watch.add(load_operator_tls, *files.paths)
-    async with AsyncExitStack() as stack:
-        gateway = await stack.enter_async_context(aclosing(Gateway(options.gateway, lambda: server.tls)))
-        operator = await stack.enter_async_context(aclosing(Gateway(options.gateway, lambda: operator_tls)))
+    async with aclosing(Gateway(options.gateway, lambda: server.tls)) as gateway:
         demo_users = _demo_users(config)
-        monitor, load = Monitor(config, files), DemoLoad(config, gateway, demo_users)
-        app = create_app(Console(config, server, gateway, operator, demo_users, monitor, load))
+        monitor, load = Monitor(config, lambda: server.tls), DemoLoad(config, gateway, demo_users)
+        app = create_app(Console(config, server, gateway, demo_users, monitor, load))
         app.state.stop = stop
         await first_to_end(server.serve(app, stop), monitor.run(), load.run())
 
@@ -94,8 +80,8 @@ def create_app(console: Console) -> FastAPI:
     """Return the application."""
     app = FastAPI(openapi_url=None, telemetry={"tracing": False})
     app.state.console = console
-    for router in _SCREENS:
-        app.include_router(router)
+    for screen in _SCREENS:
+        app.include_router(screen.router)
     app.mount("/static/shared", StaticFiles(directory=STATIC_FOLDER))
     app.mount("/static", StaticFiles(directory=Path(__file__).parent / "static"))
     for kind in (*EXPECTED_ERRORS, Exception):

@@ -7,20 +7,20 @@ exported deployment, the monitor runs the supervisor's health check itself. Time
 import asyncio
 import time
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from interbank.tls import TlsFiles
+from interbank.tls import Tls
 from nodes.telemetry.metrics import BUCKETS_MS
 from orchestrator.config.cluster_yaml import ClusterConfig, Member
 from orchestrator.config.paths import POSTGRES
 from orchestrator.ops.status import leaders
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.control import Node, Nodes, SupervisorNotRunning, SupervisorTimeout, stream_command
-from orchestrator.supervisor.health_check import HealthProbe, OperatorCredentials
+from orchestrator.supervisor.health_check import HealthProbe
 from orchestrator.supervisor.node import Health
 from orchestrator.supervisor.plan import NodeSpec
 
@@ -156,14 +156,14 @@ def _quantile_ms(counts: Sequence[int], quantile: float) -> float | None:
 
 
 class Monitor(History):
-    """Keeps the history current. ``operator`` are the files of the operator's certificate."""
+    """Keeps the history current. ``get_tls`` returns the console's certificate."""
 
-    def __init__(self, config: ClusterConfig, operator: TlsFiles) -> None:
+    def __init__(self, config: ClusterConfig, get_tls: Callable[[], Tls]) -> None:
         super().__init__()
         self.events: deque[Event] = deque(maxlen=_EVENTS_MAX)
         self.is_supervised = False
         self._config = config
-        self._credentials = OperatorCredentials(operator)
+        self._get_tls = get_tls
         self._probes: dict[str, HealthProbe] = {}
 
     async def run(self) -> None:
@@ -199,7 +199,7 @@ class Monitor(History):
         spec = NodeSpec(member.name, role, member.config.address, [], replica_of=member.node)
         if spec.name not in self._probes:
             target = {"role": role, "node": spec.node, "address": spec.address}
-            self._probes[spec.name] = HealthProbe(target, self._credentials)
+            self._probes[spec.name] = HealthProbe(target, self._get_tls)
         result = await self._probes[spec.name].check()
         health = Health(reason=result["error"]) if "error" in result else Health(True, **result["health"])
         return {**health.describe(spec), "state": "REMOTE"}

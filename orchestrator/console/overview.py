@@ -4,12 +4,13 @@ import time
 from datetime import UTC, datetime
 from typing import Any
 
-from fastapi import APIRouter, Request, Response
+from fastapi import APIRouter, Depends, Request, Response
 
+from interbank.v1.operator_pb2 import AuthorizeOverviewRequest
 from orchestrator.console.demo_load import DemoPayment
 from orchestrator.console.monitor import Fault
 from orchestrator.console.pages import live, page, render
-from orchestrator.console.sessions import OperatorOrAuditor
+from orchestrator.console.sessions import CurrentSession
 from orchestrator.console.state import Console, CurrentConsole
 from orchestrator.ops.status import count_in_doubt, leaders, list_warnings
 
@@ -18,19 +19,25 @@ _REFRESH_INTERVAL_S = 0.3
 _CHART_MIN_S = 30
 _AFFECTED_MAX = 6
 
-router = APIRouter()
+
+async def _authorize(console: CurrentConsole, session: CurrentSession) -> None:
+    request, roles = AuthorizeOverviewRequest(), ("operator", "auditor")
+    await session.authorize(console, lambda gateway: gateway.operator.AuthorizeOverview, request, in_outage=roles)
+
+
+router = APIRouter(dependencies=[Depends(_authorize)])
 
 
 @router.get("/overview")
-async def overview(request: Request, console: CurrentConsole, _: OperatorOrAuditor) -> Response:
+async def overview(request: Request, console: CurrentConsole) -> Response:
     """Show the state of the cluster."""
     return show_cluster(request, console, "overview")
 
 
 @router.get("/overview/live")
-async def overview_stream(request: Request, console: CurrentConsole, _: OperatorOrAuditor) -> Response:
+async def overview_stream(request: Request, console: CurrentConsole) -> Response:
     """Keep it current."""
-    return stream_cluster(request, console, "overview")
+    return await stream_cluster(request, console, "overview")
 
 
 def show_cluster(request: Request, console: Console, screen: str) -> Response:
@@ -38,13 +45,13 @@ def show_cluster(request: Request, console: Console, screen: str) -> Response:
     return page(request, "overview.html.j2", screen=screen, **_describe(console))
 
 
-def stream_cluster(request: Request, console: Console, screen: str) -> Response:
+async def stream_cluster(request: Request, console: Console, screen: str) -> Response:
     """Respond with the stream of that page. It only reads the monitor."""
 
     async def fragment() -> str:
         return render(request, "cluster.html.j2", screen=screen, **_describe(console))
 
-    return live(request, fragment, _REFRESH_INTERVAL_S)
+    return await live(request, fragment, _REFRESH_INTERVAL_S)
 
 
 def _describe(console: Console) -> dict[str, Any]:

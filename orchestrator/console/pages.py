@@ -14,7 +14,7 @@ from fastapi import Request, Response
 from fastapi.responses import HTMLResponse, RedirectResponse, StreamingResponse
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from interbank import ClientError, Unauthenticated
+from interbank import ClientError, PermissionDenied, Unauthenticated
 from interbank.models import describe_reason
 from interbank.money import format_money
 from nodes.web.problems import to_problem
@@ -70,30 +70,39 @@ def toast(request: Request, text: str, command: str = "", status: int = 200) -> 
     return response
 
 
-def live(request: Request, render_fragment: Callable[[], Awaitable[str]], interval_s: float = 1.0) -> Response:
+async def live(
+    request: Request, render_fragment: Callable[[], Awaitable[str]], interval_s: float = 1.0
+) -> Response:
     """Respond with server-sent events: the fragment whenever it changes, for as long as the session is valid.
 
     The macro ``live`` receives them. While the fragment raises `ClientError`, the last one stays, marked as stale.
+    Raises `PermissionDenied` if the gateway refuses the first.
     """
 
-    async def events() -> AsyncIterator[str]:
-        previous, stop = None, request.app.state.stop
-        while not stop.is_set():  # the server waits for its responses to end
-            try:
-                await request.state.session.confirm(request.app.state.console)
-                html = await render_fragment()
-            except Unauthenticated:
-                yield "event: logged-out\ndata:\n\n"
-                return
-            except ClientError as error:
-                yield _event("stale", error.message)
-            else:
-                yield _event("current", "") + (_event("", html) if html != previous else "")
-                previous = html
-            with suppress(TimeoutError):
-                await asyncio.wait_for(stop.wait(), interval_s)
+    async def render_or_fail() -> str | ClientError:
+        try:
+            await request.state.session.confirm(request.app.state.console)
+            return await render_fragment()
+        except ClientError as error:
+            return error
 
-    return StreamingResponse(events(), media_type="text/event-stream")
+    async def events(current: str | ClientError) -> AsyncIterator[str]:
+        previous = None
+        while not isinstance(current, Unauthenticated):
+            if isinstance(current, ClientError):
+                yield _event("stale", current.message)
+            else:
+                yield _event("current", "") + (_event("", current) if current != previous else "")
+                previous = current
+            with suppress(TimeoutError):
+                await asyncio.wait_for(request.app.state.stop.wait(), interval_s)
+                return  # the server waits for its responses to end
+            current = await render_or_fail()
+        yield "event: logged-out\ndata:\n\n"
+
+    if isinstance(first := await render_or_fail(), PermissionDenied):
+        raise first
+    return StreamingResponse(events(first), media_type="text/event-stream")
 
 
 def _event(name: str, data: str) -> str:

@@ -2,8 +2,6 @@
 
 import asyncio
 from contextlib import suppress
-from dataclasses import replace
-from operator import attrgetter
 from typing import Annotated, Any, Literal
 from urllib.parse import urlencode
 
@@ -11,18 +9,15 @@ from fastapi import APIRouter, Depends, Query, Request, Response
 from pydantic import BaseModel, BeforeValidator, Field
 
 from interbank import NotFound, OutcomeUnknown, Unavailable
-from interbank.connection import CALL_TIMEOUT_S
 from interbank.names import fold_bank, fold_user, is_payment_id, is_user_name, payment_id_from_key, split_account
-from interbank.v1 import operator_pb2, payment_pb2
-from nodes.core.models import ORDERED_BY_PAYER, Kind, Outcome, Reason
+from interbank.v1 import operator_pb2
+from nodes.core.models import Kind, Outcome, Reason
 from nodes.web.problems import invalid_request
 from orchestrator.console.diagram import make_diagram
 from orchestrator.console.pages import live, page, redirect, render
-from orchestrator.console.sessions import AnyUser, OperatorOrAuditor, Session
+from orchestrator.console.sessions import CurrentSession, Session
 from orchestrator.console.state import Console, CurrentConsole
-from orchestrator.ops.admin_client import NO_RESPONSE
-from orchestrator.ops.explain import Evidence, RecordsUnavailable, conclude, gather_evidence, make_timeline
-from orchestrator.output.errors import CommandError
+from orchestrator.ops.explain import Evidence, conclude, make_timeline, read_node_events
 
 _PAGE_SIZE = 25
 _KINDS, _OUTCOMES, _REASONS = (
@@ -54,30 +49,30 @@ class Search(BaseModel):
 
 @router.get("")
 async def list_payments(
-    request: Request, console: CurrentConsole, _: OperatorOrAuditor, search: Annotated[Search, Query()]
+    request: Request, console: CurrentConsole, session: CurrentSession, search: Annotated[Search, Query()]
 ) -> Response:
-    """Show a page of decisions. An id leads to its own page, which also finds a payment that is undecided."""
+    """Show a page of decisions. An id leads to its own page, which also finds a payment that is in flight."""
     if is_payment_id(search.q.lower()):
         return redirect(f"/payments/{search.q.lower()}")
     try:
-        return page(request, "payments.html.j2", error="", **await _search(console, search))
+        return page(request, "payments.html.j2", error="", **await _search(console, session, search))
     except (Unavailable, OutcomeUnknown) as error:
         return page(request, "payments.html.j2", 503, error=error.message, search=search, **_NAMES)
 
 
 @router.get("/live")
 async def watch_payments(
-    request: Request, console: CurrentConsole, _: OperatorOrAuditor, search: Annotated[Search, Query()]
+    request: Request, console: CurrentConsole, session: CurrentSession, search: Annotated[Search, Query()]
 ) -> Response:
     """Keep the first page current."""
 
     async def fragment() -> str:
-        return render(request, "payments_table.html.j2", **await _search(console, search))
+        return render(request, "payments_table.html.j2", **await _search(console, session, search))
 
-    return live(request, fragment)
+    return await live(request, fragment)
 
 
-async def _search(console: Console, search: Search) -> dict[str, Any]:
+async def _search(console: Console, session: Session, search: Search) -> dict[str, Any]:
     """Return the context of the table. A text that is both a name and a key finds the payments of both."""
     filters: dict[str, Any] = {
         "outcome": Outcome[search.outcome.upper()] if search.outcome else 0,
@@ -95,9 +90,10 @@ async def _search(console: Console, search: Search) -> dict[str, Any]:
         conditions.append({"user": user, "bank": bank or search.bank})
     with suppress(ValueError):
         conditions.append({"payment_id": payment_id_from_key(search.q)})
-    with console.operator.connect() as gateway:
-        requests = [operator_pb2.SearchPaymentsRequest(**filters | each) for each in conditions]
-        pages = [await gateway.operator.SearchPayments(each, timeout=CALL_TIMEOUT_S) for each in requests]
+    requests = [operator_pb2.SearchPaymentsRequest(**filters | each) for each in conditions]
+    pages = [
+        await session.call(console, lambda gateway: gateway.operator.SearchPayments, each) for each in requests
+    ]
     next_before = max((each.next_before for each in pages), default=0)
     found = {it.sequence: it for each in pages for it in each.payments}
     # A match by key is shown at once, and again in its place if that is on a later page.
@@ -119,78 +115,50 @@ PaymentId = Annotated[str, Depends(_valid_id)]
 
 @router.get("/{payment_id}")
 async def show_payment(
-    request: Request, console: CurrentConsole, session: AnyUser, payment_id: PaymentId, of: str = ""
+    request: Request, console: CurrentConsole, session: CurrentSession, payment_id: PaymentId, of: str = ""
 ) -> Response:
-    """Show the payment that ``of`` ordered under this id, by default the first."""
+    """Show the payment that ``of`` ordered under this id, by default the user's own or else the first."""
     return page(request, "payment.html.j2", **await _describe(console, session, payment_id, of))
 
 
 @router.get("/{payment_id}/live")
 async def watch_payment(
-    request: Request, console: CurrentConsole, session: AnyUser, payment_id: PaymentId, of: str = ""
+    request: Request, console: CurrentConsole, session: CurrentSession, payment_id: PaymentId, of: str = ""
 ) -> Response:
     """Keep a payment's page current."""
 
     async def fragment() -> str:
         return render(request, "payment_details.html.j2", **await _describe(console, session, payment_id, of))
 
-    return live(request, fragment, interval_s=2)
+    return await live(request, fragment, interval_s=2)
 
 
 async def _describe(console: Console, session: Session, payment_id: str, of: str) -> dict[str, Any]:
     """Return the context of a payment's page, with only what the session may see. Raises `ClientError`."""
-    own = await _get_own_payment(console, session, payment_id, of) if session.role == "customer" else None
-    try:
-        found = await asyncio.to_thread(gather_evidence, console.config, payment_id, with_client=False)
-    except CommandError as error:
-        if own or isinstance(error, RecordsUnavailable):
-            raise Unavailable("the payment's records cannot be read at present" if own else str(error)) from error
-        raise NotFound(str(error)) from error
-    if own:
-        found = _restrict(found, own)
-    evidence = next((each for each in found if own or of in ("", each.initiator)), None)
-    if evidence is None:
-        raise Unavailable("the gateway does not respond") if own else NotFound(f"{of} has no payment {payment_id}")
-    trace = evidence.trace
+    request = operator_pb2.TracePaymentRequest(payment_id=payment_id)
+    traces = (await session.call(console, lambda gateway: gateway.operator.TracePayment, request)).traces
+    # A history does not say whether the payee or an operator ordered a void.
+    matching = [each for each in traces if of in ("", each.initiator)] or [
+        each for each in traces if Kind(each.kind) is Kind.VOID
+    ]
+    if not matching:
+        raise NotFound(f"{of} has no payment {payment_id}")
+    trace = min(matching, key=lambda each: (each.initiator != session.user, each.initiator))
+    evidence = Evidence(
+        trace=trace,
+        initiator=trace.initiator,
+        banks=[each for each in trace.banks if each.transactions],
+        errors={each.bank: each.error for each in trace.banks if each.error},
+        node_events=await asyncio.to_thread(read_node_events, console.config.folder.logs),
+    )
     return {
         "payment_id": payment_id,
         "evidence": evidence,
-        "payment": trace and trace.payment,
-        "settled_window": trace
-        and Kind(trace.kind) is Kind.SETTLEMENT
-        and int.from_bytes(trace.reference.payment_id[:8]),
-        "others": [each.initiator for each in found if each is not evidence],
+        "payment": trace.payment,
+        "settled_window": Kind(trace.kind) is Kind.SETTLEMENT and int.from_bytes(trace.reference.payment_id[:8]),
+        "others": sorted({each.initiator for each in traces} - {trace.initiator}),
         "conclusion": conclude(evidence),
         "diagram": make_diagram(evidence),
-        "timeline": [] if own else make_timeline(evidence),
+        "timeline": [] if session.role == "customer" else make_timeline(evidence),
         **_NAMES,
     }
-
-
-async def _get_own_payment(console: Console, session: Session, payment_id: str, of: str) -> payment_pb2.Payment:
-    """Let the gateway decide what the customer may see. It selects by payer, who does not order every kind."""
-
-    async def get(payer: str) -> payment_pb2.Payment:
-        request = payment_pb2.GetPaymentRequest(payment_id=payment_id, payer=payer)
-        with console.gateway.connect() as gateway:
-            call = gateway.payments.GetPayment(request, metadata=session.metadata, timeout=CALL_TIMEOUT_S)
-            return (await call).payment
-
-    try:
-        return await get(of)
-    except NotFound:
-        if Kind((payment := await get("")).kind) in ORDERED_BY_PAYER:
-            raise
-        return payment
-
-
-def _restrict(found: list[Evidence], own: payment_pb2.Payment) -> list[Evidence]:
-    """Return only the evidence of ``own``, without operators' notes and without the details of errors."""
-    identity = attrgetter("kind", "payer_account", "payee_account", "created_at")
-    for evidence in found:
-        if (trace := evidence.trace) and identity(trace.payment) == identity(own):
-            if not own.memo:
-                trace.payment.ClearField("memo")
-            trace.actor, trace.window, trace.resolution = "", 0, trace.resolution and "by hand"
-            return [replace(evidence, errors=dict.fromkeys(evidence.errors, NO_RESPONSE))]
-    return []

@@ -1,26 +1,32 @@
-"""Logging in, and the dependencies that require a role.
+"""Logging in and out, and the session of the current request.
 
-The cookie holds the gateway's token, which works only with the console's certificate. The gateway confirms it at
-most two seconds before each use. While the gateway is unavailable, a session that it has confirmed stays valid
-until it expires, so that an operator can see and heal the outage.
+The console checks no role: each screen calls the gateway with the session's token, and the gateway decides. What
+the console remembers of a session serves to draw its pages. It grants something only while the gateway is
+unavailable, and then only the sight of the nodes' status and the undoing of a fault (`Session.authorize`).
 """
 
+import asyncio
 import re
 import secrets
 import time
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
-from hashlib import sha256
-from typing import Annotated, Any
+from ipaddress import ip_address
+from typing import Annotated, TypeVar
 
 from cachetools import LRUCache
 from fastapi import APIRouter, Depends, Form, Request, Response
+from google.protobuf.message import Message
 
 from interbank import ClientError, OutcomeUnknown, Unauthenticated, Unavailable
 from interbank.connection import CALL_TIMEOUT_S
 from interbank.models import describe_role
 from interbank.v1 import payment_pb2 as pb
+from nodes.rpc.context import FORWARDED_FOR_KEY
+from nodes.web.gateway import Stubs
 from nodes.web.problems import Problem, to_problem
+from orchestrator.console import cookies
 from orchestrator.console.pages import page, redirect
 from orchestrator.console.state import Console, CurrentConsole
 
@@ -28,6 +34,8 @@ _CONFIRM_INTERVAL_S = 2.0
 _CONFIRM_TIMEOUT_S = 1.0
 _LOCAL_PATH = re.compile(r"/(?![/\\])[!-~]*")
 """Browsers take //host and /\\host for another site, and ignore tabs and line breaks within them."""
+
+_Response = TypeVar("_Response")
 
 router = APIRouter()
 
@@ -37,51 +45,96 @@ class Session:
     """A logged-in user. ``role`` is customer, operator or auditor, and ``expires_at`` a Unix time."""
 
     token: str
+    csrf_token: str
     user: str = ""
     role: str = ""
     expires_at: float = 0.0
+    host: str = ""
+    """The IP address of the latest request."""
     confirmed_s: float = -_CONFIRM_INTERVAL_S
+    has_ended: bool = False
 
     @property
     def metadata(self) -> tuple[tuple[str, str], ...]:
         """For the calls that this user makes."""
-        return (("authorization", f"Bearer {self.token}"),)
+        return ("authorization", f"Bearer {self.token}"), (FORWARDED_FOR_KEY, self.host)
 
-    @property
-    def csrf_token(self) -> str:
-        """The value that each form must have, and that no other origin can learn."""
-        return sha256(f"csrf {self.token}".encode()).hexdigest()
+    async def call(
+        self,
+        console: Console,
+        select: Callable[[Stubs], Callable[..., Awaitable[_Response]]],
+        request: Message,
+        timeout_s: float = CALL_TIMEOUT_S,
+    ) -> _Response:
+        """Call the gateway's unary method that ``select`` returns, as this user. Raises `ClientError`."""
+        try:
+            with console.gateway.connect() as gateway:
+                return await select(gateway)(request, metadata=self.metadata, timeout=timeout_s)
+        except Unauthenticated:
+            self.has_ended = True  # so that an outage does not revive it
+            raise
+
+    async def authorize(
+        self,
+        console: Console,
+        select: Callable[[Stubs], Callable[..., Awaitable[object]]],
+        request: Message,
+        *,
+        in_outage: Collection[str],
+    ) -> None:
+        """Like `call`, but if the gateway is unavailable, succeed for the roles ``in_outage``."""
+        is_exempt = self.role in in_outage
+        try:
+            await self.call(console, select, request, _CONFIRM_TIMEOUT_S if is_exempt else CALL_TIMEOUT_S)
+        except (Unavailable, OutcomeUnknown):
+            if not is_exempt:
+                raise
 
     async def confirm(self, console: Console) -> None:
-        """Raise `ClientError` unless the session is valid."""
+        """Learn the user and the role. Raises `ClientError` if the session has ended, or was never confirmed."""
+        if self.has_ended:
+            raise Unauthenticated("this session has ended: log in again")
         if time.monotonic() - self.confirmed_s < _CONFIRM_INTERVAL_S:
             return
         try:
-            with console.gateway.connect() as gateway:
-                listed = await gateway.payments.ListSessions(
-                    pb.ListSessionsRequest(), metadata=self.metadata, timeout=_CONFIRM_TIMEOUT_S
-                )
+            listed = await self.call(
+                console,
+                lambda gateway: gateway.payments.ListSessions,
+                pb.ListSessionsRequest(),
+                _CONFIRM_TIMEOUT_S,
+            )
             self.user, self.role = listed.user, describe_role(listed.role)
-            self.expires_at = max(each.expires_at.seconds for each in listed.sessions if each.is_current)
+            self.expires_at = max(
+                (each.expires_at.seconds for each in listed.sessions if each.is_current), default=0
+            )
         except (Unavailable, OutcomeUnknown):
             if time.time() >= self.expires_at:
                 raise
-        except ClientError:
-            self.expires_at = 0.0  # so that an outage does not revive it
-            raise
         self.confirmed_s = time.monotonic()
 
 
 _sessions = LRUCache[str, Session](10_000)
+_logouts: set[asyncio.Task[None]] = set()
+
+
+def _find_session(console: Console, token: str) -> Session:
+    if token not in _sessions:
+        _sessions[token] = Session(token, cookies.csrf_token(console.server.tls, token))
+    return _sessions[token]
+
+
+def _source_address(request: Request) -> str:
+    """Return the address of the browser. A trusted proxy may have named anything, which metadata cannot carry."""
+    with suppress(ValueError):
+        return str(ip_address(request.client.host.partition("%")[0] if request.client else ""))
+    return ""
 
 
 async def _current_session(request: Request, console: CurrentConsole) -> Session:
-    token = request.cookies.get(_cookie_name(request), "")
-    if not (token and token.isascii() and token.isprintable()):
-        raise Unauthenticated("log in first")
-    session = _sessions.get(token) or Session(token)
+    session = _find_session(console, cookies.read_token(request, console.server.tls))
+    session.host = _source_address(request)
     await session.confirm(console)
-    _sessions[token] = request.state.session = session
+    request.state.session = session
     if request.method != "GET":
         presented = str((await request.form()).get("csrf_token", ""))
         if not secrets.compare_digest(presented.encode(errors="replace"), session.csrf_token.encode()):
@@ -89,27 +142,25 @@ async def _current_session(request: Request, console: CurrentConsole) -> Session
     return session
 
 
-AnyUser = Annotated[Session, Depends(_current_session)]
+CurrentSession = Annotated[Session, Depends(_current_session)]
 
 
-def _requiring(*roles: str) -> Any:
-    async def check(session: AnyUser) -> Session:
-        if session.role not in roles:
-            detail = f"this needs the role {' or '.join(roles)}; {session.user} has the role {session.role}"
-            raise Problem(403, "permission_denied", detail)
-        return session
-
-    return Depends(check)
-
-
-Customer = Annotated[Session, _requiring("customer")]
-CustomerOrAuditor = Annotated[Session, _requiring("customer", "auditor")]
-Operator = Annotated[Session, _requiring("operator")]
-OperatorOrAuditor = Annotated[Session, _requiring("operator", "auditor")]
+async def start_session(
+    request: Request, console: Console, login: pb.LoginRequest, response: Response
+) -> Response:
+    """Log in at the gateway, and return ``response`` with the session's cookie. Raises `ClientError`."""
+    with console.gateway.connect() as gateway:
+        metadata = ((FORWARDED_FOR_KEY, _source_address(request)),)
+        started = await gateway.payments.Login(login, metadata=metadata, timeout=CALL_TIMEOUT_S)
+    session = _find_session(console, started.token)
+    session.user, session.role = started.user, describe_role(started.role)
+    session.expires_at = started.expires_at.seconds
+    cookies.write_token(request, response, console.server.tls, started.token)
+    return response
 
 
 @router.get("/")
-async def home(session: AnyUser) -> Response:
+async def home(session: CurrentSession) -> Response:
     """Go to the first screen of the user's role."""
     return redirect("/account" if session.role == "customer" else "/overview")
 
@@ -125,32 +176,32 @@ async def log_in(
     request: Request, console: CurrentConsole, user: Annotated[str, Form()], password: Annotated[str, Form()]
 ) -> Response:
     """Start a session at the gateway. The check of Origin keeps other sites from logging a browser in."""
+    target = request.query_params.get("next", "")
+    response = redirect(target if _LOCAL_PATH.fullmatch(target) else "/")
     try:
-        with console.gateway.connect() as gateway:
-            login = await gateway.payments.Login(
-                pb.LoginRequest(user=user, password=password), timeout=CALL_TIMEOUT_S
-            )
+        return await start_session(request, console, pb.LoginRequest(user=user, password=password), response)
     except ClientError as error:
         status = to_problem(error).status
         return page(request, "login.html.j2", status, error=error.message, user=user, query=request.url.query)
-    _sessions[login.token] = Session(login.token, login.user, describe_role(login.role), login.expires_at.seconds)
-    target = request.query_params.get("next", "")
-    response, is_tls = redirect(target if _LOCAL_PATH.fullmatch(target) else "/"), request.url.scheme == "https"
-    response.set_cookie(_cookie_name(request), login.token, secure=is_tls, httponly=True, samesite="strict")
-    return response
 
 
 @router.post("/logout")
-async def log_out(request: Request, console: CurrentConsole, session: AnyUser) -> Response:
-    """End the session. If the gateway is unavailable, it ends when it expires."""
-    with suppress(ClientError), console.gateway.connect() as gateway:
-        await gateway.payments.Logout(pb.LogoutRequest(), metadata=session.metadata, timeout=_CONFIRM_TIMEOUT_S)
-    session.expires_at, session.confirmed_s = 0.0, -_CONFIRM_INTERVAL_S
+async def log_out(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
+    """End the session: here at once, and at the gateway as soon as that is available."""
+    session.has_ended = True
+    logout = asyncio.create_task(_end_at_gateway(console, session))
+    _logouts.add(logout)
+    logout.add_done_callback(_logouts.discard)
+    await asyncio.wait([logout], timeout=_CONFIRM_TIMEOUT_S)
     response = redirect("/login")
-    response.delete_cookie(_cookie_name(request))
+    cookies.delete_token(request, response)
     return response
 
 
-def _cookie_name(request: Request) -> str:
-    """Browsers do not separate cookies by port, and one host may run several consoles."""
-    return f"session-{request.scope['server'][1]}"
+async def _end_at_gateway(console: Console, session: Session) -> None:
+    with suppress(ClientError):
+        while time.time() < session.expires_at:
+            with suppress(Unavailable, OutcomeUnknown):
+                await session.call(console, lambda gateway: gateway.payments.Logout, pb.LogoutRequest())
+                return
+            await asyncio.sleep(_CONFIRM_INTERVAL_S)

@@ -5,12 +5,12 @@ from typing import Annotated, Any
 from fastapi import APIRouter, Form, Path, Query, Request, Response
 
 from interbank import ClientError
-from interbank.connection import CALL_TIMEOUT_S, PAY_TIMEOUT_S
+from interbank.connection import PAY_TIMEOUT_S
 from interbank.v1 import operator_pb2
 from interbank.v1 import settlement_pb2 as pb
 from nodes.wire.codec import positions_from_proto
 from orchestrator.console.pages import live, load_page, page, render, toast
-from orchestrator.console.sessions import Operator, OperatorOrAuditor
+from orchestrator.console.sessions import CurrentSession, Session
 from orchestrator.console.state import Console, CurrentConsole
 from orchestrator.ops.settlement import Settlement, describe_debt, report_to_json, summary_to_json
 
@@ -26,28 +26,29 @@ router = APIRouter(prefix="/settlement")
 
 @router.get("")
 async def settlement(
-    request: Request, console: CurrentConsole, _: OperatorOrAuditor, before: Before = 0
+    request: Request, console: CurrentConsole, session: CurrentSession, before: Before = 0
 ) -> Response:
     """Show the caps and the windows below the number ``before``. The positions need every bank, and follow."""
-    return page(request, "settlement.html.j2", **await _read_summary(console, before))
+    return page(request, "settlement.html.j2", **await _read_summary(console, session, before))
 
 
 @router.get("/live")
 async def settlement_live(
-    request: Request, console: CurrentConsole, _: OperatorOrAuditor, before: Before = 0
+    request: Request, console: CurrentConsole, session: CurrentSession, before: Before = 0
 ) -> Response:
     """Keep the screen current."""
 
     async def fragment() -> str:
-        context = await _read_positions(console) | await _read_summary(console, before)
+        context = await _read_positions(console, session) | await _read_summary(console, session, before)
         return render(request, "settlement_summary.html.j2", **context)
 
-    return live(request, fragment, _INTERVAL_S)
+    return await live(request, fragment, _INTERVAL_S)
 
 
-async def _read_summary(console: Console, before: int) -> dict[str, Any]:
-    with console.operator.connect() as gateway:
-        listed = await gateway.settlement.ListWindows(pb.ListWindowsRequest(before=before), timeout=CALL_TIMEOUT_S)
+async def _read_summary(console: Console, session: Session, before: int) -> dict[str, Any]:
+    listed = await session.call(
+        console, lambda gateway: gateway.settlement.ListWindows, pb.ListWindowsRequest(before=before)
+    )
     return {
         "before": before,
         "counters": console.monitor.gateway,
@@ -55,11 +56,12 @@ async def _read_summary(console: Console, before: int) -> dict[str, Any]:
     }
 
 
-async def _read_positions(console: Console) -> dict[str, Any]:
+async def _read_positions(console: Console, session: Session) -> dict[str, Any]:
     try:
-        with console.operator.connect() as gateway:
-            query = operator_pb2.CreateSnapshotRequest()
-            snapshot = await gateway.operator.CreateSnapshot(query, timeout=_SNAPSHOT_TIMEOUT_S)
+        query = operator_pb2.CreateSnapshotRequest()
+        snapshot = await session.call(
+            console, lambda gateway: gateway.operator.CreateSnapshot, query, _SNAPSHOT_TIMEOUT_S
+        )
     except ClientError as error:
         return {"error": error.message}
     positions = positions_from_proto(snapshot.banks)
@@ -67,30 +69,33 @@ async def _read_positions(console: Console) -> dict[str, Any]:
 
 
 @router.get("/{number}")
-async def window(request: Request, console: CurrentConsole, _: OperatorOrAuditor, number: Number) -> Response:
+async def window(request: Request, console: CurrentConsole, session: CurrentSession, number: Number) -> Response:
     """Show a window's report."""
-    with console.operator.connect() as gateway:
-        found = await gateway.settlement.GetWindow(pb.GetWindowRequest(number=number), timeout=CALL_TIMEOUT_S)
+    found = await session.call(
+        console, lambda gateway: gateway.settlement.GetWindow, pb.GetWindowRequest(number=number)
+    )
     return page(request, "settlement_window.html.j2", window=report_to_json(found.window))
 
 
 @router.post("/{number}/close")
-async def close(console: CurrentConsole, session: Operator, number: Number) -> Response:
+async def close(console: CurrentConsole, session: CurrentSession, number: Number) -> Response:
     """Close a window. The form names it, so that a repeat does not close the next one."""
-    order = pb.CloseWindowRequest(number=number, actor=session.user)
-    with console.operator.connect() as gateway:
-        await gateway.settlement.CloseWindow(order, timeout=CALL_TIMEOUT_S)
+    order = pb.CloseWindowRequest(number=number)
+    await session.call(console, lambda gateway: gateway.settlement.CloseWindow, order)
     return load_page(f"/settlement/{number}")
 
 
 @router.post("/{number}/settle")
 async def settle(
-    request: Request, console: CurrentConsole, session: Operator, number: Number, reference: Annotated[str, Form()]
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    number: Number,
+    reference: Annotated[str, Form()],
 ) -> Response:
     """Confirm that a window's debts were paid. It is safe to repeat."""
-    order = pb.SettleWindowRequest(number=number, actor=session.user, reference=reference)
-    with console.operator.connect() as gateway:
-        response = await gateway.settlement.SettleWindow(order, timeout=PAY_TIMEOUT_S)
+    order = pb.SettleWindowRequest(number=number, reference=reference)
+    response = await session.call(console, lambda gateway: gateway.settlement.SettleWindow, order, PAY_TIMEOUT_S)
     if remaining := "; ".join(f"{describe_debt(each)}: {each.error}" for each in response.remaining):
         return toast(request, f"not settled yet; send the form again to record the rest. {remaining}", status=503)
     return load_page(f"/settlement/{number}")

@@ -1,4 +1,4 @@
-"""What every screen needs: the cluster's configuration, and the connections to its gateway."""
+"""What every screen needs: the cluster's configuration, and the connection to its gateway."""
 
 from dataclasses import dataclass
 from typing import Annotated
@@ -19,9 +19,6 @@ class Console:
     config: ClusterConfig
     server: WebServer
     gateway: Gateway
-    """Calls as a client. The gateway checks the session."""
-    operator: Gateway
-    """Calls as the operator. The route must check the role."""
     demo_users: dict[str, str]
     """With ``demo: true``, the role of each user who still has the demo password."""
     monitor: Monitor

@@ -128,9 +128,6 @@ def describe_process(config: ClusterConfig, member: Member, subfolder: str = "")
         moved = {str(path): str(files_path / path.name) for path in (folder.bank_list, folder.caps)}
     sources = {path.name: path for path in own}
     if node == CONSOLE:
-        # It finds the operator's files beside its cluster.yaml, as the `cluster` command does.
-        own += [folder.certificate("operator"), folder.key("operator")]
-        sources = {path.relative_to(folder.root).as_posix(): path for path in own}
         files["cluster.yaml"], moved[str(folder.config)] = _console_yaml(config), str(files_path / "cluster.yaml")
     elif node not in WEB:
         sources |= {"users.json": config.users} if node == GATEWAY else {"accounts.json": folder.accounts(node)}

@@ -8,10 +8,12 @@ import json
 import os
 import re
 import secrets
+import shutil
 from base64 import b64encode
 from functools import partial
 from pathlib import Path
 
+import click
 import yaml
 
 from nodes.common.process import EXIT_CONFIG, EXIT_TEMPFAIL
@@ -78,6 +80,14 @@ def export_systemd(config: ClusterConfig, target: Path, python: str) -> None:
             host = member.config.address.rpartition(":")[0]
             targets.append(re.sub(r"^(0\.0\.0\.0|\[::\])", host, monitoring))
     write_export(target, files | prometheus_files(config, targets))
+    _remove_operator_key(target / CONSOLE / "files")
+
+
+def _remove_operator_key(console_files: Path) -> None:
+    """Delete the folder in which an export of 1.0.0 gave the console the operator's key."""
+    if (console_files / "certs").exists():
+        shutil.rmtree(console_files / "certs")
+        click.echo("the console had the operator's key: run `cluster certs rotate operator --revoke`", err=True)
 
 
 def _quote_for_systemd(argument: str) -> str:
@@ -121,6 +131,7 @@ def export_compose(config: ClusterConfig, target: Path, image: str) -> None:
         **_CONTAINER,
     )
     write_export(target, files | _scrape(config, members))
+    _remove_operator_key(target / "files" / CONSOLE)
     for path in (target / "files").rglob("*"):
         os.chown(path, *owner, follow_symlinks=False)
 
@@ -154,7 +165,7 @@ def export_kubernetes(config: ClusterConfig, target: Path, image: str, namespace
         own = first.replace(f"{name}-0", "$(POD_NAME)", 1)
         arguments = [own if each == first else each.replace("$", "$$") for each in process.arguments]
         sets.append({"name": name, "replicas": len(replicas), "process": process, "arguments": arguments})
-        data = {Path(file).name: b64encode(content).decode() for file, content in process.files.items()}
+        data = {file: b64encode(content).decode() for file, content in process.files.items()}
         metadata = {"name": name, "namespace": namespace}
         keys.append({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data})
     labelled = {"name": namespace, "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}

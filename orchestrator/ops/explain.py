@@ -1,7 +1,7 @@
 """Explains one payment: collects every record of it, merges them into a timeline, and states why it ended so.
 
 The sources are the client's outbox, the gateway, the banks, the audit log and the supervisor's events. Only
-`gather_evidence` does IO. Times are microseconds since 1970, each by the clock of its own node.
+collecting them does IO. Times are microseconds since 1970, each by the clock of its own node.
 """
 
 import json
@@ -94,10 +94,6 @@ class TimelineEvent(NamedTuple):
     peers: Sequence[str] = ()
 
 
-class RecordsUnavailable(CommandError):
-    """No record of a payment was found, but some nodes could not be queried."""
-
-
 @dataclass(frozen=True, slots=True)
 class Evidence:
     """Everything known about one user's payment."""
@@ -121,11 +117,8 @@ class Evidence:
 # -- evidence -------------------------------------------------------------------
 
 
-def gather_evidence(config: ClusterConfig, payment_id: str, *, with_client: bool = True) -> list[Evidence]:
-    """Return the evidence for each user who used a payment id. Raises `CommandError` if there is none.
-
-    ``with_client`` includes the outbox and the audit log, which takes time in proportion to their size.
-    """
+def gather_evidence(config: ClusterConfig, payment_id: str) -> list[Evidence]:
+    """Return the evidence for each user who used a payment id. Raises `CommandError` if there is none."""
     logs = config.folder.logs
     traces: dict[str, PaymentTrace] = {}
     errors: dict[str, str] = {}
@@ -145,19 +138,16 @@ def gather_evidence(config: ClusterConfig, payment_id: str, *, with_client: bool
         if not errors:
             statuses = _in_doubt_statuses(config, banks)
         errors |= bank_errors
-    saved = Outbox(config.folder.outbox).all_items() if with_client else []
+    saved = Outbox(config.folder.outbox).all_items()
     items = {item.user: item for item in saved if item.request.payment_id == payment_id}
     users = {*traces, *items, *(each.key.payer for bank in banks for each in bank.transactions)}
     if not users and errors:
         causes = "; ".join(f"{node}: {error}" for node, error in errors.items())
-        raise RecordsUnavailable(
-            f"found no record of a payment {payment_id}, but these could not be queried: {causes}"
-        )
+        raise CommandError(f"found no record of a payment {payment_id}, but these could not be queried: {causes}")
     if not users:
-        sources = "the gateway, the banks and the outbox" if with_client else "the gateway and the banks"
-        raise CommandError(f"{sources} have no record of a payment {payment_id}")
-    requests = audit_log_events(logs, payment_id) if with_client else {}
-    node_events = list(map(_node_event, read_last(logs, ["supervisor"], LogFilter(), _NODE_EVENTS_MAX)))
+        raise CommandError(f"the gateway, the banks and the outbox have no record of a payment {payment_id}")
+    requests = audit_log_events(logs, payment_id)
+    node_events = read_node_events(logs)
     return [
         Evidence(
             item=items.get(user),
@@ -221,6 +211,11 @@ def _search(files: Sequence[Path], needle: str) -> Iterator[Mapping[str, Any]]:
             while (at := data.find(needle.encode(), end)) >= 0 and (end := data.find(b"\n", at)) >= 0:
                 with suppress(ValueError):  # A full disk can tear a line.
                     yield json.loads(data[data.rfind(b"\n", 0, at) + 1 : end])
+
+
+def read_node_events(logs: Path) -> list[TimelineEvent]:
+    """Return the supervisor's latest events, oldest first."""
+    return list(map(_node_event, read_last(logs, ["supervisor"], LogFilter(), _NODE_EVENTS_MAX)))
 
 
 def _node_event(line: LogLine) -> TimelineEvent:

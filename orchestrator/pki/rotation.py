@@ -130,7 +130,7 @@ class Rollout:
 
     def wait_revoked(self, identity: Identity, before: int) -> None:
         """Wait until every node that ``identity`` may call has loaded this revocation."""
-        calls_banks = identity.kind in (PeerKind.GATEWAY, PeerKind.OPERATOR)
+        calls_banks = identity.kind in (PeerKind.GATEWAY, PeerKind.OPERATOR) or identity.is_console
         # The replicas of a bank call each other.
         called = self._names(GATEWAY) + [name for name in self._names(identity.name) if name != identity.name]
         self._wait(

@@ -17,7 +17,7 @@ import json
 import ssl
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
 
@@ -49,7 +49,7 @@ _TEXT_MAX = 1000
 _WARNINGS_MAX = 50
 
 
-class OperatorCredentials:
+class _OperatorCredentials:
     """The operator's certificate, reloaded when its files change."""
 
     def __init__(self, files: TlsFiles) -> None:
@@ -69,15 +69,15 @@ class OperatorCredentials:
 class HealthProbe:
     """Calls GetStatus on one instance of a node."""
 
-    def __init__(self, target: Message, credentials: OperatorCredentials) -> None:
+    def __init__(self, target: Message, get_tls: Callable[[], Tls]) -> None:
         self._target = target
-        self._credentials = credentials
+        self._get_tls = get_tls
         self._call: asyncio.Future[operator_pb2.GetStatusResponse] | None = None
-        self._connect(credentials.current())
+        self._connect(get_tls())
 
     async def check(self) -> Message:
         """Return ``responder`` and ``health``, or ``error``."""
-        if (tls := self._credentials.current()) != self._tls:
+        if (tls := self._get_tls()) != self._tls:
             await self.close()  # a channel cannot reload its certificates
             self._connect(tls)
         # A slow call stays in flight across checks: on a loaded node, a new one would only queue behind it.
@@ -115,9 +115,9 @@ class HealthProbe:
 class _HttpProbe:
     """Requests /readyz from one instance of the API or the console, on a new connection each time."""
 
-    def __init__(self, target: Message, credentials: OperatorCredentials) -> None:
+    def __init__(self, target: Message, get_tls: Callable[[], Tls]) -> None:
         self._target = target
-        self._credentials = credentials
+        self._get_tls = get_tls
 
     async def check(self) -> Message:
         """Return ``responder`` and ``health``, or ``error``."""
@@ -134,7 +134,7 @@ class _HttpProbe:
         """Nothing stays open."""
 
     async def _get(self) -> bytes:
-        tls, context, name = self._credentials.current(), None, None
+        tls, context, name = self._get_tls(), None, None
         if self._target["url"].startswith("https:"):
             context = ssl.create_default_context(cadata=tls.ca_pem.decode())
             context.load_cert_chain(tls.files.certificate, tls.files.key)
@@ -222,8 +222,8 @@ def _sanitize(text: str) -> str:
     return escape_unprintable(text[:_TEXT_MAX])
 
 
-async def _poll(node: str, target: Message, credentials: OperatorCredentials, interval_s: float) -> None:
-    probe = (_HttpProbe if "url" in target else HealthProbe)(target, credentials)
+async def _poll(node: str, target: Message, get_tls: Callable[[], Tls], interval_s: float) -> None:
+    probe = (_HttpProbe if "url" in target else HealthProbe)(target, get_tls)
     startup_until_s = time.monotonic() + _STARTUP_PERIOD_S
     try:
         while True:
@@ -240,7 +240,7 @@ async def _poll(node: str, target: Message, credentials: OperatorCredentials, in
         await probe.close()
 
 
-async def _run(credentials: OperatorCredentials, interval_s: float) -> None:
+async def _run(get_tls: Callable[[], Tls], interval_s: float) -> None:
     stdin = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(stdin), sys.stdin)
     tasks: dict[str, asyncio.Task[None]] = {}
@@ -250,7 +250,7 @@ async def _run(credentials: OperatorCredentials, interval_s: float) -> None:
         if node in tasks:
             tasks.pop(node).cancel()
         if target is not None:
-            tasks[node] = asyncio.create_task(_poll(node, target, credentials, interval_s))
+            tasks[node] = asyncio.create_task(_poll(node, target, get_tls, interval_s))
     await cancel_all(*tasks.values())
 
 
@@ -261,7 +261,7 @@ async def _run(credentials: OperatorCredentials, interval_s: float) -> None:
 @click.option("--interval", "interval_s", default=1.0, help="Seconds between two checks of a node.")
 def main(ca: Path, certificate: Path, key: Path, interval_s: float) -> None:
     """Check the health of the nodes that are named on standard input."""
-    asyncio.run(_run(OperatorCredentials(TlsFiles(ca, certificate, key)), interval_s))
+    asyncio.run(_run(_OperatorCredentials(TlsFiles(ca, certificate, key)).current, interval_s))
 
 
 if __name__ == "__main__":

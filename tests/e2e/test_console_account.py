@@ -20,6 +20,7 @@ from pycamt.parser import Camt053Parser
 from orchestrator.console.main import create_app
 from tests.support.browser import assert_accessible
 from tests.support.running_cluster import RunningCluster
+from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster
 
@@ -126,7 +127,7 @@ def test_every_route_refuses_an_anonymous_caller_and_an_invented_token(cluster):
     ("user", "allowed"),
     [
         ("alice", r"GET /$|\w+ /account|GET /payments/1"),
-        ("eve", r"GET /(?!chaos|account/(live|webhooks))"),
+        ("eve", r"GET /(?!chaos|account/webhooks)"),
         ("dave", r"\w+ /(?!account)|GET /account/payments"),
     ],
 )
@@ -134,11 +135,12 @@ def test_every_route_refuses_other_roles_and_a_missing_csrf_token(cluster, user,
     with httpx.Client(base_url=cluster.console_url, trust_env=False, timeout=30) as client:
         client.post("/login", data={"user": user, "password": f"{user}123"})
         token = re.search(r'name="csrf_token" value="(\w+)"', client.get("/", follow_redirects=True).text)[1]
+        form = {"csrf_token": token, "action": "void", "reference": "wire", "payment_id": "a", "original_id": "b"}
         for method, path in guarded_routes():
             if method != "GET":
                 assert client.request(method, path).json()["code"] == "csrf", path
-            if path != "/logout" and not re.match(allowed, f"{method} {path}"):
-                with client.stream(method, path, data={"csrf_token": token}) as response:
+            if not path.startswith(("/logout", "/security")) and not re.match(allowed, f"{method} {path}"):
+                with client.stream(method, path, data=form) as response:
                     assert response.status_code == 403, path
                     assert b"permission_denied" in response.read(), path
 
@@ -320,6 +322,44 @@ def test_a_customer_sees_the_deliveries_of_their_own_webhooks(cluster, open_page
     expect(page).to_have_url(f"/payments/{paid}")
     expect(page.get_by_label("Webhook deliveries")).to_contain_text("delivered 200")
     expect(open_page(cluster, "alice", "/account/webhooks").get_by_text("No deliveries")).to_be_visible()
+
+
+def test_a_user_ends_a_thiefs_session_changes_the_password_and_reviews_endpoints(
+    cluster, open_page, api, other_site
+):
+    user = "qzv-xkj"  # so that its demo password is strong enough
+    cluster.run("user", "add", user, stdin=f"{user}123")
+    for path in ("own", "thief"):
+        api(user, "/webhook_endpoints", url=f"{other_site}/{path}")
+    other_browser, page = open_page(cluster, user), open_page(cluster, user, "/security")
+    sessions = page.get_by_role("list", name="Sessions").get_by_role("listitem")
+    button(sessions.filter(has_text="shell"), "End").click()
+    expect(sessions).to_have_count(2)
+    with pytest.raises(AssertionError, match="session has ended"):
+        api(user, "/payments")
+
+    new = "plum orbit lantern"
+    for entries, answer in (
+        (("wrong", new, new), "not your current password"),
+        ((f"{user}123", new, "typing error"), "entries differ"),
+        ((f"{user}123", new, new), "Your password is changed"),
+    ):
+        for field, text in zip(page.locator("[type=password]").all(), entries, strict=True):
+            field.fill(text)
+        button(page, "Change password").click()
+        expect(page.get_by_text(answer)).to_be_visible()
+    expect(other_browser).to_have_url(re.compile("/login"))
+    assert_finished(page)
+
+    page.get_by_role("link", name="webhook endpoints").click()
+    endpoints = page.get_by_role("list", name="Endpoints").get_by_role("listitem")
+    wait_until(lambda: page.reload() and endpoints.filter(has_text="suspended").count() == 2, "the suspension")
+    assert_finished(page)
+    page.on("dialog", lambda dialog: dialog.accept())
+    button(endpoints.filter(has_text="/thief"), "Delete").click()
+    expect(endpoints).to_have_count(1)
+    button(page, "Confirm").click()
+    expect(endpoints).to_contain_text("/own enabled")
 
 
 # -- settlement -----------------------------------------------------------------

@@ -16,6 +16,7 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.admin_client import connect_bank
 from tests.support.browser import assert_accessible
 from tests.support.running_cluster import DEADLINE_S, RunningCluster
+from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster
 
@@ -169,7 +170,9 @@ def test_a_crash_between_the_decision_and_the_posting_is_drawn_on_its_bank(clust
     assert crash["x"] + crash["width"] / 2 == pytest.approx(lifeline["x"] + lifeline["width"] / 2, abs=2)
 
 
-def test_a_payment_in_doubt_has_a_page_while_the_gateway_is_down(cluster, open_page, clients):
+def test_no_payment_is_shown_while_the_gateway_is_down_and_its_crash_is_drawn_afterwards(
+    cluster, open_page, clients
+):
     page, payment_id = open_page(cluster, "dave", "/payments"), new_payment_id()
     cluster.handle.control("pause", "SBI", hold=True)
     with ThreadPoolExecutor() as threads, connect_bank(cluster.handle.config, "ICICI") as bank:
@@ -190,7 +193,8 @@ def test_a_payment_in_doubt_has_a_page_while_the_gateway_is_down(cluster, open_p
         page.reload()
         expect(page.get_by_text("The payments cannot be listed")).to_be_visible()
         search(page, payment_id)
-        expect(page.locator("#conclusion")).to_contain_text("voted yes, without a decision so far")
+        expect(page.get_by_role("link", name="Try again")).to_be_visible()
         cluster.handle.control("resume", "gateway")
         paying.result()
+    wait_until(lambda: page.reload().ok, "the console has reconnected", DEADLINE_S)
     expect(steps(page)).to_contain_text(["gateway: crashed", "gateway: paused", "decision: commit"])

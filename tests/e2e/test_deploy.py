@@ -328,7 +328,7 @@ def test_a_node_gets_its_own_secrets_and_no_others(exported, target):
         "hdfc": {"HDFC.key", "hdfc.password"},
         "icici": {"ICICI.key"},
         "api": {"api.key"},
-        "console": {"console.key", "operator.key"},
+        "console": {"console.key"},
     }
     found = {
         re.sub(r"^bank-|-\d", "", name): {file for secret, file in secrets.items() if secret in b"".join(contents)}

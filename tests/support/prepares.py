@@ -5,6 +5,7 @@ from uuid import uuid4
 
 from msgspec.structs import replace
 
+from interbank.v1 import bank_pb2
 from nodes.core.models import Payment, Prepare
 
 
@@ -17,3 +18,12 @@ def altered(prepare: Prepare, **fields: Any) -> Prepare:
     """Return a copy with other values for fields of the prepare or of its payment."""
     own = {name: fields.pop(name) for name in ("epoch", "authorization") if name in fields}
     return replace(prepare, payment=replace(prepare.payment, **fields), **own)
+
+
+def acknowledge(request):
+    """Respond to a message of the gateway as a bank AXIS that has no customers and never votes."""
+    response = bank_pb2.TransactResponse(acked_number=request.number)
+    if request.snapshot_number:
+        head = bank_pb2.ChainHead(number=1, last_sequence=1, hash=bytes(32))
+        response.snapshot.CopyFrom(bank_pb2.BankSnapshot(number=request.snapshot_number, bank="AXIS", head=head))
+    return [response]

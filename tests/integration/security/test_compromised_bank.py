@@ -11,6 +11,7 @@ from interbank.tls import dial, load_tls
 from interbank.v1 import bank_pb2, bank_pb2_grpc, payment_pb2, registry_pb2, registry_pb2_grpc
 from orchestrator.config.ports import reserve_port
 from tests.integration.security.target import CODE, run_target
+from tests.support.prepares import acknowledge
 from tests.support.running_nodes import read_lines
 from tests.support.timing import wait_until
 
@@ -23,15 +24,6 @@ def target(tmp_path):
     """Run a cluster for one test, because what a compromised bank leaves behind is permanent."""
     with run_target(tmp_path, "gateway", "HDFC", "ICICI") as target:
         yield target
-
-
-def acknowledge(request):
-    """Respond as a correct bank without customers."""
-    response = bank_pb2.TransactResponse(acked_number=request.number)
-    if request.snapshot_number:
-        head = bank_pb2.ChainHead(number=1, last_sequence=1, hash=bytes(32))
-        response.snapshot.CopyFrom(bank_pb2.BankSnapshot(number=request.snapshot_number, bank=BANK, head=head))
-    return [response]
 
 
 class CompromisedBank(bank_pb2_grpc.BankServiceServicer):

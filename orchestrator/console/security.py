@@ -1,0 +1,52 @@
+"""The Security screen, on which any user ends their sessions and changes their password."""
+
+from typing import Annotated
+
+from fastapi import APIRouter, Form, Request, Response
+
+from interbank import Unauthenticated
+from interbank.v1 import payment_pb2 as pb
+from nodes.web.problems import invalid_request
+from orchestrator.console.pages import load_page, page
+from orchestrator.console.sessions import CurrentSession, start_session
+from orchestrator.console.state import CurrentConsole
+
+_Field = Annotated[str, Form(min_length=1)]
+
+router = APIRouter(prefix="/security")
+
+
+@router.get("")
+async def security(
+    request: Request, console: CurrentConsole, session: CurrentSession, changed: bool = False
+) -> Response:
+    """Show the user's sessions, and the form for a new password, which may just have been ``changed``."""
+    listed = await session.call(console, lambda gateway: gateway.payments.ListSessions, pb.ListSessionsRequest())
+    return page(request, "security.html.j2", sessions=listed.sessions, changed=changed)
+
+
+@router.post("/sessions/{session_id}/end")
+async def end_session(console: CurrentConsole, session: CurrentSession, session_id: str) -> Response:
+    """End one of the user's sessions, or with the id ``all`` every one."""
+    order = pb.LogoutRequest(everywhere=True) if session_id == "all" else pb.LogoutRequest(session_id=session_id)
+    await session.call(console, lambda gateway: gateway.payments.Logout, order)
+    return load_page(router.prefix)
+
+
+@router.post("/password")
+async def change_password(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    password: _Field,
+    new_password: _Field,
+    repeated: _Field,
+) -> Response:
+    """Change the password, which replaces all sessions of the user with a new one for this browser."""
+    if new_password != repeated:
+        raise invalid_request(("new_password", "the two entries differ; type it again in both fields"))
+    login = pb.LoginRequest(user=session.user, password=password, new_password=new_password)
+    try:
+        return await start_session(request, console, login, load_page(f"{router.prefix}?changed=true"))
+    except Unauthenticated:  # as such, it would lead to the login page
+        raise invalid_request(("password", "this is not your current password; nothing was changed")) from None

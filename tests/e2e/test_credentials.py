@@ -1,0 +1,279 @@
+"""What each credential opens, as the table in SECURITY.md says: those that a bank sees, and the console's."""
+
+import re
+import ssl
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from uuid import uuid4
+
+import grpc
+import httpx
+import pytest
+from google.protobuf import descriptor_pool
+from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
+
+from interbank import PaymentRequest
+from interbank.v1 import bank_pb2, bank_pb2_grpc, operator_pb2, payment_pb2, registry_pb2, settlement_pb2
+from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, encode_forwarded_certificate
+from orchestrator.chaos.harness.cluster import ClusterHandle
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.ports import reserve_port
+from orchestrator.ops.admin_client import connect_gateway
+from orchestrator.ops.users import wait_until_applied, write_user
+from tests.support.prepares import acknowledge
+from tests.support.running_cluster import DEADLINE_S, RunningCluster
+from tests.support.running_nodes import read_lines
+from tests.support.timing import wait_until
+
+pytestmark = pytest.mark.cluster
+CODE = grpc.StatusCode
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with RunningCluster(tmp_path_factory.mktemp("credentials"), is_web=True) as cluster:
+        config, remote = (
+            cluster.folder / "cluster.yaml",
+            f"{{address: 'localhost:{reserve_port()}', runs: elsewhere}}",
+        )
+        config.write_text(config.read_text().replace("\nbanks:\n", f"\nbanks:\n  AXIS: {remote}\n"))
+        cluster.run("up", expect=None)
+        cluster.handle = ClusterHandle(ClusterFolder(cluster.folder))
+        yield cluster
+
+
+def pems(cluster, name):
+    folder = cluster.handle.folder
+    return [path.read_bytes() for path in (folder.ca_certificate, folder.key(name), folder.certificate(name))]
+
+
+def dial(cluster, certificate, node="gateway"):
+    name = f"{node if node == 'gateway' else f'{node.lower()}.bank'}.payments.local"
+    credentials = grpc.ssl_channel_credentials(*pems(cluster, certificate))
+    options = [("grpc.ssl_target_name_override", name)]
+    return grpc.secure_channel(cluster.handle.config.addresses[node], credentials, options)
+
+
+def call(channel, rpc, request=None, token="", metadata=()):
+    """Return the encoded response, or the status code of an error."""
+    metadata = [*metadata, *([("authorization", f"Bearer {token}")] if token else [])]
+    method = channel.unary_unary(f"/interbank.v1.{rpc}")
+    try:
+        return method(request.SerializeToString() if request else b"", metadata=metadata, timeout=DEADLINE_S)
+    except grpc.RpcError as error:
+        return error.code()
+
+
+def log_in(channel, user):
+    request = payment_pb2.LoginRequest(user=user, password=f"{user}123")
+    return payment_pb2.LoginResponse.FromString(call(channel, "PaymentService/Login", request)).token
+
+
+@pytest.fixture
+def visit(cluster):
+    """``visit(user, source)`` returns a client of the console, whose ``submit(path, **form)`` sends a form."""
+    with ExitStack() as stack:
+
+        def visit(user="", source="127.0.0.1"):
+            url, transport = f"http://127.0.0.1:{cluster.ports['5080']}", httpx.HTTPTransport(local_address=source)
+            client = stack.enter_context(httpx.Client(base_url=url, transport=transport, timeout=DEADLINE_S))
+            if user:
+                assert client.post("/login", data={"user": user, "password": f"{user}123"}).is_redirect
+                csrf = re.search(r'name="csrf_token" value="(\w+)"', client.get("/security").text)[1]
+                client.submit = lambda path, **form: client.post(path, data={"csrf_token": csrf, **form})
+            return client
+
+        yield visit
+
+
+def audited(cluster, **fields):
+    return [line for line in read_lines(cluster.folder / "logs/audit.log") if fields.items() <= line.items()]
+
+
+def open_window(cluster):
+    with connect_gateway(cluster.handle.config) as operator:
+        return operator.get_window().number
+
+
+# -- the console's key ----------------------------------------------------------
+
+
+@pytest.mark.parametrize("node", ["gateway", "HDFC"])
+def test_the_consoles_key_reads_the_status_and_nothing_else(cluster, node):
+    with dial(cluster, "console", node) as channel:
+        served = ProtoReflectionDescriptorDatabase(channel)
+        pool = descriptor_pool.DescriptorPool(served)
+        services = [pool.FindServiceByName(name) for name in served.get_services() if name.startswith("interbank")]
+        rpcs = {f"{service.name}/{method.name}" for service in services for method in service.methods}
+        admitted = {
+            rpc for rpc in rpcs if call(channel, rpc) not in (CODE.PERMISSION_DENIED, CODE.UNAUTHENTICATED)
+        }
+    assert admitted - {"PaymentService/Login"} == {"NodeService/GetStatus"}
+
+
+def test_an_operators_token_acts_only_through_the_console_and_under_its_own_name(cluster):
+    close = (
+        "SettlementService/CloseWindow",
+        settlement_pb2.CloseWindowRequest(number=open_window(cluster), actor="eve"),
+    )
+    with dial(cluster, "console") as console, dial(cluster, "shell") as shell, dial(cluster, "api") as proxy:
+        token = log_in(console, "dave")
+        as_console = [(FORWARDED_CERTIFICATE_KEY, encode_forwarded_certificate(pems(cluster, "console")[2]))]
+        retain = operator_pb2.CreateSnapshotRequest(retain_state=True)
+        refused = [
+            call(shell, *close, log_in(shell, "dave")),
+            call(proxy, *close, token, as_console),
+            call(console, *close, log_in(console, "eve")),
+            call(console, "AccountService/ChangeAccount", token=token),
+            call(console, "OperatorService/CreateSnapshot", retain, token),
+        ]
+        assert refused == [CODE.PERMISSION_DENIED] * 5
+        wait_until(lambda: call(console, *close, token) is not CODE.UNAVAILABLE, "the end of the wait for AXIS")
+        assert (
+            settlement_pb2.CloseWindowResponse.FromString(call(console, *close, token)).window.closed_by == "dave"
+        )
+
+
+def test_reads_actions_and_refusals_are_recorded_with_the_persons_name(cluster, visit):
+    eve, bob = visit("eve"), visit("bob")
+    for _ in range(3):
+        assert eve.get("/payments?q=alice").is_success
+    reads = audited(cluster, user="eve", action="read", rpc="SearchPayments", host="127.0.0.1")
+    assert [each["request"].get("user") for each in reads].count("alice") == 1
+    refused = [
+        bob.submit("/settlement/1/settle", reference="mine"),
+        bob.submit("/chaos", action="kill SBI"),
+        bob.get("/overview"),
+    ]
+    assert [each.status_code for each in refused] == [403] * 3
+    assert visit("dave").submit("/chaos", action="heal all").is_success
+    assert audited(cluster, user="dave", rpc="AuthorizeChaos", request={"action": "heal all"})
+    denied = [each["rpc"] for each in audited(cluster, user="bob", action="denied")]
+    assert denied == ["SettleWindow", "AuthorizeChaos", "AuthorizeOverview"]
+
+
+def test_a_stalled_gateway_lets_an_operator_watch_and_undo_but_a_disabled_one_closes_nothing(cluster, visit):
+    dave, eve, bob = visit("dave"), visit("eve"), visit("bob")
+    handle, number, cookies = cluster.handle, open_window(cluster), dict(eve.cookies)
+    handle.control("pause", "gateway", hold=True)
+    with ThreadPoolExecutor() as threads:
+        refused = [
+            threads.submit(dave.submit, "/chaos", action="kill SBI"),
+            threads.submit(eve.submit, "/chaos", action="resume gateway"),
+            threads.submit(bob.get, "/overview"),
+        ]
+        assert all(each.result().is_server_error for each in refused)
+        assert eve.get("/overview").is_success
+        eve.submit("/logout")
+        eve.cookies = cookies
+        assert eve.get("/overview").status_code == 401
+        write_user(handle.config, "dave", {"disabled": True})
+        closing = threads.submit(dave.submit, f"/settlement/{number}/close")
+        assert dave.submit("/chaos", action="resume gateway").is_success
+        assert closing.result().is_error
+    wait_until_applied(handle.config, "dave")
+    assert dave.submit(f"/settlement/{number}/close").status_code == 401
+    assert (open_window(cluster), cluster.nodes()["SBI"]["starts"]) == (number, 1)
+    wait_until(lambda: audited(cluster, user="eve", action="logout"), "the logout has reached the gateway")
+    cluster.run("user", "enable", "dave")
+
+
+def test_a_stranger_who_guesses_passwords_keeps_nobody_else_out(visit):
+    stranger = visit(source="127.0.0.2")
+
+    def is_limited():
+        form, claim = {"user": f"u{uuid4().hex[:8]}", "password": "guess"}, {"X-Forwarded-For": "127.0.0.1"}
+        return stranger.post("/login", data=form, headers=claim).status_code == 429
+
+    assert any(is_limited() for _ in range(200))
+    visit("alice")
+
+
+def test_nobody_ends_the_session_of_another_user(cluster, visit):
+    alice = visit("alice")
+    session = audited(cluster, user="alice", action="login")[-1]["session"]
+    assert visit("bob").submit(f"/security/sessions/{session}/end").status_code == 404
+    assert alice.get("/security").is_success
+
+
+# -- what a bank receives -------------------------------------------------------
+
+
+class Eavesdropper(bank_pb2_grpc.BankServiceServicer):
+    """A bank that never votes, and keeps everything that it is sent."""
+
+    def __init__(self):
+        self.received, self.prepares = b"", 0
+
+    def CompareHeads(self, request, context):
+        return bank_pb2.CompareHeadsResponse()
+
+    def GetBalances(self, request, context):
+        self._keep(request, context)
+        return bank_pb2.GetBalancesResponse()
+
+    def Transact(self, request_iterator, context):
+        yield bank_pb2.TransactResponse()
+        for request in request_iterator:
+            self._keep(request, context)
+            self.prepares += len(request.prepares.token_indexes)
+            yield from acknowledge(request)
+
+    def _keep(self, request, context):
+        self.received += request.SerializeToString() + repr(context.invocation_metadata()).encode()
+
+
+@contextmanager
+def eavesdropping(cluster):
+    bank, address, (ca, *pair) = Eavesdropper(), cluster.handle.config.addresses["AXIS"], pems(cluster, "AXIS")
+    server = grpc.server(ThreadPoolExecutor())
+    bank_pb2_grpc.add_BankServiceServicer_to_server(bank, server)
+    server.add_secure_port(address, grpc.ssl_server_credentials([pair], ca, require_client_auth=True))
+    server.start()
+    try:
+        with dial(cluster, "AXIS") as channel:
+            call(
+                channel,
+                "RegistryService/RegisterBank",
+                registry_pb2.RegisterBankRequest(name="AXIS", address=address),
+            )
+        connected = {"name": "AXIS", "is_connected": True}
+        wait_until(lambda: connected in cluster.nodes()["gateway"]["counters"]["banks"], "the gateway's stream")
+        yield bank
+    finally:
+        server.stop(0).wait()
+
+
+def test_nothing_that_a_bank_receives_opens_the_gateway_the_api_or_the_console(cluster, visit):
+    bob, folder, order = visit("bob"), cluster.handle.folder, ("alice@ICICI", "mallory@AXIS")
+    form = {"action": "pay", "payment_id": uuid4(), "bank": "ICICI", "payee": "mallory@AXIS", "amount": "0.01"}
+    with eavesdropping(cluster) as bank, cluster.handle.connect() as alice, ThreadPoolExecutor() as threads:
+        alice.login("alice", "alice123")
+        threads.submit(bob.submit, "/account/transactions", **form)
+        threads.submit(alice.pay, *order, "1", "INR")
+        threads.submit(alice.authorize, *order, "1", "INR")
+        threads.submit(alice.pay_many, [PaymentRequest(str(uuid4()), *order, 1, "INR")])
+        assert bob.get("/account").is_success
+        wait_until(lambda: bank.prepares >= 4, "the prepares")
+        tokens = {each.decode() for each in re.findall(rb"eyJ[\w-]+\.[\w-]+\.[\w-]{86}", bank.received)}
+        assert len(tokens) >= 2
+
+        # The sessions are still open, and the bank has even stolen the keys with which they were started.
+        for certificate in ("AXIS", "shell", "console"):
+            context = ssl.create_default_context(cafile=folder.ca_certificate)
+            context.load_cert_chain(folder.certificate(certificate), folder.key(certificate))
+            with dial(cluster, certificate) as channel, httpx.Client(verify=context, trust_env=False) as api:
+                for token in tokens:
+                    refusal = call(channel, "PaymentService/ListSessions", token=token)
+                    assert refusal in (CODE.UNAUTHENTICATED, CODE.PERMISSION_DENIED)
+                    response = api.get(
+                        f"{cluster.api_url}/v1/payments", headers={"Authorization": f"Bearer {token}"}
+                    )
+                    assert response.status_code in (401, 403)
+    [cookie_name], thief = bob.cookies, visit()
+    with dial(cluster, "console") as channel:
+        assert call(channel, "PaymentService/ListSessions", token=bob.cookies[cookie_name]) is CODE.UNAUTHENTICATED
+        for token in (*tokens, log_in(channel, "bob")):  # not even a real token is a cookie
+            thief.cookies = {cookie_name: token}
+            assert thief.get("/security").status_code == 401
+    assert bob.get("/security").is_success
