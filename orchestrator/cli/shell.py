@@ -4,7 +4,7 @@ import io
 import os
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 @folder_option
 @click.option("-u", "--user", type=fold_user, default="", help="Log in as this user first.")
 @click.option("-e", "--execute", "lines", multiple=True, help="Run this line; may be repeated.")
-@click.option("--keep-going", is_flag=True, help="Continue after a line that failed.")
+@click.option("--keep-going", is_flag=True, help="Run each line as it arrives, also after one that failed.")
+@click.option("--force", is_flag=True, help="Pay again what a run that ended early has paid without an id.")
 @click.option(
     "--wait",
     "wait_s",
@@ -48,6 +49,7 @@ def shell(
     user: str,
     lines: tuple[str, ...],
     keep_going: bool,
+    force: bool,
     wait_s: float,
     password: str | None,
     output: str,
@@ -57,7 +59,8 @@ def shell(
 
     The shell asks for the password; without a terminal it comes from --password-file or CLUSTER_PASSWORD.
     While the gateway is unavailable, payments are saved, and sent when it is back. `pay ... id KEY` pays
-    once, however often it is run: use it in every script.
+    once, however often it is run: use it in every script. A script is checked before its first line runs.
+    If it ends early, running it again does not repeat the lines that were paid.
 
     \b
     Exit code of a non-interactive shell, for the first line that failed, by its state at the end:
@@ -65,8 +68,8 @@ def shell(
       2  it is not a valid command
       3  the payment was declined, or some of a file's
       4  the payment is queued, and the next shell will send it: do not pay again
-      5  no new payment: the line repeats one whose outcome was never shown, and that was paid
-      6  the same, but that one was not paid
+      5  all lines are done, but a run that ended early had paid some, which were not paid again
+      6  the line repeats one that was declined, whose outcome had not been shown
       7  a refund, authorize, capture or void got no response: repeat it with the same id;
          or pay-file stopped: run it again
     \b
@@ -103,17 +106,15 @@ def shell(
             patience_s=0.0 if is_interactive else wait_s,
             sends_at_login=is_interactive,
         )
-        script = iter(lines) if lines else _read_stdin()
         if is_interactive:
             from orchestrator.shell import repl  # scripts do not load prompt_toolkit
-        # In a script, the lines that follow a menu number are the answers to its prompts.
-        prompt = repl.prompt_user if is_interactive else lambda _: next(script, "")
         interpreter = Interpreter(
             session,
             is_json=output == "json",
             file_format=_file_format(output, lines),
             is_interactive=is_interactive,
-            prompt=prompt,
+            prompt=repl.prompt_user if is_interactive else None,
+            is_forced=force,
         )
         try:
             if user:
@@ -121,12 +122,17 @@ def shell(
             if is_interactive:
                 repl.run_repl(interpreter, session, folder.shell_history, list(config.banks))
                 return
-            if interpreter.exit_code == OK or keep_going:
+            script: Iterable[str] = lines or _read_stdin()
+            may_run = keep_going
+            if not keep_going and interpreter.exit_code == OK:
+                script = list(script)
+                may_run = interpreter.check_script(script, config.banks)
+            if may_run:
                 interpreter.run_lines(script, keep_going=keep_going)
                 session.finish()
         finally:
             session.close()
-    interpreter.print_late_outcomes()
+    interpreter.end_script()
     sys.exit(interpreter.exit_code)
 
 

@@ -14,7 +14,7 @@ DECLINED = 3
 QUEUED = 4
 """Non-interactive `cluster shell`: a payment is waiting in the outbox."""
 ALREADY_PAID = 5
-"""Non-interactive `cluster shell`: a line repeated a payment whose outcome was never shown. It had been paid."""
+"""Non-interactive `cluster shell`: a line repeated a payment of a run that ended early. It had been paid."""
 ALREADY_FAILED = 6
 """The same, but it had not been paid."""
 OUTCOME_UNKNOWN = 7

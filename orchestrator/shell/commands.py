@@ -1,17 +1,20 @@
 """Execution of the shell's commands: dispatch, output, confirmation prompts and the exit code.
 
-A script that was stopped is usually run again. So a payment is *acknowledged* in the outbox only once its outcome
-has been printed for the `pay` that requested it, and until then the same `pay` without an id reports it instead of
-paying. Notices and listings in other shells do not count: the script that runs again has not seen them.
+A script that ended early is usually run again. So it is checked before its first line runs, and `UnfinishedLines`
+keeps the ids of its lines until all have succeeded. Also, in any shell, a payment is *acknowledged* in the outbox
+only once its outcome has been printed for the `pay` that requested it, and until then the same `pay` without an id
+reports it instead of paying. Notices and listings in other shells do not count: a script has not seen them.
 """
 
 import json
 import math
+import os
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from pathlib import Path
 
 import click
 
@@ -47,7 +50,7 @@ from orchestrator.shell import parser, rendering
 from orchestrator.shell.parser import Command, ParseError, Simple
 from orchestrator.shell.pay_file import pay_file
 from orchestrator.shell.rendering import Output, describe_item, relabel_fields
-from orchestrator.shell.session import ShellSession
+from orchestrator.shell.session import NEVER_STARTED, ShellSession
 
 _NOTICE_DELAY_S = 1.0
 _SAVED_NOTICE = (
@@ -114,7 +117,11 @@ def _errors_with_key(key: str) -> Iterator[None]:
 
 
 class Interpreter:
-    """Runs lines in a session and prints the results. ``prompt`` reads one more line of input."""
+    """Runs lines in a session and prints the results.
+
+    ``prompt`` asks the user a question. Without it, the lines that follow a menu number are the answers.
+    ``is_forced`` has the effect of ``--force`` in each line that orders one transaction and has no id.
+    """
 
     def __init__(
         self,
@@ -122,7 +129,8 @@ class Interpreter:
         *,
         is_json: bool,
         is_interactive: bool,
-        prompt: Callable[[str], str],
+        prompt: Callable[[str], str] | None = None,
+        is_forced: bool = False,
         file_format: str = "",
     ) -> None:
         self.has_quit = False
@@ -130,7 +138,9 @@ class Interpreter:
         self._is_json = is_json
         self._file_format = file_format
         self._is_interactive = is_interactive
-        self._prompt = prompt
+        self._prompt = prompt or (lambda _: next(self._remaining, ""))
+        self._is_forced = is_forced
+        self._unfinished = session.open_unfinished()
         self._exit_codes: dict[str | int, int] = {}  # in order: of payments by id, and of other lines by number
         self._late_outcomes: list[OutboxItem] = []
         self._requested: set[str] = set()  # the ids of this shell's `pay` commands
@@ -145,6 +155,47 @@ class Interpreter:
         failures = [code for code in self._exit_codes.values() if code != OK]
         return min(failures, key=lambda code: code == ALREADY_PAID, default=OK)
 
+    def check_script(self, lines: Sequence[str], banks: Collection[str]) -> bool:
+        """Return whether a script may run. Otherwise print one error with all of its invalid lines."""
+        numbered = enumerate(lines, 1)
+        self._remaining = (line for _, line in numbered)
+        user, follows_payment, errors = self._session.user, False, list[tuple[int, str]]()
+        for number, line in numbered:
+            try:
+                match command := self._read_command(line):
+                    case Simple.QUIT:
+                        break
+                    case parser.LogIn(name):
+                        user = name
+                    case Simple.LOG_OUT | Simple.LOG_OUT_EVERYWHERE:
+                        user = ""
+                    case parser.Pay() | parser.Authorize() | parser.FollowUp() | parser.PayFile():
+                        if follows_payment:  # the first one fails by itself, before anything is paid
+                            self._check_payment(command, user, banks)
+                        follows_payment = True
+            except (ParseError, CommandError) as error:
+                place = f"line {number}: " if len(lines) > 1 else ""
+                errors.append((USAGE if isinstance(error, ParseError) else FAILED, f"{place}{error}"))
+        if errors:
+            advice = ["No line was run. Correct the script, and run it again."] if len(lines) > 1 else []
+            self._print_error(CommandError("\n".join([text for _, text in errors] + advice)), errors[0][0])
+        return not errors
+
+    def _check_payment(self, command: parser.Order | parser.PayFile, user: str, banks: Collection[str]) -> None:
+        if not user:
+            raise CommandError("log in first: login alice")
+        if isinstance(command, parser.PayFile):
+            if not os.access(Path(command.path).expanduser(), os.R_OK):
+                raise CommandError(f"{quote(command.path)} does not exist, or cannot be read")
+            return
+        self._session.validate(command, user)
+        if isinstance(
+            payment := command.payment if isinstance(command, parser.Authorize) else command, parser.Pay
+        ):
+            for bank in (payment.payee_account.partition("@")[2], payment.from_bank):
+                if bank not in banks:
+                    raise CommandError(f"there is no bank {bank!r}; cluster.yaml has {', '.join(banks)}")
+
     def run_lines(self, lines: Iterable[str], *, keep_going: bool) -> None:
         """Run lines until `quit` or the first failure. With ``keep_going``, a failure does not stop them."""
         self._remaining = iter(lines)
@@ -155,16 +206,18 @@ class Interpreter:
 
     def run_line(self, line: str) -> int:
         """Run one line, and return its exit code."""
+        if self._is_interactive:  # each typed line is a run of its own
+            self._unfinished = self._session.open_unfinished()
         try:
-            command = parser.parse(line)
+            command = self._read_command(line)
             return OK if command is None else self._run(command)
         except ParseError as error:
             return self._print_error(error, USAGE)
         except (CommandError, CannotCancel, ClientError, OutboxError) as error:
             return self._print_error(error, FAILED)
 
-    def print_late_outcomes(self) -> None:
-        """Print as JSON the outcomes of payments that were shown as pending.
+    def end_script(self) -> None:
+        """Print as JSON the outcomes of payments that were shown as pending, and finish a run that succeeded.
 
         This comes last, because a program that reads one object per command would take them for the next result.
         """
@@ -175,8 +228,19 @@ class Interpreter:
         # A payment that stopped the script may have been paid since, but the script as a whole has not succeeded.
         if self.exit_code in (OK, ALREADY_PAID) and not self.has_quit and any(map(str.strip, self._remaining)):
             self._print_error(CommandError("the lines after the queued payment were not run"), FAILED)
+        if self.exit_code in (OK, ALREADY_PAID) and not self._is_output_lost:
+            self._unfinished.finish(has_repeats=self.exit_code == ALREADY_PAID)
 
-    def _run(self, command: Command) -> int:  # noqa: PLR0911 - one case per command
+    def _read_command(self, line: str) -> Command | None:
+        """Parse a line, and prompt for what it leaves open."""
+        command = parser.parse(line)
+        if isinstance(command, parser.MenuChoice):
+            command = self._prompt_for_command(command.number)
+        if command == parser.LogIn():
+            return parser.LogIn(self._prompt_until_valid("User: ", parser.parse_user))
+        return command
+
+    def _run(self, command: Command) -> int:
         match command:
             case Simple.QUIT:
                 self.has_quit = True
@@ -184,10 +248,6 @@ class Interpreter:
                 click.echo(parser.HELP if command is Simple.HELP else parser.MENU)
             case parser.Watch(seconds):
                 self._watch(seconds or math.inf)
-            case parser.MenuChoice(number):
-                return self._run(self._prompt_for_command(number))
-            case parser.LogIn(""):
-                return self._run(parser.LogIn(self._prompt_until_valid("User: ", parser.parse_user)))
             case parser.Pay():
                 return self._pay(command)
             case parser.PayFile():
@@ -223,14 +283,19 @@ class Interpreter:
     # Payments
 
     def _pay(self, command: parser.Pay) -> int:
-        earlier = None if command.key or command.is_forced else self._find_earlier(command)
-        if earlier is not None and self._is_interactive and not self._confirm_duplicate(earlier):
-            click.echo("Not paid a second time.")
-            return OK
         is_repeat = False
-        if earlier is not None and not self._is_interactive:
-            command, is_repeat = replace(command, key=earlier.request.payment_id), True
-            self._repeats.add(command.key)
+        if not command.key:
+            fingerprint = self._session.fingerprint(command)
+            is_forced = command.is_forced or self._is_forced
+            earlier_id, earlier = ("", None) if is_forced else self._find_earlier(command, fingerprint)
+            if not self._is_interactive:
+                command = replace(command, key=earlier_id or new_payment_id())
+                self._unfinished.record(fingerprint, command.key)
+                if is_repeat := earlier is not None:
+                    self._repeats.add(command.key)
+            elif earlier is not None and not self._confirm_duplicate(earlier):
+                click.echo("Not paid a second time.")
+                return OK
         try:
             with self._notice_if_slow():
                 item, wait_reason = self._session.pay(command)
@@ -249,9 +314,14 @@ class Interpreter:
 
     def _transact(self, command: parser.Authorize | parser.FollowUp) -> int:
         """Run a command that the outbox does not keep. Without an outcome, tell the user how to repeat it."""
-        given = (command.payment if isinstance(command, parser.Authorize) else command).key
-        key = given or new_payment_id()
-        repeat = f"It is not queued: repeat the line with {'the same id' if given else f'`id {key}`'}"
+        key, earlier_id = command.key, ""
+        if not key:
+            fingerprint = self._session.fingerprint(command)
+            if not (command.is_forced or self._is_forced):
+                earlier_id = self._unfinished.take_earlier(fingerprint)
+            key = earlier_id or new_payment_id()
+            self._unfinished.record(fingerprint, key)
+        repeat = f"It is not queued: repeat the line with {'the same id' if command.key else f'`id {key}`'}"
         unknown = f"The outcome is unknown. {repeat}, which cannot take effect twice."
         try:
             result = self._session.transact(command, key)
@@ -267,17 +337,28 @@ class Interpreter:
                 message += f". {unknown}" if error.may_have_moved else f". This attempt was not started. {repeat}."
             code = OUTCOME_UNKNOWN if error.may_have_moved else FAILED
             return self._print_error(CommandError(message), code, payment_id=payment_id_from_key(key))
-        self._print(rendering.render_transaction(result), is_outcome=True)
-        code = self._exit_codes[len(self._exit_codes)] = OK if result.outcome == "committed" else DECLINED
+        is_repeat, is_committed = bool(earlier_id) and result.replayed, result.outcome == "committed"
+        self._print(rendering.render_transaction(result, is_repeat=is_repeat), is_outcome=True)
+        if not self._is_output_lost and (not is_committed or (self._is_interactive and not is_repeat)):
+            self._unfinished.forget(key)
+        success, failure = (ALREADY_PAID, ALREADY_FAILED) if is_repeat else (OK, DECLINED)
+        code = self._exit_codes[len(self._exit_codes)] = success if is_committed else failure
         return code
 
-    def _find_earlier(self, command: parser.Pay) -> OutboxItem | None:
-        """Return the payment that this one probably repeats. Equal lines of one script are separate payments."""
+    def _find_earlier(self, command: parser.Pay, fingerprint: str) -> tuple[str, OutboxItem | None]:
+        """Return the id of the payment that this one probably repeats, and that payment if the outbox has it.
+
+        Equal lines of one script are separate payments.
+        """
         with self._notice_if_slow():
+            while earlier_id := self._unfinished.take_earlier(fingerprint):
+                item = self._session.find(earlier_id)
+                if earlier_id not in self._requested and (item is None or item.state not in NEVER_STARTED):
+                    return earlier_id, item
             for item in self._session.unacknowledged(command):
                 if item.request.payment_id not in self._requested:
-                    return item
-            return self._session.duplicate_of(command) if self._is_interactive else None
+                    return item.request.payment_id, item
+            return "", self._session.duplicate_of(command) if self._is_interactive else None
 
     def _confirm_duplicate(self, earlier: OutboxItem) -> bool:
         """Return whether to pay. People often repeat a payment that seems to hang."""
@@ -289,6 +370,8 @@ class Interpreter:
     def _acknowledge(self, item: OutboxItem) -> None:
         if item.request.payment_id in self._requested and not self._is_output_lost:
             self._session.acknowledge(item)
+            if item.state.is_final and item.state is not OutboxState.COMMITTED:
+                self._unfinished.forget(item.request.payment_id)  # the next run makes a new attempt
 
     def _report_interrupted(self) -> None:
         item = self._session.resume_interrupted()
@@ -305,7 +388,7 @@ class Interpreter:
             self._record_exit_codes([item])
             self._late_outcomes.append(item)
         click.echo(describe_item(item), err=True)
-        if self._is_interactive:  # a script may yet be stopped, so it waits for `print_late_outcomes`
+        if self._is_interactive:  # a script may yet be stopped, so it waits for `end_script`
             self._acknowledge(item)
 
     @contextmanager

@@ -39,6 +39,7 @@ capture ID [AMOUNT]                          take what was authorized for you
 void ID                                      release what was authorized for you
 refund, capture, void ... of PAYER           if several payers have used the ID
 refund, authorize, ... [memo "..."] id KEY   once, however often it is run
+refund, authorize, ... --force               even if it looks like a repeat
 history [-n COUNT]                           your payments, newest first
 payment ID                                   one payment, by its ID or KEY
 statement [2026-12 | 2026-12-31]             your accounts in a month or a day
@@ -141,6 +142,16 @@ class Authorize:
     payment: Pay
     duration: timedelta | None = None
 
+    @property
+    def key(self) -> str:
+        """The idempotency key, if the line has one."""
+        return self.payment.key
+
+    @property
+    def is_forced(self) -> bool:
+        """Whether the line has ``--force``."""
+        return self.payment.is_forced
+
 
 @dataclass(frozen=True)
 class FollowUp:
@@ -152,6 +163,7 @@ class FollowUp:
     payer: str = ""
     memo: str = ""
     key: str = ""
+    is_forced: bool = False
 
 
 @dataclass(frozen=True)
@@ -211,6 +223,8 @@ class MenuChoice:
     number: int
 
 
+Order = Pay | Authorize | FollowUp
+"""The commands that order one transaction."""
 Command = (
     Simple
     | LogIn
@@ -343,6 +357,12 @@ def _parse_key(text: str) -> str:
     return text
 
 
+def _parse_id_option(options: dict[str, str]) -> str:
+    if "id" in options and "--force" in options:
+        raise ParseError("a payment with an id is never made twice; omit --force, and use a new id to pay again")
+    return _parse_key(options["id"]) if "id" in options else ""
+
+
 def _parse_pay(verb: str, words: list[str]) -> Command:
     usage = f'write: {verb} bob@HDFC 1000 from ICICI memo "rent"'
     keywords = [word.lower() for word in words]
@@ -351,10 +371,9 @@ def _parse_pay(verb: str, words: list[str]) -> Command:
     end = keywords.index("from", 2)
     payee, bank = parse_account(words[0]), parse_bank(words[end + 1])
     amount = _join_amount(words[1:end])
-    options = _parse_options(words[end + 2 :], ("memo", "id", "--force" if verb == "pay" else "for"), "the bank")
-    if "id" in options and "--force" in options:
-        raise ParseError("a payment with an id is never made twice; omit --force, and use a new id to pay again")
-    key = _parse_key(options["id"]) if "id" in options else ""
+    names = ("memo", "id", "--force") if verb == "pay" else ("memo", "id", "for", "--force")
+    options = _parse_options(words[end + 2 :], names, "the bank")
+    key = _parse_id_option(options)
     payment = Pay(payee, amount, bank, options.get("memo", ""), key, is_forced="--force" in options)
     if "for" not in options:
         return payment if verb == "pay" else Authorize(payment)
@@ -371,15 +390,15 @@ def _parse_pay_file(words: list[str]) -> Command:
 
 
 def _parse_followup(verb: str, words: list[str]) -> Command:
-    names = ("memo", "id", "of")
+    names = ("memo", "id", "of", "--force")
     amount = list(takewhile(lambda word: word.lower() not in names, words[1:]))
     if not words or (amount and verb == "void"):
         raise ParseError(f"write: {verb} ID{'' if verb == 'void' else ' [AMOUNT]'} [of PAYER] [id KEY]")
     options = _parse_options(words[1 + len(amount) :], names, "the ID and the amount")
     payer = parse_user(options["of"]) if "of" in options else ""
-    key = _parse_key(options["id"]) if "id" in options else ""
+    key = _parse_id_option(options)
     part = _join_amount(amount) if amount else None  # an empty text is an invalid amount, not the whole
-    return FollowUp(verb, _parse_key(words[0]), part, payer, options.get("memo", ""), key)
+    return FollowUp(verb, _parse_key(words[0]), part, payer, options.get("memo", ""), key, "--force" in options)
 
 
 def _join_amount(words: list[str]) -> str:
@@ -389,7 +408,7 @@ def _join_amount(words: list[str]) -> str:
     return amount
 
 
-def _parse_options(words: list[str], names: tuple[str, str, str], after: str) -> dict[str, str]:
+def _parse_options(words: list[str], names: tuple[str, ...], after: str) -> dict[str, str]:
     """Return the values of the options with these ``names``, which may come in any order."""
     options: dict[str, str] = {}
     remaining, previous = iter(words), ""
@@ -403,7 +422,8 @@ def _parse_options(words: list[str], names: tuple[str, str, str], after: str) ->
             elif previous in ("memo", "id"):
                 advice = f'put several words in quotes: {previous} "May rent"'
             else:
-                advice = "only {}, {} and {} may follow {}".format(*map(_OPTIONS.get, names), after)
+                *others, last = (_OPTIONS[each] for each in names)
+                advice = f"only {', '.join(others)} and {last} may follow {after}"
             raise ParseError(f"{quote(word)} is unexpected; {advice}")
         value = "" if name in _FLAGS else next(remaining, None)
         if value is None or value in _FLAGS:
@@ -517,8 +537,8 @@ _KEYWORDS = {
     "outbox": ("ls", "send", "cancel"),
     "pay": ("from", "memo", "id", "--force"),
     "pay-file": ("id", "--dry-run", "--report"),
-    "authorize": ("from", "for", "memo", "id"),
-    **dict.fromkeys(("refund", "capture", "void"), ("of", "memo", "id")),
+    "authorize": ("from", "for", "memo", "id", "--force"),
+    **dict.fromkeys(("refund", "capture", "void"), ("of", "memo", "id", "--force")),
     "payment": ("of",),
     "statement": ("at", "in", "of", "--format"),
     "watch": ("--for",),

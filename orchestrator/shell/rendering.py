@@ -152,7 +152,7 @@ def render_lookup(user: str, view: PaymentView) -> Output:
     return output._replace(lines=output.lines + [f"{label} {linked}" for label, linked in links if linked])
 
 
-def render_transaction(result: TransactionResult) -> Output:
+def render_transaction(result: TransactionResult, *, is_repeat: bool = False) -> Output:
     """Render `refund`, `authorize`, `capture` and `void`."""
     done, amount = _DONE[result.kind], format_money(result.amount_minor, result.currency)
     what = f"{amount} {'to' if result.moved_minor else 'for'} {result.payee_account} from {result.payer_account}"
@@ -163,8 +163,16 @@ def render_transaction(result: TransactionResult) -> Output:
     else:
         released = f"; {format_money(result.released_minor, result.currency)} released"
         line = f"{done.capitalize()} {what}{released if result.released_minor else ''}"
-    return Output(
-        [f"{line}.  {result.payment_id}"], {"payment": {**_json_fields(result), "state": result.outcome}}
+    lines = [f"{line}.  {result.payment_id}"]
+    if is_repeat:
+        lines.append(_describe_repeat(result.kind, result.created_at))
+    return Output(lines, {"payment": {**_json_fields(result), "state": result.outcome}, "is_repeat": is_repeat})
+
+
+def _describe_repeat(kind: str, requested_at: datetime) -> str:
+    return (
+        f"No new {kind} was made: this one was requested at {format_local(requested_at)}, by a run that did not"
+        " end with success. To make another, add --force to the line."
     )
 
 
@@ -179,11 +187,7 @@ def render_payment(item: OutboxItem, wait_reason: str = "", *, is_repeat: bool =
     """Render `pay` and `outbox cancel`. With ``is_repeat``, an earlier shell requested the payment."""
     lines = [describe_item(item, wait_reason)]
     if is_repeat:
-        requested_at = format_local(datetime.fromtimestamp(item.saved_at, UTC))
-        lines.append(
-            f"No new payment was made: this one was requested at {requested_at},"
-            " and its outcome had not been shown. To pay again, add --force to the line."
-        )
+        lines.append(_describe_repeat("payment", datetime.fromtimestamp(item.saved_at, UTC)))
     fields = {"payment": _item_fields(item), "wait_reason": wait_reason, "is_repeat": is_repeat}
     return Output(lines, fields, [item])
 

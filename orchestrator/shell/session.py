@@ -4,6 +4,8 @@ Every payment is saved in the outbox before it is sent, and an `OutboxWorker` re
 expired session is renewed with the known password, or else the user is prompted.
 """
 
+import hashlib
+import json
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -36,6 +38,7 @@ from interbank.failpoints import failpoint
 from interbank.money import parse_amount
 from interbank.names import Identity, PeerKind, payment_id_from_key
 from interbank.retry import policy
+from interbank.sanitize import validate_memo
 from nodes.core.validation import ValidationError, parse_payment
 from nodes.rpc.channels import ClientLoggingInterceptor
 from nodes.telemetry.logs import open_event_log
@@ -44,14 +47,15 @@ from orchestrator.config.paths import require_certificates
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import CLIENT, GATEWAY
 from orchestrator.shell.outbox_worker import UNREACHABLE, OutboxWorker, PendingPayments
-from orchestrator.shell.parser import Authorize, FollowUp, Pay
+from orchestrator.shell.parser import Authorize, FollowUp, Order, Pay
 from orchestrator.shell.rendering import describe_conflict
+from orchestrator.shell.unfinished import UnfinishedLines
 
 _RECONNECT_INTERVAL_S = 0.5
 _STOP_TIMEOUT_S = 1.0
 _RATE_LIMIT_WAIT_S = 5.0
 _DUPLICATE_WINDOW_S = 60.0
-_NEVER_STARTED = (OutboxState.REJECTED, OutboxState.EXPIRED, OutboxState.CANCELLED)
+NEVER_STARTED = (OutboxState.REJECTED, OutboxState.EXPIRED, OutboxState.CANCELLED)
 
 T = TypeVar("T")
 
@@ -347,10 +351,44 @@ class ShellSession:
             call = partial(call, command.original, *amount, payer=command.payer, memo=command.memo)
         return Retrying(**policy(self._patience_s))(lambda: self.query(lambda _: call(idempotency_key=key)))
 
+    def validate(self, command: Order, user: str) -> None:
+        """Raise `CommandError` for whatever is wrong with an order of ``user`` and needs no gateway to tell."""
+        self._normalize(command, user)
+
+    def fingerprint(self, command: Order) -> str:
+        """Return a digest of what the user orders, which is the same for every spelling and every id."""
+        details = self._normalize(command, self._require_worker().user)
+        return hashlib.sha256(json.dumps(details).encode()).hexdigest()
+
+    def _normalize(self, command: Order, user: str) -> list[object]:
+        if isinstance(command, Authorize):
+            return ["authorize", str(command.duration), *self._normalize(command.payment, user)]
+        if isinstance(command, Pay):
+            request = self._build_request(command, user)
+            return ["pay", request.payer_account, request.payee_account, request.amount_minor, request.memo]
+        try:
+            amount_minor = None if command.amount is None else parse_amount(command.amount, self.currency)
+        except ValueError as error:
+            raise CommandError(f"amount: {error}") from error
+        try:
+            validate_memo(command.memo)
+        except ValueError as error:
+            raise CommandError(f"memo: {error}") from error
+        original_id = payment_id_from_key(command.original)
+        return [command.verb, user, original_id, command.payer, amount_minor, command.memo]
+
+    def open_unfinished(self) -> UnfinishedLines:
+        """Begin a run. The ids of unfinished runs are kept beside the outbox."""
+        return UnfinishedLines(self._outbox.path.with_name("unfinished"))
+
+    def find(self, payment_id: str) -> OutboxItem | None:
+        """Return the user's payment with this id, if the outbox has it."""
+        return self._outbox.find(self.user, payment_id)
+
     def _is_resendable(self, item: OutboxItem) -> bool:
         """Return whether the gateway decides about an item's key, which may have been paid from elsewhere."""
         if item.state is not OutboxState.CANCELLED:
-            return item.state in _NEVER_STARTED
+            return item.state in NEVER_STARTED
         try:
             self.query(lambda client: client.payment(item.request.payment_id, payer=self.user))
         except NotFound:
@@ -375,7 +413,7 @@ class ShellSession:
     def unacknowledged(self, command: Pay) -> list[OutboxItem]:
         """Return the same payments of the last 24 hours whose outcome was never shown, oldest first."""
         items = self._same_payments(command, self._outbox.unacknowledged(self._require_worker().user))
-        return [item for item in items if item.state not in _NEVER_STARTED]
+        return [item for item in items if item.state not in NEVER_STARTED]
 
     def acknowledge(self, item: OutboxItem) -> None:
         """Record that the outcome was shown, if the payment has one."""
@@ -402,8 +440,8 @@ class ShellSession:
         request = self._build_request(command)
         return [item for item in items if replace(item.request, payment_id=request.payment_id) == request]
 
-    def _build_request(self, command: Pay) -> PaymentRequest:
-        accounts = f"{self._require_worker().user}@{command.from_bank}", command.payee_account
+    def _build_request(self, command: Pay, user: str = "") -> PaymentRequest:
+        accounts = f"{user or self._require_worker().user}@{command.from_bank}", command.payee_account
         payment_id = payment_id_from_key(command.key) if command.key else new_payment_id()
         try:
             amount_minor = parse_amount(command.amount, self.currency)

@@ -131,6 +131,7 @@ def shell_with_unanswered_payment(cluster, user, line):
             assert shell.stdout.readline().startswith("Logged in")
             cluster.run("chaos", "pause", "gateway", "--hold")
             print(line, file=shell.stdin, flush=True)
+            shell.stdin.close()
             wait_until(lambda: [item.state for item in outbox.waiting(user)] == [OutboxState.UNKNOWN], "the send")
             yield shell, outbox
         finally:

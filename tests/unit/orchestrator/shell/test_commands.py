@@ -107,7 +107,7 @@ def run_with_a_late_outcome(shell, *lines):
     shell.gateway.hold.set()
     wait_until(lambda: not shell.session.pending.items, "it is asked for again")
     shell.session.close()
-    shell.interpreter.print_late_outcomes()
+    shell.interpreter.end_script()
 
 
 def test_a_script_that_stopped_at_a_queued_payment_fails_although_that_was_paid(shell, capsys):

@@ -46,7 +46,7 @@ def test_a_line_is_parsed(line, command):
         ("refund a of", "write: of PAYER"),
         ("void a 5", "write: void ID [of"),
         ("authorize bob@HDFC 5 from SBI for 3", "is not a duration"),
-        ("authorize bob@HDFC 5 from SBI --force", "is unexpected"),
+        ("authorize bob@HDFC 5 from SBI id a --force", "omit --force"),
         ("pay bob@HDFC 5 from SBI for 3d", "is unexpected"),
     ],
 )

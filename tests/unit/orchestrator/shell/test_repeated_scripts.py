@@ -1,21 +1,23 @@
-"""A script that runs again pays nothing twice: always with `id`, and without it if the outcome was never shown."""
+"""A script that runs again pays nothing twice: always with `id`, and without it after a run that ended early."""
 
 import json
 import time
 from contextlib import suppress
-from itertools import chain
+from types import SimpleNamespace
 
 import click
 import pytest
 
-from interbank import InvalidArgument, Outbox
-from orchestrator.shell import commands
+from interbank import InvalidArgument, Outbox, OutcomeUnknown
+from orchestrator.shell import commands, unfinished
 from orchestrator.shell.commands import Interpreter
 from orchestrator.shell.session import Passwords, ShellSession
 from tests.support.timing import wait_until
 from tests.unit.orchestrator.shell.fake_gateway import FakeGateway
+from tests.unit.orchestrator.shell.test_refunds import view
 
 PAY = "pay bob@HDFC 77 from ICICI"
+OTHER = "pay bob@HDFC 1 from ICICI"
 TOO_MUCH = "pay bob@HDFC 999999 from ICICI"
 
 
@@ -30,16 +32,19 @@ class Machine:
     def paid(self):
         return [view.amount_minor // 100 for view in self.gateway.views.values() if view.outcome == "committed"]
 
-    def run(self, *lines, script=None, is_json=False, answer=None, keep_going=False):
+    def run(self, *lines, script=None, is_json=False, answer=None, keep_going=False, **options):
         """Return the exit code. With an ``answer`` to its questions, the shell is interactive."""
         session = ShellSession(self.gateway, self.outbox, "INR", passwords=Passwords("alice123"))
-        shell = Interpreter(session, is_json=is_json, is_interactive=answer is not None, prompt=lambda _: answer)
+        prompt = None if answer is None else lambda _: answer
+        shell = Interpreter(session, is_json=is_json, is_interactive=bool(prompt), prompt=prompt, **options)
         try:
-            shell.run_lines(chain(["login alice"], script or lines), keep_going=keep_going)
-            session.finish()
+            shell.run_line("login alice")
+            if keep_going or shell.check_script(lines, ("HDFC", "ICICI")):
+                shell.run_lines(script or lines, keep_going=keep_going)
+                session.finish()
         finally:
             session.close()
-        shell.print_late_outcomes()
+        shell.end_script()
         return shell.exit_code
 
     def leave_queued(self, *lines):
@@ -111,12 +116,11 @@ def test_a_cancelled_payment_keeps_its_key_and_holds_back_no_other(machine):
 
 @pytest.mark.parametrize("stop", [Machine.leave_queued, Machine.lose_output, Machine.interrupt])
 @pytest.mark.parametrize("meanwhile", [None, "balance", "outbox send", "history", "pay bob@HDFC 99999 from HDFC"])
-def test_an_outcome_that_was_never_shown_is_reported_once_instead_of_paying(machine, stop, meanwhile):
+def test_an_outcome_that_was_never_shown_is_reported_instead_of_paying(machine, stop, meanwhile):
     stop(machine, PAY)
     if meanwhile:
         machine.run(meanwhile)
     assert (machine.run(PAY), machine.paid) == (5, [77])
-    assert (machine.run(PAY), machine.paid) == (0, [77, 77])
 
 
 @pytest.mark.parametrize(
@@ -178,14 +182,30 @@ def test_equal_lines_of_one_script_are_separate_payments(machine, stop):
     stop(machine, PAY, PAY)
     assert len(machine.outbox.all_items()) == 2
     assert (machine.run(PAY, PAY), machine.paid) == (5, [77, 77])
-    assert (machine.run(PAY, PAY), machine.paid) == (0, [77] * 4)
+    assert (machine.run(PAY, PAY, is_forced=True), machine.paid) == (0, [77] * 4)
 
 
-@pytest.mark.parametrize(("hours", "code"), [(23.9, 5), (24.1, 0)])
-def test_a_line_is_a_repeat_for_24_hours(machine, hours, code):
-    machine.lose_output(PAY)
-    machine.outbox = Outbox(machine.outbox.path, clock=lambda: time.time() + hours * 3600)
+@pytest.fixture
+def set_hours_passed(monkeypatch):
+    return lambda hours: monkeypatch.setattr(
+        unfinished, "time", SimpleNamespace(time=lambda: time.time() + hours * 3600)
+    )
+
+
+@pytest.mark.parametrize(("hours", "code"), [(119, 5), (121, 0)])
+def test_a_line_is_a_repeat_for_five_days(machine, set_hours_passed, hours, code):
+    machine.run(PAY, TOO_MUCH)
+    set_hours_passed(hours)
     assert machine.run(PAY) == code
+
+
+def test_a_loop_that_retries_until_exit_code_0_pays_once_and_a_later_run_pays_again(machine, set_hours_passed):
+    machine.interrupt(PAY, OTHER)
+    for hours in (0, 0.4, 0.8):
+        set_hours_passed(hours)
+        assert (machine.run(PAY, OTHER), machine.paid) == (5, [77, 1])
+    set_hours_passed(2)
+    assert (machine.run(PAY, OTHER), machine.paid) == (0, [77, 1] * 2)
 
 
 def test_json_marks_a_repeat(machine, capsys):
@@ -218,3 +238,86 @@ def test_an_outcome_is_not_shown_by_a_shell_that_started_without_stdout(machine,
         patch.setattr("sys.__stdout__", None)
         machine.run(PAY)
     assert (machine.run(PAY), machine.paid) == (5, [77])
+
+
+@pytest.mark.parametrize(
+    ("wrong", "code"),
+    [
+        ("pya bob@HDFC 1 from ICICI", 2),
+        ("history -n x", 2),
+        ("pay bob@HDFC 1.001 from ICICI", 1),
+        ("pay bob@HDFC 0 from ICICI", 1),
+        ("pay bob@HDCF 1 from ICICI", 1),
+        ("authorize bob@HDFC 1 from ICIC", 1),
+        (f"{OTHER} memo {'x' * 141}", 1),
+        ("refund a 1O", 1),
+        (f"void a memo {'x' * 141}", 1),
+        ("pay-file missing.csv id a", 1),
+        ("2\nbob@HDFC\nten\nICICI\nrent", 1),
+    ],
+)
+def test_a_script_with_an_invalid_line_pays_nothing(machine, capsys, wrong, code):
+    assert (machine.run(PAY, "# a comment", *wrong.splitlines()), machine.paid) == (code, [])
+    assert "line 3: " in capsys.readouterr().err
+    assert (machine.run(PAY, OTHER), machine.paid) == (0, [77, 1])
+
+
+def test_answers_to_the_menu_and_lines_after_quit_are_not_checked_as_commands(machine):
+    assert (machine.run(PAY, "2", "bob@HDFC", "9", "ICICI", "rent", "quit", "pya"), machine.paid) == (0, [77, 9])
+
+
+@pytest.mark.parametrize("end", [TOO_MUCH, "payment unknown", "pya", KeyboardInterrupt, SystemExit, "outage"])
+@pytest.mark.parametrize("keep_going", [False, True])
+def test_paid_lines_are_not_paid_again_after_any_early_end(machine, end, keep_going):
+    def script():
+        yield from (PAY, PAY)
+        if not isinstance(end, str):
+            raise end
+        machine.gateway.is_down = end == "outage"
+        yield "balance" if end == "outage" else end
+
+    with suppress(KeyboardInterrupt, SystemExit):
+        machine.run(script=script(), keep_going=keep_going)
+    machine.gateway.is_down = False
+    assert machine.run("balance", "pay bob@HDFC 2 from ICICI") == 0
+    assert (machine.run(OTHER, PAY, TOO_MUCH, PAY), machine.paid) == (3, [77, 77, 2, 1])
+    assert (machine.run(PAY, PAY, OTHER, PAY), machine.paid) == (5, [77, 77, 2, 1, 77])
+
+
+def test_a_script_that_succeeded_pays_again(machine):
+    assert (machine.run(PAY), machine.run(PAY), machine.paid) == (0, 0, [77, 77])
+
+
+def test_a_declined_line_is_tried_again(machine):
+    machine.run(PAY, TOO_MUCH)
+    machine.gateway.balances_minor["alice@ICICI"] = 10**10
+    assert (machine.run(PAY, TOO_MUCH), machine.paid) == (5, [77, 999999])
+
+
+def test_a_paid_line_is_not_paid_again_after_the_outbox_was_lost(machine):
+    machine.run(PAY, TOO_MUCH)
+    machine.outbox.path.unlink()
+    machine.run(PAY)
+    assert machine.paid == [77]
+
+
+def test_a_line_that_cannot_be_remembered_is_not_sent(machine, tmp_path):
+    (tmp_path / "unfinished").touch()
+    assert (machine.run(PAY), machine.run(f"{PAY} --force"), machine.paid) == (1, 1, [])
+
+
+@pytest.mark.parametrize("line", ["refund a 5", "capture a 5", "void a", "authorize bob@HDFC 5 from ICICI"])
+@pytest.mark.parametrize(("is_response_lost", "answer"), [(False, None), (True, None), (True, "")])
+def test_no_kind_of_transaction_is_made_again_unless_forced(machine, line, is_response_lost, answer):
+    keys = []
+
+    def transact(*_, idempotency_key, **__):
+        keys.append(idempotency_key)
+        if is_response_lost and len(keys) == 1:
+            raise OutcomeUnknown("lost")
+        return view("refund", replayed=idempotency_key in keys[:-1])
+
+    setattr(machine.gateway, line.split()[0], transact)
+    assert machine.run(line, TOO_MUCH, answer=answer) == (7 if is_response_lost else 3)
+    assert (machine.run(line.replace("5", "₹5.00"), answer=answer), len(set(keys))) == (5, 1)
+    assert (machine.run(f"{line} --force", answer=answer), len(set(keys))) == (0, 2)

@@ -1,0 +1,87 @@
+"""The ids that the shell gave to lines without `id`, kept until their script has succeeded.
+
+A script that ended early is corrected and run again. Its lines are recognized by what they order, not by their
+text or position, and are sent under their earlier ids, so the gateway does nothing twice. Each id is a file
+``FINGERPRINT.ID`` that holds the Unix time at which it expires, and is durable before the line is sent.
+"""
+
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from orchestrator.config.files import atomic_write
+from orchestrator.output.errors import CommandError
+
+_KEPT_S = 5 * 24 * 3600
+"""Longer than a long weekend, and shorter than the interval of a weekly script."""
+_KEPT_AFTER_REPEAT_S = 30 * 60
+"""A run that completes an earlier one exits with 5, and a loop that waits for 0 then starts it once more."""
+
+
+class UnfinishedLines:
+    """The ids in ``folder``, as one run sees them. Looking up and recording raise `CommandError`."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._earlier: dict[str, list[str]] | None = None
+        self._own: dict[str, Path] = {}
+
+    def take_earlier(self, fingerprint: str) -> str:
+        """Return the oldest id that another run gave to such a line, or "". No id is returned twice."""
+        if self._earlier is None:
+            self._earlier = self._load()
+        ids = self._earlier[fingerprint]
+        return ids.pop() if ids else ""
+
+    def record(self, fingerprint: str, payment_id: str) -> None:
+        """Keep the id of a line that this run is about to send."""
+        path = self._folder / f"{fingerprint}.{payment_id}"
+        with self._required():
+            _keep(path, _KEPT_S)
+        self._own[payment_id] = path
+
+    def forget(self, payment_id: str) -> None:
+        """Drop an id that this run has recorded, so that the same line is a new request."""
+        if path := self._own.pop(payment_id, None):
+            with suppress(OSError):  # an error would make the user pay again
+                path.unlink()
+
+    def finish(self, *, has_repeats: bool) -> None:
+        """Release the ids of a run in which every line has succeeded."""
+        for payment_id, path in list(self._own.items()):
+            if has_repeats:
+                with suppress(OSError):
+                    _keep(path, _KEPT_AFTER_REPEAT_S)
+            else:
+                self.forget(payment_id)
+
+    def _load(self) -> dict[str, list[str]]:
+        """Return the ids of other runs by fingerprint, newest first, and delete those that have expired."""
+        earlier = defaultdict[str, list[str]](list)
+        with self._required():
+            for path in sorted(self._folder.iterdir() if self._folder.exists() else (), reverse=True):
+                fingerprint, _, payment_id = path.name.partition(".")
+                if not fingerprint or payment_id in self._own:  # the former is a temporary file
+                    continue
+                with suppress(FileNotFoundError):  # its run has just finished
+                    if int(path.read_bytes()) < time.time():
+                        path.unlink()
+                    else:
+                        earlier[fingerprint].append(payment_id)
+        return earlier
+
+    @contextmanager
+    def _required(self) -> Iterator[None]:
+        try:
+            yield
+        except (OSError, ValueError) as error:
+            raise CommandError(
+                f"this line was not sent, because {self._folder} cannot be used to recognize repeats ({error}):"
+                " repair that folder, or check the history and give the line an `id`"
+            ) from error
+
+
+def _keep(path: Path, seconds: int) -> None:
+    atomic_write(path, b"%d" % (time.time() + seconds))
