@@ -107,8 +107,17 @@ def close(*, number: int | None, actor: str, output: str, folder: ClusterFolder)
       cluster settlement close
       cluster settlement close 7 -o json
     """
+    from interbank import ClientError, retry
+
     with _connect(folder) as gateway:
-        response = gateway.close_window(number or gateway.get_window().number, actor)
+        number = number or gateway.get_window().number
+        try:
+            response = gateway.close_window(number, actor)
+        except (ClientError, KeyboardInterrupt) as error:
+            if not isinstance(error, ClientError) or retry.is_transient(error):
+                repeat = f"`cluster settlement close {number}`, which cannot close the next window"
+                click.echo(f"The outcome is unknown. Repeat the command as {repeat}.", err=True)
+            raise
     if response.replayed:
         click.echo(f"Window {response.window.number} was already closed; nothing has changed.", err=True)
     _print(response.window, output, replayed=response.replayed)
