@@ -87,6 +87,9 @@ console:
 # The file with the users, their accounts, opening balances and limits.
 # users: users.json
 
+# Whether the cluster may be exported, or accept logins from other hosts, while that file has demo passwords.
+# allow_demo_passwords: false
+
 # How the supervisor restarts nodes that have exited.
 # restart:
 #   backoff: 100ms                 # before the first restart; doubles each time, with jitter

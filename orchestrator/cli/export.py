@@ -29,6 +29,8 @@ class _ExportGroup(Group):
 def export() -> None:
     """Write the files with which the cluster, or one remote bank, runs without the supervisor.
 
+    Demo passwords are refused, unless cluster.yaml has `allow_demo_passwords: true`.
+
     \b
     Examples:
       cluster export kubernetes --image registry.example.org/interbank:1
@@ -116,22 +118,29 @@ def envoy(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster export envoy && cd envoy && envoy -c envoy.yaml
     """
-    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.deploy.envoy import export_envoy
 
     target = target or Path("envoy")
-    export_envoy(load_config(folder.config), target)
+    export_envoy(_load_exportable(folder), target)
     message = f"Wrote {target}, which has a private key. Run `envoy -c envoy.yaml` there, or restart Envoy."
     print_result(output, message, written=str(target))
+
+
+def _load_exportable(folder: ClusterFolder) -> "ClusterConfig":
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.config.users import refuse_demo_passwords
+
+    config = load_config(folder.config)
+    refuse_demo_passwords(config, is_export=True)
+    return config
 
 
 def _deploy(
     write: "Callable[[ClusterConfig, Path], None]", folder: ClusterFolder, target: Path, output: str, advice: str
 ) -> None:
-    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.deploy.processes import list_omissions
 
-    config = load_config(folder.config)
+    config = _load_exportable(folder)
     write(config, target)
     notes = list(list_omissions(config))
     message = "\n".join([f"Wrote {target}, which has private keys. {advice}", *notes])
@@ -157,10 +166,9 @@ def remote_bank(*, bank: str, target: Path | None, output: str, folder: ClusterF
       cluster export SBI && scp -rp SBI sbi.example.org:
       cluster export bank SBI /mnt/sbi
     """
-    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.export import export_bank
 
-    config = load_config(folder.config)
+    config = _load_exportable(folder)
     remote = {member.name: member for member in config.remote_members}
     bank = match_name(bank, remote)
     script = export_bank(config, bank, target or Path(bank))

@@ -108,6 +108,7 @@ def up(
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
 
     from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.config.users import refuse_demo_passwords
     from orchestrator.ops.json_logs import stream_json_logs
     from orchestrator.ops.logs import event_printer
     from orchestrator.supervisor.preflight import require_databases
@@ -116,6 +117,7 @@ def up(
     config = load_config(folder.config)
     enable_failpoints(folder.failpoint_file("up") if config.is_test else None)
     require_databases(config)
+    refuse_demo_passwords(config)
     if dry_run:
         _show_plan(config, output)
     elif json_logs:
@@ -194,12 +196,12 @@ def _next_steps(is_new: bool) -> str:
 
 
 def _warn_if_insecure(config: "ClusterConfig") -> None:
-    from orchestrator.config.users import users_with_demo_password
+    from orchestrator.config.users import find_demo_passwords
 
     if config.is_test:
         _warn("This cluster has `profile: test`, which permits fault injection. Do not use it for real money.")
-    if names := users_with_demo_password(config):
-        passwords = ", ".join(f"{name} / {name}123" for name in names)
+    if found := find_demo_passwords(config):
+        passwords = ", ".join(f"{name} / {password}" for name, password in list(found.items())[:10])
         _warn(f"users.json has demo passwords: {passwords}. Change them before any real use.")
 
 

@@ -8,7 +8,7 @@ from difflib import get_close_matches
 from ipaddress import ip_network
 from pathlib import Path
 from typing import Annotated, Literal, TypeVar
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 from pydantic import (
     AfterValidator,
@@ -352,6 +352,8 @@ class ClusterConfig(_Section):
     profile: Literal["standard", "test"] = "standard"
     demo: bool = False
     """Whether operators may inject faults and start a load from the console."""
+    allow_demo_passwords: bool = False
+    """Whether the cluster may be exported, or accept logins from other hosts, although it has demo passwords."""
     currency: Currency = _DEFAULT_CURRENCY
     time_zone: Annotated[str, AfterValidator(lambda name: parse_time_zone(name).key)] = "UTC"
     gateway: GatewayConfig = GatewayConfig()
@@ -398,6 +400,22 @@ class ClusterConfig(_Section):
             Member(name, name, ProcessConfig(address=each.address, listen=each.listen_address), True)
             for name, each in self.web.items()
         ]
+
+    @property
+    def exposures(self) -> list[str]:
+        """The settings by which other hosts can reach a login, as in ``console.listen is 0.0.0.0:5080``."""
+        servers: dict[str, ServerConfig] = {member.name: member.config for member in self.members_of(GATEWAY)}
+        servers |= {**self.web, "envoy": self.envoy}
+        found = [
+            f"{name}.{key} is {address}"
+            for name, server in servers.items()
+            for key, address in (("address", server.address), ("listen", server.listen))
+            if address and not _LOOPBACK_HOST.fullmatch(split_address(address)[0])
+        ]
+        url = self.console.public_url if self.console else ""
+        if url and not _LOOPBACK_HOST.fullmatch(urlsplit(url).hostname or ""):
+            found.append(f"console.public_url is {url}")
+        return found
 
     @property
     def stores(self) -> dict[str, GatewayConfig | BankConfig | ApiConfig]:

@@ -1,17 +1,27 @@
 """users.json as the orchestrator uses it. Each bank gets a file with its own accounts, and no password hash."""
 
 import json
+from functools import cache
 
-from interbank.names import normalize_user
 from nodes.common.errors import ConfigError, ConfigIssue
 from nodes.security.passwords import verify_password
-from nodes.security.users import User, parse_users, read_users_file
+from nodes.security.users import Role, User, parse_users, read_users_file
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
+from orchestrator.output.errors import CommandError
 
 _UNKNOWN_BANK = "which is not a bank in cluster.yaml: correct the name, remove the account, or add the bank there"
-_DEMO_USERS_MAX = 10
-"""How many users are checked for a demo password. Each check takes about 20 ms."""
+_DEMO_SALTS = {
+    "alice": "wV9m2hG5t8z0MFeuJRJ9jQ",
+    "bob": "vRSNFYN8+hTDaywq7Jky7Q",
+    "charlie": "B2iY4Sv8nIAUyJst/Y8pYQ",
+    "dave": "lCB+moh7mnmmfgwzJ0iOwg",
+    "eve": "yYjO8ZJFvTzGyd26XfafQQ",
+}
+"""The salts in the supplied users.json. In a checkout, that file may have been edited since."""
+_FIRST_USERS = 10
+"""How many users are checked for a demo password whoever they are. Each check takes about 20 ms."""
+_NAMES_SHOWN = 10
 
 
 def read_users(config: ClusterConfig) -> tuple[User, ...]:
@@ -45,7 +55,39 @@ def ensure_accounts(config: ClusterConfig) -> list[str]:
 
 
 def users_with_demo_password(config: ClusterConfig) -> list[str]:
-    """Return those of the first few users whose password is their name followed by 123. The file must be valid."""
-    rows = json.loads(read_users_file(config.users))["users"][:_DEMO_USERS_MAX]
-    hashes = {normalize_user(row["name"]): row["password_hash"] for row in rows}
-    return [name for name, password_hash in hashes.items() if verify_password(f"{name}123", password_hash)]
+    """Return the enabled users whose password is their name followed by 123. Raises `ConfigError`."""
+    return [name for name, password in find_demo_passwords(config).items() if password == f"{name}123"]
+
+
+def find_demo_passwords(config: ClusterConfig, *, enabling: str = "") -> dict[str, str]:
+    """Return the demo password of each user who has one, and is enabled or is ``enabling``. Raises `ConfigError`.
+
+    A demo user's hash is found wherever it was copied. Hashing is slow, so the name followed by 123 is tried only
+    for the demo's names, operators, auditors and the first few users.
+    """
+    found, verify = {}, cache(verify_password)
+    for index, user in enumerate(read_users(config)):
+        if user.is_disabled and user.name != enabling:
+            continue
+        names = [name for name, salt in _DEMO_SALTS.items() if salt in user.password_hash]
+        if index < _FIRST_USERS or user.name in _DEMO_SALTS or user.role is not Role.CUSTOMER:
+            names.append(user.name)
+        for name in names:
+            if verify(f"{name}123", user.password_hash):
+                found[user.name] = f"{name}123"
+    return found
+
+
+def refuse_demo_passwords(config: ClusterConfig, *, is_export: bool = False, enabling: str = "") -> None:
+    """Raise `CommandError` if other hosts could log in with a demo password, unless cluster.yaml allows that."""
+    if config.allow_demo_passwords or not (is_export or config.exposures):
+        return
+    if names := list(find_demo_passwords(config, enabling=enabling)):
+        where = "in an export" if is_export else f"beyond loopback ({config.exposures[0]})"
+        shown = ", ".join(names[:_NAMES_SHOWN]) + (" and others" if names[_NAMES_SHOWN:] else "")
+        raise CommandError(
+            f"{config.users.name} has demo passwords for {shown}. Everybody knows them, so they are refused"
+            f" {where}. For each user, run `cluster user passwd NAME` or `cluster user disable NAME`; both work"
+            " while the cluster is down. If it has no real money, you can instead write"
+            f" `allow_demo_passwords: true` into {config.folder.config}"
+        )

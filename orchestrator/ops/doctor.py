@@ -13,7 +13,7 @@ from nodes.storage.interface import DatabaseError
 from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import bind_error
-from orchestrator.config.users import read_users, users_with_demo_password
+from orchestrator.config.users import find_demo_passwords, read_users, refuse_demo_passwords
 from orchestrator.ops.drift import check_drift
 from orchestrator.ops.status import describe_nodes, exit_code, is_down, list_warnings, summarize
 from orchestrator.output.errors import CommandError
@@ -90,7 +90,12 @@ def _check_users(config: ClusterConfig) -> Iterator[CheckResult]:
         yield from (CheckResult("users", "fail", line) for line in str(error).splitlines())
         return
     yield CheckResult("users", "ok", f"{len(users)} users")
-    if names := users_with_demo_password(config):
+    try:
+        refuse_demo_passwords(config)
+    except CommandError as error:
+        yield CheckResult("passwords", "fail", str(error))
+        return
+    if names := list(find_demo_passwords(config))[:10]:
         advice = "before real use, replace them with `cluster user passwd NAME`"
         yield CheckResult("passwords", "warn", f"well-known demo passwords: {', '.join(names)}", advice)
 

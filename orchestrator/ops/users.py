@@ -13,7 +13,7 @@ from interbank import OutcomeUnknown, Unavailable
 from nodes.security.users import parse_users, read_users_file
 from orchestrator.config.cluster_yaml import ClusterConfig, export_hint
 from orchestrator.config.files import atomic_write
-from orchestrator.config.users import ensure_accounts, read_users
+from orchestrator.config.users import ensure_accounts, read_users, refuse_demo_passwords
 from orchestrator.ops.admin_client import connect_gateway, connect_member
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.control import is_responding
@@ -37,6 +37,8 @@ def write_user(config: ClusterConfig, name: str, fields: Mapping[str, object], *
             _refuse_reused_name(config, name)
         if not is_new and name not in names:
             raise CommandError(f"there is no user {name}: `cluster user ls` lists them")
+        if fields.get("disabled") is False:
+            refuse_demo_passwords(config, enabling=name)
         file = msgspec.json.decode(read_users_file(path), type=dict[str, list[dict[str, msgspec.Raw]]])
         if is_new:
             file["users"].append({})

@@ -81,7 +81,7 @@ class Source(RunningCluster):
         return {"address": f"127.0.0.1:{self.ports[name]}", "monitoring": f"127.0.0.1:{reserve_port()}"}
 
     def export(self, target, expect=0):
-        (self.folder / "cluster.yaml").write_text(yaml.safe_dump(self.config))
+        (self.folder / "cluster.yaml").write_text(yaml.safe_dump(self.config | {"allow_demo_passwords": True}))
         options = ["--python", sys.executable] if target == "systemd" else []
         self.result = self.run("export", target, *options, expect=expect)
         return self.folder / target

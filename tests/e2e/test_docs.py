@@ -116,6 +116,8 @@ def test_the_examples_of_a_page_work_as_shown(page, tmp_path):
     (tmp_path / "payments").mkdir()
     is_web = re.search(r"localhost:(5443|5080)", page.read_text()) is not None
     with RunningCluster(tmp_path / "payments", is_web=is_web) as cluster:
+        config = cluster.folder / "cluster.yaml"  # as a reader has it
+        config.write_text(config.read_text().replace("allow_demo_passwords: true\n", ""))
         reader = Reader(cluster)
         for language, block in code_blocks(page):
             if language in ("console", "session", "python", "yaml"):

@@ -26,6 +26,7 @@ class ReplicatedCluster(RunningCluster):
         path, _ = init_folder(folder, is_replicated=True, has_web=is_web)
         assign_free_ports(path, always=True)
         text = re.sub(r"(?m)^( +)replicas: .*\n", rf"\g<0>\1lease_duration: {lease_duration}\n", path.read_text())
+        text = f"allow_demo_passwords: true\n{text}"
         if is_web:
             text = re.sub(r"# (?=demo: |webhooks: )", "", text)
         path.write_text(text.replace("# profile: standard", "profile: test") if is_test else text)

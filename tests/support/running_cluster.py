@@ -56,6 +56,7 @@ class RunningCluster:
         self.ports = {default: str(reserve_port()) for default in defaults}
         template = (ROOT / "cluster.yaml" if is_web else config).read_text()
         text = re.sub(r"(?<=localhost:)\d+", lambda port: self.ports.get(port[0], port[0]), template)
+        text = text.replace("# allow_demo_passwords: false", "allow_demo_passwords: true")
         config.write_text(text.replace("# profile: standard", "profile: test") if is_test else text)
         self.gateway_port = int(self.ports["50052"])
         if is_web:

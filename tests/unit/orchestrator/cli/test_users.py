@@ -14,7 +14,7 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.ops.users import write_user
 
 PASSWORD = "correct horse battery"
-HASH = passwords.hash_password("alice123")
+HASH = passwords.hash_password("an earlier password")
 
 
 @pytest.fixture

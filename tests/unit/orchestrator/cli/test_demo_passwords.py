@@ -1,0 +1,90 @@
+"""Demo passwords are refused in exports and beyond loopback, unless cluster.yaml allows them."""
+
+import json
+
+import pytest
+
+from nodes.security.passwords import hash_password
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.paths import init_folder
+from orchestrator.config.users import find_demo_passwords
+
+BANKS = "banks: {HDFC: {address: 'localhost:1'}, ICICI: {address: 'localhost:2'}, SBI: {address: 'localhost:3'}}"
+PUBLIC = "console: {listen: 0.0.0.0}"
+REFUSAL = "demo passwords for alice, bob, charlie, dave, eve"
+
+
+@pytest.fixture
+def configure(tmp_path):
+    path, _ = init_folder(tmp_path)
+    return lambda *lines: path.write_text("\n".join([BANKS, *lines]))
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "up",
+        "up --foreground",
+        "demo",
+        *(f"export {to}" for to in ("systemd", "compose", "kubernetes", "envoy", "SBI")),
+    ],
+)
+def test_a_refusal_says_what_to_do_and_writes_nothing(run, configure, tmp_path, command):
+    configure("" if "export" in command else PUBLIC, "demo: true", "profile: test")
+    code, _, stderr = run(*command.split())
+    assert code == 1
+    assert all(text in stderr for text in (REFUSAL, "cluster user passwd", "allow_demo_passwords: true"))
+    assert {path.name for path in tmp_path.iterdir()} == {"cluster.yaml", "users.json"}
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        PUBLIC,
+        "console: {public_url: 'https://pay.example.org'}",
+        "console: {address: '127.0.0.1.example.org:80'}",
+        "api: {address: 'pay.example.org:443', listen: 127.0.0.1}",
+        "gateway: {listen: '[::]'}",
+        "gateway: {replicas: ['localhost:4', '10.0.0.1:5'], database: 'postgresql://a@localhost/a'}",
+        "envoy: {address: 'pay.example.org:443'}",
+    ],
+)
+def test_every_way_in_from_another_host_counts(run, configure, setting):
+    configure(setting)
+    assert REFUSAL in run("up", "--dry-run")[2]
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "api: {address: '[::1]:9'}",
+        "console: {public_url: 'https://localhost'}",
+        f"{PUBLIC}\nallow_demo_passwords: true",
+    ],
+)
+def test_demo_passwords_are_accepted_on_loopback_or_on_request(run, configure, setting):
+    configure(setting)
+    assert run("up", "--dry-run")[0] == 0
+
+
+def test_the_advice_works_on_a_stopped_cluster_and_enabling_does_not_undo_it(run, configure, tmp_path):
+    configure(PUBLIC)
+    assert REFUSAL in run("doctor")[1]
+    (tmp_path / "new").touch(mode=0o600)
+    (tmp_path / "new").write_text("correct horse battery")
+    run("user", "passwd", "dave", "--password-file", "new")
+    for name in ("alice", "bob", "charlie", "eve"):
+        run("user", "disable", name)
+    assert "demo passwords for eve." in run("user", "enable", "eve")[2]
+    assert run("up", "--dry-run")[0] == run("export", "compose")[0] == 0
+
+
+def test_a_demo_password_is_found_late_in_the_file_and_under_another_name(tmp_path):
+    config, users = init_folder(tmp_path)
+    demo, strong = json.loads(users.read_text())["users"], hash_password("correct horse battery")
+    rows = [{"name": f"user{number}", "role": "customer", "password_hash": strong} for number in range(11)]
+    rows += [each | {"name": f"not-{each['name']}"} for each in demo]
+    for name, role in (("bob", "customer"), ("root", "operator")):
+        rows.append({"name": name, "role": role, "password_hash": hash_password(f"{name}123")})
+    users.write_text(json.dumps({"users": rows}))
+    assert list(find_demo_passwords(load_config(config))) == [each["name"] for each in rows[11:]]
