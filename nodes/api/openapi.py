@@ -125,4 +125,4 @@ def _describe(app: FastAPI) -> dict[str, Any]:
 
 def _prose(text: str) -> Markup:
     """Render the only Markdown that descriptions have: code spans."""
-    return Markup(re.sub(r"`+([^`]+)`+", r"<code>\1</code>", html.escape(text)))  # noqa: S704 - escaped
+    return Markup(re.sub(r"``?([^`]+)``?", r"<code>\1</code>", html.escape(text)))  # noqa: S704 - escaped

@@ -23,7 +23,7 @@ README = "README.md"
 """In a checkout, certs/ and logs/ have this file before the cluster was ever up, and keep it after a wipe."""
 _TEMPLATES = (CONFIG_NAME, "users.json")
 _DEMO_SETTING = re.compile(r"^( *)(?=demo: true|webhooks: )", re.MULTILINE)
-_WEB_SECTION = re.compile(r"^(#.*\n)*(api|console):\n( .*\n)+\n", re.MULTILINE)
+_WEB_SECTION = re.compile(r"(?<=\n\n)(#.*\n)*(api|console):\n( .*\n)+\n")
 
 
 @dataclass(frozen=True, slots=True)

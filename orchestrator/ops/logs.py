@@ -115,7 +115,7 @@ def read_reversed(path: Path, node: str, end: float = inf, needle: str = "") -> 
         start = int(min(end, file.seek(0, os.SEEK_END)))
         partial = b""
         while start:
-            size = min(start, _BLOCK_BYTES)
+            size = min(start, max(_BLOCK_BYTES, len(partial)))  # doubles, or a long line would cost its square
             start = file.seek(start - size)
             partial, *lines = (file.read(size) + partial).split(b"\n")
             if not start:

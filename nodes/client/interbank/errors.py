@@ -36,7 +36,7 @@ _DETAILS_KEY = "grpc-status-details-bin"
 _HANDSHAKE_REJECTED = ("ssl_error_ssl", "certificate", "hostname verification")
 _NOT_CONNECTED = ("failed to connect to all addresses", "connections to all backends failing")
 _NOT_RESOLVED = ("errors resolving ", "DNS resolution failed ")  # the latter in older releases
-_CONNECT_PREAMBLE = re.compile(r".*last error: (\w+: )?(ipv[46]:\S+: )?(Failed to connect to remote host: )?")
+_CONNECT_PREAMBLE = re.compile(r"(?m)^.*last error: (\w+: )?(ipv[46]:\S+: )?(Failed to connect to remote host: )?")
 
 
 class ClientError(Exception):

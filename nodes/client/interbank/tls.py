@@ -85,7 +85,7 @@ _FAILOVER_OPTIONS: list[tuple[str, Any]] = [
 _HEALTH_CHECK_OPTION = ("grpc.service_config", '{"healthCheckConfig": {"serviceName": ""}}')
 
 PRIVATE_KEY_BLOCK = re.compile(
-    rb"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?-----END [A-Z ]*PRIVATE KEY-----\n?", re.DOTALL
+    rb"-----BEGIN [A-Z ]*PRIVATE KEY-----[^-]*(?:-[^-]+)*-----END [A-Z ]*PRIVATE KEY-----\n?"
 )
 
 RevocationList = Mapping[Identity, int]
