@@ -140,7 +140,7 @@ async def _send(console: Console, session: Session, order: _Order) -> tuple[Paym
 async def payment_actions(
     request: Request, console: CurrentConsole, session: CurrentSession, payment_id: str, of: str = ""
 ) -> Response:
-    """Show a part of a payment's page: what its payee can do, and the customer's webhooks. ``of`` is its payer."""
+    """Show a part of a payment's page: what its payee can do. ``of`` is its payer."""
     if session.role != "customer":
         return Response()
     query = pb.GetPaymentRequest(payment_id=parse_key(payment_id), payer=of)

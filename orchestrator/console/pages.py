@@ -14,7 +14,7 @@ from fastapi import Request, Response
 from fastapi.responses import HTMLResponse, RedirectResponse, StreamingResponse
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from interbank import ClientError, PermissionDenied, Unauthenticated
+from interbank import ClientError, PaymentView, PermissionDenied, Unauthenticated
 from interbank.models import describe_reason
 from interbank.money import format_money
 from nodes.web.problems import to_problem
@@ -38,6 +38,7 @@ def _to_sentence(message: str) -> str:
 
 _TEMPLATES = template_environment(Path(__file__).parent / "templates")
 _TEMPLATES.filters.update(money=format_money, time=_format_time, reason=describe_reason, sentence=_to_sentence)
+_TEMPLATES.filters["view"] = PaymentView.from_proto
 
 
 def render(request: Request, template: str, **context: object) -> str:

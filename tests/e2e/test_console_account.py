@@ -266,12 +266,29 @@ def test_the_payee_refunds_a_part_once_and_then_the_rest(cluster, open_page, api
 def test_the_payee_ends_an_authorization(cluster, open_page, api, action, receipt):
     authorized = send(api, "/authorizations", "alice@HDFC", "bob@HDFC", 40)
     page = open_page(cluster, "bob", f"/payments/{authorized}?of=alice")
+    expect(page.locator(".headline .badge")).to_have_text("reserved")
+    expect(page.locator("#summary")).to_contain_text("Nothing has been paid yet")
     page.get_by_label("Amount").fill("15")
+    tops = [page.locator(part).bounding_box()["y"] for part in (".headline", ".actions form", ".payment")]
+    assert tops == sorted(tops)
     button(page, action).click()
     expect(page.locator(".receipt")).to_contain_text(receipt)
+    expect(page.locator(".headline .badge")).to_have_text("released" if action == "Void" else "partly captured")
     page.goto("/account")
     page.get_by_role("link", name=f"{action} from alice@HDFC").click()
     expect(page.locator("main")).to_contain_text(authorized[-8:])
+
+
+def test_a_phone_shows_all_of_a_customers_pages_without_scrolling_sideways(cluster, open_page, api):
+    paid = send(api, "/payments", "alice@HDFC", "bob@HDFC", 1, "W" * 140)
+    cluster.shell("bob", "pay alice@HDFC 999999999999 from HDFC memo yacht", expect=3)
+    page = open_page(cluster, "bob", viewport={"width": 390, "height": 844})
+    expect(page.get_by_role("row").filter(has_text="yacht")).to_contain_text("declined insufficient funds")
+    cut_off = "all => all.filter(it => it.scrollWidth > it.clientWidth + 1).map(it => it.className)"
+    for path in ("/account", "/account/statement", "/account/webhooks", f"/payments/{paid}"):
+        page.goto(path)
+        assert not page.locator("html, .card, .scroll, td, button").evaluate_all(cut_off), path
+    expect(button(page, "Refund")).to_be_in_viewport()
 
 
 def test_an_auditor_pages_through_a_history_and_downloads_a_statement(cluster, open_page, api):
