@@ -283,6 +283,7 @@ class Interpreter:
     # Payments
 
     def _pay(self, command: parser.Pay) -> int:
+        self._refuse_added_id(command)
         is_repeat = False
         if not command.key:
             fingerprint = self._session.fingerprint(command)
@@ -314,6 +315,7 @@ class Interpreter:
 
     def _transact(self, command: parser.Authorize | parser.FollowUp) -> int:
         """Run a command that the outbox does not keep. Without an outcome, tell the user how to repeat it."""
+        self._refuse_added_id(command)
         key, earlier_id = command.key, ""
         if not key:
             fingerprint = self._session.fingerprint(command)
@@ -344,6 +346,21 @@ class Interpreter:
         success, failure = (ALREADY_PAID, ALREADY_FAILED) if is_repeat else (OK, DECLINED)
         code = self._exit_codes[len(self._exit_codes)] = success if is_committed else failure
         return code
+
+    def _refuse_added_id(self, command: parser.Order) -> None:
+        """Whoever corrects a script may also give its lines ids, which would turn paid lines into new ones."""
+        if not command.key or self._is_forced or self._is_interactive:
+            return
+        own_id, ids = (
+            payment_id_from_key(command.key),
+            self._unfinished.earlier(self._session.fingerprint(command)),
+        )
+        earlier_id = "" if own_id in ids else next(filter(self._session.was_requested, ids), "")
+        if earlier_id and not self._session.was_requested(own_id):
+            raise CommandError(
+                f"id {quote(command.key)} is new, but a run that ended early requested the same as {earlier_id}."
+                f" If this line repeats that one, write `id {earlier_id}`; otherwise give it another memo"
+            )
 
     def _find_earlier(self, command: parser.Pay, fingerprint: str) -> tuple[str, OutboxItem | None]:
         """Return the id of the payment that this one probably repeats, and that payment if the outbox has it.

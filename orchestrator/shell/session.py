@@ -385,6 +385,16 @@ class ShellSession:
         """Return the user's payment with this id, if the outbox has it."""
         return self._outbox.find(self.user, payment_id)
 
+    def was_requested(self, payment_id: str) -> bool:
+        """Return whether a transaction with this id is queued, or has reached the gateway."""
+        if item := self.find(payment_id):
+            return item.state not in NEVER_STARTED
+        try:
+            self.query(lambda client: client.payment(payment_id))
+        except NotFound:
+            return False
+        return True
+
     def _is_resendable(self, item: OutboxItem) -> bool:
         """Return whether the gateway decides about an item's key, which may have been paid from elsewhere."""
         if item.state is not OutboxState.CANCELLED:

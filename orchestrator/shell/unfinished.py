@@ -28,11 +28,15 @@ class UnfinishedLines:
         self._earlier: dict[str, list[str]] | None = None
         self._own: dict[str, Path] = {}
 
-    def take_earlier(self, fingerprint: str) -> str:
-        """Return the oldest id that another run gave to such a line, or "". No id is returned twice."""
+    def earlier(self, fingerprint: str) -> list[str]:
+        """Return the ids that other runs gave to such lines and that this one has not taken, newest first."""
         if self._earlier is None:
             self._earlier = self._load()
-        ids = self._earlier[fingerprint]
+        return self._earlier[fingerprint]
+
+    def take_earlier(self, fingerprint: str) -> str:
+        """Take the oldest of `earlier`, or return "" if there is none."""
+        ids = self.earlier(fingerprint)
         return ids.pop() if ids else ""
 
     def record(self, fingerprint: str, payment_id: str) -> None:
@@ -79,7 +83,7 @@ class UnfinishedLines:
         except (OSError, ValueError) as error:
             raise CommandError(
                 f"this line was not sent, because {self._folder} cannot be used to recognize repeats ({error}):"
-                " repair that folder, or check the history and give the line an `id`"
+                " repair that folder, or check the history and remove it"
             ) from error
 
 

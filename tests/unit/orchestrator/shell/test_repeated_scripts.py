@@ -129,7 +129,7 @@ def test_an_outcome_that_was_never_shown_is_reported_instead_of_paying(machine, 
         ("PAY Bob@hdfc ₹77.00 from icici memo ''", 5, [77]),
         (f"{PAY} --force", 0, [77, 77]),
         (f"{PAY} memo other", 0, [77, 77]),
-        (f"{PAY} id other", 0, [77, 77]),
+        (f"{PAY} id other", 1, [77]),
         ("pay bob@HDFC 77 from HDFC", 0, [77, 77]),
     ],
 )
@@ -321,3 +321,10 @@ def test_no_kind_of_transaction_is_made_again_unless_forced(machine, line, is_re
     assert machine.run(line, TOO_MUCH, answer=answer) == (7 if is_response_lost else 3)
     assert (machine.run(line.replace("5", "₹5.00"), answer=answer), len(set(keys))) == (5, 1)
     assert (machine.run(f"{line} --force", answer=answer), len(set(keys))) == (0, 2)
+
+
+def test_a_paid_line_that_is_given_an_id_is_refused_with_the_id_that_it_had(machine, capsys):
+    machine.run(f"{PAY} id old", PAY, TOO_MUCH)
+    advice = f"id {machine.gateway.sent[1]}"
+    assert (machine.run(f"{PAY} id new"), f"`{advice}`" in capsys.readouterr().err) == (1, True)
+    assert (machine.run(f"{PAY} id old", f"{PAY} {advice}"), machine.paid) == (0, [77, 77])
