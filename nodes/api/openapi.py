@@ -82,7 +82,7 @@ PAYMENT_FILE: dict[str, Any] = {
         200: {"description": "Every payment is paid, or a dry run found no mistake.", "content": _FILE},
         400: _problem("The file is refused whole. `mistakes` has the `line`, `reason` and `message` of each."),
         409: _problem("Some payments were declined, and all others are paid. `file` is the PaymentFile."),
-        422: _problem("The name belongs to a file with other content."),
+        422: _problem("The name belongs to a file with other content, or a recent file has the same payments."),
     },
     "openapi_extra": {
         "parameters": [_KEY | {"required": False, "description": "The name of a CSV, which requires it."}],

@@ -7,7 +7,15 @@ from typing import Annotated, Any
 
 from fastapi import APIRouter, Query, Request, Response
 
-from interbank import ClientError, FileResult, InvalidFile, OutcomeUnknown, PaymentRequest, ResourceExhausted
+from interbank import (
+    ClientError,
+    DuplicateFile,
+    FileResult,
+    InvalidFile,
+    OutcomeUnknown,
+    PaymentRequest,
+    ResourceExhausted,
+)
 from interbank.connection import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S
 from interbank.errors import STREAM_REJECTIONS
 from interbank.file_payer import FilePayer, summarize
@@ -41,7 +49,7 @@ async def pay_file(
     With the file's own type in `Accept`, the body of a 200, a 409 and a refusal is its pain.002 or CSV report.
     """
     media_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()
-    if media_type not in ("application/xml", "text/csv"):
+    if media_type not in ("application/xml", "text/xml", "text/csv"):
         raise Problem(415, "unsupported_media_type", "send the header Content-Type: application/xml or text/csv")
     key = idempotency_key(request) if media_type == "text/csv" or KEY_HEADER in request.headers else ""
     wants_report = media_type in request.headers.get("accept", "").lower() and not query.dry_run
@@ -55,21 +63,18 @@ async def pay_file(
     )
     try:
         with _in_progress.hold(request.state.client_identity), _in_progress_by_user.hold(user):
-            result = await payer.pay(await _read_body(request), key, dry_run=query.dry_run)
+            result = await payer.pay(await _read_body(request), key, dry_run=query.dry_run, force=query.force)
             return await asyncio.to_thread(_respond, result, media_type if wants_report else "")
     except RpcError as error:
         raise ResourceExhausted(error.message, retry_after_s=1.0) from None
     except InvalidFile as error:
+        status, code, detail = 400, "invalid_file", "the file is refused, and this request paid nothing"
+        if isinstance(error, DuplicateFile):
+            status, code, detail = 422, "duplicate_file", f"{error.mistakes[0].message} (?force=true)"
         if wants_report and (report := error.report()):
-            return Response(report, HTTPStatus.BAD_REQUEST, media_type=media_type)
+            return Response(report, status, media_type=media_type)
         mistakes = [{"line": line, "reason": reason, "message": text} for line, reason, text in error.mistakes]
-        raise Problem(
-            400,
-            "invalid_file",
-            "the file is refused, and this request paid nothing",
-            error.violations,
-            mistakes=mistakes,
-        ) from None
+        raise Problem(status, code, detail, error.violations, mistakes=mistakes) from None
 
 
 async def _read_body(request: Request) -> bytes:

@@ -42,6 +42,7 @@ async def create_payment(request: Request, body: schemas.PaymentRequest) -> Resp
         currency=message.currency,
         memo=message.memo,
         end_to_end_id=message.end_to_end_id,
+        creditor_reference=message.creditor_reference,
         direction=pb.DIRECTION_BETWEEN_OWN_ACCOUNTS if is_own else pb.DIRECTION_OUTGOING,
         outcome=result.outcome,
         reason=result.reason,

@@ -105,6 +105,8 @@ class Payment(Resource):
     memo: str
     end_to_end_id: OptionalText
     """Of a payment: the payer's reference."""
+    creditor_reference: OptionalText
+    """Of a payment: the payee's reference."""
     direction: Literal["outgoing", "incoming", "between_own_accounts"]
     created_at: datetime
     decided_at: datetime | None
@@ -192,6 +194,8 @@ class FileQuery(BaseModel):
 
     dry_run: bool = False
     """Check the file, and pay nothing."""
+    force: bool = False
+    """Pay the file even if one of the last three days has the same payments and dates."""
 
 
 @dataclass(slots=True)  # a model would take five times the memory
@@ -217,6 +221,8 @@ class PaymentFile(Resource):
     already_paid: int
     declined: int
     unknown: int
+    ignored: list[str]
+    """The elements of a pain.001 whose content is neither used nor passed on to the payees."""
     outcomes: list[FileOutcome]
 
 
@@ -339,6 +345,8 @@ class PaymentRequest(_Order):
 
     end_to_end_id: str = ""
     """A reference that the payee also sees: up to 35 characters, on one line. It need not be unique."""
+    creditor_reference: str = ""
+    """The payee's reference from its invoice, such as RF18539007547034: up to 35 characters, on one line."""
 
 
 class AuthorizationRequest(_Order):

@@ -154,6 +154,8 @@ class Payment(Record, frozen=True):
     """The person who acted as the operator. The memo has the reason."""
     end_to_end_id: str = ""
     """The payer's reference for a payment."""
+    creditor_reference: str = ""
+    """The payee's reference for a payment."""
 
     @property
     def key(self) -> PaymentKey:
@@ -212,7 +214,7 @@ class PayerAuthorization(Record, frozen=True):
 class Prepare(Record, frozen=True):
     """Phase one, gateway to bank: place a hold and vote. A bank votes no if ``authorization`` is missing.
 
-    The memo, the end-to-end id, the actor and the duration are not sent, so at a bank they are empty.
+    The memo, end-to-end id, creditor reference, actor and duration are not sent, so at a bank they are empty.
     """
 
     payment: Payment

@@ -137,6 +137,10 @@ class RegisteredFile(Record, frozen=True):
     user: str
     name: str
     sha256: bytes
+    payments_sha256: bytes = b""
+    """As in file.proto, or ``sha256`` if the client sent none. Release 1.0.0 did not record this or the rest."""
+    dates_sha256: bytes = b""
+    registered_at_us: int = 0
 
 
 class GatewayRecords(Struct, frozen=True):

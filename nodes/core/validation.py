@@ -47,7 +47,7 @@ INQUIRY_MAX = 1000
 FieldViolation = tuple[str, str]
 """(the field's name in the request, what it must be), as in google.rpc.BadRequest."""
 
-_END_TO_END_ID_MAX = 35
+_REFERENCE_MAX = 35
 _TERMS = attrgetter("reference", "initiator", "expires_at_us", "released_minor", "is_remainder")
 _NO_TERMS = None, "", 0, 0, False
 _NOT_USERS = frozenset({BY_OPERATOR, BY_GATEWAY})
@@ -94,15 +94,22 @@ def parse_payment(
         and currency in EXPONENTS
         and is_payment_id(payment_id)
         and not (memo and _check_memo(memo))
-        and not (end_to_end_id and _check_end_to_end_id(end_to_end_id))
+        and not (end_to_end_id and _check_reference("end_to_end_id", end_to_end_id))
     )
     if payer is None or payee is None or not is_valid:
         violations = _check_payment(payment_id, accounts, amount_minor, currency, memo)
-        raise ValidationError(violations + _check_end_to_end_id(end_to_end_id))
+        raise ValidationError(violations + _check_reference("end_to_end_id", end_to_end_id))
     (payer_name, payer_bank), (payee_name, payee_bank) = payer, payee
     packed_id = unhexlify(payment_id.replace("-", ""))
     payment = Payment(packed_id, payer_name, payer_bank, payee_name, payee_bank, amount_minor, currency, memo)
     return replace(payment, end_to_end_id=end_to_end_id) if end_to_end_id else payment
+
+
+def add_creditor_reference(payment: Payment, reference: str) -> Payment:
+    """Return the payment with the payee's reference. Raises `ValidationError`."""
+    if violations := _check_reference("creditor_reference", reference):
+        raise ValidationError(violations)
+    return replace(payment, creditor_reference=reference)
 
 
 def validate_followup(amount_minor: int | None, memo: str) -> None:
@@ -155,9 +162,9 @@ def _check_memo(memo: str) -> list[FieldViolation]:
     return []
 
 
-def _check_end_to_end_id(text: str) -> list[FieldViolation]:
-    if len(text) > _END_TO_END_ID_MAX or _check_memo(text):
-        return [("end_to_end_id", f"must be up to {_END_TO_END_ID_MAX} characters, on one line")]
+def _check_reference(field: str, text: str) -> list[FieldViolation]:
+    if len(text) > _REFERENCE_MAX or _check_memo(text):
+        return [(field, f"must be up to {_REFERENCE_MAX} characters, on one line")]
     return []
 
 

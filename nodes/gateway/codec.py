@@ -65,6 +65,7 @@ def payment_to_proto(record: Decision | PendingPayment, user: str) -> payment_pb
         currency=payment.currency,
         memo="" if payment.memo == LOST_MEMO or is_secret else payment.memo,
         end_to_end_id=payment.end_to_end_id,
+        creditor_reference=payment.creditor_reference,
         outcome=payment_pb2.OUTCOME_PENDING,
         direction=_direction(payment, user),
         created_at=timestamp_to_proto(record.created_at_us),

@@ -18,6 +18,8 @@ class Directory:
     def use_users(self, users: Users) -> None:
         """Replace all accounts."""
         self._users = users
+        self.bics = {bank: "" for user in users.values() for bank in user.banks} | dict(self._bics)
+        """The BIC of every bank, which is empty if it has none."""
         self._ibans = {iban: f"{name}@{bank}" for name, user in users.items() for bank, iban in user.ibans.items()}
 
     def resolve(self, text: str) -> str:

@@ -253,7 +253,7 @@ class Gateway(Node[GatewayStore]):
             payments,
             AccountService(engine, transactions),
             feed,
-            FileService(engine, self._directory, self._options.currency),
+            FileService(engine, self._directory, self._options.currency, self._options.time_zone),
             RegistryService(engine, audit, banks),
             SettlementService(engine, audit, transactions),
             OperatorService(engine, audit),

@@ -161,6 +161,8 @@ def _to_line(decision: Decision) -> dict[str, object]:
     }
     if payment.end_to_end_id:
         line["end_to_end_id"] = payment.end_to_end_id
+    if payment.creditor_reference:
+        line["creditor_reference"] = payment.creditor_reference
     return line if payment.kind is _PAYMENT else line | _terms(payment)
 
 

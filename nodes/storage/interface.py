@@ -299,8 +299,15 @@ class GatewayStore(Store):
         """Return the passwords that users have changed, by user."""
 
     @abstractmethod
-    async def file_hash(self, user: str, name: str) -> bytes | None:
-        """Return the hash of the payment file that a user registered under ``name``, or None."""
+    async def find_file(self, user: str, name: str) -> RegisteredFile | None:
+        """Return the payment file that a user registered under ``name``, or None."""
+
+    @abstractmethod
+    async def find_duplicate_files(self, file: RegisteredFile, since_us: int, limit: int) -> list[RegisteredFile]:
+        """Return the newest ``limit`` files since ``since_us`` with the user, payments and dates of ``file``.
+
+        A file without dates matches any dates.
+        """
 
     @abstractmethod
     async def read_files(self, offset: int, limit: int) -> list[RegisteredFile]:

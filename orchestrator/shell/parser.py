@@ -33,6 +33,7 @@ pay ... id KEY                               pay once, however often it is run
 pay ... --force                              pay even if it looks like a repeat
 pay-file FILE [id KEY]                       pay a pain.001, or a CSV named KEY
 pay-file ... [--dry-run] [--report PATH]     only check it; where outcomes go
+pay-file ... --force                         pay even if it repeats a file
 refund ID [AMOUNT]                           return a payment, or a part of it
 authorize USER@BANK AMOUNT from BANK         reserve money; add: for 3d
 capture ID [AMOUNT]                          take what was authorized for you
@@ -133,6 +134,7 @@ class PayFile:
     key: str = ""
     report: str = ""
     is_dry_run: bool = False
+    is_forced: bool = False
 
 
 @dataclass(frozen=True)
@@ -384,9 +386,11 @@ def _parse_pay(verb: str, words: list[str]) -> Command:
 
 def _parse_pay_file(words: list[str]) -> Command:
     if not words or words[0].startswith("--") or "\0" in "".join(words):
-        raise ParseError("write: pay-file FILE [id KEY] [--dry-run] [--report PATH]")
-    options = _parse_options(words[1:], ("id", "--dry-run", "--report"), "the file")
-    return PayFile(words[0], options.get("id", ""), options.get("--report", ""), "--dry-run" in options)
+        raise ParseError("write: pay-file FILE [id KEY] [--dry-run] [--force] [--report PATH]")
+    options = _parse_options(words[1:], ("id", "--dry-run", "--force", "--report"), "the file")
+    return PayFile(
+        words[0], options.get("id", ""), options.get("--report", ""), "--dry-run" in options, "--force" in options
+    )
 
 
 def _parse_followup(verb: str, words: list[str]) -> Command:
@@ -536,7 +540,7 @@ _KEYWORDS = {
     "logout": ("everywhere",),
     "outbox": ("ls", "send", "cancel"),
     "pay": ("from", "memo", "id", "--force"),
-    "pay-file": ("id", "--dry-run", "--report"),
+    "pay-file": ("id", "--dry-run", "--force", "--report"),
     "authorize": ("from", "for", "memo", "id", "--force"),
     **dict.fromkeys(("refund", "capture", "void"), ("of", "memo", "id", "--force")),
     "payment": ("of",),

@@ -8,7 +8,7 @@ from tempfile import TemporaryFile
 
 import click
 
-from interbank import ClientError, FileResult, InvalidFile, PaymentFile, pain, read_payment_file
+from interbank import ClientError, DuplicateFile, FileResult, InvalidFile, PaymentFile, pain, read_payment_file
 from interbank.file_payer import summarize
 from interbank.money import format_money
 from interbank.sanitize import quote
@@ -29,30 +29,35 @@ def pay_file(session: ShellSession, command: PayFile, prompt: Callable[[str], st
         file = read_payment_file(source, command.key, session.currency)
         total = format_money(file.total_minor, file.currency)
         click.echo(f"{quote(file.name)}: {file.count:,} payments, {total} in total.", err=True)
+        if file.ignored:
+            click.echo(f"Not used, and not passed on to the payees: {', '.join(file.ignored)}.", err=True)
         report = None if command.is_dry_run else _report_path(command, is_csv=file.format == "csv")
         if report is None or prompt:
-            checked = session.pay_file(file, dry_run=True)
+            checked = session.pay_file(file, dry_run=True, force=command.is_forced)
             if report is None or (prompt and prompt("Pay them? Type yes: ").strip().lower() != "yes"):
                 return Output(["The file is valid. This run paid nothing."], summarize(checked)), OK
-        return _pay(session, file, report)
+        return _pay(session, file, report, force=command.is_forced)
     except InvalidFile as error:
+        is_duplicate = isinstance(error, DuplicateFile)
         if not command.is_dry_run and (refusal := error.report()):
             report = _report_path(command, is_csv=False)
             # The record of what an earlier version of this file has paid must not be replaced by a rejection.
             earlier = report.read_bytes() if os.access(report, os.R_OK) else b""
-            has_outcomes = pain.element("OrgnlMsgId", error.name).encode() in earlier and b"<TxSts>" in earlier
+            is_same = is_duplicate or pain.element("OrgnlMsgId", error.name).encode() in earlier
+            has_outcomes = is_same and b"<TxSts>" in earlier
             if not has_outcomes and _write_report(report, refusal):
                 click.echo(f"Report: {report}", err=True)
-        raise CommandError(f"{source} is refused, and this run paid nothing:\n{error}") from error
+        reasons = f"{error.mistakes[0].message} (--force)" if is_duplicate else error
+        raise CommandError(f"{source} is refused, and this run paid nothing:\n{reasons}") from error
     except OSError as error:
         raise CommandError(f"cannot read {source}: {error.strerror}") from error
 
 
-def _pay(session: ShellSession, file: PaymentFile, report: Path) -> tuple[Output, int]:
+def _pay(session: ShellSession, file: PaymentFile, report: Path, *, force: bool) -> tuple[Output, int]:
     try:
         with Progress(file.count) as bar:
             bar.update("Paying")
-            result = session.pay_file(file, progress=lambda done, _: bar.update("Paying", done))
+            result = session.pay_file(file, force=force, progress=lambda done, _: bar.update("Paying", done))
         is_written = _write_report(report, result.report())
     except (KeyboardInterrupt, SystemExit):
         with suppress(OSError):  # after SIGHUP there is no terminal

@@ -293,7 +293,7 @@ def _history_row(view: PaymentView, user: str) -> tuple[str, ...]:
         counterparty,
         amount,
         _describe_outcome(view),
-        view.memo,
+        view.remittance,
     )
 
 
@@ -307,7 +307,7 @@ def _statement_lines(statement: Statement) -> list[str]:
             each.counterparty,
             ("+" if each.change_minor > 0 else "") + format_money(each.change_minor, currency),
             format_money(each.balance_minor, currency),
-            each.payment.memo,
+            each.payment.remittance,
         )
         for each in statement.movements
     ]

@@ -39,7 +39,7 @@ def main(payments: int, scratch: Path) -> None:
         (cluster.folder.root / "pay.xml").write_bytes(pain001_file("xml", "payer@BANK01", transfers))
         (cluster.folder.root / "pay.csv").write_bytes(csv_file("payer@BANK01", transfers))
         cluster.up()
-        lines = {"pain.001": "pay-file pay.xml", "CSV": "pay-file pay.csv id csv"}
+        lines = {"pain.001": "pay-file pay.xml", "CSV": "pay-file pay.csv id csv --force"}
         figures = {name: _measure(cluster, line) for name, line in lines.items()}
         click.echo(slices.audit(cluster, 2 * payments), err=True)
     click.echo(f"| {payments:,} payments | seconds | peak MB of the shell |\n| --- | ---: | ---: |")

@@ -444,6 +444,37 @@ def test_a_file_is_paid_once_by_shell_http_and_library_and_its_name_is_kept(clus
     assert balance(bob, "ICICI") == before + 300
 
 
+def test_a_second_export_of_the_same_payments_is_refused_unless_forced(cluster, alice, bob):
+    def export(name):
+        (cluster.folder / "twice.xml").write_bytes(content := pain001_file(name, "alice@SBI", payments))
+        payments.reverse()
+        return content
+
+    payments, before = [("bob@HDFC", "0.07"), ("bob@HDFC", "0.03")], balance(bob, "HDFC")
+    export("first")
+    assert "not passed on to the payees: Cdtr." in pay_files(cluster, "twice.xml")[1]
+    for response in post_file(alice, export("second")), post_file(alice, csv_file("alice@SBI", payments), "csv"):
+        assert problem(response)[:3] == (422, "duplicate_file", "no")
+        assert "'first'" in response.json()["detail"]
+    results, _ = pay_files(cluster, "twice.xml", "twice.xml --force --report forced.xml", expect=1)
+    assert re.search("'first'.*--force", results[0]["error"])
+    assert "<GrpSts>ACSC" in (cluster.folder / "twice.report.xml").read_text()
+    assert post_file(alice, export("third"), query="?force=true").json()["ignored"] == ["Cdtr"]
+    assert balance(bob, "HDFC") == before + 30
+    declined = csv_file("alice@SBI", [("bob@HDFC", "900001")])
+    assert [problem(post_file(alice, declined, key))[1] for key in ("try", "retry")] == ["payments_declined"] * 2
+
+
+def test_a_creditor_reference_reaches_the_payee(alice, bob):
+    structured = b"</Ustrd><Strd><CdtrRefInf><Ref>RF18539007547034</Ref></CdtrRefInf></Strd>"
+    content = pain001_file("reference", "alice@SBI", [(IBAN, "1")]).replace(b"</Ustrd>", structured)
+    single = pay(alice, memo="Salary", creditor_reference="RF18539007547034").json()
+    for sent in single, post_file(alice, content).json()["outcomes"][0]:
+        seen = bob.get(f"/v1/payments/{sent['id']}").json()
+        assert (seen["memo"], seen["creditor_reference"]) == ("Salary", "RF18539007547034")
+    assert counts(post_file(alice, content).json()) == (0, 1, 0, 0)
+
+
 def test_a_file_with_a_mistake_on_its_last_line_or_no_place_for_its_report_pays_nothing(cluster, alice):
     cursor, good = feed_end(alice), csv_file("alice@SBI", [("bob@HDFC", "0.01")] * 1100)
     for row, reason in [

@@ -82,7 +82,7 @@ if TYPE_CHECKING:
     )
     from interbank.outbox import CannotCancel, Outbox, OutboxError, OutboxItem, OutboxState
     from interbank.outbox_sender import DeliveryError, OutboxSender
-    from interbank.payment_files import FileResult, InvalidFile, PaymentFile, read_payment_file
+    from interbank.payment_files import DuplicateFile, FileResult, InvalidFile, PaymentFile, read_payment_file
     from interbank.tls import CertificateError
 
 _MODULES = (
@@ -112,6 +112,7 @@ __all__ = [
     "DataLoss",
     "DeadlineExceeded",
     "DeliveryError",
+    "DuplicateFile",
     "Event",
     "EventPage",
     "FailedPrecondition",

@@ -234,12 +234,13 @@ class AsyncClient:
         idempotency_key: UUID | str | None = None,
         memo: str = "",
         end_to_end_id: str = "",
+        creditor_reference: str = "",
         timeout: float | None = PAY_TIMEOUT_S,
     ) -> PaymentResult:
         """Make a payment and return its outcome, like `Client.pay`."""
         request = PaymentRequest.create(
             payer, payee, amount, currency, amount_minor=amount_minor, idempotency_key=idempotency_key, memo=memo,
-            end_to_end_id=end_to_end_id,
+            end_to_end_id=end_to_end_id, creditor_reference=creditor_reference,
         )  # fmt: skip
         is_sampled = any(traceparent.endswith("1") for _, traceparent in trace_metadata())
         send = self._send_alone if is_sampled else self.send
@@ -265,6 +266,7 @@ class AsyncClient:
         key: str = "",
         *,
         dry_run: bool = False,
+        force: bool = False,
         progress: OnProgress | None = None,
         timeout: float | None = PAY_TIMEOUT_S,
     ) -> FileResult:
@@ -280,7 +282,7 @@ class AsyncClient:
             return asyncio.gather(*(self._attempt(self.send, each, ATTEMPT_TIMEOUT_S, user) for each in batch))
 
         payer = FilePayer(user, call, send, asyncio.sleep, asyncio.to_thread, timeout)
-        return await payer.pay(source, key, dry_run=dry_run, progress=progress)
+        return await payer.pay(source, key, dry_run=dry_run, force=force, progress=progress)
 
     async def send(
         self, request: PaymentRequest, timeout: float | None = ATTEMPT_TIMEOUT_S, *, as_user: str = ""

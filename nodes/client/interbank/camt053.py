@@ -5,6 +5,7 @@ The document is joined from text, because a tree of its elements would take many
 
 import hashlib
 import html
+import re
 from collections.abc import Iterable
 from datetime import UTC, date, datetime, timedelta
 from typing import Literal, get_args
@@ -111,7 +112,7 @@ def _entry(movement: Movement, statement: Statement, version: Version) -> str:
         _group("Refs", reference, _text("EndToEndId", payment.end_to_end_id or "NOTPROVIDED"), ids),
         _group("AmtDtls/TxAmt", amount) if version == "02" else amount + sign,
         _parties(payment, statement, version),
-        _text("RmtInf/Ustrd", payment.memo),
+        _group("RmtInf", _text("Ustrd", payment.memo), _creditor_reference(payment.creditor_reference)),
     )
     return _group(
         "Ntry",
@@ -122,8 +123,13 @@ def _entry(movement: Movement, statement: Statement, version: Version) -> str:
         _group("BkTxCd", _group("Domn", code), _text("Prtry/Cd", payment.kind)),
         details,
         # Some readers, such as AqBanking, take neither the parties nor the memo from the details.
-        _text("AddtlNtryInf", f"{movement.counterparty} {payment.memo}".strip()),
+        _text("AddtlNtryInf", f"{movement.counterparty} {payment.remittance}".strip()),
     )
+
+
+def _creditor_reference(reference: str) -> str:
+    kind = "SCOR" if re.match("RF[0-9]{2}", reference) else ""  # ISO 11649
+    return _group("Strd/CdtrRefInf", _text("Tp/CdOrPrtry/Cd", kind), _text("Ref", reference))
 
 
 def _parties(payment: PaymentView, statement: Statement, version: Version) -> str:

@@ -166,6 +166,7 @@ class Client(Connection):
         idempotency_key: UUID | str | None = None,
         memo: str = "",
         end_to_end_id: str = "",
+        creditor_reference: str = "",
         timeout: float | None = PAY_TIMEOUT_S,
     ) -> PaymentResult:
         """Make a payment, and return its outcome: committed, or declined with a reason.
@@ -176,7 +177,7 @@ class Client(Connection):
         """
         request = PaymentRequest.create(
             payer, payee, amount, currency, amount_minor=amount_minor, idempotency_key=idempotency_key, memo=memo,
-            end_to_end_id=end_to_end_id,
+            end_to_end_id=end_to_end_id, creditor_reference=creditor_reference,
         )  # fmt: skip
         return unwrap(self._settle(self._send_all, [request], timeout, self._session.user)[0])
 
@@ -203,6 +204,7 @@ class Client(Connection):
         key: str = "",
         *,
         dry_run: bool = False,
+        force: bool = False,
         progress: OnProgress | None = None,
         timeout: float | None = PAY_TIMEOUT_S,
     ) -> FileResult:
@@ -212,6 +214,8 @@ class Client(Connection):
         for any mistake, `IdempotencyConflict` if the name belongs to other content. ``dry_run`` stops there, and
         returns no outcomes. ``progress(done, count)`` is called after each batch. After ``timeout`` seconds
         without any outcome, the remaining payments are returned as `OutcomeUnknown`: call it again.
+
+        Raises `DuplicateFile` if a file of the last three days has the same payments and dates, unless ``force``.
         """
         user = self._session.user
         threads = ThreadPoolExecutor(2)
@@ -224,7 +228,7 @@ class Client(Connection):
 
         payer = FilePayer(user, call, send, partial(_Blocking, time.sleep), _Blocking, timeout)
         try:
-            payer.pay(source, key, dry_run=dry_run, progress=progress).send(None)
+            payer.pay(source, key, dry_run=dry_run, force=force, progress=progress).send(None)
         except StopIteration as finished:
             return cast("FileResult", finished.value)
         finally:

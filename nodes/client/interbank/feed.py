@@ -173,7 +173,7 @@ def _csv_row(
     payment_id = counterparty = amount = memo = ""
     if movement is not None:
         payment_id, amount = movement.payment.payment_id, number(movement.change_minor)
-        counterparty, memo = escape_formula(movement.counterparty), escape_formula(movement.payment.memo)
+        counterparty, memo = escape_formula(movement.counterparty), escape_formula(movement.payment.remittance)
     when, balance = statement.local_time(at).isoformat(timespec="seconds"), number(balance_minor)
     return statement.account, when, kind, payment_id, counterparty, amount, balance, statement.currency, memo
 

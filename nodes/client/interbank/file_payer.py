@@ -5,16 +5,28 @@ kept on the client: a second run sends the same ids, and the gateway replays the
 """
 
 import time
-from collections.abc import Awaitable, Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from datetime import datetime
+from hashlib import sha256
+from itertools import chain, islice
 from typing import Any, cast
 
 from tenacity import AsyncRetrying
 
+from interbank import pain
 from interbank.connection import BATCH_MAX, PAY_TIMEOUT_S
-from interbank.errors import ClientError, OutcomeUnknown, Rejected
+from interbank.errors import ClientError, FailedPrecondition, OutcomeUnknown, Rejected
 from interbank.models import PaymentRequest, PaymentResult
-from interbank.payment_files import FileResult, InvalidFile, PaymentFile, file_payment_id, read_payment_file
+from interbank.names import fold_bank
+from interbank.payment_files import (
+    DuplicateFile,
+    FileResult,
+    InvalidFile,
+    PaymentFile,
+    file_payment_id,
+    read_payment_file,
+)
 from interbank.retry import Answer, is_transient, policy, seconds, split_batches
 from interbank.tls import PathLike
 from interbank.v1 import file_pb2
@@ -42,22 +54,40 @@ class FilePayer:
     timeout: float | None = PAY_TIMEOUT_S
 
     async def pay(
-        self, source: FileSource, key: str, *, dry_run: bool, progress: OnProgress | None = None
+        self,
+        source: FileSource,
+        key: str,
+        *,
+        dry_run: bool,
+        force: bool = False,
+        progress: OnProgress | None = None,
     ) -> FileResult:
         """Implement `Client.pay_file`."""
-        currency = (await self._call("ResolveAccounts", file_pb2.ResolveAccountsRequest())).currency
+        cluster = await self._call("ResolveAccounts", file_pb2.ResolveAccountsRequest())
+        if not cluster.local_time:
+            raise FailedPrecondition(
+                "the gateway cannot check a file for duplicates; upgrade it to 1.0.1 or later"
+            )
         file = source
         if not isinstance(file, PaymentFile):
-            file = await self.offload(read_payment_file, source, key, currency)
+            file = await self.offload(read_payment_file, source, key, cluster.currency)
         accounts = await self._resolve(file)
-        mistakes = await self.offload(list, self._find_mistakes(file, accounts, currency))
-        request = file_pb2.RegisterFileRequest(
-            name=file.name, sha256=file.sha256, dry_run=dry_run or bool(mistakes)
+        found = chain(
+            file.deferred_mistakes,
+            _find_future_dates(file, datetime.fromisoformat(cluster.local_time)),
+            _find_wrong_agents(file, accounts, cluster.bics),
+            self._find_mistakes(file, accounts, cluster.currency),
         )
-        is_replayed = (await self._call("RegisterFile", request)).replayed
+        mistakes = await self.offload(list, islice(found, pain.MISTAKES_MAX))
+        request = await self.offload(_registration, file, accounts)
+        request.dry_run, request.force = dry_run or bool(mistakes), force or bool(mistakes)
+        registered = await self._register(file, request)
+        is_replayed = registered.replayed
         # An account may have been removed since an earlier run. A refusal would say that nothing was paid.
         if mistakes and not is_replayed:
             raise InvalidFile(mistakes, file.name, file.format)
+        if registered.legacy:
+            file = await self.offload(_as_legacy, file)
         if dry_run:
             return FileResult(file, [])
         outcomes: list[Answer] = []
@@ -74,13 +104,24 @@ class FilePayer:
                 break  # every later batch would wait out the timeout as well
         unsent = OutcomeUnknown("this run stopped before this payment's outcome; submit the same file again")
         ids = (file_payment_id(self.user, file.name, position) for position in range(len(outcomes), file.count))
-        return FileResult(file, [*outcomes, *map(unsent.for_payment, ids)])
+        return FileResult(file, outcomes + await self.offload(list, map(unsent.for_payment, ids)))
+
+    async def _register(self, file: PaymentFile, request: file_pb2.RegisterFileRequest) -> Any:
+        try:
+            return await self._call("RegisterFile", request)
+        except FailedPrecondition as error:
+            if "force" not in dict(error.violations):
+                raise
+            message = f"{error.message}, or force this one to pay them a second time"
+            raise DuplicateFile([(1, "AM05", message)], file.name, file.format) from None
 
     async def _call(self, method: str, request: object) -> Any:
         return await AsyncRetrying(sleep=self.sleep, **policy(seconds(self.timeout)))(self.call, method, request)
 
     async def _resolve(self, file: PaymentFile) -> dict[str, file_pb2.ResolvedAccount]:
-        texts = list({text for each in file.instructions for text in (each.payer, each.payee)})
+        texts = await self.offload(
+            lambda: list({text for each in file.instructions for text in (each.payer, each.payee)})
+        )
         results: list[file_pb2.ResolvedAccount] = []
         while part := texts[len(results) : len(results) + _ACCOUNTS_PER_CALL]:
             results += (
@@ -117,6 +158,7 @@ class FilePayer:
                     each.currency,
                     each.memo,
                     each.end_to_end_id,
+                    each.creditor_reference,
                 )
                 for position, each in enumerate(file.instructions[start : start + _PREPARED_AT_ONCE], start)
             )
@@ -141,6 +183,73 @@ class FilePayer:
             attempt = self.send(remaining)
 
 
+def _find_future_dates(file: PaymentFile, now: datetime) -> Iterator[tuple[int, str, str]]:
+    for line, date in file.dates:
+        if pain.is_future(date, now):
+            problem = f"the execution date {date[:40]} is in the future (the cluster's time is {now})"
+            yield line, "CH03", f"{problem}, but payments are made at once; send the file then, or change the date"
+
+
+def _find_wrong_agents(
+    file: PaymentFile, accounts: dict[str, file_pb2.ResolvedAccount], bics: Mapping[str, str]
+) -> Iterator[tuple[int, str, str]]:
+    """Yield a mistake for each agent that is not the bank of its account. ``bics`` has every bank."""
+    banks = {bic.ljust(11, "X"): bank for bank, bic in bics.items() if bic}
+    for agent, line in file.agents.items():
+        if not (bank := accounts[agent.account].account.partition("@")[2]):
+            continue
+        own_bic, member = bics.get(bank, ""), fold_bank(agent.member_id)
+        owner = banks.get(agent.bic.ljust(11, "X"))
+        if owner is None:  # it may be the BIC of a branch
+            owner = bank if agent.bic[:8] == own_bic[:8] else banks.get(f"{agent.bic[:8]}XXX")
+        # Programs add a BIC or a national bank code to every IBAN, which identifies the account by itself.
+        is_redundant = agent.account.startswith("iban:") and not owner and not own_bic
+        if member in bics and member != bank:
+            named = member
+        elif agent.bic and owner != bank and not is_redundant:
+            named = f"the BIC {agent.bic}, which belongs to {owner or 'no bank here'}"
+        else:
+            continue
+        problem = f"{agent.role}: {agent.account} is at {bank}, but its agent is {named}"
+        yield line, "RC01", f"{problem}; correct the account or the agent"
+
+
+def _registration(
+    file: PaymentFile, accounts: dict[str, file_pb2.ResolvedAccount]
+) -> file_pb2.RegisterFileRequest:
+    """Describe a file by hashes that omit what a second export may change: ids, order, batches and notation.
+
+    The gateway compares them with those that other releases have computed, so the encoding must not change.
+    """
+    payments = dates = 0  # sums of hashes, which do not depend on the order
+    for each in file.instructions:
+        memo = "" if each.memo == each.creditor_reference else each.memo
+        texts = ("".join(text.casefold().split()) for text in (memo, each.creditor_reference))
+        parties = accounts[each.payer].account, accounts[each.payee].account
+        terms = "\0".join((*parties, str(each.amount_minor), each.currency, *texts))
+        payments += int.from_bytes(sha256(terms.encode()).digest())
+        if each.date:
+            dates += int.from_bytes(sha256(f"{terms}\0{each.date}".encode()).digest())
+    return file_pb2.RegisterFileRequest(
+        name=file.name,
+        sha256=file.sha256,
+        payments_sha256=sha256(str(payments).encode()).digest(),
+        dates_sha256=sha256(str(dates).encode()).digest() if dates else b"",
+        count=file.count,
+    )
+
+
+def _as_legacy(file: PaymentFile) -> PaymentFile:
+    """Return a file as release 1.0.0 read it, because the gateway replays a payment only for an equal request."""
+    instructions = [
+        each._replace(memo=file.legacy_memos.get(position, each.memo), creditor_reference="")
+        for position, each in enumerate(file.instructions)
+    ]
+    is_reduced = file.legacy_memos or any(each.creditor_reference for each in file.instructions)
+    ignored = [*file.ignored, "RmtInf/Strd"] if is_reduced else file.ignored
+    return replace(file, instructions=instructions, ignored=ignored)
+
+
 def summarize(result: FileResult) -> dict[str, Any]:
     """Return the figures that the shell and the HTTP API show. After a dry run, the last four are 0."""
     file = result.file
@@ -150,6 +259,7 @@ def summarize(result: FileResult) -> dict[str, Any]:
     )
     return {
         **{name: getattr(file, name) for name in ("name", "count", "total_minor", "currency")},
+        "ignored": list(file.ignored),
         "paid": paid,
         "already_paid": result.committed - paid,
         "declined": result.rejected,

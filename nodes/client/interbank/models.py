@@ -105,6 +105,7 @@ class PaymentRequest(_Amount):
     currency: str
     memo: str = ""
     end_to_end_id: str = ""
+    creditor_reference: str = ""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "payment_id", parse_key(self.payment_id))
@@ -121,6 +122,7 @@ class PaymentRequest(_Amount):
         idempotency_key: UUID | str | None = None,
         memo: str = "",
         end_to_end_id: str = "",
+        creditor_reference: str = "",
     ) -> Self:
         """Describe a payment between two accounts, written ``user@BANK``. Raises `InvalidArgument`.
 
@@ -128,6 +130,7 @@ class PaymentRequest(_Amount):
         ``currency`` is an ISO 4217 code. ``idempotency_key`` is a UUID or any text, such as "order-1042": the user
         pays once for each key, however often it is sent. Without one, every request is a new payment.
         ``end_to_end_id`` is a reference of up to 35 characters for the payee, which need not be unique.
+        ``creditor_reference``, as long at most, is the payee's own reference from its invoice.
         """
         payment_id = new_payment_id() if idempotency_key is None else parse_key(idempotency_key)
         try:
@@ -137,7 +140,7 @@ class PaymentRequest(_Amount):
                 _parse("payee_account", normalize_account, payee),
             )
             amount_minor = _to_minor(amount, amount_minor, currency)
-            return cls(payment_id, *accounts, amount_minor, currency, memo, end_to_end_id)
+            return cls(payment_id, *accounts, amount_minor, currency, memo, end_to_end_id, creditor_reference)
         except InvalidArgument as error:
             raise error.for_payment(payment_id) from None
 
@@ -154,6 +157,7 @@ class PaymentRequest(_Amount):
                 currency=self.currency,
                 memo=self.memo,
                 end_to_end_id=self.end_to_end_id,
+                creditor_reference=self.creditor_reference,
             )
         except (TypeError, ValueError) as error:
             raise InvalidArgument(f"the payment cannot be encoded: {error}") from error
@@ -272,6 +276,7 @@ class PaymentView(_Amount):
     released_minor: int = 0
     """Of a capture: the part of the authorization that it did not take."""
     end_to_end_id: str = ""
+    creditor_reference: str = ""
     # The rest changes over time. Only `Client.payment` sets it all; the history lacks the ids.
     refunded_minor: int = 0
     authorization_state: str = ""
@@ -301,6 +306,7 @@ class PaymentView(_Amount):
             expires_at=payment.expires_at.ToDatetime(UTC) if payment.HasField("expires_at") else None,
             released_minor=payment.released_minor,
             end_to_end_id=payment.end_to_end_id,
+            creditor_reference=payment.creditor_reference,
             refunded_minor=payment.refunded_minor,
             authorization_state=_STATES.get(payment.authorization_state, ""),
             captured_minor=payment.captured_minor,
@@ -308,6 +314,13 @@ class PaymentView(_Amount):
             ended_by_id=payment.ended_by_id,
             **more,
         )
+
+    @property
+    def remittance(self) -> str:
+        """The memo, followed by the creditor reference unless the memo has it, for a display with one text."""
+        if not self.creditor_reference or f" {self.creditor_reference} " in f" {self.memo} ":
+            return self.memo
+        return f"{self.memo} {self.creditor_reference}".lstrip()
 
     @property
     def moved_minor(self) -> int:
@@ -319,11 +332,11 @@ class PaymentView(_Amount):
 
         So by default an authorization or a refund with the key and the amount of an order does not fulfill it.
         A payment without a memo matches any memo, because a gateway recovered from the banks' ledgers has none.
-        The same holds for the end-to-end id.
+        The same holds for the end-to-end id and the creditor reference.
         """
         if self.kind != kind:
             return False
-        lost = [name for name in ("memo", "end_to_end_id") if not getattr(self, name)]
+        lost = [name for name in ("memo", "end_to_end_id", "creditor_reference") if not getattr(self, name)]
         names = [field.name for field in fields(request) if field.name not in lost]
         return all(getattr(self, name) == getattr(request, name) for name in names)
 

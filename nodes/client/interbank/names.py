@@ -50,6 +50,7 @@ _ADDRESS = re.compile(
     r":(?P<port>[0-9]{1,5})",
     re.ASCII,
 )
+_HOST_MAX = 254
 _PORT_MAX = 65535
 _TIME_ZONE_MAX = 64
 _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
@@ -208,6 +209,8 @@ def is_address_list(text: str) -> bool:
 def encode_address(address: str) -> str:
     """Return host:port with the host in ASCII (IDNA), which gRPC and certificates need. Raises ValueError."""
     host, colon, port = address.rpartition(":")
+    if len(host) > _HOST_MAX:  # the codec takes quadratic time
+        raise ValueError(f"the host {quote(host)} has more than {_HOST_MAX} characters")
     return f"{host.encode('idna').decode()}{colon}{port}"
 
 

@@ -35,7 +35,7 @@ IN_FLIGHT_MAX_S = 300.0
 
 _LOCK_TIMEOUT_S = 10.0
 _VFS_WRITE_BYTES_MAX = 64 * 1024
-_SCHEMA_VERSION = 4
+_SCHEMA_VERSION = 5
 _SCHEMA = """
 CREATE TABLE item (
     number INTEGER PRIMARY KEY,
@@ -52,12 +52,17 @@ CREATE TABLE item (
     sent_at REAL,
     is_acknowledged INTEGER NOT NULL DEFAULT 0,
     end_to_end_id TEXT NOT NULL DEFAULT '',
+    creditor_reference TEXT NOT NULL DEFAULT '',
     UNIQUE (user, payment_id)
 ) STRICT;
 CREATE INDEX item_waiting ON item (user, number) WHERE state <= 2;
 CREATE INDEX item_unacknowledged ON item (user, saved_at) WHERE is_acknowledged = 0;
 """
-_UPGRADE_FROM_3 = "ALTER TABLE item ADD COLUMN end_to_end_id TEXT NOT NULL DEFAULT ''"
+_UPGRADES = {
+    3: "ALTER TABLE item ADD COLUMN end_to_end_id TEXT NOT NULL DEFAULT ''",
+    4: "ALTER TABLE item ADD COLUMN creditor_reference TEXT NOT NULL DEFAULT ''",
+}
+"""From each version to the next."""
 _COLUMNS = ", ".join(["user, state, reason, saved_at", *(field.name for field in fields(PaymentRequest))])
 _ONE = "WHERE user = ? AND payment_id = ?"
 
@@ -143,7 +148,7 @@ class Outbox:
                 return known
             failpoint("client.outbox.before-save")
             connection.execute(
-                f"INSERT INTO item ({_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",  # noqa: S608 - a constant
+                f"INSERT INTO item ({_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",  # noqa: S608 - a constant
                 (user, int(item.state), item.reason, item.saved_at, *astuple(request)),
             )
             failpoint("client.outbox.after-save")
@@ -339,7 +344,7 @@ def _initialize(connection: apsw.Connection, path: Path) -> None:
     """Take the exclusive lock, make commits durable, and create or upgrade the schema."""
     connection.pragma("locking_mode", "EXCLUSIVE")
     version = connection.pragma("user_version")
-    if version not in (0, 3, _SCHEMA_VERSION):
+    if version not in (0, *_UPGRADES, _SCHEMA_VERSION):
         raise OutboxError(
             f"the outbox {path} has schema version {version}, and this program needs {_SCHEMA_VERSION}:"
             " send its payments with the version that wrote it, then move it away"
@@ -351,7 +356,8 @@ def _initialize(connection: apsw.Connection, path: Path) -> None:
     _rewrite_wal(connection)
     version = connection.pragma("user_version")  # read again, now under the exclusive lock
     if version < _SCHEMA_VERSION:
-        connection.execute(_UPGRADE_FROM_3 if version else _SCHEMA)
+        for statement in [_UPGRADES[each] for each in range(version, _SCHEMA_VERSION)] if version else [_SCHEMA]:
+            connection.execute(statement)
         connection.pragma("user_version", _SCHEMA_VERSION)
     connection.execute("COMMIT")
     connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)

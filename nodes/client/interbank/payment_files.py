@@ -5,7 +5,7 @@ import csv
 import io
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from decimal import Decimal
@@ -30,7 +30,19 @@ FILE_PAYMENTS_MAX = 200_000
 
 _REFERENCE_MAX = 35
 _COLUMNS = ("payer", "payee", "amount", "currency", "memo", "end_to_end_id")
-_DECLARATION = re.compile(rb"""<\?xml[^>]*?encoding\s*=\s*["']([\w.-]+)""")
+_COLUMN_NAMES = {name.replace("_", ""): name for name in (*_COLUMNS, "creditor_reference")}
+_LINE_MAX = 65_535
+_AMOUNT_TEXT_MAX = 60
+_SLOW_CODECS = ("punycode", "idna", "utf-7", "unicode-escape", "raw-unicode-escape")
+"""Decoding them in chunks takes quadratic time."""
+_AMOUNT_PARTS = re.compile(r"(\D*)(\d(?:.*\d)?)(\D*)")
+_LOCAL_NUMBER = re.compile(
+    r"(?P<whole>\d+|[1-9]\d{0,2}(?P<group>[., '\u2019\xa0\u2009\u202f])(\d{3}(?P=group))*\d{3})"
+    r"((?!(?P=group))(?P<mark>[.,])(?P<fraction>\d+))?"
+)
+_ONE_MARK = re.compile(r"[1-9]\d{0,2}[.,]\d{3}")
+"""A number whose mark may be either the decimal mark or a group separator."""
+_DECLARATION = re.compile(rb"""\s*<\?xml[^>]*?encoding\s*=\s*["']([\w.-]+)""")
 _SPLIT_AMOUNT = re.compile(r"[^\d,]*\d{1,3}(,\d{2,3})*,\d{3}(\.\d+)?( ?[A-Z]{3})?(?=,|$)")
 """An unquoted 1,200.00 in a row that lacks its last value would pay 1, with the memo 200.00."""
 _WIDE_ENCODINGS = {
@@ -78,17 +90,42 @@ class Instruction(NamedTuple):
     """The InstrId of a pain.001, if any."""
     batch_id: str
     """The PmtInfId of a pain.001."""
+    creditor_reference: str = ""
+    date: str = ""
+    """The day of the ReqdExctnDt of a pain.001."""
+
+
+class Agent(NamedTuple):
+    """What a pain.001 says about the bank of an ``account``. ``role`` is payer or payee."""
+
+    role: str
+    account: str
+    member_id: str
+    bic: str
 
 
 @dataclass(frozen=True)
 class PaymentFile:
-    """A valid file. ``name`` is its MsgId or key; ``format`` is pain.001.001.03, pain.001.001.09 or csv."""
+    """A valid file. ``name`` is its MsgId or key; ``format`` is csv or a version, such as pain.001.001.03.
+
+    Its accounts, agents and dates are checked when it is paid, because they depend on the cluster.
+    """
 
     name: str
     sha256: bytes
     format: str
     currency: str
     instructions: Sequence[Instruction] = field(repr=False)
+    ignored: Sequence[str] = ()
+    """The elements of a pain.001 whose content is neither used nor passed on, such as ``UltmtCdtr``."""
+    dates: Sequence[tuple[int, str]] = field(default=(), repr=False)
+    """The line and the text of each ReqdExctnDt."""
+    agents: Mapping[Agent, int] = field(default_factory=dict, repr=False)
+    """The first line of each."""
+    deferred_mistakes: Sequence[tuple[int, str, str]] = field(default=(), repr=False)
+    """Mistakes that release 1.0.0 accepted. They refuse a new file, but one that was begun can be completed."""
+    legacy_memos: Mapping[int, str] = field(default_factory=dict, repr=False)
+    """The memos that release 1.0.0 sent, by position, where they differ."""
 
     @property
     def count(self) -> int:
@@ -118,6 +155,10 @@ class InvalidFile(InvalidArgument):
         return pain.status_report(self.name, self.format, f"<GrpSts>RJCT</GrpSts>{reasons}")
 
 
+class DuplicateFile(InvalidFile):
+    """A file of the last three days, which the message names, has the same payments and dates."""
+
+
 def file_payment_id(user: str, name: str, position: int) -> str:
     """Return the id of a payment in a user's file: a UUID version 8 that ends with the position.
 
@@ -136,8 +177,9 @@ def _id_prefix(user: str, name: str) -> str:
 def read_payment_file(source: PathLike[str] | str | bytes, key: str = "", currency: str = "") -> PaymentFile:
     """Read and validate a pain.001 or a CSV, given its path or its content.
 
-    A CSV has a header row with payer, payee and amount, and optionally currency, memo and end_to_end_id. It needs
-    a ``key``, which names it as the MsgId names a pain.001. ``currency`` applies to rows that state none.
+    A CSV has a header row with payer, payee and amount, and optionally currency, memo, end_to_end_id and
+    creditor_reference. It needs a ``key``, which names it as the MsgId names a pain.001.
+    ``currency`` applies to rows that state none.
 
     Raises `InvalidFile`, OSError, and `FailedPrecondition` for a pain.001 without the extra ``iso20022``.
     """
@@ -164,6 +206,12 @@ class _Reader:
         self._accounts: dict[str, str] = {}
         self._instructions: list[Instruction] = []
         self._mistakes: set[tuple[int, str, str]] = set()
+        self._deferred: set[tuple[int, str, str]] = set()
+        self._agents: dict[Agent, int] = {}
+        self._legacy_memos: dict[int, str] = {}
+        self._decimal_marks: set[str] = set()
+        self._assumed_marks: dict[str, tuple[int, str]] = {}
+        """For each decimal mark, the line and the text of the first amount that is only assumed to have it."""
 
     def read(self, key: str) -> PaymentFile:
         with suppress(_TooManyMistakes):
@@ -171,15 +219,33 @@ class _Reader:
                 self._note(1, "FF01", f"the file is larger than {FILE_BYTES_MAX >> 20} MiB; split it")
             elif self._check_encoding():
                 if next(self._chunks(), "").lstrip().startswith("<"):
-                    self._xml = pain.Reader(self._chunks, self._add, self._note)
+                    self._xml = pain.Reader(self._chunks, self._add, self._note, self._defer)
                     self._xml.read()
                 else:
                     self._read_csv()
+                    self._check_decimal_marks()
                 self._check_name(key)
         name, kind = (self._xml.name, self._xml.format) if self._xml else (key, "csv")
         if self._mistakes or not self._instructions:
-            raise InvalidFile(self._mistakes or [(1, "AM18", "the file has no payments")], name, kind)
-        return PaymentFile(name, sha256(self._content).digest(), kind, self._currency, self._instructions)
+            raise InvalidFile(
+                self._mistakes | self._deferred or [(1, "AM18", "the file has no payments")], name, kind
+            )
+        return PaymentFile(
+            name,
+            sha256(self._content).digest(),
+            kind,
+            self._currency,
+            self._instructions,
+            ignored=sorted(self._xml.ignored) if self._xml else (),
+            dates=self._xml.dates if self._xml else (),
+            agents=self._agents,
+            deferred_mistakes=sorted(self._deferred),
+            legacy_memos=self._legacy_memos,
+        )
+
+    def _defer(self, line: int, code: str, message: str) -> None:
+        if len(self._deferred) < pain.MISTAKES_MAX:
+            self._deferred.add((line, code, message))
 
     def _note(self, line: int, code: str, message: str) -> None:
         self._mistakes.add((line, code, message))
@@ -197,7 +263,7 @@ class _Reader:
     def _check_encoding(self) -> bool:
         line = 1
         try:
-            if codecs.lookup(self._encoding).name in ("punycode", "idna"):  # slow enough for an attack
+            if codecs.lookup(self._encoding).name in _SLOW_CODECS:
                 raise LookupError
             with self._open() as text:
                 text.reconfigure(errors="surrogateescape")
@@ -221,42 +287,83 @@ class _Reader:
             elif key not in ("", self._xml.name):
                 self._note(self._xml.name_line, "FF01", "a pain.001 is named by its MsgId; omit the key")
 
+    def _lines(self) -> Iterator[str]:
+        """Yield the lines of a CSV. The parser blocks all other threads for as long as it works on one."""
+        with self._open() as text:
+            for number, line in enumerate(iter(lambda: text.readline(_LINE_MAX + 1), ""), 1):
+                if len(line) > _LINE_MAX:
+                    self._note(number, "FF01", f"the line has more than {_LINE_MAX:,} characters; shorten it")
+                    raise _TooManyMistakes
+                yield "\n" if number == 1 and re.fullmatch('"?sep=."?\n', line) else line  # a hint for Excel
+
     def _read_csv(self) -> None:
-        delimiter = ";" if ";" in next(self._chunks(), "").lstrip().partition("\n")[0] else ","
-        if sum(map(self._content.count, (delimiter.encode(), b"\n", b"\r"))) > 50 * FILE_PAYMENTS_MAX:
+        first_line = next(self._chunks(), "").lstrip().partition("\n")[0]
+        delimiter = next((each for each in ";,|\t" if each in first_line), ",")
+        if sum(each.count(delimiter) + each.count("\n") for each in self._chunks()) > 50 * FILE_PAYMENTS_MAX:
             return self._note(1, "FF01", "the file has too many cells; split it")  # each takes memory
         header: list[str] = []
-        with self._open() as text:
-            rows, end = csv.reader(text, delimiter=delimiter, strict=True, skipinitialspace=True), 0
-            try:
-                for row in rows:
-                    line, end = end + 1, rows.line_num
-                    if not any(cells := [cell.strip() for cell in row]):
-                        continue
-                    if not header:
-                        header = [cell.lower() for cell in cells]
-                        names = [*filter(None, header)]
-                        if len({*names}) < len(names) or not {*_COLUMNS[:3]} <= {*names} <= {*_COLUMNS}:
-                            rule = "payer, payee and amount, and optionally currency, memo and end_to_end_id"
-                            found = quote(delimiter.join(row))
-                            return self._note(line, "FF01", f"the header must name {rule}; it is {found}")
-                        continue
-                    fields = {name: (line, cell) for name, cell in zip(header, cells, strict=False) if name}
-                    if len(cells) != len(header) or any(c for c, n in zip(cells, header, strict=True) if not n):
-                        advice = f"give one for each column, and quote a value that contains {delimiter!r}"
-                        self._note(line, "FF01", f"the row's values do not match the header; {advice}")
-                        continue
-                    if delimiter == ";":  # as Excel writes where the comma is the decimal mark
-                        fields["amount"] = line, re.sub(r"^(\D*\d+),(\d+\D*)$", r"\1.\2", fields["amount"][1])
-                    elif (split := _SPLIT_AMOUNT.match(",".join(cells[header.index("amount") :]))) and (
-                        "," not in fields["amount"][1]
-                    ):
-                        advice = "if that is one amount, quote it; if not, give the amount its decimals"
-                        self._note(line, "AM12", f"{quote(split[0])} is split at its comma; {advice}")
-                    self._add(line, fields)
-            except csv.Error as error:
-                self._note(end + 1, "FF01", f"the row is not valid CSV ({error}); check its quotation marks")
+        rows, end = csv.reader(self._lines(), delimiter=delimiter, strict=True, skipinitialspace=True), 0
+        try:
+            for row in rows:
+                line, end = end + 1, rows.line_num
+                if not any(cells := [cell.strip() for cell in row]):
+                    continue
+                if header:
+                    self._add_row(line, header, cells, delimiter)
+                    continue
+                header = [cell and _COLUMN_NAMES.get(re.sub("[ _-]", "", cell.lower()), "?") for cell in cells]
+                names = [*filter(None, header)]
+                if len({*names}) < len(names) or "?" in names or not {*_COLUMNS[:3]} <= {*names}:
+                    rule = "payer, payee and amount, and optionally currency, memo, end_to_end_id and"
+                    found = quote(delimiter.join(row))
+                    return self._note(
+                        line, "FF01", f"the header must name {rule} creditor_reference; it is {found}"
+                    )
+        except csv.Error as error:
+            self._note(end + 1, "FF01", f"the row is not valid CSV ({error}); check its quotation marks")
         return None
+
+    def _add_row(self, line: int, header: list[str], cells: list[str], delimiter: str) -> None:
+        if len(cells) != len(header) or any(c for c, n in zip(cells, header, strict=True) if not n):
+            advice = f"give one for each column, and quote a value that contains {delimiter!r}"
+            self._note(line, "FF01", f"the row's values do not match the header; {advice}")
+            return
+        fields = {name: (line, cell) for name, cell in zip(header, cells, strict=True) if name}
+        amount, rest = fields["amount"][1], ",".join(cells[header.index("amount") :])
+        if delimiter == "," and "," not in amount and (split := _SPLIT_AMOUNT.match(rest)):
+            advice = "if that is one amount, quote it; if not, give the amount its decimals"
+            self._note(line, "AM12", f"{quote(split[0])} is split at its comma; {advice}")
+        fields["amount"] = line, self._delocalize(line, amount, delimiter)
+        self._add(line, fields)
+
+    def _delocalize(self, line: int, text: str, delimiter: str) -> str:
+        """Rewrite an amount such as 1.200,50 or 1'200.50 for `parse_amount`, which judges all others."""
+        if len(text) > _AMOUNT_TEXT_MAX or not (parts := _AMOUNT_PARTS.fullmatch(text)):
+            return text
+        before, number, after = parts.groups()
+        if before in (".", ",") and number.isdigit():  # as SQL databases write 0.50
+            before, number = "", f"0{before}{number}"
+        if _ONE_MARK.fullmatch(number):
+            is_comma = "," in number and delimiter != ","  # as Excel writes where the comma is the decimal mark
+            self._assumed_marks.setdefault("," if is_comma else ".", (line, text))
+            return text.replace(",", ".") if is_comma else text
+        if not (local := _LOCAL_NUMBER.fullmatch(number)):
+            return text
+        mark, fraction = local["mark"], local["fraction"] or ""
+        if mark == "," and not local["group"] and len(fraction) > 2 and delimiter == ",":
+            return text  # in 1200,000 or 1,0000 the comma may separate groups of another size
+        self._decimal_marks.add(mark or {".": ",", ",": "."}.get(local["group"], ""))
+        if local["group"] or len(fraction) < 3 or (mark == "." and len(fraction) > 3):  # the zeros are no group
+            fraction = fraction.rstrip("0")
+        whole = local["whole"].replace(local["group"] or "", "")
+        return f"{before.removeprefix('+')}{whole}{fraction and '.'}{fraction}{after}"
+
+    def _check_decimal_marks(self) -> None:
+        for mark, (line, text) in self._assumed_marks.items():
+            other = "," if mark == "." else "."
+            if not self._mistakes and (other in self._decimal_marks or other in self._assumed_marks):
+                problem = f"{quote(text)} is ambiguous, because other amounts have the decimal mark {other!r}"
+                self._defer(line, "AM12", f"{problem}; write all amounts alike, with their decimals")
 
     def _add(self, line: int, fields: pain.Fields) -> None:
         if len(self._instructions) == FILE_PAYMENTS_MAX:
@@ -266,9 +373,28 @@ class _Reader:
         if payer and payer == payee:
             self._note(fields["payee"][0], "AC03", f"the payee {payee} is also the payer; name another account")
         amount_minor = self._amount(*fields["amount"], fields.get("currency", (line, ""))[1])
-        texts = self._text(fields, "memo", MEMO_MAX), self._text(fields, "end_to_end_id", _REFERENCE_MAX)
+        texts = self._memo(fields), self._text(fields, "end_to_end_id", _REFERENCE_MAX)
+        reference = self._text(fields, "creditor_reference", _REFERENCE_MAX)
+        date = intern(fields.get("date", (line, ""))[1].strip()[:10])
+        for role, account in (("payer", payer), ("payee", payee)) if self._xml else ():
+            member, bic = fields.get(f"{role}_bank", (0, "")), fields.get(f"{role}_bic", (0, ""))
+            if bic[1] or (member[1] and account.startswith("iban:")):
+                self._agents.setdefault(Agent(role, account, member[1].strip(), bic[1]), bic[0] or member[0])
         ids = fields.get("instruction_id", (line, ""))[1], intern(fields.get("batch_id", (line, ""))[1])
-        self._instructions.append(Instruction(line, payer, payee, amount_minor, self._currency, *texts, *ids))
+        self._instructions.append(
+            Instruction(line, payer, payee, amount_minor, self._currency, *texts, *ids, reference, date)
+        )
+
+    def _memo(self, fields: pain.Fields) -> str:
+        """Return the memo, followed by the structured remittance information that has no field of its own."""
+        memo = self._text(fields, "memo", MEMO_MAX)
+        line, suffix = fields.get("memo_suffix", (0, ""))
+        if not (suffix := " ".join(suffix.split())) or f" {suffix} " in f" {memo} ":
+            return memo
+        self._legacy_memos[len(self._instructions)] = memo
+        if problem := _check_text(memo := f"{memo} {suffix}".lstrip(), MEMO_MAX):
+            self._defer(line, "FF01", f"the memo, which is Ustrd followed by {quote(suffix)} from Strd, {problem}")
+        return memo
 
     def _account(self, line: int, text: str, role: str) -> str:
         if text not in self._accounts:
@@ -301,7 +427,9 @@ class _Reader:
         return amount_minor
 
     def _text(self, fields: pain.Fields, name: str, length_max: int) -> str:
-        line, text = fields.get(name, (0, ""))
+        if name not in fields:
+            return ""
+        line, text = fields[name]
         if len(text := text.strip()) <= length_max and text.isprintable():
             return text
         if problem := _check_text(text := " ".join(text.split()), length_max):  # joins wrapped lines
@@ -321,10 +449,10 @@ def _check_text(text: str, length_max: int) -> str:
 
 
 def _normalize_account(text: str) -> str:
-    if match := re.fullmatch("(?i)(.*)@bic:(.*)", text):
+    if match := re.fullmatch("(?is)([^@]*)@bic:(.*)", text):
         return f"{normalize_user(match[1])}@bic:{normalize_bic(match[2])}"
-    if match := re.fullmatch("(?i)(?:iban:)?([A-Z]{2}[0-9]{2}[^@]+)", text):
-        return f"iban:{normalize_iban(match[1])}"
+    if match := re.fullmatch("(?i)(?:iban:|(?=[A-Z]{2}[0-9]{2}.))([^@]*)", text):
+        return f"iban:{normalize_iban(''.join(match[1].split()))}"
     return normalize_account(text)
 
 
@@ -365,12 +493,13 @@ class FileResult:
             group = f"<OrgnlNbOfTxs>{self.file.count}</OrgnlNbOfTxs><GrpSts>{_summary(self.outcomes)}</GrpSts>"
             return pain.status_report(self.file.name, self.file.format, group, self._batches())
         writer = csv.writer(text := io.StringIO())
-        writer.writerow(("line", *_COLUMNS, "payment_id", "status", "reason_code", "reason"))
+        writer.writerow(("line", *_COLUMNS, "payment_id", "status", "reason_code", "reason", "creditor_reference"))
         for each, outcome in zip(self.file.instructions, self.outcomes, strict=True):
             status, code, reason = _status(outcome)
             payment = each.line, each.payer, each.payee, _decimal(each), each.currency
             texts = escape_formula(each.memo), escape_formula(each.end_to_end_id)
-            writer.writerow((*payment, *texts, outcome.payment_id, status, code, escape_formula(reason)))
+            last = escape_formula(reason), escape_formula(each.creditor_reference)
+            writer.writerow((*payment, *texts, outcome.payment_id, status, code, *last))
         return text.getvalue().encode()
 
     def _batches(self) -> Iterator[str]:

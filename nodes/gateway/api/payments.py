@@ -30,6 +30,7 @@ from nodes.core.followups import AUTHORIZATION_DEFAULT_S, AUTHORIZATION_MAX_S, c
 from nodes.core.models import Kind, PayerAuthorization, Payment
 from nodes.core.validation import (
     ValidationError,
+    add_creditor_reference,
     format_payment_id,
     parse_payment,
     parse_payment_id,
@@ -470,6 +471,8 @@ def _parse_own_payment(
         payment = parse_payment(
             request.payment_id, accounts, request.amount_minor, request.currency, request.memo, end_to_end_id
         )
+        if isinstance(request, pb.PayRequest) and request.creditor_reference:
+            payment = add_creditor_reference(payment, request.creditor_reference)
     except ValidationError as error:
         raise invalid_fields(*error.violations) from error
     if payment.payer != user:

@@ -237,9 +237,17 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
     async def password_overrides(self) -> dict[str, PasswordOverride]:
         return {row.user: row.override for row in PASSWORD_OVERRIDE.select(self._connection, "")}
 
-    async def file_hash(self, user: str, name: str) -> bytes | None:
+    async def find_file(self, user: str, name: str) -> RegisteredFile | None:
         found = REGISTERED_FILE.select(self._connection, "WHERE user = ? AND name = ?", user, name)
-        return found[0].sha256 if found else None
+        return found[0] if found else None
+
+    async def find_duplicate_files(self, file: RegisteredFile, since_us: int, limit: int) -> list[RegisteredFile]:
+        clauses = (
+            "WHERE user = ?1 AND payments_sha256 = ?2 AND registered_at_us >= ?3"
+            " AND (dates_sha256 IN (?4, x'') OR ?4 = x'') ORDER BY registered_at_us DESC LIMIT ?5"
+        )
+        values = file.user, file.payments_sha256, since_us, file.dates_sha256, limit
+        return REGISTERED_FILE.select(self._connection, clauses, *values)
 
     async def read_files(self, offset: int, limit: int) -> list[RegisteredFile]:
         return REGISTERED_FILE.select(self._connection, "ORDER BY user, name LIMIT ? OFFSET ?", limit, offset)

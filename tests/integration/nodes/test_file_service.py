@@ -71,17 +71,37 @@ def test_concurrent_registrations_of_one_name_agree_and_survive_a_crash(nodes):
     assert register("bob", 9) == "new"
 
 
+def test_of_concurrent_files_with_the_same_payments_one_is_registered_and_the_others_name_it(nodes):
+    def register(name, payments=b"p" * 32, **options):
+        request = file_pb2.RegisterFileRequest(name=name, sha256=b"s" * 32, payments_sha256=payments, **options)
+        try:
+            response = call_files(nodes, token, request)
+        except grpc.RpcError as error:
+            return error.details()
+        return "legacy" if response.legacy else "replayed" if response.replayed else "new"
+
+    token, names = token_of(nodes, "alice"), "abcdefgh"
+    with ThreadPoolExecutor(8) as threads:
+        answers = list(threads.map(register, names))
+    winner = names[answers.index("new")]
+    assert sum(f"submitted as {winner!r}" in each for each in answers) == 7
+    assert [register("z", force=True), register("z"), register(winner)] == ["new", "replayed", "replayed"]
+    assert [register("old", b""), register("old")] == ["new", "legacy"]
+    assert "submitted as 'old'" in register("renamed", b"")
+
+
 def test_accounts_resolve_by_a_reloaded_iban_and_by_bic_within_the_rate_limit(nodes):
     def resolve(*accounts):
         response = call_files(nodes, token, file_pb2.ResolveAccountsRequest(accounts=accounts))
-        assert response.currency == "INR"
+        assert (response.currency, response.local_time[-6:]) == ("INR", "+05:30")
         return [each.account or each.error for each in response.results]
 
     nodes.kill("gateway")
-    nodes.spawn("gateway", "--bic", "HDFC", "HDFCINBBXXX", "--rate-limit=200")
+    nodes.spawn("gateway", "--bic", "HDFC", "HDFCINBBXXX", "--rate-limit=200", "--time-zone=Asia/Kolkata")
     nodes.wait_ready("gateway")
     token, iban = token_of(nodes, "bob"), "DE89370400440532013000"
     assert resolve(f"iban:{iban}") == [f"no account has the IBAN {iban}"]
+    assert call_files(nodes, token, file_pb2.ResolveAccountsRequest()).bics["HDFC"] == "HDFCINBB"
     file = json.loads((nodes.folder / "users.json").read_text())
     file["users"][1]["ibans"] = {"HDFC": iban}
     (nodes.folder / "users.json").write_text(json.dumps(file))

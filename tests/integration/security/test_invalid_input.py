@@ -209,6 +209,8 @@ FILES: list[tuple[str, Attack, Any]] = [
     ("a name with NUL", files("RegisterFile", name="a\0", sha256=bytes(32)), INVALID),
     ("a long name", files("RegisterFile", name="a" * 141, sha256=bytes(32)), INVALID),
     ("a short hash", files("RegisterFile", name="a", sha256=bytes(31)), INVALID),
+    ("a short hash of payments", files("RegisterFile", name="a", sha256=bytes(32), payments_sha256=b"p"), INVALID),
+    ("a long creditor reference", pay(creditor_reference="a" * 36), INVALID),
     ("a long end-to-end id", pay(end_to_end_id="a" * 36), INVALID),
     ("an end-to-end id with NUL", pay(end_to_end_id="a\0"), INVALID),
 ]

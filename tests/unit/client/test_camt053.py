@@ -79,7 +79,11 @@ def load_schemas(version):
 
 def test_both_validators_accept_every_kind_name_and_currency(version):
     account = f"{LONG}a@{'B' * 32}"
-    largest = [payment("kind_99", account, "bob@SBI", 10**15, end_to_end_id="e" * 35)]
+    largest = [
+        payment(
+            "kind_99", account, "bob@SBI", 10**15, end_to_end_id="e" * 35, creditor_reference="RF18".ljust(35, "<")
+        )
+    ]
     others = [statement(account, largest, 10**15, currency) for currency in ("JPY", "KWD")]
     document = statements_to_camt053([*STATEMENTS, *others], version)
     first, second = load_schemas(version)
@@ -180,3 +184,11 @@ def test_no_invalid_document_is_written():
         statements_to_camt053([])
     with pytest.raises(InvalidArgument, match="version"):
         statements_to_camt053(STATEMENTS, "04")
+
+
+@pytest.mark.parametrize(("reference", "codes"), [("RF18539007547034", ["SCOR"]), ("12000023", [])])
+def test_a_creditor_reference_is_structured_and_beside_the_memo(version, reference, codes):
+    paid = payment("payment", "bob@SBI", "alice@HDFC", 5, memo="May", creditor_reference=reference)
+    document = statements_to_camt053([statement("alice@HDFC", [paid])], version)
+    paths = "Ustrd", "Strd/CdtrRefInf/Ref", "CdtrRefInf/Tp/CdOrPrtry/Cd", "AddtlNtryInf"
+    assert [find(document, each) for each in paths] == [["May"], [reference], codes, [f"bob@SBI May {reference}"]]

@@ -1,11 +1,20 @@
-"""Paying a file, in the cases that a real cluster does not produce on demand."""
+"""Paying a file through a fake gateway."""
 
 import asyncio
+import re
 
-from interbank import IdempotencyConflict, PaymentResult, ResourceExhausted
+import pytest
+
+from interbank import FailedPrecondition, IdempotencyConflict, InvalidFile, PaymentResult, ResourceExhausted
 from interbank.file_payer import FilePayer
 from interbank.v1 import file_pb2
+from tests.support.example_files import pain001
 from tests.support.payment_files import csv_file
+
+NOW = "2026-12-27T23:58:00-08:00"
+IBAN = "DE89370400440532013000"
+ALIASES = {"bob@bic:ICICINBB": "bob@ICICI", f"iban:{IBAN}": "dan@SBI"}
+BICS = {"HDFC": "HDFCINBB", "ICICI": "ICICINBB", "SBI": ""}
 
 
 def pay(send, *, is_replayed=False, error=""):
@@ -13,7 +22,7 @@ def pay(send, *, is_replayed=False, error=""):
         if method == "RegisterFile":
             return file_pb2.RegisterFileResponse(replayed=is_replayed)
         results = [{"account": each, "error": error} for each in request.accounts[:1]]
-        return file_pb2.ResolveAccountsResponse(results=results, currency="INR")
+        return file_pb2.ResolveAccountsResponse(results=results, currency="INR", local_time=NOW)
 
     payer = FilePayer("alice", call, send, lambda _: asyncio.sleep(0), asyncio.to_thread, timeout=0.5)
     return asyncio.run(payer.pay(csv_file("alice@SBI", [("bob@HDFC", "1")] * 4), "key", dry_run=False))
@@ -36,3 +45,142 @@ def test_what_an_earlier_run_may_have_paid_is_not_reported_as_rejected():
 
     assert pay(send).rejected == 4
     assert pay(send, is_replayed=True, error="the account was removed").pending == 4
+
+
+def submit(text, now=NOW, **registered):
+    """Return the registration of a file and the payments that were sent."""
+    sent = []
+
+    async def call(method, request):
+        if method == "RegisterFile":
+            sent.append(request)
+            return file_pb2.RegisterFileResponse(**registered)
+        results = [{"account": ALIASES.get(each, each)} for each in request.accounts]
+        return file_pb2.ResolveAccountsResponse(results=results, currency="INR", local_time=now, bics=BICS)
+
+    async def send(batch):
+        sent.extend(batch)
+        return [PaymentResult(each.payment_id, "committed", "", False) for each in batch]
+
+    payer = FilePayer("alice", call, send, asyncio.sleep, asyncio.to_thread)
+    asyncio.run(payer.pay(text.encode(), "" if text[0] == "<" else "key", dry_run=False))
+    return sent[0], sent[1:]
+
+
+def mistakes(text, **options):
+    try:
+        submit(text, **options)
+    except InvalidFile as error:
+        return " ".join(sorted({each.code for each in error.mistakes}))
+    return ""
+
+
+@pytest.mark.parametrize(
+    ("date", "now", "code"),
+    [
+        ("2026-12-27", NOW, ""),
+        ("2026-12-28", NOW, "CH03"),
+        ("2026-12-28Z", NOW, "CH03"),
+        ("2026-12-28", "2026-12-28T00:00:00+14:00", ""),
+        ("12020-01-01", NOW, "CH03"),
+        ("2026-12-27T23:59:00", NOW, ""),
+        ("2026-12-27T24:00:00", NOW, "CH03"),
+        ("2026-12-27T13:00:00", "2026-12-27T12:00:00-08:00", "CH03"),
+        ("2026-12-28T07:00:00Z", NOW, ""),
+        ("2026-12-28T09:00:00Z", NOW, "CH03"),
+        ("9999-12-31T24:00:00", NOW, "CH03"),
+    ],
+)
+def test_the_clock_and_the_zone_of_the_cluster_decide_whether_a_date_has_come(date, now, code):
+    tag = "DtTm" if "T" in date else "Dt"
+    assert mistakes(pain001("09").replace("<Dt>2020-01-02</Dt>", f"<{tag}>{date}</{tag}>"), now=now) == code
+
+
+def test_no_file_is_paid_through_a_gateway_that_cannot_check_it():
+    with pytest.raises(FailedPrecondition, match="upgrade"):
+        submit(pain001(), now="")
+
+
+@pytest.mark.parametrize(
+    ("account", "bic", "member", "code"),
+    [
+        ("bob@HDFC", "HDFCINBBXXX", "", ""),
+        ("bob@HDFC", "HDFCINBB123", "", ""),
+        ("bob@HDFC", "ICICINBB", "", "RC01"),
+        ("bob@HDFC", "COBADEFF", "", "RC01"),
+        ("bob@SBI", "COBADEFF", "", "RC01"),
+        ("bob@bic:ICICINBB", "HDFCINBB", "", "RC01"),
+        ("bob", "ICICINBB", "HDFC", "RC01"),
+        (IBAN, "ICICINBB123", "", "RC01"),
+        (IBAN, "", "hdfc", "RC01"),
+        (IBAN, "", "SBI", ""),
+        (IBAN, "COBADEFF", "37040044", ""),
+    ],
+)
+def test_an_agent_that_contradicts_its_account_refuses_the_file(account, bic, member, code):
+    agent = (bic and f"<BIC>{bic}</BIC>") + (member and f"<ClrSysMmbId><MmbId>{member}</MmbId></ClrSysMmbId>")
+    text = pain001().replace("<BIC>ICICINBB</BIC>", agent).replace(">bob<", f">{account}<")
+    assert mistakes(text.replace(f"<Othr><Id>{IBAN}</Id></Othr>", f"<IBAN>{IBAN}</IBAN>")) == code
+
+
+@pytest.mark.parametrize(
+    ("before", "element", "code"),
+    [
+        ("<ClrSysMmbId>", "<BIC>ICICINBB</BIC>", "RC01"),
+        ("</DbtrAcct>", "<Ccy>EUR</Ccy>", "AM03"),
+        ("</CdtrAcct>", "<Ccy>EUR</Ccy>", "AM03"),
+        ("<CdtrAgt>", "<XchgRateInf><XchgRate>2</XchgRate></XchgRateInf>", "AG03"),
+        ("<CdtrAgt>", "<ChqInstr><ChqNb>1</ChqNb></ChqInstr>", "AG03"),
+        ("<RmtInf>", "<InstrForCdtrAgt><Cd>HOLD</Cd></InstrForCdtrAgt>", "AG03"),
+        ("<RmtInf>", "<InstrForDbtrAgt>call first</InstrForDbtrAgt>", "AG03"),
+        ("</RmtInf>", f"<Strd><AddtlRmtInf>{'x' * 140}</AddtlRmtInf></Strd>", "FF01"),
+    ],
+)
+def test_what_cannot_be_honored_refuses_a_new_file_but_not_one_that_was_begun(before, element, code):
+    text = pain001().replace(before, element + before, 1)
+    assert mistakes(text) == code
+    assert mistakes(text, replayed=True, legacy=True) == ""
+
+
+def test_an_amount_is_not_read_by_another_convention_than_the_rest_of_its_file():
+    text = 'payer,payee,amount\nalice@A,b@B,"1,200"\nalice@A,b@B,"{}"'
+    assert [mistakes(text.format(each)) for each in ("10.50", "10,50")] == ["", "AM12"]
+
+
+REFERENCE = "<Strd><CdtrRefInf><Ref>RF18</Ref></CdtrRefInf></Strd>"
+INVOICE = "<Strd><RfrdDocInf><Nb>7</Nb></RfrdDocInf><AddtlRmtInf>less 2%</AddtlRmtInf></Strd>"
+
+
+@pytest.mark.parametrize(
+    ("remittance", "memo", "reference", "legacy_memo"),
+    [
+        (f"<Ustrd>May</Ustrd>{REFERENCE}", "May", "RF18", "May"),
+        (f"<Ustrd>May</Ustrd>{REFERENCE}{INVOICE}", "May 7 less 2%", "RF18", "May"),
+        (f"<Ustrd>May</Ustrd>{REFERENCE}{REFERENCE.replace('18', '19')}", "May RF18 RF19", "", "May"),
+        (f"<Ustrd/>{INVOICE}", "7 less 2%", "", ""),
+        (REFERENCE + INVOICE, "RF18 7 less 2%", "RF18", "RF18 7 less 2%"),
+    ],
+)
+def test_structured_remittance_is_kept_except_in_the_retry_of_a_legacy_file(
+    remittance, memo, reference, legacy_memo
+):
+    text = re.sub("<Ustrd>.*</Ustrd>", remittance, pain001())
+    new, old = submit(text)[1][0], submit(text, replayed=True, legacy=True)[1][0]
+    assert (new.memo, new.creditor_reference) == (memo, reference)
+    assert (old.memo, old.creditor_reference, old.payment_id) == (legacy_memo, "", new.payment_id)
+
+
+def test_the_hashes_of_a_file_depend_on_its_payments_and_dates_and_on_nothing_else():
+    def hashes(text):
+        return (request := submit(text)[0]).payments_sha256, request.dates_sha256
+
+    payments, dates = hashes(pain001())
+    assert (payments.hex()[:8], dates.hex()[:8]) == ("7dadd02e", "fc5f1acb")  # stored, so they must not change
+    assert hashes(re.sub("(<(Msg|PmtInf|Instr|EndToEnd)Id>)", r"\1new", pain001("09"))) == (payments, dates)
+    assert hashes(pain001().replace("2020-01-02", "2020-01-03"))[1] != dates
+    last = "alice@HDFC;Bob@icici;10,5;Café for  may;\n"
+    text = "payer;payee;amount;memo;creditor_reference\nalice@SBI;carol@SBI;3;;\n"
+    text += f"alice@HDFC;dan@SBI;2;;RF18539007547034\n{last}"
+    assert hashes(text) == (payments, b"")
+    for change in [("10,5", "10,6"), ("carol", "eve"), ("may", "June"), ("RF18", "RF19"), (last, last * 3)]:
+        assert hashes(text.replace(*change))[0] != payments

@@ -4,7 +4,7 @@ import csv
 import os
 import re
 import sys
-from datetime import UTC, date, datetime, timedelta
+from datetime import date
 from hashlib import sha256
 from pathlib import Path
 from uuid import UUID
@@ -24,9 +24,21 @@ needs_samples = pytest.mark.skipif(not SAMPLE_DATA, reason="needs SAMPLE_DATA, a
 both_versions = pytest.mark.parametrize("version", ["03", "09"])
 IBAN, OTHER_IBAN = "DE89370400440532013000", "GB82WEST12345698765432"
 PAYMENTS = [
-    (15, "alice@HDFC", "bob@bic:ICICINBB", 1050, "INR", "café for May", "E<1", "I1", "B1"),
-    (21, "alice@HDFC", f"iban:{IBAN}", 200, "INR", "RF18539007547034", "E2", "", "B1"),
-    (30, "alice@SBI", "carol@SBI", 300, "INR", "", "E3", "", "B2"),
+    (15, "alice@HDFC", "bob@bic:ICICINBB", 1050, "INR", "café for May", "E<1", "I1", "B1", "", "2020-01-01"),
+    (
+        21,
+        "alice@HDFC",
+        f"iban:{IBAN}",
+        200,
+        "INR",
+        "RF18539007547034",
+        "E2",
+        "",
+        "B1",
+        "RF18539007547034",
+        "2020-01-01",
+    ),
+    (30, "alice@SBI", "carol@SBI", 300, "INR", "", "E3", "", "B2", "", "2020-01-02"),
 ]
 PAID = PaymentResult(file_payment_id("alice", "M", 0), "committed", "", replayed=False)
 DECLINED = PaymentResult(file_payment_id("alice", "M", 1), "declined", "insufficient_funds", replayed=True)
@@ -57,7 +69,7 @@ def test_a_pain001_is_read_from_a_path(version, tmp_path):
 
 
 ENCODINGS = pytest.mark.parametrize(
-    "encoding", ["utf-8-sig", "utf-16", "utf-16be", "utf-16le", "utf-32", "ISO-8859-1", "windows-1252", "utf-7"]
+    "encoding", ["utf-8-sig", "utf-16", "utf-16be", "utf-16le", "utf-32", "ISO-8859-1", "windows-1252"]
 )
 
 
@@ -80,8 +92,22 @@ def test_the_encoding_makes_no_difference(encoding):
         ("for May", "for&#10;" + " " * 150 + "&#9;May "),
         (">10.50<", "> +010.5000 <"),
         ("M&amp;1", "M<!--" + "x" * 70_000 + "-->&amp;1"),
+        (r"\A(.*)\n", r"\n  \1"),
+        (IBAN, " de89 3704 0044 0532 0130 00 "),
+        (">TRF<", ">TRA<"),
     ],
-    ids=["CRLF", "CR", "prefix", "comment", "wrapped memo", "padded amount", "split MsgId"],
+    ids=[
+        "CRLF",
+        "CR",
+        "prefix",
+        "comment",
+        "wrapped memo",
+        "padded amount",
+        "split MsgId",
+        "indented",
+        "IBAN",
+        "TRA",
+    ],
 )
 def test_the_notation_makes_no_difference(old, new):
     file = read_payment_file(re.sub(old, new, pain001()).encode())
@@ -103,7 +129,7 @@ def test_a_file_written_by_sepaxml_is_read(version, batch):
 
 XML_MISTAKES = [
     ("pain.001.001.0", "pain.008.001.0", 2, "FF01", "is a pain.008.001.0"),
-    ("urn:iso", "urn:other", 2, "FF01", "namespace 'urn:other"),
+    ("urn:iso:std:iso:20022:tech:xsd:pain", "urn:other:", 2, "FF01", "namespace 'urn:other"),
     ("M&amp;1", " ", 4, "FF01", "MsgId must not be blank"),
     ("<NbOfTxs>3", "<NbOfTxs>4", 5, "AM18", "NbOfTxs is 4, but the count of the file's payments is 3"),
     (">15.5<", ">15.51<", 6, "AM10", "CtrlSum is 15.51"),
@@ -111,7 +137,6 @@ XML_MISTAKES = [
     (">TRF<", ">CHK<", 9, "AG03", "use TRF"),
     ("<NbOfTxs>2", "<NbOfTxs>3", 10, "AM18", "PmtInf's payments is 2"),
     (">12.50<", ">15.50<", 11, "AM10", "PmtInf's payments is 12.5"),
-    ("2020-01-01<", "12020-01-01<", 12, "CH03", "in the future"),
     ("2020-01-01<", "2020-02-30<", 12, "FF01", "'2020-02-30' is not a valid"),
     (">Alice<", ">Al ice<", 13, "AC02", "U+0020 SPACE"),
     ("E&lt;1", "E&#127;", 15, "FF01", "the end_to_end_id must be one line"),
@@ -154,17 +179,6 @@ def test_a_line_beyond_65535_is_exact(amount, code):
     assert refusal(text).mistakes[-1][:2] == (140_016, code)
 
 
-def test_a_date_is_refused_only_if_it_is_in_the_future_everywhere():
-    def dated(tag, moment):
-        return pain001("09").replace("<Dt>2020-01-01</Dt>", f"<{tag}>{moment.isoformat()}</{tag}>").encode()
-
-    now, hour = datetime.now(UTC), timedelta(hours=1)
-    earliest = now.replace(tzinfo=None) + 14 * hour
-    for tag, moment, step in [("Dt", earliest.date(), 48 * hour), ("DtTm", earliest, hour), ("DtTm", now, hour)]:
-        assert read_payment_file(dated(tag, moment)).count == 3
-        assert has_mistake(refusal(dated(tag, moment + step)), 12, "CH03", "future")
-
-
 @ENCODINGS
 @pytest.mark.parametrize(
     "doctype",
@@ -178,7 +192,7 @@ def test_a_date_is_refused_only_if_it_is_in_the_future_everywhere():
 )
 def test_a_doctype_is_refused(doctype, encoding):
     text = pain001().replace("<Document", f"<!DOCTYPE Document {doctype}><Document").replace("café", "&x;")
-    content = encode(text, encoding).replace(b"<!", b"+ADw-!") if encoding == "utf-7" else encode(text, encoding)
+    content = encode(text, encoding)
     assert refusal(content).mistakes == [(2, "FF01", "a DOCTYPE is not allowed; remove it")]
 
 
@@ -186,7 +200,7 @@ def test_a_doctype_cannot_hide_behind_a_long_comment():
     assert refusal(pain001().replace("<Document", f"<!--{'x' * 70_000}--><!DOCTYPE Document><Document"))
 
 
-@pytest.mark.parametrize("encoding", ["klingon", "punycode", "zlib"])
+@pytest.mark.parametrize("encoding", ["klingon", "punycode", "utf-7", "unicode_escape", "zlib"])
 def test_an_encoding_that_is_no_character_set_is_refused(encoding):
     assert "save it as UTF-8" in refusal(pain001().replace("UTF-8", encoding).replace("é", "e")).message
 
@@ -263,13 +277,95 @@ def test_a_csv_is_read_as_excel_writes_it(encoding):
     ]
 
 
+@pytest.mark.parametrize(
+    ("like", "namespace"),
+    [
+        ("03", "http://www.six-interbank-clearing.com/de/pain.001.001.03.ch.02.xsd"),
+        ("03", "pain.001.001.03.ch.02"),
+        ("03", "urn:iso:std:iso:20022:tech:xsd:pain.001.003.03"),
+        ("03", "ISO:pain.001.001.03:APC:STUZZA:payments:004"),
+        *(
+            ("09", f"urn:iso:std:iso:20022:tech:xsd:pain.001.001.{each}")
+            for each in ("08", "09.ch.03", "10", "11")
+        ),
+    ],
+)
+def test_national_subsets_and_other_versions_are_read_and_validated(like, namespace):
+    text = re.sub('xmlns="[^"]*"', f'xmlns="{namespace}"', pain001(like))
+    assert read_payment_file(text.encode()).instructions == PAYMENTS
+    assert has_mistake(refusal(text.replace("<Amt>", "<A/><Amt>")), 16, "FF01", "'A': This element is not")
+
+
+def test_the_versions_between_03_and_08_have_a_bicfi_and_a_plain_date():
+    text = pain001().replace("001.03", "001.05").replace("BIC>", "BICFI>")
+    assert read_payment_file(text.encode()).instructions == PAYMENTS
+
+
+def amount_csv(amount, delimiter):
+    return ("payer;payee;amount;currency\na@A;b@B;".replace(";", delimiter) + f'"{amount}"{delimiter}EUR').encode()
+
+
+@pytest.mark.parametrize("delimiter", ",;\t|")
+def test_an_amount_is_accepted_if_it_can_be_read_in_only_one_way(delimiter):
+    same = "1.200,50", "1 200,5", "1\u202f200,50 €", "1'200.50", "1,200.50", "EUR 1200,50", "+1200.5000"
+    for text, minor in (dict.fromkeys(same, 120_050) | {"1.200.000": 120_000_000, ".5": 50, "10,0": 1000}).items():
+        assert read_payment_file(amount_csv(text, delimiter), "k").total_minor == minor, text
+    for text in (
+        "1.200",
+        "1.20,50",
+        "1.200.50",
+        "1,200,50",
+        "1.200,505",
+        "12 50",
+        "-1,50",
+        "1,50-",
+        "(1,50)",
+        "1E3",
+        "1,0000",
+    ):
+        assert refusal(amount_csv(text, delimiter), "k").mistakes[0].code == "AM12", text
+
+
+def test_a_csv_may_have_a_hint_for_excel_and_its_column_names_in_any_style():
+    text = b"sep=;\r\nPayer;Payee;Amount;EndToEndId;Creditor reference\r\na@A;b@B;1;E;RF18"
+    [payment] = read_payment_file(text, "k", "INR").instructions
+    assert (payment.line, payment.end_to_end_id, payment.creditor_reference) == (3, "E", "RF18")
+
+
+def test_every_element_whose_content_is_not_used_is_listed():
+    assert read_payment_file(pain001().encode()).ignored == []
+    more = "<UltmtCdtr><Nm>X</Nm></UltmtCdtr>\n<Purp><Cd>SALA</Cd></Purp><RmtInf>"
+    text = pain001().replace("<RmtInf>", more).replace("</Strd>", "<Invcr><Nm>Y</Nm></Invcr></Strd>")
+    assert read_payment_file(text.encode()).ignored == ["Purp", "RmtInf/Strd/Invcr", "UltmtCdtr"]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "words"),
+    [
+        ("café", "&amp;" * 20_000, "more than 10,000"),
+        ("café", "</Ustrd><Ustrd>a" * 20_000, "more than 10,000"),
+        ("<Dbtr/>", f"<Dbtr><Nm>{'&amp;' * 100_000}</Nm></Dbtr>", "too long a tag or text"),
+        ("rent", "," * 70_000, "more than 65,535"),
+    ],
+    ids=["entities", "elements", "ignored element", "line"],
+)
+def test_reading_stops_within_an_endless_text(old, new, words):
+    assert words in refusal((CSV if old in CSV else pain001()).replace(old, new)).message
+
+
+def test_accounts_that_invite_backtracking_are_refused():
+    """In quadratic time, these would take minutes."""
+    payee = "@bic:" * 13_000 + "\nx"
+    assert len(refusal(CSV + f'"{payee}",b@B,1,INR,,\n' * 20, "k").mistakes) == 20
+
+
 CSV_MISTAKES = [
     (CSV, "", 1, "AM18", "no payments"),
     ("payee,", "", 1, "FF01", "header must name"),
     ("currency", "curency", 1, "FF01", "curency"),
     ("memo", "amount", 1, "FF01", "header must name"),
     ("10.50", "1,000.50", 2, "FF01", "quote a value"),
-    ("10.50", '"10,50"', 2, "AM12", "decimal mark"),
+    ("10.50", '"1050,000"', 2, "AM12", "decimal mark"),
     ("10.50", "-1", 2, "AM12", "not an amount"),
     ("INR", "", 2, "AM03", "currency is missing"),
     ("bob@ICICI", "bob", 2, "AC03", "user@BANK"),
@@ -340,9 +436,8 @@ def test_a_csv_report_has_each_outcome_and_no_formula():
     assert (result.committed, result.rejected, result.pending, result.replayed) == (1, 1, 0, 1)
 
 
-ISO_NAMESPACE = ('xmlns="[^"]*"', 'xmlns="urn:iso:std:iso:20022:tech:xsd:pain.001.001.03"')
 SAMPLES = {
-    "goldman_v08": [("is a pain.001.001.08", ("001.001.08", "001.001.09"))],
+    "goldman_v08": [],
     "goldman_sepa": [
         ("'YYYY-MM-DD'", ("YYYY-MM-DD", "2024-05-10")),
         ("'Bank BIC'", ("Bank BIC", "COBADEFF")),
@@ -355,10 +450,8 @@ SAMPLES = {
         ("also the payer", (r"(?s)(<CdtrAcct>.*)1123456789", r"\g<1>2")),
     ],
     "postfinance_musterfile": [
-        ("six-interbank-clearing", ISO_NAMESPACE),
         ("NbOfTxs is 7", ("<NbOfTxs>7", "<NbOfTxs>8")),
         ("EqvtAmt", (r"(?s)<EqvtAmt>.*</EqvtAmt>", '<InstdAmt Ccy="CHF">1</InstdAmt>')),
-        ("method TRA", (">TRA<", ">TRF<")),
         ("incomplete", ("014295803", "robert@POST")),
         ("check digits", (r"IT11\d+|CH010023512312312365L", IBAN)),
         ("also the payer", (r"(?s)(.*)CH5109000000250092291", rf"\g<1>{IBAN}")),

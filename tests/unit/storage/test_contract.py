@@ -429,13 +429,25 @@ async def test_sessions_and_passwords_are_created_changed_and_removed(gateway):
     assert (await store.sessions(), await store.password_overrides()) == ([c, a], {"alice": new})
 
 
+async def test_duplicate_files_have_the_same_user_and_payments_and_no_other_dates(gateway):
+    dated = replace(FILE, name="dated", payments_sha256=b"p", dates_sha256=b"d", registered_at_us=10)
+    undated = replace(dated, name="undated", dates_sha256=b"", registered_at_us=11)
+    later = replace(dated, name="later", dates_sha256=b"e", registered_at_us=12)
+    others = FILE, replace(dated, user="bob"), replace(dated, name="other", payments_sha256=b"q")
+    await gateway.store.commit(GatewayChanges(files=[dated, undated, later, *others]))
+    find = (await gateway.restart()).find_duplicate_files
+    assert await find(dated, 10, 9) == [undated, dated]
+    assert await find(dated, 11, 9) == [undated]
+    assert await find(undated, 0, 2) == [later, undated]
+
+
 async def test_the_first_hash_of_a_file_is_kept_for_each_user_and_name(gateway):
     of_bob, other = replace(FILE, user="bob", sha256=b"b" * 32), replace(FILE, name="april")
     await gateway.store.commit(GatewayChanges(files=[of_bob, FILE, FILE]))
     await gateway.store.commit(GatewayChanges(files=[replace(FILE, sha256=bytes(32)), other]))
     store = await gateway.restart()
-    hashes = [await store.file_hash(user, FILE.name) for user in ("alice", "bob", "eve")]
-    assert hashes == [FILE.sha256, of_bob.sha256, None]
+    found = [await store.find_file(user, FILE.name) for user in ("alice", "bob", "eve")]
+    assert found == [FILE, of_bob, None]
     assert [await store.read_files(offset, 2) for offset in (0, 2, END)] == [[FILE, other], [of_bob], []]
 
 

@@ -44,23 +44,51 @@ Global___ResolveAccountsRequest: typing_extensions.TypeAlias = ResolveAccountsRe
 class ResolveAccountsResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    @typing.final
+    class BicsEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.str
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.str = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     RESULTS_FIELD_NUMBER: builtins.int
     CURRENCY_FIELD_NUMBER: builtins.int
+    LOCAL_TIME_FIELD_NUMBER: builtins.int
+    BICS_FIELD_NUMBER: builtins.int
     currency: builtins.str
     """The currency of all accounts."""
+    local_time: builtins.str
+    """The gateway's clock in the cluster's time zone, such as 2026-12-27T19:30:00-08:00. It decides
+    whether an execution date has come.
+    """
     @property
     def results(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ResolvedAccount]:
         """In the order of the request. Each account counts against the rate limit, so there may be fewer
         results than accounts, but at least one: ask again for the rest.
         """
 
+    @property
+    def bics(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+        """The BIC of each bank, or an empty string if it has none. Only set if the request has no accounts."""
+
     def __init__(
         self,
         *,
         results: collections.abc.Iterable[Global___ResolvedAccount] | None = ...,
         currency: builtins.str = ...,
+        local_time: builtins.str = ...,
+        bics: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["currency", b"currency", "results", b"results"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bics", b"bics", "currency", b"currency", "local_time", b"local_time", "results", b"results"]) -> None: ...
 
 Global___ResolveAccountsResponse: typing_extensions.TypeAlias = ResolveAccountsResponse
 
@@ -91,6 +119,10 @@ class RegisterFileRequest(google.protobuf.message.Message):
     NAME_FIELD_NUMBER: builtins.int
     SHA256_FIELD_NUMBER: builtins.int
     DRY_RUN_FIELD_NUMBER: builtins.int
+    PAYMENTS_SHA256_FIELD_NUMBER: builtins.int
+    DATES_SHA256_FIELD_NUMBER: builtins.int
+    COUNT_FIELD_NUMBER: builtins.int
+    FORCE_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The MsgId of a pain.001, or the key of a CSV: 1 to 140 characters, on one line. It is scoped
     to the user and never expires.
@@ -99,14 +131,30 @@ class RegisterFileRequest(google.protobuf.message.Message):
     """The SHA-256 of the file's bytes: 32 bytes."""
     dry_run: builtins.bool
     """Respond as usual, but record nothing."""
+    payments_sha256: builtins.bytes
+    """A SHA-256 of the payments that does not depend on their order, ids or notation. Without it, only
+    a file with the same bytes, which was also registered without it, counts as a duplicate.
+    """
+    dates_sha256: builtins.bytes
+    """The same, of the payments with their execution dates. Empty if the file has no dates: it then
+    duplicates a file with any dates.
+    """
+    count: builtins.int
+    """The number of payments. With it, the gateway can tell that an earlier file was declined in full."""
+    force: builtins.bool
+    """Register the file even if it is a duplicate."""
     def __init__(
         self,
         *,
         name: builtins.str = ...,
         sha256: builtins.bytes = ...,
         dry_run: builtins.bool = ...,
+        payments_sha256: builtins.bytes = ...,
+        dates_sha256: builtins.bytes = ...,
+        count: builtins.int = ...,
+        force: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["dry_run", b"dry_run", "name", b"name", "sha256", b"sha256"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["count", b"count", "dates_sha256", b"dates_sha256", "dry_run", b"dry_run", "force", b"force", "name", b"name", "payments_sha256", b"payments_sha256", "sha256", b"sha256"]) -> None: ...
 
 Global___RegisterFileRequest: typing_extensions.TypeAlias = RegisterFileRequest
 
@@ -115,13 +163,19 @@ class RegisterFileResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     REPLAYED_FIELD_NUMBER: builtins.int
+    LEGACY_FIELD_NUMBER: builtins.int
     replayed: builtins.bool
     """Set if this hash was already registered under this name."""
+    legacy: builtins.bool
+    """Set if that registration had no payments_sha256, as in release 1.0.0. Its payments were sent without
+    structured remittance information, and a retry must equal them.
+    """
     def __init__(
         self,
         *,
         replayed: builtins.bool = ...,
+        legacy: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["replayed", b"replayed"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["legacy", b"legacy", "replayed", b"replayed"]) -> None: ...
 
 Global___RegisterFileResponse: typing_extensions.TypeAlias = RegisterFileResponse

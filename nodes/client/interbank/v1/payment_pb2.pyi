@@ -442,6 +442,7 @@ class PayRequest(google.protobuf.message.Message):
     CURRENCY_FIELD_NUMBER: builtins.int
     MEMO_FIELD_NUMBER: builtins.int
     END_TO_END_ID_FIELD_NUMBER: builtins.int
+    CREDITOR_REFERENCE_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     """The idempotency key: a UUID, in lower case with hyphens, that the client generates and
     stores before the first attempt. It is scoped to the user and never expires. Version 7
@@ -461,6 +462,10 @@ class PayRequest(google.protobuf.message.Message):
     """The payer's reference, which the payee also sees (EndToEndId in ISO 20022). Up to 35
     characters, on one line. It is optional, and need not be unique.
     """
+    creditor_reference: builtins.str
+    """The payee's reference, by which it matches the payment to an invoice (CdtrRefInf/Ref in ISO 20022),
+    such as RF18539007547034. Up to 35 characters, on one line. It is optional.
+    """
     def __init__(
         self,
         *,
@@ -471,8 +476,9 @@ class PayRequest(google.protobuf.message.Message):
         currency: builtins.str = ...,
         memo: builtins.str = ...,
         end_to_end_id: builtins.str = ...,
+        creditor_reference: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "currency", b"currency", "end_to_end_id", b"end_to_end_id", "memo", b"memo", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "creditor_reference", b"creditor_reference", "currency", b"currency", "end_to_end_id", b"end_to_end_id", "memo", b"memo", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id"]) -> None: ...
 
 Global___PayRequest: typing_extensions.TypeAlias = PayRequest
 
@@ -922,6 +928,7 @@ class Payment(google.protobuf.message.Message):
     EXPIRES_AT_FIELD_NUMBER: builtins.int
     RELEASED_MINOR_FIELD_NUMBER: builtins.int
     END_TO_END_ID_FIELD_NUMBER: builtins.int
+    CREDITOR_REFERENCE_FIELD_NUMBER: builtins.int
     REFUNDED_MINOR_FIELD_NUMBER: builtins.int
     AUTHORIZATION_STATE_FIELD_NUMBER: builtins.int
     CAPTURED_MINOR_FIELD_NUMBER: builtins.int
@@ -943,6 +950,7 @@ class Payment(google.protobuf.message.Message):
     """For a capture: the part of the authorization that it released."""
     end_to_end_id: builtins.str
     """For a payment: as in PayRequest."""
+    creditor_reference: builtins.str
     refunded_minor: builtins.int
     """The remaining fields change over time. Only GetPayment and ListPayments set them.
 
@@ -988,6 +996,7 @@ class Payment(google.protobuf.message.Message):
         expires_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         released_minor: builtins.int = ...,
         end_to_end_id: builtins.str = ...,
+        creditor_reference: builtins.str = ...,
         refunded_minor: builtins.int = ...,
         authorization_state: Global___AuthorizationState.ValueType = ...,
         captured_minor: builtins.int = ...,
@@ -995,7 +1004,7 @@ class Payment(google.protobuf.message.Message):
         ended_by_id: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["created_at", b"created_at", "decided_at", b"decided_at", "expires_at", b"expires_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "authorization_state", b"authorization_state", "captured_minor", b"captured_minor", "created_at", b"created_at", "currency", b"currency", "decided_at", b"decided_at", "direction", b"direction", "end_to_end_id", b"end_to_end_id", "ended_by_id", b"ended_by_id", "expires_at", b"expires_at", "kind", b"kind", "memo", b"memo", "original_id", b"original_id", "outcome", b"outcome", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id", "reason", b"reason", "refund_ids", b"refund_ids", "refunded_minor", b"refunded_minor", "released_minor", b"released_minor"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "authorization_state", b"authorization_state", "captured_minor", b"captured_minor", "created_at", b"created_at", "creditor_reference", b"creditor_reference", "currency", b"currency", "decided_at", b"decided_at", "direction", b"direction", "end_to_end_id", b"end_to_end_id", "ended_by_id", b"ended_by_id", "expires_at", b"expires_at", "kind", b"kind", "memo", b"memo", "original_id", b"original_id", "outcome", b"outcome", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id", "reason", b"reason", "refund_ids", b"refund_ids", "refunded_minor", b"refunded_minor", "released_minor", b"released_minor"]) -> None: ...
 
 Global___Payment: typing_extensions.TypeAlias = Payment
 
