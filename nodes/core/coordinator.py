@@ -13,6 +13,8 @@ The states of one payment:
     PENDING     the same request again     the caller waits for the same outcome
     PENDING     vote yes, others awaited   the vote is counted
     PENDING     vote yes, the last one     -> COMMITTED
+    PENDING     the same, but a window     -> DECLINED(bank_limit_exceeded) if the credit of that
+                has closed meanwhile       window was needed to stay within the net debit cap
     PENDING     vote no                    -> DECLINED(the bank's reason)
     PENDING     vote *committed*           -> (none), and not started again: the bank knows of
                                            a decision that the gateway has lost
@@ -64,6 +66,7 @@ from nodes.core.models import (
     Contradiction,
     Decision,
     DecisionMessage,
+    Kind,
     Outcome,
     PayerAuthorization,
     Payment,
@@ -75,6 +78,7 @@ from nodes.core.models import (
     Vote,
     VoteKind,
 )
+from nodes.core.settlement import Windows, debt_of
 from nodes.core.totals import Totals
 
 _CONTRADICTIONS_MAX = 100
@@ -183,6 +187,8 @@ class PendingPayment(Struct):
     payee_voted_at_us: int = 0
     is_started: bool = False
     """Whether its prepares have been sent."""
+    closed_windows: int = 0
+    """How many settlement windows had closed by then."""
 
 
 class _Original(Struct):
@@ -215,12 +221,14 @@ class Coordinator:
         capacity: int = 50_000,
         bank_capacity: int = 20_000,
         totals: Totals | None = None,
+        windows: Windows | None = None,
         time_zone: tzinfo = UTC,
     ) -> None:
         self.epoch = epoch
         self.last_sequence = last_sequence
         self.totals = totals or Totals(last_sequence)
-        self.limiter = Limiter(self.totals)
+        self.windows = windows or Windows()
+        self.limiter = Limiter(self.totals, self.windows)
         self.time_zone = time_zone
         self.in_flight: dict[PaymentKey, PendingPayment] = {}
         """Oldest first, which is also the order of their deadlines."""
@@ -332,7 +340,11 @@ class Coordinator:
             pending.payee_voted_at_us = arrived_at_us
         if vote.kind is _YES:
             if not pending.votes_due:
-                self._decide(pending, _COMMITTED, _NO_REASON)
+                is_same_window = pending.closed_windows == len(self.windows.closed)
+                if is_same_window or self.limiter.is_still_covered(pending.payment):
+                    self._decide(pending, _COMMITTED, _NO_REASON)
+                else:
+                    self._decide(pending, Outcome.DECLINED, Reason.BANK_LIMIT_EXCEEDED)
         elif vote.kind is VoteKind.COMMITTED:
             self._abandon(pending, bank)
         else:
@@ -488,6 +500,7 @@ class Coordinator:
             self._decide(pending, Outcome.DECLINED, reason)
             return
         pending.is_started = True
+        pending.closed_windows = len(self.windows.closed)
         for bank in pending.banks:
             self._awaited[bank][pending.key] = pending
             self._effects.prepares[bank].append(pending.prepare)
@@ -525,6 +538,8 @@ class Coordinator:
 
     def _count_committed(self, payment: Payment) -> None:
         self.totals.add(payment)
+        if payment.reference and payment.kind is Kind.SETTLEMENT:
+            self.windows.cancel(debt_of(payment))
         if payment.reference and (original := self._originals.get(payment.reference)):
             original.committed = add_followup(original.committed, payment.kind, payment.amount_minor)
 

@@ -2,10 +2,15 @@
 
     per payment     the amount of a payment or an authorization
     per day         the user's payments and captures of the calendar day + open authorizations + those in flight
-    net debit cap   the bank's unsettled net debit + open outgoing authorizations + outgoing in flight
+    net debit cap   the bank's net debit in each closed window + outgoing - incoming in the open window
+                    + open outgoing authorizations + outgoing in flight
 
 A refund counts only towards the cap. A capture is never declined, because its authorization has been counted.
 Transfers within one bank are exempt from the cap, and incoming money counts only once it has committed.
+
+A net credit is paid out when its window is settled, so it covers only transfers that commit in the same window.
+It therefore does not count once the window has closed, and never for an authorization, which can be captured in
+any later window. For the same reason, a transfer that is in flight when a window closes is checked again.
 
 Source: Principles for Financial Market Infrastructures (2012), principle 4; Mojaloop's net debit cap.
 """
@@ -13,12 +18,13 @@ Source: Principles for Financial Market Infrastructures (2012), principle 4; Moj
 from collections.abc import Mapping
 
 from nodes.core.models import ORDERED_BY_PAYER, Kind, Payment, Reason, Record
+from nodes.core.settlement import Windows
 from nodes.core.totals import Totals
 
 CAP_WARNING = 0.8
 """The share of a net debit cap from which the gateway's status warns."""
 
-_REFUND, _NO_REASON = Kind.REFUND, Reason.NONE
+_REFUND, _AUTHORIZATION, _NO_REASON = Kind.REFUND, Kind.AUTHORIZATION, Reason.NONE
 
 
 class UserLimits(Record, frozen=True):
@@ -31,13 +37,16 @@ class UserLimits(Record, frozen=True):
 class Limiter:
     """Applies the limits. ``users`` and ``caps`` (minor units by bank) may be replaced at any time."""
 
-    def __init__(self, totals: Totals) -> None:
+    def __init__(self, totals: Totals, windows: Windows) -> None:
         self.users: Mapping[str, UserLimits] = {}
         self.caps: Mapping[str, int] = {}
         self._totals = totals
+        self._windows = windows
         self._paying: dict[str, int] = {}
         self._sending: dict[str, int] = {}
         """The amounts in flight, by user and by bank."""
+        self._authorizing: dict[str, int] = {}
+        """The part of ``_sending`` that is authorizations."""
 
     def used_today_minor(self, user: str) -> int:
         """Return what counts towards a user's daily limit."""
@@ -45,8 +54,15 @@ class Limiter:
         return totals.spent.get(user, 0) + totals.reserved.get(user, 0) + self._paying.get(user, 0)
 
     def net_debit_minor(self, bank: str) -> int:
-        """Return what counts towards a bank's cap. It is negative if the bank is owed more."""
-        return self._totals.net_debit.get(bank, 0) + self._sending.get(bank, 0)
+        """Return what counts towards a bank's cap. It is negative if the open window owes it more."""
+        closed_credit_minor = self._windows.credit_minor.get(bank, 0)
+        return self._totals.net_debit.get(bank, 0) + closed_credit_minor + self._sending.get(bank, 0)
+
+    def is_still_covered(self, payment: Payment) -> bool:
+        """Return whether an admitted payment may commit, although the window in which it started has closed."""
+        bank = payment.payer_bank
+        is_capped = bank in self.caps and bank != payment.payee_bank and payment.kind in (Kind.PAYMENT, _REFUND)
+        return not is_capped or self.net_debit_minor(bank) <= self.caps[bank]
 
     def admit(self, payment: Payment) -> Reason:
         """Return the limit that a payment exceeds. Otherwise count it as in flight until `release`."""
@@ -61,8 +77,10 @@ class Limiter:
             if per_day is not None and self.used_today_minor(payer) + amount_minor > per_day:
                 return Reason.USER_LIMIT_EXCEEDED
         if is_outgoing:
-            if bank in self.caps and self.net_debit_minor(bank) + amount_minor > self.caps[bank]:
+            if bank in self.caps and self.net_debit_minor(bank) + self._needed_minor(payment) > self.caps[bank]:
                 return Reason.BANK_LIMIT_EXCEEDED
+            if payment.kind is _AUTHORIZATION:
+                self._authorizing[bank] = self._authorizing.get(bank, 0) + amount_minor
             self._sending[bank] = self._sending.get(bank, 0) + amount_minor
         if is_spending:
             self._paying[payer] = self._paying.get(payer, 0) + amount_minor
@@ -73,5 +91,16 @@ class Limiter:
         if payment.kind in ORDERED_BY_PAYER:
             if payment.payer_bank != payment.payee_bank:
                 self._sending[payment.payer_bank] -= payment.amount_minor
+                if payment.kind is _AUTHORIZATION:
+                    self._authorizing[payment.payer_bank] -= payment.amount_minor
             if payment.kind is not _REFUND:
                 self._paying[payment.payer] -= payment.amount_minor
+
+    def _needed_minor(self, payment: Payment) -> int:
+        """Return how much of the cap must be free: the amount, plus any credit that the payment may not use."""
+        if payment.kind is not _AUTHORIZATION:
+            return payment.amount_minor
+        bank = payment.payer_bank
+        transferring_minor = self._sending.get(bank, 0) - self._authorizing.get(bank, 0)
+        credit_minor = self._windows.open_position_minor(bank, self._totals) - transferring_minor
+        return payment.amount_minor + max(0, credit_minor)

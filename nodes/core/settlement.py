@@ -54,6 +54,12 @@ def window_number(settlement: Payment) -> int:
     return int.from_bytes(settlement.reference[0][:8]) if settlement.reference else 0
 
 
+def debt_of(settlement: Payment) -> Debt:
+    """Return the debt that a settlement cancels."""
+    banks = settlement.payee_bank, settlement.payer_bank
+    return Debt(window_number(settlement), *banks, settlement.amount_minor, settlement.currency)
+
+
 class Window(Record, frozen=True):
     """The decisions with sequences in (after, until]. Times are in microseconds since 1970, and 0 until then.
 
@@ -91,10 +97,17 @@ class Window(Record, frozen=True):
 
 
 class Windows:
-    """The closed windows by number, oldest first. ``stored`` are their records in order of ``entry``."""
+    """The closed windows by number, oldest first. ``stored`` are their records in order of ``entry``.
+
+    Call `cancel` for each debt of an unsettled window whose settlement has committed.
+    """
 
     def __init__(self, stored: Sequence[Window] = ()) -> None:
         self.closed: dict[int, Window] = {}
+        self.credit_minor = Counter[str]()
+        """For each bank, the sum of its net credits in those closed windows in which it is still owed money."""
+        self._positions: dict[int, Counter[str]] = {}
+        """What each bank is still owed in each unsettled window, net. A debtor's position is negative."""
         self._counts, self._gross = Counter[tuple[str, str]](), Counter[tuple[str, str]]()
         for window in stored:
             self.record(window)
@@ -105,7 +118,30 @@ class Windows:
             for pair, flow in _pairs(window.flows):
                 self._counts[pair] += flow.count
                 self._gross[pair] += flow.gross_minor
+            self._positions[window.number] = Counter()
+            for debt in window.debts():
+                self._shift(debt, debt.amount_minor)
+        if window.settled_at_us:
+            self.credit_minor -= +self._positions.pop(window.number, Counter())
         self.closed[window.number] = window
+
+    def cancel(self, debt: Debt) -> None:
+        """Take a debt whose settlement has committed off the positions of its window."""
+        if debt.window in self._positions:
+            self._shift(debt, -debt.amount_minor)
+
+    def _shift(self, debt: Debt, amount_minor: int) -> None:
+        positions = self._positions[debt.window]
+        for bank, change_minor in ((debt.debtor, -amount_minor), (debt.creditor, amount_minor)):
+            self.credit_minor[bank] += max(0, positions[bank] + change_minor) - max(0, positions[bank])
+            positions[bank] += change_minor
+
+    def open_position_minor(self, bank: str, totals: Totals) -> int:
+        """Return what a bank has received in the open window, less what it has sent."""
+        return sum(
+            (total.gross_minor - self._gross[payer, payee]) * ((bank == payee) - (bank == payer))
+            for (payer, payee), total in _pairs(totals.flows)
+        )
 
     def current(self, totals: Totals) -> Window:
         """Return the open window as of ``totals``: everything that no closed window has."""

@@ -12,7 +12,7 @@ This module has no networking, so `nodes.gateway.engine` and the simulator run t
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, tzinfo
 
-from msgspec import Struct, field
+from msgspec import Struct
 from msgspec.structs import replace
 
 from nodes.core.coordinator import Coordinator, Effects, Request
@@ -21,7 +21,8 @@ from nodes.core.hash_chain import HashChain
 from nodes.core.heuristic import Resolution, ResolutionError, TransactionState
 from nodes.core.models import Contradiction, Decision, DecisionMessage, PaymentKey, TransactionKey, Vote
 from nodes.core.records import RECORDS_LOST, RECORDS_PAGE
-from nodes.core.settlement import Window, Windows
+from nodes.core.settlement import Debt, Window, Windows
+from nodes.storage.copy import pages
 from nodes.storage.interface import GatewayChanges, GatewayStore
 
 TOTALS_INTERVAL = 20_000
@@ -34,9 +35,13 @@ class GatewayState(Struct):
     coordinator: Coordinator
     chain: HashChain
     store: GatewayStore
-    windows: Windows = field(default_factory=Windows)
     totals_stored_at: int = 0
     """The sequence of the stored totals."""
+
+    @property
+    def windows(self) -> Windows:
+        """The closed settlement windows."""
+        return self.coordinator.windows
 
 
 class Begin(Struct):
@@ -120,14 +125,26 @@ async def begin_epoch(store: GatewayStore, time_zone: tzinfo = UTC, **options: i
     stored_at = totals.sequence
     for after in range(stored_at, head.last_sequence, RECORDS_PAGE):
         totals.replay(await store.read_decisions(after, min(after + RECORDS_PAGE, head.last_sequence)), time_zone)
+    windows = Windows(await store.windows())
+    for debt in await cancelled_debts(store, windows):
+        windows.cancel(debt)
     coordinator = Coordinator(
-        epoch=epoch, last_sequence=head.last_sequence, totals=totals, time_zone=time_zone, **options
+        epoch=epoch, last_sequence=head.last_sequence, totals=totals, windows=windows, time_zone=time_zone, **options
     )
     coordinator.resolved |= {each.transaction: each.commit for each in await store.resolutions()}
     coordinator.restore_unresolved(
         [each for each in await store.contradictions() if each.recorded == RECORDS_LOST]
     )
-    return GatewayState(coordinator, HashChain(head), store, Windows(await store.windows()), stored_at)
+    return GatewayState(coordinator, HashChain(head), store, stored_at)
+
+
+async def cancelled_debts(store: GatewayStore, windows: Windows) -> list[Debt]:
+    """Return the debts that have a committed settlement, of the windows that are not recorded as settled."""
+    cancelled: list[Debt] = []
+    for page in pages(debt for each in windows.closed.values() if not each.settled_at_us for debt in each.debts()):
+        debts = {debt.reference: debt for debt in page}
+        cancelled += [debts[reference] for reference in await store.load_followups(debts)]
+    return cancelled
 
 
 async def process_batch(

@@ -42,7 +42,7 @@ METRICS = {
     "rejected_requests_total": "Requests that exceeded a client's limit.",
     "limit_declines_total": "Requests that a user's limit or a bank's cap has declined, in this epoch.",
     "net_debit_cap_minor": "The net debit cap of the bank.",
-    "net_debit_cap_used_minor": "What counts towards that cap; negative if the bank is owed money.",
+    "net_debit_cap_used_minor": "What counts towards that cap; negative if the open window owes the bank more.",
     "daily_limit_used_max_ratio": "The largest share of a daily limit that any user has used.",
     "users_near_daily_limit": "Users who have used at least 80 % of their daily limit.",
     "money_conserved": "Whether the ledgers balanced at the last check.",

@@ -26,7 +26,8 @@ checks of I4.
     I19  refunds never exceed what was paid; an authorization ends once, and on the right side of its deadline
     I20  reservations equal the open authorizations; a frozen or closed account takes part in nothing new but a
          release; a closed account is empty
-    I21  nothing starts that exceeds a user's limit or a bank's cap, counting what is in flight
+    I21  nothing starts that exceeds a user's limit or a bank's cap, counting what is in flight; no order of
+         closing, settling and capturing takes a bank over its cap
     I22  totals and windows follow from the log; a closed window never changes, and each debt is settled once
 
 The checks in `SAFETY` hold at every moment, and those in `LIVENESS` once faults have stopped and everything is

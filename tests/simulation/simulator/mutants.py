@@ -523,6 +523,11 @@ MUTANTS = [
     Mutant(1, "counts incoming money before it commits", Limiter, "net_debit_minor", " + self._sending.get(bank, 0)", " + 2 * self._sending.get(bank, 0) - sum(self._sending.values())"),
     Mutant(1, "omits open authorizations from the cap", Totals, "_reserve", "if payment.payer_bank != payment.payee_bank:", "if False:"),
     Mutant(50, "frees no cap by a settlement", Totals, "add", "(Kind.CAPTURE, Kind.REFUND, Kind.SETTLEMENT)", "(Kind.CAPTURE, Kind.REFUND)"),
+    Mutant(1, "counts a closed window's credit towards the cap", Limiter, "net_debit_minor", " + closed_credit_minor", ""),
+    Mutant(1, "covers an authorization with the open window's credit", Limiter, "_needed_minor", " + max(0, credit_minor)", ""),
+    Mutant(1, "keeps the credit of a cancelled debt", Windows, "cancel", "if debt.window in self._positions:", "if False:"),
+    Mutant(1, "forgets the cancelled debts at startup", gateway_batch, "begin_epoch", "windows.cancel(debt)", "pass"),
+    Mutant(1, "commits on the credit of a window that has closed", Coordinator, "count_vote", "if is_same_window or", "if True or"),
     # -- totals, windows and the feed
     Mutant(10, "replays nothing after the stored totals", gateway_batch, "begin_epoch", "range(stored_at, head.last_sequence, RECORDS_PAGE)", "()"),
     Mutant(14, "replays what the stored totals include", gateway_batch, "begin_epoch", "range(stored_at,", "range(0,"),

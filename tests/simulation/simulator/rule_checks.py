@@ -6,11 +6,13 @@ own. A start or a yes vote leaves no record, so it must have been right at some 
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
+from math import inf
 from typing import TYPE_CHECKING
 
 from nodes.core.coordinator import Coordinator, Effects
 from nodes.core.ledger import Entry, Hold
 from nodes.core.models import Decision, Kind, Outcome, Payment, PaymentKey, Prepare, Reason, Vote
+from nodes.core.settlement import window_number
 from nodes.core.validation import validate_prepares
 from tests.simulation.simulator import rules
 from tests.simulation.simulator.network import BANKS, USERS
@@ -31,16 +33,24 @@ class GatewayRuleChecks:
         self._world = world
         self._log: list[Decision] = []
         self._now_us = 0
+        self._ends: list[int] = []
+        """The last sequence of each closed window."""
+        self._promised: dict[PaymentKey, tuple[float, int]] = {}
+        """For each started transaction, the highest cap since its start, and the closed windows at its start."""
 
     def check(self, effects: Effects, now_us: int) -> None:
         """Check a batch, whose decisions the observer has recorded."""
         self._log = sorted(self._world.observer.decided.values(), key=lambda decision: decision.sequence)
         self._now_us = now_us
+        self._ends = [window.until for window in self._coordinator.windows.closed.values()]
         new: dict[PaymentKey, Payment] = {}
         for bank, prepares in effects.prepares.items():
             validate_prepares(bank, prepares)
             new |= {each.payment.key: each.payment for each in prepares if each.payment.key not in self.started}
         self.started |= new
+        for key, payment in self.started.items():
+            cap, closed = self._promised.get(key, (0, len(self._ends)))
+            self._promised[key] = max(cap, self._coordinator.limiter.caps.get(payment.payer_bank, inf)), closed
         moments = range(len(self._log) - len(effects.decisions), len(self._log) + 1)
         for payment in new.values():
             self._check_start(payment, moments)
@@ -50,6 +60,7 @@ class GatewayRuleChecks:
                     decision.payment == self.started[key], "I19 what is decided is what was prepared", decision
                 )
                 self._check_veto(decision)
+                self._check_cap(decision)
             elif decision.reason is not Reason.BANK_UNAVAILABLE:
                 is_true = decision.reason in self._find_objections(decision)
                 require(is_true, "I10 the gateway declines only with a true reason", decision)
@@ -70,12 +81,37 @@ class GatewayRuleChecks:
     def _sum_used(self, moment: int) -> Counter[str]:
         midnight_us = self._now_us - (self._now_us - self._world.midnight_s * 1_000_000) % _DAY_US
         today = [each for each in self._log[:moment] if each.is_committed and each.decided_at_us >= midnight_us]
-        return rules.sum_used(
+        used = rules.sum_used(
             self._list_committed(moment), [each.payment for each in today], self._list_started(moment)
         )
+        for closed in rules.sum_positions(self._log[:moment], self._ends)[:-1]:
+            used.update(-closed)
+        return used
+
+    def _check_cap(self, decision: Decision) -> None:
+        """Check what a cap promises, whatever formula the gateway uses. A lowered cap only stops the growth."""
+        payment, bank, moment = decision.payment, decision.payment.payer_bank, decision.sequence - 1
+        cap, closed = self._promised.pop(payment.key)
+        if decision.reason is Reason.BANK_LIMIT_EXCEEDED:
+            is_true = closed < len(self._ends) and decision.reason in self._find_exceeded(payment, moment, 0)
+            require(is_true, "I10 a cap declines a started transfer only after a window has closed", decision)
+        elif decision.is_committed and bank in rules.list_limited(payment):
+            # The banks have paid all debts of a window before the first of its settlements is requested.
+            settlements = [each for each in self._list_committed(moment) if each.kind is Kind.SETTLEMENT]
+            paid = max(map(window_number, settlements), default=0)
+            before, after = (
+                rules.find_worst_debit(bank, self._log[:end], self._ends, paid) for end in (moment, moment + 1)
+            )
+            claim = "I21 no order of closing, settling and capturing takes a bank over its cap"
+            require(after <= max(cap, before), claim, (decision, after, cap))
 
     def _find_exceeded(self, payment: Payment, moment: int, added_minor: int) -> set[Reason]:
         limiter, used, found = self._coordinator.limiter, self._sum_used(moment), set()
+        if payment.kind is Kind.AUTHORIZATION:
+            bank = payment.payer_bank
+            transfers = [each for each in self._list_started(moment) if each.kind is not Kind.AUTHORIZATION]
+            sent_minor = rules.sum_used((), (), transfers)[bank]
+            used[bank] -= min(0, rules.sum_positions(self._log[:moment], self._ends)[-1][bank] + sent_minor)
         for name in rules.list_limited(payment):
             if name in limiter.caps and used[name] + added_minor > limiter.caps[name]:
                 found.add(Reason.BANK_LIMIT_EXCEEDED)

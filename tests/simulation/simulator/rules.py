@@ -11,7 +11,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from nodes.core.ledger import AccountStatus, Entry, Hold
-from nodes.core.models import Kind, Payment, Reason
+from nodes.core.models import Decision, Kind, Payment, Reason
 
 Records = Sequence[Payment | Entry | Hold]
 _Record = TypeVar("_Record", bound=Payment | Entry | Hold)
@@ -106,7 +106,7 @@ def find_status_objections(kind: Kind, debit: str, credit: str, posted: Sequence
 
 
 def sum_used(committed: Sequence[Payment], today: Iterable[Payment], started: Iterable[Payment]) -> Counter[str]:
-    """Return what counts towards each user's daily limit and each bank's cap. Their names differ."""
+    """Return what counts towards each user's daily limit and each bank's net debit. Their names differ."""
     used = Counter[str]()
     for payment in today:
         if payment.kind in (Kind.PAYMENT, Kind.CAPTURE):
@@ -119,6 +119,30 @@ def sum_used(committed: Sequence[Payment], today: Iterable[Payment], started: It
         for name in list_limited(payment):
             used[name] += payment.amount_minor
     return used
+
+
+def sum_positions(log: Sequence[Decision], ends: Sequence[int]) -> list[Counter[str]]:
+    """Return what each bank still owes in each window, net. ``ends`` are the closed windows' last sequences."""
+    positions = [Counter[str]() for _ in range(len(ends) + 1)]
+    for decision in log:
+        payment, index = decision.payment, sum(end < decision.sequence for end in ends)
+        if decision.is_committed and payment.kind in MOVE_MONEY:
+            if payment.kind == Kind.SETTLEMENT and payment.reference:
+                index = int.from_bytes(payment.reference[0][:8]) - 1
+            positions[index][payment.payer_bank] += payment.amount_minor
+            positions[index][payment.payee_bank] -= payment.amount_minor
+    return positions
+
+
+def find_worst_debit(bank: str, log: Sequence[Decision], ends: Sequence[int], paid: int) -> int:
+    """Return the most that a bank can come to owe without a new payment, by playing out every future.
+
+    The open window closes, ``paid`` or more windows are settled, and then every open authorization is captured.
+    """
+    positions = [each[bank] for each in sum_positions(log, ends)]
+    authorized = list_open([each.payment for each in log if each.is_committed])
+    captured_minor = sum(each.amount_minor for each in authorized if bank in list_limited(each))
+    return max(sum(positions[settled:]) + captured_minor for settled in range(paid, len(positions) + 1))
 
 
 def list_limited(payment: Payment) -> list[str]:

@@ -1,0 +1,102 @@
+"""A net debit cap bounds what a bank can come to owe, and a daily limit follows a clock that is corrected."""
+
+import pytest
+from msgspec.structs import replace
+
+from nodes.core.coordinator import Request
+from nodes.core.followups import capture_of, refund_of
+from nodes.core.models import PayerAuthorization, Reason
+from nodes.gateway.batch import Begin, Voted, begin_epoch
+from tests.support.every_kind import authorization, close, new_id, payment, settle
+from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
+
+CAP = 100
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    cluster = InProcessCluster(tmp_path)
+    cluster.gateway.coordinator.limiter.caps = {"ICICI": CAP}
+    yield cluster
+    cluster.stop()
+
+
+def restart(cluster):
+    cluster.gateway = complete(begin_epoch(cluster.gateway.store, timeout_ms=1000))
+    cluster.gateway.coordinator.limiter.caps = {"ICICI": CAP}
+    cluster.gateway.coordinator.connected = dict.fromkeys(BANKS, True)
+
+
+def receive(cluster, amount_minor):
+    incoming = replace(payment(amount_minor), payer_bank="SBI", payee_bank="ICICI")
+    assert cluster.submit(incoming).decision.is_committed
+    return incoming
+
+
+def assert_room(cluster, room_minor, make=payment):
+    """Require that ICICI can send exactly that much, and send it."""
+    assert cluster.submit(make(room_minor + 1)).decision.reason is Reason.BANK_LIMIT_EXCEEDED
+    assert cluster.submit(sent := make(room_minor)).decision.is_committed
+    return sent
+
+
+def used(cluster):
+    return cluster.gateway.coordinator.limiter.net_debit_minor("ICICI")
+
+
+def test_the_open_windows_credit_covers_payments_to_any_bank(cluster):
+    receive(cluster, 500)
+    assert_room(cluster, 600)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("kind", ["payment", "authorization", "refund"])
+def test_a_closed_windows_credit_covers_nothing(cluster, kind, restarts):
+    incoming, window = receive(cluster, 500), close(cluster)
+    if restarts:
+        restart(cluster)
+    makers = {"payment": payment, "authorization": authorization}
+    assert_room(cluster, CAP, makers.get(kind, lambda minor: refund_of(incoming, new_id(), minor)))
+    settle(cluster, window)
+    assert used(cluster) == CAP
+
+
+def test_the_credit_of_one_closed_window_does_not_offset_the_debit_of_another(cluster):
+    cluster.pay(30)
+    windows = [close(cluster)]
+    receive(cluster, 500)
+    windows.append(close(cluster))
+    assert_room(cluster, 70)
+    for window, left_minor in zip([*windows, close(cluster)], (70, 70, 0), strict=True):
+        settle(cluster, window)
+        assert used(cluster) == left_minor
+
+
+def test_an_authorization_that_is_captured_after_a_settlement_stays_within_the_cap(cluster):
+    receive(cluster, 500)
+    authorized = assert_room(cluster, CAP, authorization)
+    settle(cluster, close(cluster))
+    assert cluster.submit(capture_of(authorized, new_id(), None)).decision.is_committed
+    assert used(cluster) == CAP
+
+
+@pytest.mark.parametrize(("amount_minor", "reason"), [(CAP, Reason.NONE), (CAP + 1, Reason.BANK_LIMIT_EXCEEDED)])
+def test_a_payment_in_flight_loses_the_credit_of_a_window_that_closes(cluster, amount_minor, reason):
+    receive(cluster, 500)
+    started = cluster.process_batch([Begin([Request(payment(amount_minor), None, PayerAuthorization("", 0, 1))])])
+    close(cluster)
+    votes = [Voted(bank, cluster.send(bank, each, []), [], 1) for bank, each in started.prepares.items()]
+    effects = cluster.process_batch(votes)
+    assert [each.reason for each in effects.decisions.values()] == [reason]
+    assert effects.decision_messages.keys() == {"HDFC", "ICICI"}
+
+
+@pytest.mark.parametrize(("debtor", "left_minor"), [("ICICI", 0), ("SBI", 60)])
+def test_of_a_partly_settled_window_the_remaining_debit_counts_also_after_a_restart(cluster, debtor, left_minor):
+    receive(cluster, 500)
+    cluster.pay(60)
+    [debt] = [each for each in close(cluster).debts() if each.debtor == debtor]
+    cluster.submit(debt.settlement(new_id(), "eve", "RTGS"))
+    assert used(cluster) == left_minor
+    restart(cluster)
+    assert_room(cluster, CAP - left_minor)
