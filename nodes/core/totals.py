@@ -1,9 +1,10 @@
 """Running totals of the decision log, for limits and settlement windows.
 
-They are a function of the decisions alone. The gateway stores them now and then, and at startup adds the decisions
-that came after, so neither a restart nor the closing of a window reads more than the end of the log.
+They are a function of the decisions and the date. The gateway stores them now and then, and at startup adds the
+decisions that came after, so neither a restart nor the closing of a window reads more than the end of the log.
 """
 
+from collections import Counter
 from collections.abc import Iterable
 from datetime import datetime, time, timedelta, tzinfo
 
@@ -12,6 +13,8 @@ from msgspec import Struct
 from nodes.core.models import ENDINGS, Decision, Kind, Payment
 
 _PAYMENT = Kind.PAYMENT
+_DAY_MAX_US = 30 * 3600 * 1_000_000
+"""The longest that a day may still last. A clock that is set back over midnight by a few hours stays in it."""
 
 
 class Flow(Struct):
@@ -38,13 +41,25 @@ class Totals(Struct):
     spent: dict[str, int] = {}
     """What each user has paid, or has had captured, in the calendar day that ends at ``day_ends_at_us``."""
     day_ends_at_us: int = 0
+    previous_spent: dict[str, int] = {}
+    previous_day_ends_at_us: int = 0
+    """The day that the clock showed before this one, to which it returns if it has jumped by mistake."""
 
     def set_clock(self, now_us: int, time_zone: tzinfo) -> None:
-        """Start a new day if the current one has ended. A clock that is set back does not start one."""
-        if now_us >= self.day_ends_at_us:
-            tomorrow = datetime.fromtimestamp(now_us // 1_000_000, time_zone).date() + timedelta(days=1)
-            self.day_ends_at_us = int(datetime.combine(tomorrow, time(), time_zone).timestamp()) * 1_000_000
+        """Move to the day of ``now_us``. Only a clock that advances to a new day resets what users have spent."""
+        if 0 < self.day_ends_at_us - now_us <= _DAY_MAX_US:
+            return
+        tomorrow = datetime.fromtimestamp(now_us // 1_000_000, time_zone).date() + timedelta(days=1)
+        ends_at_us = int(datetime.combine(tomorrow, time(), time_zone).timestamp()) * 1_000_000
+        if ends_at_us == self.previous_day_ends_at_us:
+            self.spent = dict(Counter(self.spent) + Counter(self.previous_spent))
+            self.previous_spent, self.previous_day_ends_at_us = {}, 0
+        elif ends_at_us < self.day_ends_at_us:
+            self.previous_spent, self.previous_day_ends_at_us = {}, self.day_ends_at_us
+        else:
+            self.previous_spent, self.previous_day_ends_at_us = self.spent, self.day_ends_at_us
             self.spent = {}
+        self.day_ends_at_us = ends_at_us
 
     def replay(self, decisions: Iterable[Decision], time_zone: tzinfo) -> None:
         """Add the stored decisions that follow ``sequence``."""

@@ -28,6 +28,9 @@ from nodes.storage.interface import GatewayChanges, GatewayStore
 TOTALS_INTERVAL = 20_000
 """The decisions after which the totals are stored again. Adding as many at startup takes about 100 ms."""
 
+CLOCK_SKEW_MAX_US = 300_000_000
+"""How far a former leader's clock may have been ahead. A time further in the future came from a wrong clock."""
+
 
 class GatewayState(Struct):
     """The gateway in one epoch: its rules, the end of its hash chain, and its database."""
@@ -129,7 +132,12 @@ async def begin_epoch(store: GatewayStore, time_zone: tzinfo = UTC, **options: i
     for debt in await cancelled_debts(store, windows):
         windows.cancel(debt)
     coordinator = Coordinator(
-        epoch=epoch, last_sequence=head.last_sequence, totals=totals, windows=windows, time_zone=time_zone, **options
+        epoch=epoch,
+        last_sequence=head.last_sequence,
+        totals=totals,
+        windows=windows,
+        time_zone=time_zone,
+        **options,
     )
     coordinator.resolved |= {each.transaction: each.commit for each in await store.resolutions()}
     coordinator.restore_unresolved(
@@ -152,6 +160,8 @@ async def process_batch(
 ) -> None:
     """Process ``events``, and ``send`` the result once it is durable. After an exception the epoch must end."""
     recorded, followups = await _load(state.store, events)
+    totals = state.coordinator.totals
+    day_ended_at_us = totals.day_ends_at_us
     result = _apply(state.coordinator, events, recorded, followups, now)
     effects = result.effects
     if effects.decisions or effects.contradictions or effects.resolutions:
@@ -160,6 +170,8 @@ async def process_batch(
     elif effects.answers or effects.decision_messages or result.inquiries or result.resolutions:
         await state.store.fence()
     send(result)
+    if totals.day_ends_at_us < day_ended_at_us:  # No decision would tell the next epoch of the corrected clock.
+        await state.store.commit(GatewayChanges(totals=totals))
     if queries := [event for event in events if isinstance(event, Query)]:
         for query in queries:
             await query.run(state)
@@ -171,7 +183,7 @@ async def process_batch(
 async def close_window(state: GatewayState, actor: str, now_us: int) -> Window:
     """Close the open settlement window after the newest decision, and return it. Call it in a `Query`."""
     current = state.windows.current(state.coordinator.totals)
-    closed_at_us = max(now_us, current.opened_at_us)  # The clock of a former leader may have been ahead.
+    closed_at_us = current.opened_at_us if 0 < current.opened_at_us - now_us <= CLOCK_SKEW_MAX_US else now_us
     return await store_window(state, replace(current, closed_at_us=closed_at_us, closed_by=actor), now_us)
 
 

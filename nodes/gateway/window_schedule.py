@@ -1,7 +1,8 @@
 """Closes settlement windows at fixed times of the day.
 
 The next time follows from when the open window began, which is in the database. So a restart or a failover
-closes no window twice, and any number of missed times close one.
+closes no window twice, and any number of missed times close one. A window that began in the future, by a clock
+that has been corrected since, counts from when that is noticed.
 """
 
 import asyncio
@@ -11,7 +12,7 @@ from collections.abc import Sequence
 from datetime import datetime, timedelta, tzinfo
 
 from nodes.core.models import BY_GATEWAY
-from nodes.gateway.batch import GatewayState, close_window
+from nodes.gateway.batch import CLOCK_SKEW_MAX_US, GatewayState, close_window
 from nodes.gateway.engine import PaymentEngine
 
 DAY_S = 86_400
@@ -38,16 +39,20 @@ def next_close_us(after_us: int, times_s: Sequence[int], time_zone: tzinfo) -> i
 async def close_windows(engine: PaymentEngine, times_s: Sequence[int]) -> None:
     """Close the open window whenever one of ``times_s`` has passed since it began, until cancelled."""
     started_at_us = time.time_ns() // 1000
+    corrected_at_us: dict[int, int] = {}  # by the number of the window
 
     async def close_if_due(state: GatewayState) -> float:
         if state.coordinator.may_lack_records:  # The window may have been closed, with another report.
             return 1.0
-        began_at_us = state.windows.current(state.coordinator.totals).opened_at_us
+        window = state.windows.current(state.coordinator.totals)
+        began_at_us = corrected_at_us.get(window.number, window.opened_at_us)
         if not began_at_us:
             began_at_us = min(
                 [started_at_us, *(each.decided_at_us for each in await state.store.read_decisions(0, 1))]
             )
         now_us = time.time_ns() // 1000
+        if began_at_us > now_us + CLOCK_SKEW_MAX_US:
+            began_at_us = corrected_at_us[window.number] = now_us
         if (wait_us := next_close_us(began_at_us, times_s, state.coordinator.time_zone) - now_us) <= 0:
             await close_window(state, BY_GATEWAY, now_us)
         return wait_us / 1_000_000

@@ -100,3 +100,25 @@ def test_of_a_partly_settled_window_the_remaining_debit_counts_also_after_a_rest
     assert used(cluster) == left_minor
     restart(cluster)
     assert_room(cluster, CAP - left_minor)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(
+    "steps",
+    [
+        # The clock in hours, what alice pays then, and her use of the daily limit afterwards.
+        pytest.param([(730, 5, 5), (10, 0, 5), (23, 0, 5), (24, 0, 0)], id="started 30 days ahead"),
+        pytest.param([(9, 1, 1), (730, 5, 5), (10, 0, 6), (24, 2, 2), (730, 0, 0)], id="jumped 30 days ahead"),
+        pytest.param([(9, 1, 1), (33, 5, 5), (10, 0, 6), (24, 0, 0)], id="jumped one day ahead"),
+        pytest.param([(9, 1, 1), (730, 0, 0), (10, 0, 1)], id="jumped without a payment"),
+        pytest.param([(9, 1, 1), (-700, 5, 6), (10, 0, 6), (24, 0, 0)], id="jumped 30 days back"),
+        pytest.param([(22, 1, 1), (24, 5, 5), (23, 2, 7), (24, 0, 7), (48, 0, 0)], id="back over midnight"),
+    ],
+)
+def test_a_corrected_clock_resets_daily_limits_the_next_day_and_not_before(cluster, steps, restarts):
+    for hours, amount_minor, expected_minor in steps:
+        cluster.now_us = (2400 + hours) * 3600 * 10**6
+        if restarts:
+            restart(cluster)
+        cluster.pay(amount_minor) if amount_minor else cluster.process_batch([])
+        assert (hours, cluster.gateway.coordinator.limiter.used_today_minor("alice")) == (hours, expected_minor)

@@ -64,6 +64,24 @@ async def test_after_days_of_downtime_the_schedule_closes_one_window_and_a_resta
     assert await closers_after_a_term(gateway) == ["priya", "@gateway"]
 
 
+@pytest.mark.parametrize("ahead_us", [30 * DAY_US, DAY_US, 10**6])
+async def test_the_schedule_continues_after_the_clock_was_corrected(gateway, monkeypatch, ahead_us):
+    now_us = DAY_US // 2
+
+    async def sleep(seconds):
+        nonlocal now_us
+        now_us += DAY_US // 4 * (seconds > 0)
+        if now_us >= 3 * DAY_US:
+            raise TimeoutError
+
+    monkeypatch.setattr("nodes.gateway.window_schedule.time", SimpleNamespace(time_ns=lambda: now_us * 1000))
+    monkeypatch.setattr("nodes.gateway.window_schedule.asyncio", SimpleNamespace(sleep=sleep))
+    await gateway.engine.query(lambda state: close_window(state, "priya", now_us + ahead_us))
+    with pytest.raises(TimeoutError):
+        await close_windows(gateway.engine, [0])
+    assert [each.closed_at_us for each in await gateway.store.windows()][1:] == [DAY_US, 2 * DAY_US]
+
+
 async def test_the_first_window_is_due_from_its_first_decision_on(gateway):
     assert await closers_after_a_term(gateway) == []
     await gateway.record(Payment(bytes(16), "alice", "SBI", "bob", "HDFC", 5, "INR", ""))  # in 1970
