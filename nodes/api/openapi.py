@@ -68,7 +68,10 @@ IDEMPOTENT: dict[str, Any] = {
     "responses": {
         201: {"headers": _REPLAYED},
         402: _problem(
-            "Declined, which is final for this key. `payment` has the reason.", "Declined", headers=_REPLAYED
+            "Declined, which is final for this key unless the gateway loses both its database and its log."
+            " `payment` has the reason.",
+            "Declined",
+            headers=_REPLAYED,
         ),
         422: _problem("The key belongs to another request. `errors` names the field that differs."),
     },

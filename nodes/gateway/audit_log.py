@@ -8,13 +8,16 @@ from collections.abc import Iterable
 from functools import cached_property
 
 from cachetools import TTLCache
+from msgspec import to_builtins
 
 from nodes.common.failpoints import failpoint
 from nodes.core.models import Payment
+from nodes.core.records import RegisteredFile
+from nodes.core.settlement import Window
 from nodes.core.validation import format_payment_id
 from nodes.rpc.context import Caller, peer_host
 from nodes.rpc.interceptors.base import Call, require_decoded
-from nodes.telemetry.audit_log import AuditLog, Denial, encode_actor
+from nodes.telemetry.audit_log import Actor, AuditLog, Denial, encode_actor
 from nodes.telemetry.logs import describe, peer_name, truncate
 
 _REPEATED_READ_S = 60
@@ -67,6 +70,16 @@ class PaymentAuditLog(AuditLog):
     @cached_property
     def _recent_reads(self) -> TTLCache[tuple[Caller, str, str], None]:
         return TTLCache(_READS_TRACKED, _REPEATED_READ_S)
+
+    def record_closing(self, caller: Actor, window: Window) -> None:
+        """Record that a window is being closed, with its report, from which `nodes.recovery` restores it."""
+        self.record(
+            caller, "close_window", window=window.number, actor=window.closed_by, report=to_builtins(window)
+        )
+
+    def record_file(self, caller: Actor, file: RegisteredFile) -> None:
+        """Record that a payment file is being registered, in the form from which `nodes.recovery` restores it."""
+        self.record(caller, "register_file", file=to_builtins(file))
 
     def deny_payment(self, caller: Caller, payment_id: str, details: str) -> None:
         """Record that one payment on a PayMany stream was denied."""

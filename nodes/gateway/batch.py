@@ -180,11 +180,18 @@ async def process_batch(
             query.reply()
 
 
-async def close_window(state: GatewayState, actor: str, now_us: int) -> Window:
-    """Close the open settlement window after the newest decision, and return it. Call it in a `Query`."""
+async def close_window(
+    state: GatewayState, actor: str, now_us: int, log: Callable[[Window], None] = lambda _: None
+) -> Window:
+    """Close the open settlement window after the newest decision, and return it. Call it in a `Query`.
+
+    ``log`` receives the window before it is stored.
+    """
     current = state.windows.current(state.coordinator.totals)
     closed_at_us = current.opened_at_us if 0 < current.opened_at_us - now_us <= CLOCK_SKEW_MAX_US else now_us
-    return await store_window(state, replace(current, closed_at_us=closed_at_us, closed_by=actor), now_us)
+    window = replace(current, closed_at_us=closed_at_us, closed_by=actor)
+    log(window)
+    return await store_window(state, window, now_us)
 
 
 async def store_window(state: GatewayState, window: Window, now_us: int) -> Window:

@@ -253,7 +253,7 @@ class Gateway(Node[GatewayStore]):
             payments,
             AccountService(engine, transactions),
             feed,
-            FileService(engine, self._directory, self._options.currency, self._options.time_zone),
+            FileService(engine, audit, self._directory, self._options.currency, self._options.time_zone),
             RegistryService(engine, audit, banks),
             SettlementService(engine, audit, transactions),
             OperatorService(engine, audit),
@@ -268,7 +268,7 @@ class Gateway(Node[GatewayStore]):
             await banks.start(self._options.banks)
             background = [term.spawn(component.run()) for component in (term.watch, balance_monitor)]
             background.append(term.spawn(expire_authorizations(engine)))
-            background.append(term.spawn(close_windows(engine, self._options.closing_times_s)))
+            background.append(term.spawn(close_windows(engine, audit, self._options.closing_times_s)))
             if self._router is not None:
                 # Calls are being held. A moment longer, and they are not rejected for lack of a bank.
                 await banks.wait_for_first_attempts(_TAKEOVER_CONNECT_S)

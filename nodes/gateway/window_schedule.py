@@ -10,14 +10,24 @@ import time
 from bisect import bisect_right
 from collections.abc import Sequence
 from datetime import datetime, timedelta, tzinfo
+from functools import partial
 
 from nodes.core.models import BY_GATEWAY
+from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.batch import CLOCK_SKEW_MAX_US, GatewayState, close_window
 from nodes.gateway.engine import PaymentEngine
 
 DAY_S = 86_400
 _SLEEP_MAX_S = 30.0
 """Bounds the delay after the clock has been set forward."""
+
+
+class _Schedule:
+    """The caller of a scheduled closing in the audit log. It presents no certificate."""
+
+    @property
+    def audit_fields(self) -> dict[str, str]:
+        return {"certificate": "", "thumbprint": ""}
 
 
 def parse_times(text: str) -> list[int]:
@@ -36,7 +46,7 @@ def next_close_us(after_us: int, times_s: Sequence[int], time_zone: tzinfo) -> i
     return int((midnight + timedelta(days, times_s[index])).replace(fold=after.fold).timestamp()) * 1_000_000
 
 
-async def close_windows(engine: PaymentEngine, times_s: Sequence[int]) -> None:
+async def close_windows(engine: PaymentEngine, audit: PaymentAuditLog, times_s: Sequence[int]) -> None:
     """Close the open window whenever one of ``times_s`` has passed since it began, until cancelled."""
     started_at_us = time.time_ns() // 1000
     corrected_at_us: dict[int, int] = {}  # by the number of the window
@@ -54,7 +64,7 @@ async def close_windows(engine: PaymentEngine, times_s: Sequence[int]) -> None:
         if began_at_us > now_us + CLOCK_SKEW_MAX_US:
             began_at_us = corrected_at_us[window.number] = now_us
         if (wait_us := next_close_us(began_at_us, times_s, state.coordinator.time_zone) - now_us) <= 0:
-            await close_window(state, BY_GATEWAY, now_us)
+            await close_window(state, BY_GATEWAY, now_us, partial(audit.record_closing, _Schedule()))
         return wait_us / 1_000_000
 
     while times_s:

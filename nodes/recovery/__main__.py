@@ -33,6 +33,7 @@ _PATH = click.Path(path_type=Path)
 @click.option("--cluster-id", default="", help="The id that the PostgreSQL databases have recorded.")
 @click.option("--scratch", type=_PATH, default=".", help="Where to sort, if the gateway's database is no file.")
 @click.option("--time-zone", type=parse_time_zone, metavar="NAME", default="UTC", help="Of calendar days (IANA).")
+@click.option("--logs", type=_PATH, multiple=True, help="A folder with the gateway's transaction and audit logs.")
 @click.option("--accounts", type=_PATH, help="The opening balances of the bank that is recovered.")
 @click.option("--by", "actor", required=True, help="The operator's name; recorded permanently.")
 @click.option("--reason", "reason", required=True, help="The reason; recorded permanently.")
@@ -47,6 +48,7 @@ def main(  # noqa: PLR0913 - one for each option
     cluster_id: str,
     scratch: Path,
     time_zone: ZoneInfo,
+    logs: tuple[Path, ...],
     accounts: Path | None,
     actor: str,
     reason: str,
@@ -72,7 +74,14 @@ def main(  # noqa: PLR0913 - one for each option
             with external_sort(gateway.parent if isinstance(gateway, Path) else scratch) as sort:
                 result = asyncio.run(
                     recover_gateway(
-                        decisions, databases, actor, reason, sort=sort, time_zone=time_zone, dry_run=dry_run
+                        decisions,
+                        databases,
+                        actor,
+                        reason,
+                        sort=sort,
+                        log_folders=logs,
+                        time_zone=time_zone,
+                        dry_run=dry_run,
                     )
                 )
         elif node in databases and accounts:

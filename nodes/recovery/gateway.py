@@ -1,4 +1,4 @@
-"""Rebuilds the gateway's database from the banks' ledgers.
+"""Rebuilds the gateway's database from the banks' ledgers, and from its own logs for what no bank knows.
 
 An old copy, if there is one, becomes the start of the new database, and is kept under another name. Its sessions
 end, because some may have been revoked since. Nothing changes until the new database is complete and audited.
@@ -32,10 +32,11 @@ from nodes.core.records import (
     Recovery,
     encode_checkpoints,
 )
-from nodes.core.settlement import Window
 from nodes.core.validation import ProtocolError, format_payment_id
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
-from nodes.recovery.rules import RebuiltRecords, RecoveryError, Sort, rebuild_decisions, recover_windows
+from nodes.recovery.logs import GatewayLogs
+from nodes.recovery.rules import RebuiltRecords, RecoveryError, Sort, rebuild_decisions
+from nodes.recovery.windows import restore_windows
 from nodes.storage.copy import copy_gateway, pages
 from nodes.storage.interface import Database, GatewayChanges, GatewayStore
 from nodes.wire.validation import validate_ledger_records
@@ -49,7 +50,10 @@ _SORT_PAGE_LENGTH = 1000
 class GatewayRecoveryResult(Struct):
     """The number of rebuilt decisions by outcome, and a line for each hold whose outcome is ``unknown``.
 
-    ``windows`` has the numbers of the recovered settlement windows, each with whether it is settled.
+    ``restored_windows`` are the settlement windows that were closed or settled again, and ``windows`` those that
+    stand for lost ones, each with whether it is settled. ``lost_windows`` are in the audit log, but do not fit the
+    ledgers. ``files`` counts the payment files that were registered again, and ``damaged_lines`` the lines of each
+    log that were skipped.
     """
 
     committed: int
@@ -58,6 +62,12 @@ class GatewayRecoveryResult(Struct):
     epoch: int
     previous_file: str | None
     windows: dict[int, bool]
+    restored_windows: dict[int, bool]
+    lost_windows: list[int]
+    files: int
+    transaction_logs: list[str]
+    audit_logs: list[str]
+    damaged_lines: dict[str, int]
 
 
 async def recover_gateway(  # noqa: PLR0913
@@ -67,14 +77,16 @@ async def recover_gateway(  # noqa: PLR0913
     reason: str,
     *,
     sort: Sort,
+    log_folders: Iterable[Path] = (),
     time_zone: tzinfo = UTC,
     dry_run: bool = False,
 ) -> GatewayRecoveryResult:
-    """Replace ``database`` with one rebuilt from the databases of all ``banks``.
+    """Replace ``database`` with one rebuilt from the databases of all ``banks``, and from the gateway's logs.
 
     ``sort`` gets an item for every record; `external_sort` bounds its memory. Raises `RecoveryError` and
     `nodes.storage.interface.DatabaseError`.
     """
+    logs = GatewayLogs(log_folders)
     with database.staging() as staged, ExitStack() as reading:
         ledgers = [reading.enter_context(banks[name].read_bank(name)) for name in sorted(banks)]
         _validate_ledgers(ledgers)
@@ -82,8 +94,16 @@ async def recover_gateway(  # noqa: PLR0913
             if database.exists():
                 await _copy_addresses(database, store)
             with database.read_gateway() if database.exists() else nullcontext(_NO_RECORDS) as old:
-                rebuilt = await _rebuild(store, old, ledgers, sort, time_zone, actor=actor, reason=reason)
-            windows = await _store_windows(store, rebuilt, actor)
+                rebuilt, is_stale = await _rebuild(
+                    store, old, ledgers, logs, sort=sort, time_zone=time_zone, actor=actor, reason=reason
+                )
+                registered = {(file.user, file.name) for file in old.files}
+            files = [file for file in logs.files() if (file.user, file.name) not in registered]
+            for page in pages(files):
+                await store.commit(GatewayChanges(files=page))
+            windows = await restore_windows(store, rebuilt, logs, actor, time.time_ns() // 1000)
+        if not (is_stale or files or windows.written):
+            raise RecoveryError("the gateway's database is up to date with the banks: there is nothing to recover")
         _audit_result(staged, ledgers)
         previous = None if dry_run else database.replace_with(staged)
     return GatewayRecoveryResult(
@@ -95,7 +115,15 @@ async def recover_gateway(  # noqa: PLR0913
         ],
         epoch=rebuilt.epoch,
         previous_file=previous,
-        windows={window.number: bool(window.settled_at_us) for window in windows},
+        windows={window.number: bool(window.settled_at_us) for window in windows.written if window.is_recovered},
+        restored_windows={
+            each.number: bool(each.settled_at_us) for each in windows.written if not each.is_recovered
+        },
+        lost_windows=windows.lost,
+        files=len(files),
+        transaction_logs=list(map(str, logs.transaction_logs)),
+        audit_logs=list(map(str, logs.audit_logs)),
+        damaged_lines=dict(logs.damaged),
     )
 
 
@@ -147,18 +175,22 @@ async def _rebuild(  # noqa: PLR0913
     store: GatewayStore,
     old: GatewayRecords,
     ledgers: Sequence[BankRecords],
+    logs: GatewayLogs,
+    *,
     sort: Sort,
     time_zone: tzinfo,
-    *,
     actor: str,
     reason: str,
-) -> RebuiltRecords:
-    """Write the ``old`` records to ``store``, then the recovery, then the missing decisions."""
+) -> tuple[RebuiltRecords, bool]:
+    """Write the ``old`` records to ``store``, then the recovery, then the missing decisions.
+
+    Returns those, and whether ``old`` was stale.
+    """
     if old.file_errors:
         raise RecoveryError(f"the gateway's database is damaged: {old.file_errors[0]}; move it away and retry")
     head = old.chain.newest() or await store.chain_head()
     known = (decision.payment.key for page in old.decisions() for decision in page)
-    rebuilt = rebuild_decisions(known, head.last_sequence, ledgers, sort)
+    rebuilt = rebuild_decisions(known, head.last_sequence, ledgers, sort, logs.decisions())
     checkpoints = [checkpoint for ledger in ledgers if (checkpoint := _newest_checkpoint(ledger))]
     for checkpoint in checkpoints:
         _require_plausible(checkpoint.node, "chain entry", checkpoint.number)
@@ -169,8 +201,7 @@ async def _rebuild(  # noqa: PLR0913
         if each.recorded != RECORDS_LOST and not old.epoch < each.epoch <= rebuilt.epoch
     ]
     await copy_gateway(replace(old, epoch=max(old.epoch, rebuilt.epoch), contradictions=kept), store, time_zone)
-    if not await _is_stale(store, old, checkpoints, rebuilt):
-        raise RecoveryError("the gateway's database is up to date with the banks: there is nothing to recover")
+    is_stale = await _is_stale(store, old, checkpoints, rebuilt)
     entry, now_us = 1 + max([head.number, *(each.number for each in checkpoints)]), time.time_ns() // 1000
     recovery = Recovery(entry, head.number, actor, reason, now_us, encode_checkpoints(checkpoints))
     heads = {ledger.name: newest for ledger in ledgers if (newest := ledger.chain.newest())}
@@ -181,19 +212,7 @@ async def _rebuild(  # noqa: PLR0913
         hash_chain.append(decisions, now_us)
         await store.commit(GatewayChanges(decisions, chain=hash_chain.take_changes()))
     await store.commit(GatewayChanges(contradictions=rebuilt.unknown, totals=totals))
-    return rebuilt
-
-
-async def _store_windows(store: GatewayStore, rebuilt: RebuiltRecords, actor: str) -> list[Window]:
-    """Store and return the windows that stand for lost ones."""
-    last = max(await store.windows(), key=lambda window: window.number, default=Window(0, 0, 0, {}, 0))
-    now_us, hash_chain = time.time_ns() // 1000, HashChain(await store.chain_head())
-    windows = []
-    for window in recover_windows(last, rebuilt.settlements, actor, now_us):
-        hash_chain.append([], now_us, [window.action])
-        windows.append(replace(window, entry=hash_chain.head.number))
-    await store.commit(GatewayChanges(chain=hash_chain.take_changes(), windows=windows))
-    return windows
+    return rebuilt, is_stale
 
 
 def _newest_checkpoint(ledger: BankRecords) -> PeerCheckpoint | None:
@@ -214,6 +233,7 @@ async def _is_stale(
         old.epoch == 0  # The database was lost, even if no bank can tell because there were no payments.
         or rebuilt.epoch > old.epoch
         or rebuilt.ended[Outcome.COMMITTED] > 0
+        or rebuilt.from_log > 0
         or any(mismatches)
     )
 

@@ -5,13 +5,15 @@
     the banks' records of a payment         the decision
     --------------------------------------  --------------------------------------------------------------
     posted at any of its banks              committed, because no bank posts without the decision
-    held at all of its banks, in one epoch  unknown: it may have committed, and its payer may know that
+    held at all of its banks, in one epoch  as the transaction log says about that epoch. If it is silent,
+                                            unknown: it may have committed, and its payer may know that
     anything else                           declined, because no attempt got all votes, or it was aborted
+    none                                    declined, if the transaction log says so
 
 An unknown payment stays in doubt until a heuristic decision (`nodes.core.heuristic`), and cannot be started again
 under its id. The ledger of every bank that has a payment is needed, because it may hold the only record. Memos and
-vote times are lost, and so are declines that reached no bank; such a payment is attempted again if it is resent.
-Settlement windows are lost too. `recover_windows` restores what keeps a debt from being settled twice.
+vote times are lost, and so is a decline that reached neither a bank nor the log; such a payment is attempted again
+if it is resent. For lost windows, `recover_windows` restores what keeps a debt from being settled twice.
 
 `replay` rebuilds a bank's ledger by passing each decision, in order, to the bank's own rules again:
 
@@ -86,43 +88,64 @@ class RebuiltRecords(Struct, frozen=True):
     unknown: Sequence[Contradiction]
     """The transactions that need a heuristic decision."""
     epoch: int
-    """The newest epoch that any bank has seen."""
+    """The newest epoch that any bank has seen, or that has a decision from the log."""
     settlements: Sequence[tuple[Payment, bool]]
     """The settlements that committed or may have, each with whether it did."""
+    from_log: int
+    """The number of decisions that the transaction log confirmed, and that no bank has posted."""
 
 
 class _Trace(Record, frozen=True):
     """A bank's ``record`` of a payment, and its ``position`` in the merged journals.
 
-    The record is None if the gateway still has the decision.
+    The record is None if the gateway still has the decision, and a `Decision` if it is from the transaction log.
     """
 
     key: PaymentKey
     position: int = 0
     bank: str = ""
-    record: Entry | Hold | None = None
+    record: Entry | Hold | Decision | None = None
 
 
 def rebuild_decisions(
-    known: Iterable[PaymentKey], last_sequence: int, banks: Sequence[BankRecords], sort: Sort = sorted
+    known: Iterable[PaymentKey],
+    last_sequence: int,
+    banks: Sequence[BankRecords],
+    sort: Sort = sorted,
+    logged: Iterable[Decision] = (),
 ) -> RebuiltRecords:
     """Return the gateway's records of all payments that the banks have, except those still ``known`` to it.
 
-    ``last_sequence`` is that of its newest decision. Raises `RecoveryError`.
+    ``last_sequence`` is that of its newest decision. ``logged`` has the decisions of its transaction logs, oldest
+    first. Raises `RecoveryError`.
     """
-    merged = (_Trace(record.key, at, bank, record) for at, (bank, record) in enumerate(_merge_journals(banks)))
+    held = {hold.key for bank in banks for hold in bank.holds}
+    useful = (("", each) for each in logged if not each.is_committed or each.payment.key in held)
+    records: Iterable[tuple[str, Entry | Hold | Decision]]
+    records = merge(_merge_journals(banks), useful, key=lambda each: _time(each[1]))
+    merged = (
+        _Trace(record.payment.key if isinstance(record, Decision) else record.key, at, bank, record)
+        for at, (bank, record) in enumerate(records)
+    )
     traces = sort(chain(map(_Trace, known), merged), key=attrgetter("key"))
     currencies = _currencies(banks)
     ended, unknown, epochs = Counter[Outcome](), list[Contradiction](), {0}
     settlements: list[tuple[Payment, bool]] = []
+    from_log = 0
 
     def decide() -> Iterator[Decision]:
+        nonlocal from_log
         for key, group in groupby(traces, key=attrgetter("key")):
             history = _PaymentHistory(key, group)
             if history.is_known:
                 continue
             epochs.update(record.epoch for record in history.records())
-            if not history.posted and (holds := history.held_everywhere()):
+            if decision := history.logged_decision():
+                from_log += 1
+                epochs.add(decision.epoch)
+            elif history.posted:
+                decision = history.commit()
+            elif holds := history.held_everywhere():
                 unknown.extend(
                     Contradiction(*hold.key, hold.epoch, f"{bank} holds it for epoch {hold.epoch}", RECORDS_LOST)
                     for bank, hold in holds.items()
@@ -130,15 +153,16 @@ def rebuild_decisions(
                 if (payment := infer_payment(key, holds)).kind is Kind.SETTLEMENT:
                     settlements.append((payment, False))
                 continue
-            decision = history.commit() if history.posted else history.decline(currencies)
+            else:
+                decision = history.decline(currencies)
             ended[decision.outcome] += 1
-            if history.posted and decision.payment.kind is Kind.SETTLEMENT:
+            if decision.is_committed and decision.payment.kind is Kind.SETTLEMENT:
                 settlements.append((decision.payment, True))
             yield decision
 
     decisions = sort(decide(), key=attrgetter("sequence"))
     numbered = (replace(each, sequence=number) for number, each in enumerate(decisions, last_sequence + 1))
-    return RebuiltRecords(numbered, ended, unknown, max(epochs), settlements)
+    return RebuiltRecords(numbered, ended, unknown, max(epochs), settlements, from_log)
 
 
 def recover_windows(
@@ -176,6 +200,7 @@ class _PaymentHistory:
         self.posted: dict[str, Entry] = {}
         self._aborted: dict[str, Entry] = {}
         self._held: dict[str, Hold] = {}
+        self._logged: list[Decision] = []
         self._key = key
         self._position = 0
         for trace in traces:
@@ -184,6 +209,8 @@ class _PaymentHistory:
                 self._position = trace.position
             if record is None:
                 self.is_known = True
+            elif isinstance(record, Decision):
+                self._logged.append(record)
             elif isinstance(record, Hold):
                 self._held[bank] = record
             elif record.outcome == Outcome.COMMITTED:
@@ -203,6 +230,23 @@ class _PaymentHistory:
             if all(other in holds for other in others if other):
                 return holds
         return {}
+
+    def logged_decision(self) -> Decision | None:
+        """Return the decision in the transaction logs, if no bank has posted it and their records allow it."""
+        if self.posted or not self._logged:
+            return None
+        if holds := self.held_everywhere():
+            attempt = next(iter(holds.values())).epoch, infer_payment(self._key, holds)
+            fitting = [each for each in self._logged if (each.epoch, each.payment) == attempt]
+        else:
+            epoch = max((each.epoch for each in self.records()), default=0)
+            fitting = [
+                each
+                for each in self._logged
+                if not each.is_committed and each.epoch >= epoch and all(map(each.payment.may_involve, self._held))
+            ]
+        is_unanimous = len({each.outcome for each in fitting}) == 1
+        return replace(fitting[-1], sequence=self._position) if is_unanimous else None
 
     def commit(self) -> Decision:
         """Return the decision on a payment that a bank has posted."""
@@ -302,9 +346,9 @@ def _records_by_time(bank: BankRecords) -> Iterator[Entry | Hold]:
     return merge(entries, sorted(bank.holds, key=_time), key=_time)
 
 
-def _time(record: Entry | Hold) -> tuple[int, int]:
+def _time(record: Entry | Hold | Decision) -> tuple[int, int]:
     """Order by epoch first, because a clock may have been set back between two starts."""
-    return record.epoch, record.at_us
+    return record.epoch, record.decided_at_us if isinstance(record, Decision) else record.at_us
 
 
 # -- a bank's ledger, from the gateway's decisions ------------------------------

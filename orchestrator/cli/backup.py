@@ -139,10 +139,10 @@ def recover(
     balances in users.json, which must be the original opening balances.
 
     The gateway's decisions are rebuilt from the latest ledgers of all banks. A payment that any bank has posted
-    was committed. One that all of its banks hold is unknown, and stays in doubt until `cluster indoubt
-    resolve`. Any other was declined. These are lost: memos, payments that were declined before they reached a
-    bank, and the reports of settlement windows and password changes after the old copy. All users must log in
-    again.
+    was committed. The gateway's transactions.json and audit.log supply what the banks do not know: declines,
+    settlement windows and the hashes of payment files. A payment that all of its banks hold, and that is not in
+    the log, stays in doubt until `cluster indoubt resolve`. Any other was declined. These are lost: memos,
+    password changes after the old copy, and whatever only missing log lines had. All users must log in again.
 
     \b
     Examples:
@@ -176,9 +176,26 @@ def _require_node(node: str, known: Collection[str]) -> None:
 
 
 def _gateway_recovery_notes(result: Mapping[str, Any]) -> Iterator[str]:
-    yield "A payment that was declined before it reached a bank is attempted again if it is resent."
+    if result["transaction_logs"]:
+        yield f"Declines that reached no bank are taken from {', '.join(result['transaction_logs'])}."
+        yield "One that is missing there, such as after a power failure, is attempted again if it is resent."
+    else:
+        yield (
+            "There is no transactions.json in logs/, so a payment that was declined before it reached a bank is"
+            " attempted again if it is resent. Tell users not to submit earlier files or payments again."
+        )
+    if not result["audit_logs"]:
+        yield "There is no audit.log in logs/, so newer window reports and hashes of payment files are lost."
+    for path, count in result["damaged_lines"].items():
+        yield f"Lines of {path} that cannot be read, and are skipped: {count:,}."
+    if result["files"]:
+        yield f"Payment files that are registered again: {result['files']:,}."
     yield "All users must log in again. Password changes are lost, unless the previous database had them."
-    yield "Settlement windows that the previous database lacked are lost. What they still owe is in the open one."
+    for number, is_settled in result["restored_windows"].items():
+        yield f"Window {number} is restored as {'settled' if is_settled else 'closed'}."
+    for number in result["lost_windows"]:
+        yield f"Window {number} is not restored: its report in the audit log does not fit the rebuilt decisions."
+    yield "If a settlement window is lost, what it still owes is in the open one: check `cluster settlement ls`."
     for number, is_settled in result["windows"].items():
         yield (
             f"Window {number} now stands for the lost windows that were settled."

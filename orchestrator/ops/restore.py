@@ -284,6 +284,8 @@ def recover_node(
     with stopped(folder), postgres.running(config):
         if node == GATEWAY:
             banks = bank_databases(config, bank_files)
+            logs = folder.logs, *sorted(folder.logs.glob(f"{GATEWAY}-*"))
+            command += [f"--logs={path}" for path in logs if path.is_dir()]
         else:
             # Recovering a bank needs no other bank's database, so those of remote banks may be missing.
             banks = {bank: bank_files.get(bank) or config.database(bank) for bank in config.banks}

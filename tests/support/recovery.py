@@ -36,7 +36,7 @@ def commit_resolution(store: GatewayStore, chain: HashChain, resolution: Resolut
     complete(store.commit(GatewayChanges(resolutions=resolutions, chain=chain.take_changes())))
 
 
-def rebuild_gateway(paths: Mapping[str, Path], **options: bool) -> GatewayRecoveryResult:
+def rebuild_gateway(paths: Mapping[str, Path], **options: Any) -> GatewayRecoveryResult:
     """Have eve recover the gateway from all other ``paths``."""
     banks = {node: database_at(path) for node, path in paths.items()}
     with external_sort(paths["gateway"].parent) as sort:

@@ -6,8 +6,9 @@
         client.login("alice", "alice123")
         payment = client.pay("alice@ICICI", "bob@HDFC", "1000.00", "INR", idempotency_key="order-1042")
 
-``payment.outcome`` is "committed", or "declined" with a ``reason``. Both are final. An amount is a Decimal or
-text, or an integer given as ``amount_minor``.
+``payment.outcome`` is "committed", or "declined" with a ``reason``. Both are final, though a gateway that loses
+both its database and its log can forget a decline. An amount is a Decimal or text, or an integer given as
+``amount_minor``.
 
 Idempotency. A user pays once for each idempotency key, which is a UUID or any text: the gateway answers a repeated
 request with the recorded outcome. Derive the key from what is paid for, so that a restarted program uses it again.

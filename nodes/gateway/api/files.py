@@ -10,10 +10,11 @@ from interbank.v1 import file_pb2_grpc
 from nodes.core.hash_chain import HASH_BYTES
 from nodes.core.records import RegisteredFile
 from nodes.core.validation import parse_payment_id
+from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.directory import Directory
 from nodes.gateway.engine import PaymentEngine
-from nodes.rpc.context import Context, current_principal
+from nodes.rpc.context import Context, current_caller, current_principal
 from nodes.rpc.errors import FailedPrecondition, invalid_fields
 from nodes.rpc.interceptors.limits import admit_items
 from nodes.storage.interface import GatewayChanges, GatewayStore
@@ -27,8 +28,11 @@ _FILES_MAX, _LOOKUPS_MAX = 20, 1000
 class FileService(file_pb2_grpc.FileServiceServicer):
     """Implements file.proto, whose comments are the reference for clients."""
 
-    def __init__(self, engine: PaymentEngine, directory: Directory, currency: str, time_zone: tzinfo) -> None:
+    def __init__(
+        self, engine: PaymentEngine, audit: PaymentAuditLog, directory: Directory, currency: str, time_zone: tzinfo
+    ) -> None:
         self._engine = engine
+        self._audit = audit
         self._directory = directory
         self._currency = currency
         self._time_zone = time_zone
@@ -68,6 +72,7 @@ class FileService(file_pb2_grpc.FileServiceServicer):
                 raise invalid_fields((field, f"must be empty or have {HASH_BYTES} bytes"))
         hashes = request.sha256, request.payments_sha256 or request.sha256, request.dates_sha256
         file = RegisteredFile(current_principal().user, request.name, *hashes, time.time_ns() // 1000)
+        caller = current_caller()
 
         # One query, so that no other registration comes between the reads and the write.
         async def register(state: GatewayState) -> RegisteredFile | None:
@@ -75,6 +80,7 @@ class FileService(file_pb2_grpc.FileServiceServicer):
             if known is None and not request.force:
                 known = await find_duplicate(state.store, file, request.count)
             if known is None and not request.dry_run:
+                self._audit.record_file(caller, file)
                 await state.store.commit(GatewayChanges(files=[file]))
             return known
 

@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections import Counter, defaultdict
+from functools import partial
 from uuid import uuid4
 
 from msgspec.structs import replace
@@ -14,11 +15,11 @@ from interbank.v1 import settlement_pb2 as pb
 from interbank.v1 import settlement_pb2_grpc
 from nodes.core.settlement import Debt, Window
 from nodes.gateway.api.transactions import Transactions
+from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.batch import GatewayState, close_window, store_window
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, NotFound, RpcError, Unavailable, invalid_fields
-from nodes.telemetry.audit_log import AuditLog
 
 _PAGE_DEFAULT, _PAGE_MAX = 20, 1000
 
@@ -26,7 +27,7 @@ _PAGE_DEFAULT, _PAGE_MAX = 20, 1000
 class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
     """Implements the SettlementService of settlement.proto."""
 
-    def __init__(self, engine: PaymentEngine, audit: AuditLog, transactions: Transactions) -> None:
+    def __init__(self, engine: PaymentEngine, audit: PaymentAuditLog, transactions: Transactions) -> None:
         self._engine = engine
         self._audit = audit
         self._transactions = transactions
@@ -56,8 +57,8 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
                 return window, True
             if state.coordinator.may_lack_records:  # This window may have been closed, with another report.
                 raise Unavailable("the gateway's records may be incomplete; see `cluster status`", retry_after_s=1)
-            self._audit.record(caller, "close_window", window=window.number, actor=request.actor)
-            return await close_window(state, request.actor, time.time_ns() // 1000), False
+            log = partial(self._audit.record_closing, caller)
+            return await close_window(state, request.actor, time.time_ns() // 1000, log), False
 
         window, replayed = await self._engine.query(close)
         return pb.CloseWindowResponse(window=_report(window), replayed=replayed)

@@ -463,7 +463,9 @@ class FuzzCluster:
         accounts = AccountService(self.gateway, transactions)
         account_pb2_grpc.add_AccountServiceServicer_to_server(accounts, services)
         directory = Directory(self.sessions._users, {"HDFC": "HDFCINBB"})
-        file_pb2_grpc.add_FileServiceServicer_to_server(FileService(self.gateway, directory, "INR", UTC), services)
+        file_pb2_grpc.add_FileServiceServicer_to_server(
+            FileService(self.gateway, audit_log, directory, "INR", UTC), services
+        )
         feed_pb2_grpc.add_FeedServiceServicer_to_server(
             FeedService(manager, self.gateway, payments, UTC, directory), services
         )

@@ -77,7 +77,8 @@ def test_the_windows_of_an_old_copy_are_kept_and_their_debts_are_not_settled_aga
         settle(cluster, close(cluster))
     cluster.pay(400)
     windows, cluster = lose_gateway(cluster, tmp_path / "old")
-    assert (windows, cluster.gateway.windows.closed[1]) == ({3: True}, first)
+    assert (windows, cluster.gateway.windows.closed[1].flows) == ({3: True}, first.flows)
+    assert cluster.gateway.windows.next_to_settle() is None
     assert settle_everything(cluster) == 721
 
 

@@ -50,7 +50,9 @@ def test_the_next_closing_is_at_the_next_scheduled_local_time(zone, times, after
 
 async def closers_after_a_term(gateway):
     """Run a daily schedule, whose time is twelve hours away, until it is idle. Return who closed each window."""
-    task = asyncio.create_task(close_windows(gateway.engine, [(int(time.time()) + 43_200) % 86_400]))
+    task = asyncio.create_task(
+        close_windows(gateway.engine, gateway.audit, [(int(time.time()) + 43_200) % 86_400])
+    )
     for _ in range(5):
         await run_ready_tasks()
         await settle(gateway.engine)
@@ -78,7 +80,7 @@ async def test_the_schedule_continues_after_the_clock_was_corrected(gateway, mon
     monkeypatch.setattr("nodes.gateway.window_schedule.asyncio", SimpleNamespace(sleep=sleep))
     await gateway.engine.query(lambda state: close_window(state, "priya", now_us + ahead_us))
     with pytest.raises(TimeoutError):
-        await close_windows(gateway.engine, [0])
+        await close_windows(gateway.engine, gateway.audit, [0])
     assert [each.closed_at_us for each in await gateway.store.windows()][1:] == [DAY_US, 2 * DAY_US]
 
 
