@@ -100,6 +100,7 @@ _REQUEST_FIELDS = {
 
 # In Python 3.11 looking up an enum member costs as much as a function call, and every payment needs these.
 _YES, _COMMITTED, _NO_REASON = VoteKind.YES, Outcome.COMMITTED, Reason.NONE
+_SETTLEMENT = Kind.SETTLEMENT
 
 
 class Decided(Record, frozen=True):
@@ -538,7 +539,7 @@ class Coordinator:
 
     def _count_committed(self, payment: Payment) -> None:
         self.totals.add(payment)
-        if payment.reference and payment.kind is Kind.SETTLEMENT:
+        if payment.kind is _SETTLEMENT:
             self.windows.cancel(debt_of(payment))
         if payment.reference and (original := self._originals.get(payment.reference)):
             original.committed = add_followup(original.committed, payment.kind, payment.amount_minor)

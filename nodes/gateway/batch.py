@@ -159,9 +159,9 @@ async def process_batch(
     state: GatewayState, events: list[Event], now: Now, send: Callable[[BatchResult], None]
 ) -> None:
     """Process ``events``, and ``send`` the result once it is durable. After an exception the epoch must end."""
-    recorded, followups = await _load(state.store, events)
     totals = state.coordinator.totals
     day_ended_at_us = totals.day_ends_at_us
+    recorded, followups = await _load(state.store, events)
     result = _apply(state.coordinator, events, recorded, followups, now)
     effects = result.effects
     if effects.decisions or effects.contradictions or effects.resolutions:

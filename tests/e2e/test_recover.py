@@ -91,3 +91,36 @@ def test_a_bank_that_lost_its_disk_is_recovered_from_the_gateways_decisions(clus
     report = cluster.run("audit").stdout
     assert re.search(r"HDFC's ledger was rebuilt from the gateway's decisions by eve, .*: disk lost", report)
     assert report.endswith("all records agree\n")
+
+
+def test_a_recovered_gateway_keeps_its_declines_windows_and_payment_files(cluster):
+    def pay_file(name, amount, expect):
+        path = cluster.folder / f"{name}.csv"
+        path.write_text(f"payer,payee,amount,memo\nalice@ICICI,bob@HDFC,{amount},{name}\n")
+        return cluster.shell("alice", f"pay-file {path} id {name}", expect=expect)
+
+    config = cluster.folder / "cluster.yaml"
+    uncapped = config.read_text()
+    cluster.run("down")
+    config.write_text(uncapped.replace("  ICICI:\n", "  ICICI:\n    net_debit_cap: 800\n"))
+    cluster.run("up")
+    cluster.shell("alice", pay(10))
+    cluster.run("settlement", "close")
+    backup = run_json(cluster, "backup")["backup"]
+    pay_file("december", 900, expect=3)
+    cluster.run("settlement", "settle", "1", "--reference", "RTGS 1", "--by", "priya")
+    cluster.shell("alice", pay(20))
+    closed = run_json(cluster, "settlement", "close")
+    cluster.run("down")
+    config.write_text(uncapped)
+    shutil.copy(f"{backup}/state/gateway.db", cluster.folder / "state")
+
+    notes = cluster.run("recover", "gateway", "--reason", "disk lost").stderr
+    assert "Window 1 is restored as settled.\nWindow 2 is restored as closed." in notes
+    cluster.run("up")
+    assert "0 paid now, 0 already paid, 1 declined" in pay_file("december", 900, expect=3)
+    pay_file("december", 901, expect=1)
+    first, second = (run_json(cluster, "settlement", "show", number) for number in "12")
+    assert (first["settled_by"], first["reference"]) == ("priya", "RTGS 1")
+    assert second.items() <= closed.items()
+    assert cluster.run("audit").stdout.endswith("all records agree\n")

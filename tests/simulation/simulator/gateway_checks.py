@@ -212,7 +212,7 @@ class GatewayBatchChecks(NamedTuple):
             require(waited_us >= TIMEOUT_MS * 1000, "I10 the gateway waits for votes until the deadline", decision)
             is_late = decision.created_at_us / 1000 + TIMEOUT_MS > self.world.faults_end_ms
             require(not is_late, "I10 no payment times out once the faults have stopped", decision)
-        elif self._was_prepared(key):
+        elif self._was_prepared(key) and decision.reason is not Reason.BANK_LIMIT_EXCEEDED:  # see rule_checks.py
             is_rejected = decision.reason in [observer.no.get((bank, transaction)) for bank in banks]
             require(is_rejected, "I10 a decline has the reason of a bank's no vote", decision)
         payment, times = decision.payment, (decision.payer_voted_at_us, decision.payee_voted_at_us)

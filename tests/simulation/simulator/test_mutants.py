@@ -7,6 +7,7 @@ import pytest
 
 from tests.simulation.simulator.mutants import MUTANTS
 from tests.simulation.simulator.mutation import SCHEDULES_MAX, applied, catch, main
+from tests.simulation.simulator.rule_checks import GatewayRuleChecks
 from tests.simulation.simulator.schedule import run_schedule
 
 # A mutant takes milliseconds with its known seed, and up to minutes if that seed is out of date.
@@ -20,6 +21,21 @@ def test_each_mutant_is_caught(mutant):
     is_stale = re.match("NameError|TypeError|AttributeError: (?!'NoneType')", result.violation)
     assert not is_stale, "the mutant uses a name or a signature that has changed"
     assert not run_schedule(result.seed).violation, "the same schedule passes without the bug"
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "counts a closed window's credit towards the cap",
+        "covers an authorization with the open window's credit",
+        "commits on the credit of a window that has closed",
+    ],
+)
+def test_a_cap_that_does_not_bound_the_debt_is_caught_without_knowing_the_formula(monkeypatch, name):
+    for check in ("_check_totals", "_check_start"):
+        monkeypatch.setattr(GatewayRuleChecks, check, lambda *_: None)
+    result = catch(next(mutant for mutant in MUTANTS if mutant.name == name))
+    assert "takes a bank over its cap" in result.violation
 
 
 def test_a_mutant_that_no_longer_fits_the_source_is_reported():

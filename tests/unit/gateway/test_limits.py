@@ -36,7 +36,8 @@ def receive(cluster, amount_minor):
 def assert_room(cluster, room_minor, make=payment):
     """Require that ICICI can send exactly that much, and send it."""
     assert cluster.submit(make(room_minor + 1)).decision.reason is Reason.BANK_LIMIT_EXCEEDED
-    assert cluster.submit(sent := make(room_minor)).decision.is_committed
+    sent = make(room_minor)
+    assert cluster.submit(sent).decision.is_committed
     return sent
 
 

@@ -20,7 +20,8 @@ payment_id before you first send it. Then send that same request, each time with
 deadline of about 10 s, until you know its outcome. The results of Pay mean:
 
   COMMITTED, DECLINED   Final. To retry a declined payment, create a new one with a
-                        new payment_id.
+                        new payment_id. A gateway that loses both its database and its
+                        transaction log can forget a decline that reached no bank.
   INVALID_ARGUMENT, NOT_FOUND, PERMISSION_DENIED, FAILED_PRECONDITION, UNIMPLEMENTED
                         Rejected: this request did not start a payment, and never will.
                         Exception: if BadRequest names the field "certificate", retry
