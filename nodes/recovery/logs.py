@@ -15,6 +15,7 @@ from typing import Annotated, NamedTuple, TypeVar
 from uuid import UUID
 
 from msgspec import DecodeError, Meta, Struct, json
+from msgspec.structs import replace
 
 from interbank.money import AMOUNT_MAX, EXPONENTS
 from nodes.core.hash_chain import HASH_BYTES
@@ -141,8 +142,11 @@ def _parse_decision(text: bytes) -> Decision:
     accounts, amount = (payer, payer_bank, payee, payee_bank), (line.amount_minor, line.currency)
     if kind is Kind.SETTLEMENT:
         reference = Debt(line.window, payee_bank, payer_bank, *amount).reference
-    terms = kind, reference, line.initiator, _to_us(line.expires_at), line.released_minor
-    payment = Payment(line.payment_id.bytes, *accounts, *amount, LOST_MEMO, *terms)
+    payment = replace(
+        Payment(line.payment_id.bytes, *accounts, *amount, LOST_MEMO, kind, reference, line.initiator),
+        expires_at_us=_to_us(line.expires_at),
+        released_minor=line.released_minor,
+    )
     return Decision(0, line.epoch, payment, outcome, reason, _to_us(line.created_at), _to_us(line.decided_at))
 
 
