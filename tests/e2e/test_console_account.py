@@ -285,7 +285,7 @@ def test_a_phone_shows_all_of_a_customers_pages_without_scrolling_sideways(clust
     page = open_page(cluster, "bob", viewport={"width": 390, "height": 844})
     expect(page.get_by_role("row").filter(has_text="yacht")).to_contain_text("declined insufficient funds")
     cut_off = "all => all.filter(it => it.scrollWidth > it.clientWidth + 1).map(it => it.className)"
-    for path in ("/account", "/account/statement", "/account/webhooks", f"/payments/{paid}"):
+    for path in ("/account", "/account/statement", "/account/webhooks", "/security", f"/payments/{paid}"):
         page.goto(path)
         assert not page.locator("html, .card, .scroll, td, button").evaluate_all(cut_off), path
     expect(button(page, "Refund")).to_be_in_viewport()

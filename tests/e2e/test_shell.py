@@ -222,3 +222,14 @@ def test_csv_is_alone_on_stdout(cluster):
         "alice@SBI,2020-01-01T00:00:00+05:30,opening,,,,2500.00,INR,",
         "alice@SBI,2021-01-01T00:00:00+05:30,closing,,,,2500.00,INR,",
     ]
+
+
+def test_a_piped_script_that_is_corrected_twice_pays_its_first_line_once(cluster):
+    def run(second, *options, expect):
+        script = f"pay bob@HDFC 11 from ICICI memo corrected\n{second}\nhistory\n"
+        return cluster.run("shell", "-u", "alice", *options, stdin=script, password="alice123", expect=expect)
+
+    assert "Paid" not in run("pya bob@HDFC 1 from ICICI", expect=2).stdout
+    run("pay bbo@HDFC 1 from ICICI", expect=3)
+    assert run("", expect=5).stdout.count("corrected") == 1
+    assert run("", "--force", expect=0).stdout.count("corrected") == 2
