@@ -12,11 +12,14 @@ from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import NamedTuple
+from weakref import WeakValueDictionary
 
 import httpx
 
 REQUESTS_MAX = 512
 """How many requests a caller may have in flight."""
+REQUESTS_PER_USER = 24
+"""How many of them may be for one user. The same goes for lookups, which can outlast their requests."""
 _CONNECT_TIMEOUT_S = 5
 """For each address, so that one that drops packets leaves time for the next."""
 _GLOBAL_UNICAST = ip_network("2000::/3")
@@ -56,20 +59,21 @@ class WebhookClient:
         self._tls = ssl.create_default_context()
         # The event loop has few threads for this, which one slow name server would occupy.
         self._resolver = ThreadPoolExecutor(REQUESTS_MAX)
+        self._lookups = WeakValueDictionary[str, asyncio.Semaphore]()
 
-    async def check(self, url: str) -> None:
+    async def check(self, url: str, user: str = "") -> None:
         """Raise `ForbiddenUrl` if `post` would refuse the URL now. A name that does not resolve yet passes."""
         try:
-            await asyncio.wait_for(self._resolve(_parse(url)), _CONNECT_TIMEOUT_S)
+            await asyncio.wait_for(self._resolve(_parse(url), user), _CONNECT_TIMEOUT_S)
         except OSError:
             return
 
-    async def post(self, url: str, headers: Mapping[str, str], body: bytes) -> Reply:
+    async def post(self, url: str, headers: Mapping[str, str], body: bytes, user: str = "") -> Reply:
         """Send one request. The response's body is never read, and httpx limits the size of its headers."""
         try:
             async with asyncio.timeout(self._timeout_s):
                 target = _parse(url)
-                *others, last = await self._resolve(target)
+                *others, last = await self._resolve(target, user)
                 for address in others:
                     try:
                         return await self._post_to(address, target, headers, body)
@@ -85,14 +89,20 @@ class WebhookClient:
         except Exception as error:  # whatever a hostile receiver provokes is only a failed attempt
             return Reply(None, error=f"connection failed: {str(error) or 'closed by the receiver'}")
 
-    async def _resolve(self, url: httpx.URL) -> list[str]:
+    async def _resolve(self, url: httpx.URL, user: str) -> list[str]:
         """Return the permitted addresses of the host, at least one. Raises `ForbiddenUrl` and `OSError`."""
-        found = await asyncio.get_running_loop().run_in_executor(
+        places = self._lookups.setdefault(user, asyncio.Semaphore(REQUESTS_PER_USER))
+        await places.acquire()
+        lookup = asyncio.get_running_loop().run_in_executor(
             self._resolver, socket.getaddrinfo, url.raw_host, None, socket.AF_UNSPEC, socket.SOCK_STREAM
         )
+        # A thread cannot be cancelled, so it keeps its place until it ends.
+        ended = asyncio.gather(lookup, return_exceptions=True)
+        ended.add_done_callback(lambda _: places.release())
+        await asyncio.shield(ended)
         permitted = [
             str(address)
-            for address in (ip_address(each[4][0]) for each in found)
+            for address in (ip_address(each[4][0]) for each in lookup.result())
             if any(address in each for each in self._allow) or (url.scheme == "https" and _is_public(address))
         ]
         if not permitted:

@@ -6,6 +6,8 @@ Each endpoint has two tasks, which sleep while there is nothing to do:
     dispatcher  attempts the deliveries that are due, and records when each is due again
 
 A delivery stays due until its attempt is recorded, so a crash repeats an event and never loses one.
+
+Before each attempt the gateway checks the endpoint's grant. While it cannot be asked, nothing is sent.
 """
 
 import asyncio
@@ -22,11 +24,13 @@ from functools import partial
 from http import HTTPStatus
 from itertools import accumulate
 from typing import Any
+from weakref import WeakValueDictionary
 
-from interbank.errors import ClientError, InvalidArgument, NotFound
-from interbank.v1 import feed_pb2
+from interbank.connection import CALL_TIMEOUT_S
+from interbank.errors import ClientError, InvalidArgument
+from interbank.v1 import feed_pb2, webhook_pb2
 from nodes.api.schemas import event_to_json
-from nodes.api.webhook_client import REQUESTS_MAX, WebhookClient
+from nodes.api.webhook_client import REQUESTS_MAX, REQUESTS_PER_USER, WebhookClient
 from nodes.common.process import spawn_or_die
 from nodes.common.tasks import cancel_all
 from nodes.storage.interface import DatabaseError
@@ -35,33 +39,34 @@ from nodes.telemetry.logs import EventLog
 from nodes.web.gateway import Gateway
 
 _HOUR_S = 3600
-_DELAYS_S = (5, 300, 1800, *(hours * _HOUR_S for hours in (2, 5, 10, 14, 20, 24)))
+_DELAYS_S = (5, 10, 15, 30, 60, 120, 300, 600, 1800, *(hours * _HOUR_S for hours in (1, 2, 5, 10, 14, 20, 24)))
 _JITTER = 0.1
 _RETENTION_S = 7 * 24 * _HOUR_S
 _REQUESTS_PER_ENDPOINT = 8
 _SECRET_PREFIX = "whsec_"  # noqa: S105
 _RECONNECT_S = 1
-_DISABLED_USER_POLL_S = 30
 
 
-def retry_delay_s(age_s: float, retry_after_s: float, chance: float) -> float | None:
+def retry_delay_s(age_s: float, retry_after_s: float | None, chance: float) -> float | None:
     """Return the delay after a failed attempt that began ``age_s`` after the first, or None to give up.
 
     The schedule goes by age, so that manual retries do not use it up. ``chance`` is a random number from 0 to 1.
-    The receiver's ``retry_after_s`` can lengthen the delay, to at most a day.
+    The receiver's ``retry_after_s`` replaces the delay. It counts as at most a day, and as at least a second
+    and a sixtieth of the age, which bounds the number of attempts.
     """
     for delay_s, until_s in zip(_DELAYS_S, accumulate(_DELAYS_S), strict=True):
         if age_s < until_s:
-            return max(delay_s, min(retry_after_s, _DELAYS_S[-1])) * (1 + _JITTER * chance)
+            wanted_s = delay_s if retry_after_s is None else max(1, age_s / 60, retry_after_s)
+            return min(wanted_s, _DELAYS_S[-1]) * (1 + _JITTER * chance)
     return None
 
 
-def parse_retry_after(header: str, now: float) -> float:
-    """Return the seconds that a Retry-After header asks for, as a number or a date; 0 if it is neither."""
+def parse_retry_after(header: str, now: float) -> float | None:
+    """Return the seconds that a Retry-After header asks for, as a number or a date; None if it is neither."""
     try:
         return float(header) if header.isdecimal() else parsedate_to_datetime(header).timestamp() - now
     except (ValueError, OverflowError):
-        return 0
+        return None
 
 
 def new_secret() -> str:
@@ -89,6 +94,11 @@ def signed_headers(endpoint: Endpoint, delivery: Delivery, now: float) -> dict[s
     }
 
 
+def grant_of(endpoint: Endpoint) -> webhook_pb2.Grant | None:
+    """Return the endpoint's grant as the gateway takes it."""
+    return None if endpoint.grant is None else webhook_pb2.Grant.FromString(endpoint.grant)
+
+
 class Sender:
     """Runs from its creation until `aclose`, and outlasts outages of the gateway and the store."""
 
@@ -100,6 +110,7 @@ class Sender:
         self._wakeups: dict[str, asyncio.Event] = {}
         self._change = asyncio.Lock()
         self._requests = asyncio.Semaphore(REQUESTS_MAX)
+        self._user_requests = WeakValueDictionary[str, asyncio.Semaphore]()
         self._maintenance = spawn_or_die(self._persist(self._maintain))
 
     async def aclose(self) -> None:
@@ -117,6 +128,25 @@ class Sender:
                 yield
             finally:
                 self._start(endpoint_id)  # also after an error, because the write may have been committed
+
+    async def check(self, endpoint_id: str) -> Endpoint | None:
+        """Return an endpoint, suspended if its grant has ended. Raises `ClientError`, `DatabaseError`."""
+        while (endpoint := await self.store.endpoint(endpoint_id)) and not endpoint.disabled_reason:
+            request = webhook_pb2.CheckEndpointRequest(
+                endpoint_id=endpoint_id, user=endpoint.user, grant=grant_of(endpoint)
+            )
+            with self._gateway.connect() as gateway:
+                response = await gateway.webhooks.CheckEndpoint(request, timeout=CALL_TIMEOUT_S)
+            # The user may have confirmed, changed or deleted it during the call.
+            if not response.HasField("grant"):
+                await self.store.update_endpoint(endpoint_id, if_grant_of=endpoint, disabled_reason="suspended")
+            elif endpoint.grant is None:
+                await self.store.update_endpoint(
+                    endpoint_id, if_grant_of=endpoint, grant=response.grant.SerializeToString()
+                )
+            else:
+                return await self.store.endpoint(endpoint_id)
+        return endpoint
 
     def wake(self, endpoint_id: str) -> None:
         """Announce that a delivery has become due."""
@@ -141,7 +171,7 @@ class Sender:
                 if time.monotonic() - logged_at_s > 60:
                     logged_at_s = time.monotonic()
                     self._log.warning("webhooks_delayed", error=str(error))
-                await asyncio.sleep(_DISABLED_USER_POLL_S if isinstance(error, NotFound) else _RECONNECT_S)
+                await asyncio.sleep(_RECONNECT_S)
 
     async def _maintain(self) -> None:
         async with self._change:
@@ -152,7 +182,7 @@ class Sender:
             await asyncio.sleep(_HOUR_S)
 
     async def _read(self, endpoint_id: str) -> None:
-        while (endpoint := await self.store.endpoint(endpoint_id)) and not endpoint.disabled_reason:
+        while (endpoint := await self.check(endpoint_id)) and not endpoint.disabled_reason:
             try:
                 await self._watch(endpoint)
             except InvalidArgument:
@@ -169,6 +199,8 @@ class Sender:
             try:
                 async for page in stream:
                     if page.events:
+                        if not (current := await self.store.endpoint(endpoint.id)) or current.disabled_reason:
+                            return
                         types = endpoint.event_types
                         events = (event_to_json(each) for each in page.events if not types or each.type in types)
                         deliveries = [new_delivery(endpoint.id, each) for each in events]
@@ -180,7 +212,7 @@ class Sender:
 
     async def _run_dispatcher(self, endpoint_id: str) -> None:
         # Results outlive an error of the store: while the disk is full, the same events must not be sent forever.
-        in_flight: dict[str, asyncio.Task[Attempt]] = {}
+        in_flight: dict[str, asyncio.Task[Attempt | None]] = {}
         try:
             await self._persist(partial(self._dispatch, endpoint_id, in_flight))
         finally:
@@ -189,14 +221,17 @@ class Sender:
             await cancel_all(self._readers.pop(endpoint_id))
             del self._dispatchers[endpoint_id], self._wakeups[endpoint_id]
 
-    async def _dispatch(self, endpoint_id: str, in_flight: dict[str, asyncio.Task[Attempt]]) -> None:
+    async def _dispatch(self, endpoint_id: str, in_flight: dict[str, asyncio.Task[Attempt | None]]) -> None:
         wakeup = self._wakeups[endpoint_id]
         while True:
             wakeup.clear()
-            if attempts := [task.result() for task in in_flight.values() if task.done()]:
+            done = {event_id: task for event_id, task in in_flight.items() if task.done()}
+            if attempts := [each for task in done.values() if not task.exception() and (each := task.result())]:
                 await self._record(endpoint_id, attempts)
-                for each in attempts:
-                    del in_flight[each.event_id]
+            for event_id in done:
+                del in_flight[event_id]
+            for task in done.values():
+                task.result()  # raises if the grant could not be checked
             if not (endpoint := await self.store.endpoint(endpoint_id)):
                 return
             sleep_s = None
@@ -208,17 +243,22 @@ class Sender:
                     sleep_s = due_in_s
                     break
                 if delivery.event_id not in in_flight and len(in_flight) < _REQUESTS_PER_ENDPOINT:
-                    task = in_flight[delivery.event_id] = asyncio.create_task(self._attempt(endpoint, delivery))
+                    task = in_flight[delivery.event_id] = asyncio.create_task(
+                        self._attempt(endpoint.user, delivery)
+                    )
                     task.add_done_callback(lambda _: wakeup.set())
             with suppress(TimeoutError):
                 async with asyncio.timeout(sleep_s):
                     await wakeup.wait()
 
-    async def _attempt(self, endpoint: Endpoint, delivery: Delivery) -> Attempt:
-        async with self._requests:
+    async def _attempt(self, user: str, delivery: Delivery) -> Attempt | None:
+        """Send a delivery once it has a place, unless its endpoint is no longer enabled by then."""
+        async with self._user_requests.setdefault(user, asyncio.Semaphore(REQUESTS_PER_USER)), self._requests:
+            if not (endpoint := await self.check(delivery.endpoint_id)) or endpoint.disabled_reason:
+                return None
             start = time.time()
             reply = await self.client.post(
-                endpoint.url, signed_headers(endpoint, delivery, start), delivery.payload
+                endpoint.url, signed_headers(endpoint, delivery, start), delivery.payload, user
             )
         end, delay_s, error = time.time(), None, ""
         if not 200 <= (reply.status or 0) < 300:

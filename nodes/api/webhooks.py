@@ -6,16 +6,18 @@ from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from typing import Annotated, Any
 
+import httpx
 from fastapi import APIRouter, Depends, Path, Query, Request
+from msgspec.structs import replace
 from pydantic import BaseModel, Field, computed_field
 
 from interbank.connection import CALL_TIMEOUT_S
-from interbank.v1 import feed_pb2
+from interbank.v1 import feed_pb2, webhook_pb2
 from nodes.api.caller import Caller, CurrentCaller, CurrentCustomer
 from nodes.api.openapi import CONFLICT
 from nodes.api.schemas import JsonRoute, OptionalText, Page, Resource, StrictModel
 from nodes.api.webhook_client import ForbiddenUrl
-from nodes.api.webhook_sender import Sender, new_delivery, new_secret
+from nodes.api.webhook_sender import Sender, grant_of, new_delivery, new_secret
 from nodes.core.models import Kind
 from nodes.storage.interface import DatabaseError
 from nodes.storage.webhooks import Endpoint
@@ -51,7 +53,7 @@ class WebhookEndpointUpdate(StrictModel):
     description: _Description | None = None
     event_types: _EventTypes | None = None
     enabled: bool | None = None
-    """An endpoint that is enabled again receives the events that it has missed."""
+    """`true` also confirms a suspended endpoint. It then receives the events that it has missed."""
 
 
 class WebhookReplayRequest(StrictModel):
@@ -70,7 +72,7 @@ class WebhookEndpoint(Resource):
     event_types: list[str]
     created_at: datetime
     disabled_reason: OptionalText
-    """`requested`, or `gone` if it has answered 410."""
+    """`requested`; `gone` if it has answered 410; `suspended` if the credentials that set it up have ended."""
 
     @computed_field  # type: ignore[prop-decorator]
     @property
@@ -141,7 +143,8 @@ _Sender = Annotated[Sender, Depends(_current_sender)]
 
 
 async def _own_endpoint(endpoint_id: str, user: CurrentCustomer, sender: _Sender) -> Endpoint:
-    return _found(next((each for each in await sender.store.endpoints(user) if each.id == endpoint_id), None))
+    is_own = any(each.id == endpoint_id for each in await sender.store.endpoints(user))
+    return _found(await sender.check(endpoint_id) if is_own else None)
 
 
 _OwnEndpoint = Annotated[Endpoint, Depends(_own_endpoint)]
@@ -152,7 +155,7 @@ async def create_webhook_endpoint(
     body: WebhookEndpointRequest, user: CurrentCustomer, caller: CurrentCaller, sender: _Sender
 ) -> WebhookEndpointWithSecret:
     """Register a URL for your events from now on. You may have 10 endpoints."""
-    await _check_url(sender, body.url)
+    await _check_url(sender, body.url, user)
     cursor, types = await _check_cursor(caller, "now"), tuple(body.event_types)
     endpoint = Endpoint(
         f"we_{secrets.token_hex(12)}", user, body.url, new_secret(), cursor, time.time(), body.description, types
@@ -160,14 +163,16 @@ async def create_webhook_endpoint(
     async with sender.changing(endpoint.id):
         if len(await sender.store.endpoints(user)) >= _ENDPOINTS_PER_USER:
             raise Problem(409, "too_many_endpoints", f"you have {_ENDPOINTS_PER_USER} endpoints; delete one first")
-        await sender.store.add_endpoint(endpoint)
+        grant = await _authorize(caller, endpoint, "create", confirm=True)
+        await sender.store.add_endpoint(replace(endpoint, grant=grant))
     return WebhookEndpointWithSecret.model_validate(endpoint)
 
 
 @router.get("/webhook_endpoints")
 async def list_webhook_endpoints(user: CurrentCustomer, sender: _Sender) -> WebhookEndpointList:
     """List your endpoints, without their secrets."""
-    return WebhookEndpointList.whole(await sender.store.endpoints(user))
+    checked = [await sender.check(each.id) for each in await sender.store.endpoints(user)]
+    return WebhookEndpointList.whole(filter(None, checked))
 
 
 @router.get("/webhook_endpoints/{endpoint_id}")
@@ -178,29 +183,34 @@ async def get_webhook_endpoint(endpoint: _OwnEndpoint) -> WebhookEndpoint:
 
 @router.patch("/webhook_endpoints/{endpoint_id}")
 async def update_webhook_endpoint(
-    body: WebhookEndpointUpdate, endpoint: _OwnEndpoint, sender: _Sender
+    body: WebhookEndpointUpdate, endpoint: _OwnEndpoint, caller: CurrentCaller, sender: _Sender
 ) -> WebhookEndpoint:
-    """Change, disable or enable an endpoint. Pending retries go to the new URL."""
+    """Change, disable, enable or confirm an endpoint. Pending retries go to the new URL."""
     changes = body.model_dump(exclude_none=True, exclude={"enabled"})
+    names = [*changes]
     if body.url is not None:
-        await _check_url(sender, body.url)
+        await _check_url(sender, body.url, endpoint.user)
     if body.enabled is not None:
         changes["disabled_reason"] = "" if body.enabled else "requested"
-    return WebhookEndpoint.model_validate(await _update(sender, endpoint, **changes))
+        names.append("enable" if body.enabled else "disable")
+    return WebhookEndpoint.model_validate(await _update(sender, caller, endpoint.id, " ".join(names), **changes))
 
 
 @router.delete("/webhook_endpoints/{endpoint_id}", status_code=204)
-async def delete_webhook_endpoint(endpoint: _OwnEndpoint, sender: _Sender) -> None:
+async def delete_webhook_endpoint(endpoint: _OwnEndpoint, caller: CurrentCaller, sender: _Sender) -> None:
     """Delete an endpoint with its pending deliveries and its attempts."""
+    await _authorize(caller, endpoint, "delete", confirm=False)
     async with sender.changing(endpoint.id):
         await sender.store.delete_endpoint(endpoint.id)
 
 
 @router.post("/webhook_endpoints/{endpoint_id}/rotate_secret")
-async def rotate_webhook_secret(endpoint: _OwnEndpoint, sender: _Sender) -> WebhookEndpointWithSecret:
+async def rotate_webhook_secret(
+    endpoint: _OwnEndpoint, caller: CurrentCaller, sender: _Sender
+) -> WebhookEndpointWithSecret:
     """Replace the secret. For 24 hours, requests are signed with the previous one as well."""
     previous = {"previous_secret": endpoint.secret, "previous_secret_expires_at": time.time() + _ROTATION_S}
-    rotated = await _update(sender, endpoint, secret=new_secret(), **previous)
+    rotated = await _update(sender, caller, endpoint.id, "rotate_secret", secret=new_secret(), **previous)
     return WebhookEndpointWithSecret.model_validate(rotated)
 
 
@@ -221,7 +231,7 @@ async def replay_webhooks(
 ) -> WebhookEndpoint:
     """Move the endpoint's position in your feed: every event after the cursor is sent, even if it was before."""
     cursor = await _check_cursor(caller, body.cursor)
-    return WebhookEndpoint.model_validate(await _update(sender, endpoint, cursor=cursor))
+    return WebhookEndpoint.model_validate(await _update(sender, caller, endpoint.id, "replay", cursor=cursor))
 
 
 @router.post("/webhook_endpoints/{endpoint_id}/deliveries/{event_id}/retry", status_code=202, responses=CONFLICT)
@@ -259,17 +269,38 @@ def _found(endpoint: Endpoint | None) -> Endpoint:
 
 def _require_enabled(endpoint: Endpoint) -> None:
     if endpoint.disabled_reason:
-        raise Problem(409, "endpoint_disabled", "this endpoint is disabled; set enabled to true first")
+        detail = f"this endpoint is disabled ({endpoint.disabled_reason}); check its URL, and set enabled to true"
+        raise Problem(409, "endpoint_disabled", detail)
 
 
-async def _update(sender: Sender, endpoint: Endpoint, **changes: Any) -> Endpoint:
-    async with sender.changing(endpoint.id):
-        return _found(await sender.store.update_endpoint(endpoint.id, **changes))
+async def _update(sender: Sender, caller: Caller, endpoint_id: str, change: str, **changes: Any) -> Endpoint:
+    async with sender.changing(endpoint_id):
+        # Read again, or the client of a concurrent change would be dropped from the grant.
+        changed = replace(_found(await sender.store.endpoint(endpoint_id)), **changes)
+        grant = await _authorize(caller, changed, change, confirm=changes.get("disabled_reason") == "")
+        return _found(await sender.store.update_endpoint(endpoint_id, grant=grant, **changes))
 
 
-async def _check_url(sender: Sender, url: str) -> None:
+async def _authorize(caller: Caller, endpoint: Endpoint, change: str, *, confirm: bool) -> bytes:
+    """Have the gateway record a change, whose result is ``endpoint``. Return the grant to store with it."""
+    url = httpx.URL(endpoint.url)
+    request = webhook_pb2.AuthorizeEndpointChangeRequest(
+        endpoint_id=endpoint.id,
+        change=change,
+        origin=f"{url.scheme}://{url.netloc.decode()}",
+        grant=grant_of(endpoint),
+        confirm=confirm,
+    )
+    with caller.connect() as gateway:
+        response = await gateway.webhooks.AuthorizeEndpointChange(
+            request, metadata=caller.metadata, timeout=CALL_TIMEOUT_S
+        )
+    return response.grant.SerializeToString()
+
+
+async def _check_url(sender: Sender, url: str, user: str) -> None:
     try:
-        await sender.client.check(url)
+        await sender.client.check(url, user)
     except ForbiddenUrl as error:
         raise invalid_request(("url", str(error))) from None
 

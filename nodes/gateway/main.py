@@ -27,6 +27,7 @@ from interbank.v1 import (
     payment_pb2_grpc,
     registry_pb2_grpc,
     settlement_pb2_grpc,
+    webhook_pb2_grpc,
 )
 from nodes.audit.service import GatewayAuditService
 from nodes.common.failpoints import failpoint
@@ -48,6 +49,7 @@ from nodes.gateway.api.payments import PaymentService
 from nodes.gateway.api.registry import RegistryService
 from nodes.gateway.api.settlement import SettlementService
 from nodes.gateway.api.transactions import Transactions
+from nodes.gateway.api.webhooks import WebhookService
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.auth.users import load_users, load_users_incrementally
@@ -86,6 +88,7 @@ _TAKEOVER_CONNECT_S = 0.5
 _SERVICES = (
     payment_pb2_grpc.add_PaymentServiceServicer_to_server,
     account_pb2_grpc.add_AccountServiceServicer_to_server,
+    webhook_pb2_grpc.add_WebhookServiceServicer_to_server,
     feed_pb2_grpc.add_FeedServiceServicer_to_server,
     file_pb2_grpc.add_FileServiceServicer_to_server,
     registry_pb2_grpc.add_RegistryServiceServicer_to_server,
@@ -186,6 +189,7 @@ class Gateway(Node[GatewayStore]):
         self._directory = Directory(self._users, dict(options.bic))
         self._issuer = TokenIssuer(load_token_keys(options.token_key), tls.identity.cluster)
         self._sessions: SessionManager | None = None
+        self._webhooks: WebhookService | None = None
         log = open_event_log(options.log, "gateway")
         self._tracer = _create_tracer(tls.identity.cluster, log)
         self._transaction_log = TransactionLog(options.transactions)
@@ -235,13 +239,7 @@ class Gateway(Node[GatewayStore]):
             observe=self._tracer.observe if self._tracer else None,
             report=partial(log_contradiction, log),
         )
-        stored = await store.sessions(), await store.password_overrides()
-        self._sessions = sessions = SessionManager(
-            self._users,
-            self._issuer,
-            lambda changes: engine.query(lambda state: state.store.commit_sessions(changes)),
-            stored,
-        )
+        sessions = await self._load_access(store, engine)
         banks = BankRegistry(engine, self._server, log, self._issuer.public_keys, term)
         transactions = Transactions(engine, audit, self._issuer)
         payments = PaymentService(sessions, engine, audit, transactions)
@@ -252,6 +250,7 @@ class Gateway(Node[GatewayStore]):
         servicers = (
             payments,
             AccountService(engine, transactions),
+            self._webhooks,
             feed,
             FileService(engine, audit, self._directory, self._options.currency, self._options.time_zone),
             RegistryService(engine, audit, banks),
@@ -292,9 +291,23 @@ class Gateway(Node[GatewayStore]):
             await running
             failpoint("gateway.stop.database-closed")
 
+    async def _load_access(self, store: GatewayStore, engine: PaymentEngine) -> SessionManager:
+        """Load the sessions and the grants of webhooks, both of which follow the users file from now on."""
+        versions = await store.credential_versions()
+        stored = await store.sessions(), await store.password_overrides()
+        self._sessions = sessions = SessionManager(
+            self._users,
+            self._issuer,
+            lambda changes: engine.query(lambda state: state.store.commit_sessions(changes)),
+            stored,
+        )
+        self._webhooks = WebhookService(sessions, engine, self._audit, lambda: self._server.tls.revoked, versions)
+        return sessions
+
     def _end_term(self) -> None:
         assert self._sessions is not None
         self._sessions.close()
+        self._webhooks = None
         self._limits.apply_to(None)
         self._sessions, self._server.on_renewal = None, lambda _old, _new: None
 
@@ -326,6 +339,8 @@ class Gateway(Node[GatewayStore]):
         self._directory.use_users(users)
         if self._sessions is not None:
             self._sessions.use_users(users)
+        if self._webhooks is not None:
+            self._webhooks.note_changes()
         self._log.info("users_reloaded", file=str(self._options.users))
 
     def _reload_token_keys(self) -> None:

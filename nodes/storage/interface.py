@@ -91,6 +91,15 @@ class Session(Record, frozen=True):
     expires_at: float
 
 
+class CredentialVersion(Record, frozen=True):
+    """The last known digest of a user's role and password hash, and how often it has changed."""
+
+    user: str
+    digest: str
+    """Empty unless the user is an enabled customer."""
+    version: int
+
+
 class SessionChanges(Record, frozen=True):
     """Changes to sessions and passwords, to be committed in one database transaction."""
 
@@ -207,6 +216,10 @@ class GatewayStore(Store):
         """End and create sessions, and change passwords."""
 
     @abstractmethod
+    async def save_credential_version(self, version: CredentialVersion) -> None:
+        """Insert or replace the version of a user."""
+
+    @abstractmethod
     async def save_bank(self, name: str, address: str) -> None:
         """Store a bank's address."""
 
@@ -293,6 +306,10 @@ class GatewayStore(Store):
     @abstractmethod
     async def sessions(self) -> list[Session]:
         """Return all sessions, oldest first."""
+
+    @abstractmethod
+    async def credential_versions(self) -> list[CredentialVersion]:
+        """Return the versions of all users who have one."""
 
     @abstractmethod
     async def password_overrides(self) -> dict[str, PasswordOverride]:

@@ -41,6 +41,8 @@ class Endpoint(Record, frozen=True):
     previous_secret_expires_at: float = 0.0
     disabled_reason: str = ""
     """Empty while it is enabled."""
+    grant: bytes | None = None
+    """A serialized ``interbank.v1.Grant``. An endpoint from release 1.0.0 has none until it is first checked."""
 
     def __repr__(self) -> str:
         return f"Endpoint({self.id!r})"  # without the secrets
@@ -114,13 +116,21 @@ class WebhookStore:
         rows = await self._run(("SELECT * FROM endpoint WHERE id = $1", (endpoint_id,)))
         return _to_endpoint(rows[0]) if rows else None
 
-    async def update_endpoint(self, endpoint_id: str, **changes: Any) -> Endpoint | None:
-        """Set only the given fields of `Endpoint`. Return the result, or None if there is no such endpoint."""
+    async def update_endpoint(
+        self, endpoint_id: str, *, if_grant_of: Endpoint | None = None, **changes: Any
+    ) -> Endpoint | None:
+        """Set only the given fields of `Endpoint`. Return the result, or None if there is no such endpoint.
+
+        With ``if_grant_of``, an endpoint whose grant has changed since that was read counts as absent.
+        """
         assert changes.keys() <= set(Endpoint.__struct_fields__)
         columns = _to_columns({"id": endpoint_id, **changes})
         assignments = ", ".join(f'"{name}" = ${number}' for number, name in enumerate(columns, 1))
-        sql = f"UPDATE endpoint SET {assignments} WHERE id = $1 RETURNING *"
-        rows = await self._run((sql, tuple(columns.values())))
+        where, parameters = "id = $1", tuple(columns.values())
+        if if_grant_of:
+            parameters += (if_grant_of.grant,)
+            where += f' AND "grant" IS NOT DISTINCT FROM ${len(parameters)}'
+        rows = await self._run((f"UPDATE endpoint SET {assignments} WHERE {where} RETURNING *", parameters))
         return _to_endpoint(rows[0]) if rows else None
 
     async def delete_endpoint(self, endpoint_id: str) -> None:

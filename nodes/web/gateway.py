@@ -17,6 +17,7 @@ from interbank.v1 import (
     payment_pb2,
     payment_pb2_grpc,
     settlement_pb2_grpc,
+    webhook_pb2_grpc,
 )
 
 _CALLS_PER_CHANNEL = 64
@@ -33,6 +34,7 @@ class Stubs:
         self.operator = operator_pb2_grpc.OperatorServiceStub(channel)
         self.settlement = settlement_pb2_grpc.SettlementServiceStub(channel)
         self.files = file_pb2_grpc.FileServiceStub(channel)
+        self.webhooks = webhook_pb2_grpc.WebhookServiceStub(channel)
         # A stream of one request. With the stub's method, a write to a rejected stream would hide the rejection.
         self.pay_batch = channel.unary_stream(
             "/interbank.v1.PaymentService/PayMany",

@@ -8,7 +8,7 @@ from interbank import IdempotencyConflict
 from interbank.outbox import Outbox, OutboxState
 from tests.compatibility import RECORDINGS
 from tests.compatibility.recording import PAYMENT_FILE, connect, pay, read, restore
-from tests.e2e.test_webhooks import Customer
+from tests.e2e.test_webhooks import ENDPOINTS, Customer
 from tests.support.running_cluster import RunningCluster
 
 pytestmark = pytest.mark.cluster
@@ -49,4 +49,10 @@ def test_an_upgraded_cluster_has_its_history_pays_nothing_twice_and_passes_the_a
 
             assert pay(alice, "new").headers.get("Idempotent-Replayed") != "true"
             bob.post(capture, headers={"Idempotency-Key": "capture"}).raise_for_status()
+
+            endpoint = f"{ENDPOINTS}/{bob.call('GET', ENDPOINTS)['data'][0]['id']}"
+            bob.call("PATCH", endpoint, url="http://127.0.0.1:1", enabled=True)
+            assert bob.call("GET", endpoint)["enabled"]
+            assert bob.log_in(new_password="battery staple 2")
+            assert bob.call("GET", endpoint)["disabled_reason"] == "suspended"
         assert cluster.run("audit").stdout.endswith("all records agree\n")

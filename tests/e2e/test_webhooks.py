@@ -1,5 +1,6 @@
 """Webhooks from a real cluster, verified by the library of the specification."""
 
+import json
 import os
 import signal
 import socket
@@ -17,6 +18,7 @@ import pytest
 from standardwebhooks import Webhook
 
 import interbank
+from orchestrator.config.paths import ClusterFolder
 from tests.support import webhooks
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
@@ -27,16 +29,16 @@ ENDPOINTS = "/v1/webhook_endpoints"
 
 
 class Customer(httpx.Client):
-    def __init__(self, cluster, user):
+    def __init__(self, cluster, user, client="shell"):
         certs = cluster.folder / "certs"
         tls = ssl.create_default_context(cafile=certs / "ca/ca.crt")
-        tls.load_cert_chain(certs / "client/shell.crt", certs / "client/shell.key")
+        tls.load_cert_chain(certs / f"client/{client}.crt", certs / f"client/{client}.key")
         super().__init__(base_url=cluster.api_url, verify=tls, timeout=60, trust_env=False)
         self.user = user
 
-    def log_in(self):
+    def log_in(self, **more):
         with suppress(httpx.TransportError):
-            response = self.post("/v1/sessions", json={"user": self.user, "password": f"{self.user}123"})
+            response = self.post("/v1/sessions", json={"user": self.user, "password": f"{self.user}123", **more})
             self.headers["authorization"] = f"Bearer {response.json().get('token')}"
             return response.is_success
 
@@ -57,6 +59,8 @@ class Customer(httpx.Client):
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     with RunningCluster(tmp_path_factory.mktemp("cluster"), is_web=True) as cluster:
+        with (cluster.folder / "cluster.yaml").open("a") as config:
+            config.write("clients: [stolen]\n")
         cluster.run("up")
         yield cluster
 
@@ -227,6 +231,88 @@ def test_a_cursor_that_the_gateway_has_lost_restarts_from_the_beginning(cluster,
         store.execute("UPDATE endpoint SET cursor = ?", ["A" * 32])  # as after a restore of the gateway alone
     bob.call("PATCH", endpoint["path"], enabled=True)
     await_payments(endpoint, receiver.file, [earlier, pay()])
+
+
+def audited(cluster, endpoint, action):
+    lines = map(json.loads, ClusterFolder(cluster.folder).audit_log("gateway").read_text().split("\n")[:-1])
+    return [
+        each
+        for each in lines
+        if (each.get("endpoint"), each["action"]) == (endpoint["id"], f"{action}-webhook-endpoint")
+    ]
+
+
+def test_the_audit_log_has_each_change_with_its_user_and_no_secret(cluster, bob, receiver):
+    endpoint = bob.register(f"{receiver.url}/hunter2")
+    bob.call("PATCH", endpoint["path"], url="http://127.0.0.2?hunter2", enabled=False)
+    bob.call("POST", f"{endpoint['path']}/rotate_secret")
+    bob.call("POST", f"{endpoint['path']}/replay", cursor="")
+    bob.delete(endpoint["path"])
+    assert [(each["user"], each["change"], each["origin"]) for each in audited(cluster, endpoint, "change")] == [
+        ("bob", "create", receiver.url),
+        *(("bob", change, "http://127.0.0.2") for change in ("url disable", "rotate_secret", "replay", "delete")),
+    ]
+
+
+def test_a_revocation_suspends_what_that_client_registered_or_changed(cluster, bob, pay, receiver):
+    untouched, diverted = bob.register(receiver.url), bob.register(receiver.url)
+    with Customer(cluster, "bob", "stolen") as thief:
+        thief.log_in()
+        planted = thief.register(f"{receiver.url}/thief")
+        thief.call("PATCH", diverted["path"], url=f"{receiver.url}/thief")
+        cluster.run("certs", "revoke", "stolen")
+        wait_until(lambda: thief.get("/v1/balances").status_code == 403, "the gateway knows")
+    missed = pay()
+    wait_until(lambda: all(audited(cluster, each, "suspend") for each in (planted, diverted)), "the suspensions")
+    assert [each["disabled_reason"] for each in bob.call("GET", ENDPOINTS)["data"]] == [
+        "suspended",
+        "suspended",
+        None,
+    ]
+    for action in "test", f"deliveries/{bob.attempts(untouched, 1)[0]['event_id']}/retry":
+        assert bob.post(f"{planted['path']}/{action}").status_code == 409
+    assert not bob.call("POST", f"{planted['path']}/replay", cursor="")["enabled"]
+    bob.call("PATCH", diverted["path"], url=receiver.url, enabled=True)
+    assert bob.attempts(diverted, 1)[0]["payment_id"] == missed
+    assert {each["path"] for each in receiver.requests()} == {"/"}
+
+
+@pytest.mark.parametrize(("by", "is_of_1_0_0"), [("user", False), ("operator", True)])
+def test_a_new_password_stops_a_queued_retry_until_the_user_confirms(cluster, receiver, by, is_of_1_0_0):
+    user, old, new, changed = f"changed-by-{by}", "correct horse 1", "battery staple 2", threading.Event()
+    cluster.run("user", "add", user, stdin=old)
+    receiver.respond = lambda _: (changed.wait(60), (503, {"Retry-After": "1"}))[1]
+    with Customer(cluster, user) as customer:
+        customer.log_in(password=old)
+        endpoint = customer.register(receiver.url)
+        if is_of_1_0_0:
+            with closing(sqlite3.connect(cluster.folder / "state/api.db", isolation_level=None)) as store:
+                store.execute('UPDATE endpoint SET "grant" = NULL WHERE id = ?', [endpoint["id"]])
+        customer.call("POST", f"{endpoint['path']}/test")
+        wait_until(receiver.requests, "the first attempt")
+        if by == "user":
+            customer.log_in(password=old, new_password=new)
+        else:
+            cluster.run("user", "passwd", user, stdin=new)
+        changed.set()
+        wait_until(lambda: audited(cluster, endpoint, "suspend"), "the suspension")
+        assert customer.log_in(password=new)
+        assert (customer.call("GET", endpoint["path"])["disabled_reason"], len(receiver.requests())) == (
+            "suspended",
+            1,
+        )
+        receiver.respond = lambda _: (204, {})
+        customer.call("PATCH", endpoint["path"], enabled=True)
+        assert customer.attempts(endpoint, 2)[1]["error"] is None
+
+
+def test_disabling_a_user_suspends_an_endpoint_although_the_api_never_saw_it(cluster, bob, receiver):
+    endpoint = bob.register(receiver.url)
+    cluster.run("user", "disable", "bob")
+    cluster.run("user", "enable", "bob")
+    kill(cluster, "api")
+    wait_until(bob.log_in, "the API is back")
+    assert bob.call("GET", endpoint["path"])["disabled_reason"] == "suspended"
 
 
 def test_no_event_is_lost_when_the_receiver_the_sender_and_the_gateway_are_killed(cluster, bob, pay, tmp_path):

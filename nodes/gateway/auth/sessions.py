@@ -42,7 +42,7 @@ from nodes.security.passwords import (
     verify_password,
 )
 from nodes.security.tokens import LIFETIME_S_MAX, TokenError, TokenIssuer
-from nodes.security.users import User
+from nodes.security.users import Role, User
 from nodes.storage.interface import Session, SessionChanges
 
 _Result = TypeVar("_Result")
@@ -187,6 +187,11 @@ class SessionManager:
             for session in reversed(self._sessions_of(user))
             if session.expires_at > now and session.token_id in self._deadlines
         ]
+
+    def customer_digest(self, name: str) -> str:
+        """Return a value that changes with a user's password; empty unless the user is an enabled customer."""
+        user = self._users.get(name)
+        return _credential_digest(user) if user and user.role is Role.CUSTOMER else ""
 
     def use_users(self, users: Users) -> None:
         """Replace the users, and end the sessions of those who were removed, disabled or changed."""

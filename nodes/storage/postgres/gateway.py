@@ -14,11 +14,20 @@ from nodes.core.settlement import Window
 from nodes.core.totals import Totals
 from nodes.storage import gateway_rows
 from nodes.storage.columns import OverrideRow
-from nodes.storage.interface import Counters, DecisionFilter, GatewayChanges, GatewayStore, Session, SessionChanges
+from nodes.storage.interface import (
+    Counters,
+    CredentialVersion,
+    DecisionFilter,
+    GatewayChanges,
+    GatewayStore,
+    Session,
+    SessionChanges,
+)
 from nodes.storage.postgres.connection import Connection
 from nodes.storage.postgres.store import PostgresStore
 from nodes.storage.postgres.tables import (
     CONTRADICTION,
+    CREDENTIAL_VERSION,
     DECISION,
     OPEN_AUTHORIZATION,
     PASSWORD_OVERRIDE,
@@ -151,6 +160,10 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
             ),
         )
 
+    async def save_credential_version(self, version: CredentialVersion) -> None:
+        replace = 'ON CONFLICT ("user") DO UPDATE SET digest = excluded.digest, version = excluded.version'
+        await self._write(CREDENTIAL_VERSION.insert([version], replace))
+
     async def save_bank(self, name: str, address: str) -> None:
         failpoint("gateway.register.before-write")
         await self._write((_SAVE_BANK, [name, address]))
@@ -222,6 +235,9 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
 
     async def sessions(self) -> list[Session]:
         return await SESSION.select(self._connection, "ORDER BY created_at")
+
+    async def credential_versions(self) -> list[CredentialVersion]:
+        return await CREDENTIAL_VERSION.select(self._connection, "")
 
     async def password_overrides(self) -> dict[str, PasswordOverride]:
         return {row.user: row.override for row in await PASSWORD_OVERRIDE.select(self._connection, "")}

@@ -17,7 +17,7 @@ from nodes.core.models import Contradiction, Decision, Kind, PaymentKey
 from nodes.core.records import Recovery, RegisteredFile
 from nodes.storage.columns import CheckpointRow, Columns, OverrideRow, Stored
 from nodes.storage.gateway_rows import AuthorizationRow, WindowRow
-from nodes.storage.interface import Session
+from nodes.storage.interface import CredentialVersion, Session
 from nodes.storage.postgres.connection import Connection
 
 Write = tuple[str, Sequence[Any]]
@@ -121,6 +121,7 @@ RECOVERY = Table("recovery", Recovery)
 OPEN_AUTHORIZATION = Table("open_authorization", AuthorizationRow)
 SETTLEMENT_WINDOW = Table("settlement_window", WindowRow)
 REGISTERED_FILE = Table("registered_file", RegisteredFile)
+CREDENTIAL_VERSION = Table("credential_version", CredentialVersion)
 SESSION = Table("session", Session)
 PASSWORD_OVERRIDE = Table("password_override", OverrideRow)
 

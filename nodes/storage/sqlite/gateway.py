@@ -18,13 +18,22 @@ from nodes.core.settlement import Window
 from nodes.core.totals import Totals
 from nodes.storage import gateway_rows
 from nodes.storage.columns import OverrideRow
-from nodes.storage.interface import Counters, DecisionFilter, GatewayChanges, GatewayStore, Session, SessionChanges
+from nodes.storage.interface import (
+    Counters,
+    CredentialVersion,
+    DecisionFilter,
+    GatewayChanges,
+    GatewayStore,
+    Session,
+    SessionChanges,
+)
 from nodes.storage.sqlite.database import closing_if_unusable, open_database
 from nodes.storage.sqlite.history_index import HistoryIndex
 from nodes.storage.sqlite.integrity import check_counters, quick_check
 from nodes.storage.sqlite.store import SqliteStore
 from nodes.storage.sqlite.tables import (
     CONTRADICTION,
+    CREDENTIAL_VERSION,
     DECISION,
     FOLLOWS,
     OPEN_AUTHORIZATION,
@@ -152,6 +161,11 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
                 if override is not None:
                     PASSWORD_OVERRIDE.insert(connection, [OverrideRow(user, override)])
 
+    async def save_credential_version(self, version: CredentialVersion) -> None:
+        replace = 'ON CONFLICT ("user") DO UPDATE SET digest = excluded.digest, version = excluded.version'
+        with self._connection as connection:
+            CREDENTIAL_VERSION.insert(connection, [version], replace)
+
     async def save_bank(self, name: str, address: str) -> None:
         failpoint("gateway.register.before-write")
         self._execute(
@@ -233,6 +247,9 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
 
     async def sessions(self) -> list[Session]:
         return SESSION.select(self._connection, "ORDER BY created_at")
+
+    async def credential_versions(self) -> list[CredentialVersion]:
+        return CREDENTIAL_VERSION.select(self._connection, "")
 
     async def password_overrides(self) -> dict[str, PasswordOverride]:
         return {row.user: row.override for row in PASSWORD_OVERRIDE.select(self._connection, "")}

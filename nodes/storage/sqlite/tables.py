@@ -15,7 +15,7 @@ from nodes.core.models import Contradiction, Decision, Kind, PaymentKey
 from nodes.core.records import Recovery, RegisteredFile
 from nodes.storage.columns import CheckpointRow, Columns, OverrideRow, Row, Stored
 from nodes.storage.gateway_rows import AuthorizationRow, WindowRow
-from nodes.storage.interface import Session
+from nodes.storage.interface import CredentialVersion, Session
 
 FOLLOWS = "reference_id = ? AND reference_payer = ? AND outcome = 2"
 
@@ -98,6 +98,7 @@ RECOVERY = Table("recovery", Recovery)
 OPEN_AUTHORIZATION = Table("open_authorization", AuthorizationRow)
 SETTLEMENT_WINDOW = Table("settlement_window", WindowRow)
 REGISTERED_FILE = Table("registered_file", RegisteredFile)
+CREDENTIAL_VERSION = Table("credential_version", CredentialVersion)
 SESSION = Table("session", Session)
 PASSWORD_OVERRIDE = Table("password_override", OverrideRow)
 

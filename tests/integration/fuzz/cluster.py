@@ -35,6 +35,7 @@ from interbank.v1 import (
     payment_pb2_grpc,
     registry_pb2_grpc,
     settlement_pb2_grpc,
+    webhook_pb2_grpc,
 )
 from nodes.audit.service import BankAuditService, GatewayAuditService
 from nodes.bank.authorization import TokenVerifier
@@ -53,6 +54,7 @@ from nodes.gateway.api.payments import PaymentService
 from nodes.gateway.api.registry import RegistryService
 from nodes.gateway.api.settlement import SettlementService
 from nodes.gateway.api.transactions import Transactions
+from nodes.gateway.api.webhooks import WebhookService
 from nodes.gateway.auth import sessions
 from nodes.gateway.auth.login_limiter import LoginLimiter
 from nodes.gateway.auth.sessions import SessionManager
@@ -106,6 +108,7 @@ SERVICES = {
         "interbank.v1.AccountService",
         "interbank.v1.FeedService",
         "interbank.v1.FileService",
+        "interbank.v1.WebhookService",
         "interbank.v1.RegistryService",
         "interbank.v1.OperatorService",
         "interbank.v1.SettlementService",
@@ -469,6 +472,8 @@ class FuzzCluster:
         feed_pb2_grpc.add_FeedServiceServicer_to_server(
             FeedService(manager, self.gateway, payments, UTC, directory), services
         )
+        webhooks = WebhookService(self.sessions, self.gateway, audit_log, dict, [])
+        webhook_pb2_grpc.add_WebhookServiceServicer_to_server(webhooks, services)
         registry = RegistryService(self.gateway, audit_log, SimpleNamespace(dial=lambda *_: None))
         registry_pb2_grpc.add_RegistryServiceServicer_to_server(registry, services)
         operator = OperatorService(self.gateway, audit_log)

@@ -34,6 +34,7 @@ from interbank.v1 import (
     payment_pb2,
     registry_pb2,
     settlement_pb2,
+    webhook_pb2,
 )
 from nodes.common.errors import ConfigError
 from nodes.core.models import DecisionMessage, Kind, Prepare, Reason, Vote, VoteKind
@@ -382,6 +383,12 @@ def all_targets() -> list[Target]:
         RpcTarget("FeedService/ListEvents", SHELL, lambda _: feed_pb2.ListEventsRequest(user="alice")),
         RpcTarget("FeedService/WatchEvents", SHELL, lambda _: feed_pb2.WatchEventsRequest(after="start")),
         RpcTarget("FeedService/WatchUserEvents", API, lambda _: feed_pb2.WatchUserEventsRequest(user="alice")),
+        RpcTarget(
+            "WebhookService/AuthorizeEndpointChange",
+            SHELL,
+            lambda _: webhook_pb2.AuthorizeEndpointChangeRequest(confirm=True),
+        ),
+        RpcTarget("WebhookService/CheckEndpoint", API, lambda _: webhook_pb2.CheckEndpointRequest(user="alice")),
         RpcTarget("FeedService/GetStatements", SHELL, lambda _: _STATEMENTS),
         RpcTarget("FileService/ResolveAccounts", SHELL, lambda _: _RESOLVE),
         RpcTarget("FileService/RegisterFile", SHELL, lambda _: _REGISTER_FILE),

@@ -4,10 +4,12 @@ import asyncio
 import socket
 import ssl
 import subprocess
+import threading
 from contextlib import asynccontextmanager, closing, suppress
 
 import pytest
 
+from nodes.api import webhook_client
 from nodes.api.webhook_client import ForbiddenUrl, Reply, WebhookClient
 from tests.support.tools import require_programs
 from tests.support.webhooks import receiving
@@ -155,3 +157,24 @@ async def test_neither_a_redirect_nor_a_proxy_in_the_environment_is_followed(rec
 async def test_an_endless_response_is_cut_off(start, repeated, timeout_s, reply):
     async with endless(start, repeated) as url:
         assert await WebhookClient(LOOPBACK, timeout_s).post(url, {}, b"{}") == reply
+
+
+async def test_one_users_abandoned_lookups_leave_threads_for_others(monkeypatch):
+    answered, real = threading.Event(), socket.getaddrinfo
+
+    def getaddrinfo(host, *args):
+        if host == b"slow.test":
+            answered.wait()
+        return real("127.0.0.1", *args)
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    monkeypatch.setattr(webhook_client, "REQUESTS_MAX", 3)
+    monkeypatch.setattr(webhook_client, "REQUESTS_PER_USER", 2)
+    client = WebhookClient([], timeout_s=0.02)
+    try:
+        for _ in range(4):
+            assert (await client.post("https://slow.test", {}, b"", "mallory")).error == "timed out"
+        with pytest.raises(ForbiddenUrl):
+            await client.check("https://shop.test", "bob")
+    finally:
+        answered.set()

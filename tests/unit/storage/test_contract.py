@@ -31,6 +31,7 @@ from nodes.storage import database_at
 from nodes.storage.copy import copy_bank, copy_gateway
 from nodes.storage.interface import (
     Counters,
+    CredentialVersion,
     DatabaseError,
     DatabaseInUse,
     DecisionFilter,
@@ -413,6 +414,12 @@ async def test_a_removed_bank_is_forgotten_unless_it_took_part_in_a_payment(gate
     assert gateway.database.unknown_banks_with_payments(["HDFC"]) == ["ICICI"]
     assert await (await gateway.restart()).forget_banks(["AXIS"]) == ["SBI"]
     assert list(await (await gateway.restart()).banks()) == ["AXIS", "HDFC", "ICICI"]
+
+
+async def test_a_users_credential_version_is_replaced(gateway):
+    for version in CredentialVersion("alice", "d", 0), CredentialVersion("alice", "", 2**31):
+        await gateway.store.save_credential_version(version)
+    assert await (await gateway.restart()).credential_versions() == [version]
 
 
 async def test_sessions_and_passwords_are_created_changed_and_removed(gateway):

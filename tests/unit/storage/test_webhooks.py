@@ -39,6 +39,13 @@ async def store(location):
         yield store
 
 
+async def test_a_suspension_does_not_overwrite_a_later_confirmation(store):
+    await store.add_endpoint(read := Endpoint("we_confirmed", "bob", "", "", "", 0))
+    confirmed = await store.update_endpoint(read.id, if_grant_of=read, grant=b"new")
+    assert await store.update_endpoint(read.id, if_grant_of=read, disabled_reason="suspended") is None
+    assert await store.update_endpoint(read.id, if_grant_of=confirmed) == confirmed is not None
+
+
 async def test_an_update_changes_only_the_given_fields_of_one_endpoint(store):
     changes = {"event_types": (), "disabled_reason": "gone", "previous_secret_expires_at": 1798347895.123456}
     assert await store.update_endpoint(SHOP.id, **changes) == replace(SHOP, **changes)
