@@ -57,8 +57,7 @@ def main(**values: Any) -> None:
 def create_app(gateway: Gateway) -> FastAPI:
     """Return the application."""
     app = FastAPI(
-        docs_url=None,
-        redoc_url=None,
+        openapi_url=None,
         redirect_slashes=False,
         generate_unique_id_function=lambda route: route.name,
         telemetry={"tracing": False, "metrics": False, "logs": False},

@@ -6,14 +6,14 @@ from importlib.resources import files
 from typing import Any
 
 import jinja2
-from fastapi import FastAPI, Response
+from fastapi import FastAPI, Request, Response
 from fastapi.openapi.utils import get_openapi
-from fastapi.responses import HTMLResponse, RedirectResponse
+from fastapi.responses import HTMLResponse, JSONResponse, RedirectResponse
 from markupsafe import Markup
 from pydantic.json_schema import models_json_schema
 
 from interbank import __version__
-from nodes.api.schemas import Declined, Payment, PaymentFile, ProblemDocument
+from nodes.api.schemas import Declined, FileProblem, Payment, PaymentFile, ProblemDocument, WebhookTestEvent
 from nodes.web.problems import MEDIA_TYPE
 
 KEY_HEADER = "Idempotency-Key"
@@ -83,15 +83,48 @@ PAYMENT_FILE: dict[str, Any] = {
     "response_model": PaymentFile,
     "responses": {
         200: {"description": "Every payment is paid, or a dry run found no mistake.", "content": _FILE},
-        400: _problem("The file is refused whole. `mistakes` has the `line`, `reason` and `message` of each."),
-        409: _problem("Some payments were declined, and all others are paid. `file` is the PaymentFile."),
-        422: _problem("The name belongs to a file with other content, or a recent file has the same payments."),
+        400: _problem(
+            "The file is refused whole. `mistakes` has the `line`, `reason` and `message` of each.", "FileProblem"
+        ),
+        409: _problem(
+            "Some payments were declined, and all others are paid. `file` is the PaymentFile.", "FileProblem"
+        ),
+        422: _problem(
+            "The name belongs to a file with other content, or a recent file has the same payments.", "FileProblem"
+        ),
+        503: _problem("Some payments may have no outcome. Send the same file again.", "FileProblem"),
     },
     "openapi_extra": {
         "parameters": [_KEY | {"required": False, "description": "The name of a CSV, which requires it."}],
         "requestBody": {"required": True, "content": _FILE},
     },
 }
+_WEBHOOK_HEADERS = {
+    "webhook-id": "The event's id, the same in every attempt.",
+    "webhook-timestamp": "The time of this attempt, in seconds since 1970.",
+    "webhook-signature": "As Standard Webhooks specifies. After a rotation there are two, separated by a space.",
+}
+
+
+def _webhook(name: str, summary: str, schema: str) -> dict[str, Any]:
+    content = {"application/json": {"schema": {"$ref": f"#/components/schemas/{schema}"}}}
+    operation = {
+        "operationId": f"receive_{name}",
+        "summary": summary,
+        "tags": ["Webhooks"],
+        "security": [],
+        "parameters": [
+            {"name": header, "in": "header", "required": True, "description": text, "schema": {"type": "string"}}
+            for header, text in _WEBHOOK_HEADERS.items()
+        ],
+        "requestBody": {"required": True, "content": content},
+        "responses": {
+            "2XX": {"description": "The receiver has stored the event."},
+            "410": {"description": "Disables the endpoint."},
+            "default": {"description": "The event is sent again.", "headers": _RETRY_AFTER},
+        },
+    }
+    return {name: {"post": operation}}
 
 
 def add_documentation(app: FastAPI) -> None:
@@ -103,6 +136,12 @@ def add_documentation(app: FastAPI) -> None:
     folder = files(__package__)
     page = environment.from_string((folder / "reference.html").read_text("utf-8")).render(document, errors=_ERRORS)
     style = (folder / "reference.css").read_bytes()
+
+    def serve_document(request: Request) -> Response:
+        # Only the request tells under which name and port a container is reached.
+        return JSONResponse(document | {"servers": [{"url": str(request.base_url).removesuffix("/")}]})
+
+    app.add_route("/openapi.json", serve_document)
     app.add_route("/", lambda _: RedirectResponse("/docs"))
     app.add_route("/docs", lambda _: HTMLResponse(page))
     app.add_route("/docs.css", lambda _: Response(style, media_type="text/css"))
@@ -110,10 +149,19 @@ def add_documentation(app: FastAPI) -> None:
 
 def _describe(app: FastAPI) -> dict[str, Any]:
     document = get_openapi(title="Payments API", version=__version__, description=_DESCRIPTION, routes=app.routes)
-    models = [(ProblemDocument, "serialization"), (Declined, "serialization")]
-    _, problems = models_json_schema(models, ref_template="#/components/schemas/{model}")  # type: ignore[arg-type]
-    schemas = problems["$defs"] | document["components"]["schemas"]
+    models = [(each, "serialization") for each in (ProblemDocument, Declined, FileProblem, WebhookTestEvent)]
+    _, others = models_json_schema(models, ref_template="#/components/schemas/{model}")  # type: ignore[arg-type]
+    schemas = others["$defs"] | document["components"]["schemas"]
     del schemas["HTTPValidationError"], schemas["ValidationError"]
+    for member in (each for schema in schemas.values() for each in schema.get("properties", {}).values()):
+        # Generators take a member with a default for one that is always present, also in a request.
+        if default := member.pop("default", None):
+            member["description"] = f"{member.get('description', '')} By default, `{default}`.".lstrip()
+    document["servers"] = [{"url": "https://localhost:5443"}]
+    document["webhooks"] = {
+        **_webhook("event", "Receive the decision on a transaction", "Event"),
+        **_webhook("test_event", "Receive a test", "WebhookTestEvent"),
+    }
     document["components"] = {"schemas": dict(sorted(schemas.items())), "securitySchemes": _SECURITY_SCHEMES}
     document["paths"] = dict(sorted(document["paths"].items(), key=lambda path: "/sessions" not in path[0]))
     for operation in (each for path in document["paths"].values() for each in path.values()):

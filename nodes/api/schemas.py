@@ -155,6 +155,15 @@ class Event(Resource):
         return cls(id=event.event_id, type=event.type, timestamp=timestamp, cursor=event.cursor, data=data)
 
 
+class WebhookTestEvent(Resource):
+    """The payload of a test webhook. `data` has only `endpoint_id`."""
+
+    id: str
+    type: Literal["webhook.test"]
+    timestamp: datetime
+    data: dict[str, str]
+
+
 def event_to_json(event: feed_pb2.Event) -> dict[str, Any]:
     """Return an event as JSON: ``id``, ``type``, ``timestamp``, ``cursor``, and the payment in ``data``."""
     return Event.from_proto(event).model_dump(mode="json")
@@ -224,6 +233,23 @@ class PaymentFile(Resource):
     ignored: list[str]
     """The elements of a pain.001 whose content is neither used nor passed on to the payees."""
     outcomes: list[FileOutcome]
+
+
+class FileMistake(Resource):
+    """Why a file is refused. `reason` is a code of ISO 20022."""
+
+    line: int
+    reason: str
+    message: str
+
+
+class FileProblem(ProblemDocument):
+    """An error of a payment file."""
+
+    mistakes: list[FileMistake] = Field(default_factory=list)
+    """If the file is refused for its content."""
+    file: PaymentFile | None = None
+    """If some payments were declined, or have no outcome."""
 
 
 # -- sessions, balances and statements ------------------------------------------
@@ -315,7 +341,6 @@ class EventList(Page[Event]):
 
 # -- requests -------------------------------------------------------------------
 
-# An optional member with a pattern gets its default from a factory, which keeps the default out of the schema.
 Amount = Annotated[
     str, Field(pattern="^[1-9][0-9]{0,14}$", description="In minor units: `25000` is ₹250.00.", examples=["25000"])
 ]
@@ -367,8 +392,8 @@ class VoidRequest(StrictModel):
 class CaptureRequest(VoidRequest):
     """Without `amount_minor`, all that was authorized. `currency`, if given, must be that of the original."""
 
-    amount_minor: Amount = Field(default_factory=str)
-    currency: Currency = Field(default_factory=str)
+    amount_minor: Amount = ""
+    currency: Currency = ""
 
 
 class RefundRequest(CaptureRequest):

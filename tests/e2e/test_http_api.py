@@ -601,6 +601,7 @@ def test_no_error_and_no_log_repeats_a_password_or_a_token(cluster, alice):
 def test_the_documents_describe_every_operation_with_its_real_errors(alice):
     document, page = alice.get("/openapi.json").json(), alice.get("/", follow_redirects=True).text
     assert document["openapi"].startswith("3.1")
+    assert document["servers"] == [{"url": str(alice.base_url)}]
     for operation in (each for path in document["paths"].values() for each in path.values()):
         assert f'<section id="{operation["operationId"]}">' in page
         errors = [each for status, each in operation["responses"].items() if status >= "400"]
