@@ -40,6 +40,9 @@ Statement = tuple[str, tuple[Any, ...]]
 class DatabaseError(ConfigError):
     """A database cannot be used. The message gives the database, the cause and the remedy."""
 
+    is_refusal = False
+    """Whether a running server refused a statement, which a new connection is unlikely to change."""
+
 
 class DatabaseInUse(DatabaseError, TransientError):
     """Another process has the database open, possibly only briefly."""

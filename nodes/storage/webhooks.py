@@ -6,10 +6,11 @@ process would send each event again. Times are in seconds since 1970. Text must 
 
 # ruff: noqa: S608 - only names of columns and placeholders are interpolated
 
+import asyncio
 import secrets
 import time
 from collections.abc import Iterable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Any
 
 from msgspec import field
@@ -19,9 +20,10 @@ from nodes.common.location import Location
 from nodes.core.models import Record
 from nodes.storage import database_at
 from nodes.storage.columns import Row
-from nodes.storage.interface import Database, Statement
+from nodes.storage.interface import Database, DatabaseError, Statement
 
 _BATCH_ROWS = 1000
+_PROBE_INTERVAL_S = 1.0
 
 
 class Endpoint(Record, frozen=True):
@@ -90,7 +92,27 @@ class WebhookStore:
 
     def __init__(self, location: Location | Database) -> None:
         self._executor = (location if isinstance(location, Database) else database_at(location)).open_api()
-        self._run = self._executor.run
+        self.error = ""
+        """The latest error of the database. `monitor` clears it."""
+        self._failures = 0
+
+    async def monitor(self) -> None:
+        """Keep `error` up to date until cancelled, even while the store is idle."""
+        while True:
+            failures = self._failures
+            await asyncio.sleep(_PROBE_INTERVAL_S)
+            with suppress(DatabaseError):
+                await self.endpoint("")
+            if self._failures == failures:
+                self.error = ""
+
+    async def _run(self, *statements: Statement) -> list[Row]:
+        try:
+            return await self._executor.run(*statements)
+        except DatabaseError as error:
+            self.error = str(error)
+            self._failures += 1
+            raise
 
     async def connect(self) -> None:
         """Connect now, and create or migrate the tables."""

@@ -159,16 +159,18 @@ def _check_cluster(config: ClusterConfig) -> Iterator[CheckResult]:
 
 def _check_nodes(nodes: Nodes) -> Iterator[CheckResult]:
     if exit_code(nodes):
+        causes = [f"{node['name']}: {node['reason']}" for node in nodes if node["reason"]]
         yield CheckResult("nodes", "fail", summarize(nodes), "`cluster status` has the details")
+        yield from (CheckResult("nodes", "fail", cause) for cause in causes)
     else:
         yield CheckResult("nodes", "ok", summarize(nodes))
     yield from (CheckResult("nodes", "fail", warning) for warning in list_warnings(nodes))
 
 
 def _check_servers(config: ClusterConfig) -> Iterator[CheckResult]:
-    """Connect to the PostgreSQL database of each local node, as the node does."""
-    for node, database in preflight.local_databases(config).items():
-        if not config.nodes[node].database:
+    """Connect to the PostgreSQL database of each local node and of the API, as they do."""
+    for node, database in preflight.local_databases(config, with_api=True).items():
+        if not config.stores[node].database:
             continue
         try:
             warnings = database.check(node)

@@ -91,12 +91,12 @@ def _local_stores(config: ClusterConfig) -> list[str]:
     return [*_local_nodes(config), *([API] if config.api else [])]
 
 
-def local_databases(config: ClusterConfig) -> dict[str, Database]:
+def local_databases(config: ClusterConfig, *, with_api: bool = False) -> dict[str, Database]:
     """Return the databases of the local nodes, except those that the supervised server has yet to get."""
     return {
         node: database_at(config.database(node))
-        for node in _local_nodes(config)
-        if config.nodes[node].database != SUPERVISED or config.folder.postgres_password(node).exists()
+        for node in (_local_stores if with_api else _local_nodes)(config)
+        if config.stores[node].database != SUPERVISED or config.folder.postgres_password(node).exists()
     }
 
 
@@ -161,6 +161,15 @@ def require_usable_databases(config: ClusterConfig) -> None:
             if isinstance(error, SchemaVersionError) or config.nodes[node].database:
                 raise error
         require_no_removed_banks(config)
+
+
+def check_api_database(config: ClusterConfig) -> Iterator[str]:
+    """Yield the error of the API's database, if that is on an outside server. It does not prevent a start."""
+    if config.api and config.api.database not in ("", SUPERVISED):
+        try:
+            database_at(config.database(API)).check(API)
+        except DatabaseError as error:
+            yield f"{API}: {error}. Webhooks wait for that database, but payments do not depend on it."
 
 
 def restrict_access(config: ClusterConfig) -> Iterator[str]:

@@ -4,6 +4,7 @@ import os
 import pwd
 import shutil
 import signal
+import socket
 import subprocess
 import time
 from collections.abc import Iterator
@@ -23,7 +24,8 @@ from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.postmaster import find_programs, read_state
 from orchestrator.supervisor.process import module_command
 from tests.support.credentials import Authority
-from tests.support.tools import skip_for_lack_of
+from tests.support.timing import wait_until
+from tests.support.tools import require_programs, skip_for_lack_of
 
 CLUSTER_ID = "test-cluster"
 PASSWORD = "correct-horse-battery"
@@ -109,6 +111,28 @@ class Postgres:
         finally:
             for process in stopped:
                 process.resume()
+
+    @contextmanager
+    def pooled(self, location: PostgresLocation, *settings: str) -> Iterator[PostgresLocation]:
+        """Run PgBouncer with these lines of configuration, and yield the database's location behind it."""
+        require_programs("pgbouncer")
+        port, file, name = reserve_port(), self.data.with_name("pgbouncer.ini"), str(location).rpartition("/")[2]
+        file.write_text(
+            f"[databases]\n{name} = host=127.0.0.1 port={self.port} user=node password={PASSWORD}\n"
+            f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n"
+            "auth_type = any\nserver_tls_sslmode = require\n" + "\n".join(settings)
+        )
+
+        def is_listening() -> bool:
+            with socket.socket() as probe:
+                return probe.connect_ex(("127.0.0.1", port)) == 0
+
+        with subprocess.Popen(["pgbouncer", *([] if os.geteuid() else ["--user=nobody"]), file]) as process:
+            try:
+                wait_until(is_listening, "PgBouncer listens")
+                yield PostgresLocation(f"postgresql://node@127.0.0.1:{port}/{name}?sslmode=disable", CLUSTER_ID)
+            finally:
+                process.kill()
 
     def url(self, database: str, user: str = "node") -> str:
         return f"postgresql://{user}@localhost:{self.port}/{database}?sslrootcert={self.ca}"

@@ -48,6 +48,8 @@ _REMEDIES = {
 """By a pattern in the message, because libpq has no codes for errors in connecting. Any other may go away."""
 _PERMANENT_CLASSES = "22", "23", "3F", "42"
 """Of SQLSTATE: bad data, a violated constraint, a missing schema, a missing table or privilege."""
+_DISCONNECTION_CLASSES = "08", "57P"
+"""Of SQLSTATE: a failed connection, and a server that shuts down or ends the session."""
 _BYTES_PER_S = 2_000_000
 """A statement's deadline grows with its parameters, so that a bulk load is not taken for a hung server."""
 
@@ -87,6 +89,19 @@ class Connection:
         cls, location: PostgresLocation, schema: str, name: str, timeout_s: float, **server: Any
     ) -> Self:
         """Connect to the primary, or to `server`. ``name`` shows in pg_stat_activity. Raises `DatabaseError`."""
+        connection = await cls._connect(location, name, timeout_s, server)
+        try:
+            await connection._require_own_session(name)
+        except BaseException:
+            await connection.close()
+            raise
+        await connection.execute(_SESSION.format(schema=schema), prepare=False)
+        return connection
+
+    @classmethod
+    async def _connect(
+        cls, location: PostgresLocation, name: str, timeout_s: float, server: dict[str, Any]
+    ) -> Self:
         try:
             given: dict[str, Any] = conninfo_to_dict(location.url)
             parameters = {**_DEFAULTS, **given, **server, "application_name": name, "client_encoding": "UTF8"}
@@ -97,9 +112,29 @@ class Connection:
             if remedy or isinstance(error, psycopg.ProgrammingError):
                 raise DatabaseError(f"cannot use {location}: {cause}; {remedy or 'correct the URL'}") from None
             raise DatabaseUnavailable(f"{location} is unavailable: {cause}") from None
-        connection = cls(driver, location, timeout_s)
-        await connection.execute(_SESSION.format(schema=schema), prepare=False)
-        return connection
+        return cls(driver, location, timeout_s)
+
+    async def _require_own_session(self, name: str) -> None:
+        """Refuse a pooler that shares the server's sessions among clients, before anything is set in one.
+
+        Any pooler announces a process id of its own making. Only in session mode do two connections each keep
+        a different process of the server.
+        """
+        if await self._backend_pid() == self._driver.info.backend_pid:
+            return
+        other = await self._connect(self.location, name, self.timeout_s, self.server)
+        try:
+            seen = {(each, await each._backend_pid()) for each in (self, self, other) * 3}
+        finally:
+            await other.close()
+        if not len(seen) == len({pid for _, pid in seen}) == 2:
+            raise DatabaseError(
+                f"{self.location} is a connection pooler, such as PgBouncer, in transaction or statement mode:"
+                " connect to PostgreSQL directly, or set pool_mode = session"
+            )
+
+    async def _backend_pid(self) -> int:
+        return int((await self.execute("SELECT pg_backend_pid()", prepare=False))[0][0])
 
     async def execute(self, statement: str, *parameters: Any, prepare: bool = True) -> list[Row]:
         """Return the rows of a statement with the placeholders $1, $2 and so on. Raises `DatabaseError`.
@@ -145,7 +180,9 @@ class Connection:
         """Return the exception that reports why the connection has ended."""
         kind = DatabaseError if self.sqlstate.startswith(_PERMANENT_CLASSES) else DatabaseUnavailable
         remedy = "; make the user the owner of the database" if self.sqlstate == "42501" else ""
-        return (self.error_type or kind)(f"{self.location}: {self.failure}{remedy}")
+        error = (self.error_type or kind)(f"{self.location}: {self.failure}{remedy}")
+        error.is_refusal = bool(self.sqlstate) and not self.sqlstate.startswith(_DISCONNECTION_CLASSES)
+        return error
 
     async def close(self) -> None:
         """Close it, without waiting for the server."""

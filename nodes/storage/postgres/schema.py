@@ -3,6 +3,7 @@
 To change a schema, add the next numbered file to migrations/gateway or migrations/bank. Never edit a released one.
 """
 
+import re
 from pathlib import Path
 
 from psycopg.sql import Literal
@@ -31,12 +32,34 @@ _PIN = "SELECT pg_is_in_recovery(), set_config('synchronous_commit', $1, false)"
 _CHECK = """
 SELECT has_database_privilege(current_database(), 'CREATE'), current_setting('synchronous_standby_names')
 """
+_TABLES = """
+WITH own AS (
+    SELECT oid, relowner, relreplident,
+        EXISTS (SELECT FROM pg_index WHERE indrelid = pg_class.oid AND indisprimary) AS has_key,
+        NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = pg_class.oid AND tgname = 'written_once') AS is_mutable
+    FROM pg_class
+    WHERE relnamespace = to_regnamespace(current_setting('search_path')) AND relname = ANY($1::name[])
+)
+"""
+_WITHOUT_IDENTITY = f"""{_TABLES}
+SELECT oid::regclass::text FROM own WHERE relreplident = 'd' AND NOT has_key AND pg_has_role(relowner, 'USAGE')
+"""
+# A table without a primary key has a single row, which is only updated.
+_MISSING_PRIVILEGE = f"""{_TABLES}
+SELECT privilege || ' on the table ' || oid::regclass
+FROM own, LATERAL (
+    VALUES ('SELECT', true), ('INSERT', has_key), ('UPDATE', is_mutable), ('DELETE', has_key AND is_mutable)
+) AS needs (privilege, is_needed)
+WHERE is_needed AND NOT has_table_privilege(oid, privilege) ORDER BY 1
+"""
+_MISSING_TABLE = "SELECT name FROM unnest($1::text[]) AS name WHERE to_regclass(name) IS NULL"
 _MIGRATE = """
 DO $migrate$ BEGIN
     PERFORM pg_advisory_xact_lock(hashtext('{schema}'));
     IF NOT EXISTS (SELECT FROM pg_tables WHERE schemaname = '{schema}' AND tablename = 'node') THEN
         CREATE SCHEMA IF NOT EXISTS {schema};
         {common}
+        ALTER TABLE node REPLICA IDENTITY FULL;
         INSERT INTO node VALUES ({owner}, 0);
     END IF;
     UPDATE node SET schema_version = {new} WHERE (cluster_id, name, schema_version) = ({owner}, {old});
@@ -50,12 +73,15 @@ END $migrate$
 
 async def check_server(connection: Connection) -> None:
     """Raise `DatabaseError` if the server could lose an acknowledged commit, or is too old."""
-    location, names = connection.location, [*_REQUIRED, "server_version_num", "synchronous_standby_names"]
+    location = connection.location
+    names = [*_REQUIRED, "server_version_num", "synchronous_standby_names", "transaction_read_only"]
     settings = dict[str, str](await connection.execute(_SETTINGS, names))
     if (version := int(settings["server_version_num"]) // 10_000) < _VERSION_MIN:
         raise DatabaseError(f"{location} is PostgreSQL {version}: use version {_VERSION_MIN} or newer")
     if await connection.value(_PIN, settings["synchronous_commit"]):
         raise DatabaseUnavailable(f"{location} is a standby, or in recovery: the URL must include the primary")
+    if settings["transaction_read_only"] == "on":
+        raise DatabaseUnavailable(f"{location} is read-only: turn default_transaction_read_only off")
     for name, allowed in _REQUIRED.items():
         if settings[name] not in allowed:
             raise DatabaseError(f"{location} has {name} = {settings[name]}, which can lose data: use {allowed[0]}")
@@ -66,8 +92,10 @@ async def check_server(connection: Connection) -> None:
 async def check(connection: Connection, node: str) -> list[str]:
     """Raise `DatabaseError` where `prepare` would, and return warnings. This writes nothing."""
     await check_server(connection)
-    location, (owner, _) = connection.location, await read_owner(connection, node)
+    location, (owner, version) = connection.location, await read_owner(connection, node)
     _require_owner(connection, owner, node)
+    if owner:
+        await _require_tables(connection, _table_names(node, version))
     [(may_create, standbys)] = await connection.execute(_CHECK)
     if not owner and not may_create:
         raise DatabaseError(f"{location} does not let its user create a schema: make the user its owner")
@@ -83,7 +111,10 @@ def _require_owner(connection: Connection, owner: str, node: str) -> None:
 
 async def exists(connection: Connection) -> bool:
     """Return whether the connection's schema has a node's tables."""
-    return bool(await connection.value("SELECT to_regclass('node') IS NOT NULL"))
+    # By its qualified name: the search path skips a schema that the user may not use, which would look empty.
+    return bool(
+        await connection.value("SELECT to_regclass(current_setting('search_path') || '.node') IS NOT NULL")
+    )
 
 
 async def read_owner(connection: Connection, node: str | None = None) -> tuple[str, int]:
@@ -118,6 +149,7 @@ async def prepare(connection: Connection, schema: str, node: str) -> None:
     while (found := await read_owner(connection, node)) != (node, len(known)):
         owner, version = found
         _require_owner(connection, owner, node)
+        await _set_replica_identities(connection, _table_names(node, version))
         statement = _MIGRATE.format(
             schema=schema,
             owner=", ".join(Literal(each).as_string() for each in (connection.location.cluster_id, node)),
@@ -129,6 +161,35 @@ async def prepare(connection: Connection, schema: str, node: str) -> None:
         connection.timeout_s = LONG_TIMEOUT_S if version else 4 * timeout_s
         await connection.execute(statement, prepare=False)
         connection.timeout_s = timeout_s
+    tables = _table_names(node, len(known))
+    await _require_tables(connection, tables)
+    await _set_replica_identities(connection, tables)
+
+
+async def _require_tables(connection: Connection, tables: list[str]) -> None:
+    """Raise `DatabaseError` now for what would otherwise fail each payment of a node that seems ready."""
+    location = connection.location
+    if table := await connection.value(_MISSING_TABLE, tables):
+        raise DatabaseError(f"{location} lacks the table {table}: restore the newest intact copy")
+    if privilege := await connection.value(_MISSING_PRIVILEGE, tables):
+        raise DatabaseError(f"{location}: permission denied for {privilege}; grant it to the user in the URL")
+
+
+async def _set_replica_identities(connection: Connection, tables: list[str]) -> None:
+    """Let tables without a primary key be updated while they are in a publication for logical replication.
+
+    This cannot be a migration, because a migration itself begins by updating such a table.
+    """
+    for (table,) in await connection.execute(_WITHOUT_IDENTITY, tables):
+        # One lock at a time, and only briefly, because another replica may be leading.
+        alter = f"SET LOCAL lock_timeout = '400ms'; ALTER TABLE {table} REPLICA IDENTITY FULL"
+        await connection.execute(f"DO $$ BEGIN {alter}; END $$", prepare=False)
+
+
+def _table_names(node: str, version: int) -> list[str]:
+    """Return the tables that the first ``version`` migrations create. No migration drops or renames one."""
+    files = _MIGRATIONS / "common.sql", *migrations(node)[:version]
+    return re.findall(r"(?m)^CREATE TABLE (\w+)", "\n".join(file.read_text(encoding="utf-8") for file in files))
 
 
 def migrations(node: str) -> list[Path]:

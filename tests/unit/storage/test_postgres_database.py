@@ -2,17 +2,20 @@
 
 import asyncio
 import shutil
+from contextlib import aclosing
 from dataclasses import replace
 from itertools import count
 
 import psycopg
 import pytest
 
+from nodes.common.tasks import cancel_all
 from nodes.core.ledger import Account
 from nodes.core.models import Kind
 from nodes.core.records import GATEWAY
 from nodes.storage import database_at
 from nodes.storage.interface import (
+    API,
     DatabaseError,
     DatabaseUnavailable,
     GatewayChanges,
@@ -20,6 +23,7 @@ from nodes.storage.interface import (
     TamperDetected,
 )
 from nodes.storage.postgres import bank, reader, schema
+from nodes.storage.webhooks import WebhookStore
 from tests.support.credentials import Authority
 from tests.support.postgres import PASSWORD
 from tests.support.stored_records import (
@@ -144,6 +148,89 @@ async def test_another_clusters_or_a_newer_database_is_left_alone(postgres, gate
         with pytest.raises(kind, match=message):
             command()
     assert postgres.sql("SELECT * FROM node, lease", location) == before
+
+
+@pytest.mark.parametrize(
+    ("statement", "cause"),
+    [
+        ("REVOKE INSERT ON decision FROM node", "INSERT on the table decision"),
+        ("REVOKE UPDATE ON lease FROM node", "UPDATE on the table lease"),
+        ("REVOKE DELETE ON session FROM node", "DELETE on the table session"),
+        ("REVOKE SELECT ON bank FROM node", "SELECT on the table bank"),
+        ("REVOKE USAGE ON SCHEMA interbank FROM node", "permission denied for schema"),
+        ("DROP TABLE session", "lacks the table session"),
+    ],
+)
+async def test_a_missing_privilege_or_table_is_named_by_the_node_and_the_check(
+    postgres, gateway, statement, cause
+):
+    postgres.sql(statement, gateway.location)
+    assert cause in await refusal(gateway.location)
+    with pytest.raises(DatabaseError, match=cause):
+        gateway.check(GATEWAY)
+
+
+def test_a_table_that_is_written_once_needs_no_privilege_to_change_it(postgres, gateway):
+    postgres.sql("REVOKE UPDATE, DELETE, TRUNCATE ON decision FROM node", gateway.location)
+    gateway.check(GATEWAY)
+
+
+@pytest.mark.parametrize("target", ["read-write", "any"])
+def test_a_read_only_database_fails_the_check(location, target):
+    url = f"{location.url}&target_session_attrs={target}&options=-cdefault_transaction_read_only%3Don"
+    with pytest.raises(DatabaseUnavailable, match="read-only"):
+        database_at(replace(location, url=url)).check(GATEWAY)
+
+
+@pytest.mark.parametrize("mode", ["transaction", "statement"])
+@pytest.mark.parametrize("round_robin", [0, 1])
+async def test_a_pooler_that_shares_sessions_is_named(postgres, location, mode, round_robin):
+    with postgres.pooled(location, f"pool_mode = {mode}", f"server_round_robin = {round_robin}") as pooled:
+        for message in await asyncio.gather(*(refusal(pooled) for _ in range(3))):
+            assert "PgBouncer, in transaction or statement mode" in message
+        with pytest.raises(DatabaseError, match="PgBouncer"):
+            database_at(pooled).check(GATEWAY)
+    assert postgres.sql(SCHEMAS, location) == []
+
+
+async def test_a_pooler_in_session_mode_works(postgres, location):
+    with postgres.pooled(location, "pool_mode = session") as pooled:
+        async with await database_at(pooled).open_bank("HDFC") as store:
+            await open_accounts(store, alice=1000)
+
+
+async def test_an_idle_store_of_webhooks_reports_an_error_while_it_lasts(postgres, location):
+    async with aclosing(WebhookStore(location)) as store:
+        await store.connect()
+        monitor = asyncio.create_task(store.monitor())
+        postgres.sql("REVOKE ALL ON endpoint FROM node", location)
+        await until(lambda: "permission denied" in store.error)
+        postgres.sql("GRANT ALL ON endpoint TO node", location)
+        await until(lambda: not store.error)
+        await cancel_all(monitor)
+
+
+# -- logical replication --------------------------------------------------------
+
+
+@pytest.mark.parametrize("node", [GATEWAY, "HDFC", API])
+@pytest.mark.parametrize("version", [0, 1, None], ids=["empty", "older", "current"])
+async def test_every_table_can_be_changed_while_it_is_published(postgres, location, node, version):
+    tables = "SELECT tablename FROM pg_tables WHERE schemaname = 'interbank'"
+    if files := schema.migrations(node)[:version]:  # as 1.0.0 created it
+        script = "".join(file.read_text() for file in (schema._MIGRATIONS / "common.sql", *files))
+        owner = f"INSERT INTO node VALUES ('{location.cluster_id}', '{node}', {len(files)})"
+        postgres.sql(f"SET ROLE node; CREATE SCHEMA interbank; {script}; {owner}", location)
+    postgres.sql("CREATE PUBLICATION everything FOR ALL TABLES", location)
+    try:
+        database_at(location).check(node)
+        await (await database_at(location).follow(node)).close()
+        names = [name for (name,) in postgres.sql(tables, location)]
+        assert sorted(names) == sorted(schema._table_names(node, len(schema.migrations(node))))
+        deletes = "".join(f"DELETE FROM {name};" for name in names)
+        postgres.sql(f"SET session_replication_role = replica; {deletes}", location)
+    finally:
+        postgres.sql("DROP PUBLICATION everything", location)
 
 
 # -- tampering ------------------------------------------------------------------
