@@ -19,6 +19,7 @@ from nodes.api.openapi import add_documentation
 from nodes.api.webhook_client import WebhookClient
 from nodes.api.webhook_sender import Sender
 from nodes.common.process import DatabaseOptions, database_options, exit_with_parent, run_node
+from nodes.common.tasks import first_to_end
 from nodes.storage.webhooks import WebhookStore
 from nodes.web.gateway import Gateway
 from nodes.web.problems import EXPECTED_ERRORS, to_problem
@@ -102,4 +103,5 @@ async def _serve(options: ApiOptions, stop: asyncio.Event) -> None:
     ):
         app = create_app(gateway)
         app.state.sender = sender
-        await server.serve(app, stop)
+        server.list_warnings = lambda: [f"webhooks are delayed: {store.error}"] if store.error else []
+        await first_to_end(server.serve(app, stop), store.monitor())

@@ -38,6 +38,8 @@ _TAKEOVER_S = 2.0
 """How long calls wait for a new leader, beyond the duration of the lease."""
 _DRAIN_NOTICE_S = 0.5
 _SHUTDOWN_GRACE_S = 2.5
+_REFUSAL_SHOWN_S = 60.0
+"""A database that refuses only some writes lets the next term begin, which then seems well until it makes one."""
 
 
 class Term:
@@ -73,6 +75,7 @@ class Node(ABC, Generic[NodeStore]):
         self._router: Router | None = None
         self._replica = pb.ReplicaStatus()
         self._database_error = ""
+        self._refusal, self._refusal_until_s = "", 0.0
         self._has_connected = False
         role = server.tls.identity.kind.name.lower()
         self._status = NodeService(
@@ -103,6 +106,9 @@ class Node(ABC, Generic[NodeStore]):
         """Fill in the status."""
         if self._router is not None:
             status.replica.CopyFrom(self._replica)
+        refusal = self._refusal if time.monotonic() < self._refusal_until_s else ""
+        if refusal:
+            status.warnings.append(f"its database refused a statement within the last minute: {refusal}")
         if self._term is not None and self._term.describe is not None:
             status.warnings.extend(self._term.watch.errors)
             self._term.describe(status)
@@ -111,7 +117,7 @@ class Node(ABC, Generic[NodeStore]):
             status.warnings.extend(filter(None, [self._database_error]))
         else:
             waiting = "taking over" if self._term else "waiting for a leader"
-            status.not_ready_reason = self._database_error or waiting
+            status.not_ready_reason = self._database_error or refusal or waiting
 
     # -- life cycle -------------------------------------------------------------
 
@@ -122,6 +128,7 @@ class Node(ABC, Generic[NodeStore]):
             if self._monitoring:
                 await stack.enter_async_context(serve_monitoring(self._monitoring, self._status.status))
             stack.push_async_callback(cancel_all, spawn_or_die(self._server.watch.run()))
+            stack.push_async_callback(cancel_all, spawn_or_die(self._server.track_validity()))
             if database.is_shared:
                 await self._replicate(database, stop)
             else:
@@ -183,6 +190,8 @@ class Node(ABC, Generic[NodeStore]):
                     self._replica.is_leader, self._replica.leader_address = False, ""
                     if not stop.is_set():  # or the term has closed its store itself
                         self._log.warning("lease_lost", details=str(error))
+                    if error.is_refusal:
+                        self._refusal, self._refusal_until_s = str(error), time.monotonic() + _REFUSAL_SHOWN_S
             if not self._replica.is_leader:
                 await self._stop_server()
         finally:
@@ -201,21 +210,27 @@ class Node(ABC, Generic[NodeStore]):
                     raise
                 if str(error) != self._database_error:
                     self._log.warning("database_unavailable", details=str(error))
-                self._database_error = str(error)
+                self._database_error, self._refusal = str(error), ""
             self._server.set_ready(self._link.is_connected)
             await asyncio.sleep(_RECONNECT_INTERVAL_S)
 
     async def _compete(self, follower: Follower) -> NodeStore:
         assert self._router is not None
         timer = LeaseTimer(int(self._lease_duration_s * 1000))
+        previous, has_tried = None, False
         while True:
             lease = await follower.read_lease()
-            if timer.may_take(lease, time.monotonic_ns() // 1_000_000):
+            # That the lease can be read does not end an error. Some replica must be able to write it.
+            if previous not in (None, lease) or self._link.is_connected:
+                self._database_error = ""
+            elif has_tried:
+                self._database_error = f"{self._location}: another session keeps the lease locked; see pg_locks"
+            previous = lease
+            if has_tried := timer.may_take(lease, time.monotonic_ns() // 1_000_000):
                 store = await follower.take_lease(lease, self._address)
                 if store is not None:
                     self._database_error = ""
                     return cast(NodeStore, store)
-            self._database_error = ""
             leader = lease.address if lease.holder and lease.address != self._address else ""
             self._replica.leader_address = leader
             await self._link.connect(leader, lease.holder)

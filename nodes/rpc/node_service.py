@@ -4,21 +4,26 @@ import os
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
+from heapq import nsmallest
+from operator import itemgetter
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from interbank import __version__
+from interbank.names import PeerKind
 from interbank.tls import Tls
 from interbank.v1 import operator_pb2 as pb
 from interbank.v1 import operator_pb2_grpc
 from nodes.common.file_watch import FileWatch
 from nodes.rpc.context import Context
 from nodes.rpc.server import NodeServer
+from nodes.security.tls import diagnose_certificate
 from nodes.telemetry.log_file import log_errors
 
 _REJECTIONS_MAX = 100
-_CA_EXPIRY_WARNING = timedelta(weeks=4)
-"""The CA is not renewed automatically, because banks and clients on other hosts must be given the new one."""
+_CALLERS_MAX = 100
+_EXPIRY_WARNING = timedelta(days=30)
+"""For the CA and for clients. No renewal here is enough for them: other hosts must be given the new files."""
 
 
 class NodeService(operator_pb2_grpc.NodeServiceServicer):
@@ -52,15 +57,32 @@ class NodeService(operator_pb2_grpc.NodeServiceServicer):
         tls = self._server.tls
         status = process_status(self._constant.name, tls, self._server.watch)
         status.MergeFrom(self._constant)
-        if self._constant.role == "gateway" and tls.ca_not_after < datetime.now(UTC) + _CA_EXPIRY_WARNING:
-            status.warnings.append(
-                f"the authority expires at {tls.ca_not_after:%Y-%m-%d}, and all certificates with it:"
-                " `cluster certs rotate --ca`"
-            )
         for (identity, limit), count in self._server.rejections.most_common(_REJECTIONS_MAX):
             status.rejections.add(identity=identity, limit=limit, count=count)
         self._describe(status)
+        if self._constant.role == "gateway":
+            self._describe_expiries(status)
+        if problem := diagnose_certificate(tls):
+            status.is_ready, status.not_ready_reason = False, problem
         return status
+
+    def _describe_expiries(self, status: pb.GetStatusResponse) -> None:
+        now, ca_not_after = datetime.now(UTC), self._server.tls.ca_not_after
+        if now < ca_not_after < now + _EXPIRY_WARNING:
+            status.warnings.append(
+                f"the authority expires at {ca_not_after:%Y-%m-%d}, and all certificates with it:"
+                " `cluster certs rotate --ca`"
+            )
+        for identity, until_s in nsmallest(
+            _CALLERS_MAX, self._server.caller_expiries().items(), key=itemgetter(1)
+        ):
+            status.certificate.caller_expiries[identity.path] = int(until_s)
+            not_after = datetime.fromtimestamp(until_s, UTC)
+            if identity.kind is PeerKind.CLIENT and not_after < now + _EXPIRY_WARNING:
+                status.warnings.append(
+                    f"{identity.path} last called with a certificate that expires at {not_after:%Y-%m-%d}:"
+                    " run `cluster certs renew`, and give it the new files"
+                )
 
 
 def process_status(name: str, tls: Tls, watch: FileWatch) -> pb.GetStatusResponse:
@@ -68,18 +90,10 @@ def process_status(name: str, tls: Tls, watch: FileWatch) -> pb.GetStatusRespons
     status = pb.GetStatusResponse(version=__version__, warnings=[*watch.errors, *log_errors()])
     status.certificate.serial = tls.serial
     status.certificate.not_after.FromDatetime(tls.not_after)
+    status.certificate.authority_not_after.FromDatetime(tls.ca_not_after)
     status.certificate.authorities.extend(tls.authorities)
     status.certificate.revoked.update({identity.uri: since for identity, since in tls.revoked.items()})
-    if problem := _certificate_problem(tls):
-        status.warnings.append(f"its certificate {problem}: `cluster certs rotate {name}`")
+    if problem := diagnose_certificate(tls):
+        target = "--ca" if tls.ca_not_after < datetime.now(UTC) else name
+        status.warnings.append(f"{problem}: `cluster certs rotate {target}`")
     return status
-
-
-def _certificate_problem(tls: Tls) -> str:
-    """Return why peers reject this node's certificate, or an empty string. Open connections still work."""
-    if tls.is_revoked:
-        return "was revoked"
-    now = datetime.now(UTC)
-    if tls.not_before > now:
-        return f"is not valid before {tls.not_before:%Y-%m-%d %H:%M} UTC"
-    return f"expired at {tls.not_after:%Y-%m-%d %H:%M} UTC" if tls.not_after < now else ""

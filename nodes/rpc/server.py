@@ -4,6 +4,7 @@ A new certificate, CA or revocation list on disk takes effect without a restart.
 calls are denied once the client's certificate is revoked or has expired.
 """
 
+import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -19,7 +20,7 @@ from interbank.names import Identity
 from interbank.tls import Tls, reload_revocations
 from nodes.common.errors import ConfigError, TransientError
 from nodes.common.failpoints import failpoint
-from nodes.common.file_watch import FileWatch
+from nodes.common.file_watch import POLL_INTERVAL_S, FileWatch
 from nodes.rpc.context import Context
 from nodes.rpc.health_service import HealthService
 from nodes.rpc.interceptors.authentication import Authenticate, AuthenticationInterceptor
@@ -30,7 +31,7 @@ from nodes.rpc.interceptors.limits import Limits, LimitsInterceptor
 from nodes.rpc.interceptors.logging import LoggingInterceptor
 from nodes.rpc.reflection_service import reflection_service
 from nodes.rpc.transport import require_free_address, server_options
-from nodes.security.tls import ServerCertificate, reload_server_tls
+from nodes.security.tls import ServerCertificate, diagnose_certificate, reload_server_tls
 from nodes.telemetry.audit_log import Denial
 from nodes.telemetry.logs import EventLog
 
@@ -86,6 +87,7 @@ class NodeServer:
         self._interceptors: list[Interceptor] = []
         self._unary_handlers: dict[str, Any] = {}
         self._server: grpc.aio.Server | None = None
+        self._is_ready = False
         self._health = HealthService()
         self.add(health_pb2_grpc.add_HealthServicer_to_server, self._health)
 
@@ -154,8 +156,19 @@ class NodeServer:
         self._authentication.fencing_token = fencing_token
 
     def set_ready(self, is_ready: bool) -> None:
-        """Answer health checks with SERVING or NOT_SERVING."""
-        self._health.set_ready(is_ready)
+        """Answer health checks with SERVING or NOT_SERVING. The former also needs a valid certificate."""
+        self._is_ready = is_ready
+        self._health.set_ready(is_ready and not diagnose_certificate(self.tls))
+
+    async def track_validity(self) -> None:
+        """Update the answer to health checks as the certificate expires or is replaced, until cancelled."""
+        while True:
+            await asyncio.sleep(POLL_INTERVAL_S)
+            self.set_ready(self._is_ready)
+
+    def caller_expiries(self) -> dict[Identity, float]:
+        """Return the Unix time at which the certificate of each recent caller expires, except for nodes."""
+        return self._authentication.caller_expiries() if self._authentication else {}
 
     @property
     def rejections(self) -> Counter[tuple[str, str]]:

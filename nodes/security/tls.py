@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from functools import lru_cache
 from urllib.parse import quote, unquote_to_bytes
 
@@ -53,6 +54,18 @@ def load_server_tls(files: TlsFiles, *, kind: PeerKind, name: str | None = None)
 def reload_server_tls(tls: Tls) -> Tls:
     """Load the files of ``tls`` again; raises like `load_server_tls`."""
     return load_server_tls(tls.files, kind=tls.identity.kind, name=tls.identity.name or None)
+
+
+def diagnose_certificate(tls: Tls) -> str:
+    """Return why peers now reject the process that presents ``tls``, or an empty string."""
+    now = datetime.now(UTC)
+    if tls.ca_not_after < now:
+        return f"its certificate authority expired at {tls.ca_not_after:%Y-%m-%d %H:%M} UTC"
+    if tls.is_revoked:
+        return "its certificate was revoked"
+    if tls.not_before > now:
+        return f"its certificate is not valid before {tls.not_before:%Y-%m-%d %H:%M} UTC"
+    return f"its certificate expired at {tls.not_after:%Y-%m-%d %H:%M} UTC" if tls.not_after < now else ""
 
 
 class ServerCertificate:

@@ -33,6 +33,8 @@ METRICS = {
     "node_leader": "Whether this replica holds the lease. Always 1 on SQLite.",
     "node_leases_taken_total": "How often this process has taken the lease.",
     "node_certificate_expiry_seconds": "Unix time at which the certificate expires.",
+    "authority_expiry_seconds": "Unix time at which the certificate authority expires.",
+    "client_certificate_expiry_seconds": "Unix time at which the certificate of a recent caller expires.",
     "warnings": "Problems that need an operator; `cluster status` marks them with !.",
     "gateway_epoch": "The epoch. It increases with each start or failover of the gateway.",
     "gateway_bank_connected": "Whether the gateway is connected to the bank, according to the gateway.",
@@ -68,6 +70,10 @@ def status_samples(status: GetStatusResponse) -> Iterator[Sample]:
         yield "node_leases_taken_total", {}, status.replica.leases_taken
     if status.certificate.HasField("not_after"):
         yield "node_certificate_expiry_seconds", {}, status.certificate.not_after.seconds
+    if status.certificate.HasField("authority_not_after"):
+        yield "authority_expiry_seconds", {}, status.certificate.authority_not_after.seconds
+    for identity, expiry_s in sorted(status.certificate.caller_expiries.items()):
+        yield "client_certificate_expiry_seconds", {"identity": identity}, expiry_s
     for each in status.rejections:
         yield "rejected_requests_total", {"identity": each.identity, "limit": each.limit}, each.count
     if status.HasField("gateway"):

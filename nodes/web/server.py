@@ -6,7 +6,7 @@ import html
 import socket
 import ssl
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, aclosing, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -30,7 +30,7 @@ from nodes.common.file_watch import FileWatch
 from nodes.common.process import ProcessOptions, combine_options, process_options
 from nodes.common.tasks import cancel_all, first_to_end
 from nodes.rpc.node_service import process_status
-from nodes.security.tls import load_server_tls, reload_server_tls
+from nodes.security.tls import diagnose_certificate, load_server_tls, reload_server_tls
 from nodes.telemetry.logs import open_event_log, truncate
 from nodes.web.connections import Acceptor, Connection
 from nodes.web.problems import Problem
@@ -95,6 +95,8 @@ class WebServer:
         self.tls = load_server_tls(options.tls_files, kind=kind)
         self.watch = FileWatch(lambda message: self.log.warning("reload_failed", error=message))
         self.watch.add(self._reload, *options.tls_files.paths)
+        self.list_warnings: Callable[[], list[str]] = list
+        """Returns the application's own warnings, for the status."""
         self._name, self._options, self._security = name, options, security
         self._context = _ssl_context(self.tls, security)
         self._hosts = {*LOOPBACK_HOSTS, self.tls.identity.tls_name, *map(str.lower, options.hosts)}
@@ -147,7 +149,7 @@ class WebServer:
 
     async def _handle(self, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["path"] == "/readyz":  # before the check of Host: a probe may use any address
-            return await JSONResponse(self._status(scope["query_string"]))(scope, receive, send)
+            return await self._readiness(scope["query_string"])(scope, receive, send)
         started_s, status = time.perf_counter(), 0
 
         async def send_and_note(message: Message) -> None:
@@ -171,12 +173,17 @@ class WebServer:
             path = truncate(scope["path"])
             self.log.info("http", method=scope["method"], path=path, status=status, duration_ms=duration_ms)
 
-    def _status(self, query: bytes) -> dict[str, object]:
+    def _readiness(self, query: bytes) -> JSONResponse:
         """Return a ``GetStatusResponse``. Only the supervisor knows the instance id, and gets the details."""
-        if not self._options.instance or query != f"instance={self._options.instance}".encode():
-            return {"is_ready": True}
-        status = MessageToDict(process_status(self._name, self.tls, self.watch))
-        return status | {"is_ready": True, "instance": self._options.instance}
+        problem = diagnose_certificate(self.tls)
+        body: dict[str, object] = (
+            {"is_ready": False, "not_ready_reason": problem} if problem else {"is_ready": True}
+        )
+        if self._options.instance and query == f"instance={self._options.instance}".encode():
+            status = process_status(self._name, self.tls, self.watch)
+            status.warnings.extend(self.list_warnings())
+            body |= MessageToDict(status) | {"instance": self._options.instance}
+        return JSONResponse(body, 503 if problem else 200)
 
     def _check_headers(self, scope: Scope) -> Problem | None:
         """Refuse DNS rebinding, requests that a page of another origin makes, and changes of protocol."""

@@ -167,7 +167,7 @@ def rotate(
 @output_option
 @folder_option
 def renew(*, output: str, folder: ClusterFolder) -> None:
-    """Replace certificates that are unusable or expire within a week; the supervisor does so twice a day.
+    """Replace certificates that are unusable or expire within 30 days; the supervisor does so twice a day.
 
     \b
     Examples:
@@ -186,7 +186,7 @@ def renew(*, output: str, folder: ClusterFolder) -> None:
             has_changes = True
             print_result(output, f"certificates: {change}", certificate=change.path.stem, reason=change.reason)
     if not has_changes:
-        click.echo("certificates: all are usable, and none expires within a week", err=True)
+        click.echo("certificates: all are usable, and none expires within 30 days", err=True)
 
 
 @certs.command()

@@ -43,13 +43,21 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.bank }} has used 80 % of its net debit cap. Settle, or raise the cap."}
       - alert: InterbankCertificateExpiring
-        expr: interbank_node_certificate_expiry_seconds - time() < 5 * 86400
+        expr: interbank_node_certificate_expiry_seconds - time() < 30 * 86400
         labels: {severity: warning}
-        annotations: {summary: "The certificate of {{ $labels.node }} expires within 5 days. Renew and export it."}
+        annotations: {summary: "The certificate of {{ $labels.node }} expires within 30 days. Renew and export it."}
+      - alert: InterbankClientCertificateExpiring
+        expr: max by (cluster, identity) (interbank_client_certificate_expiry_seconds) - time() < 30 * 86400
+        labels: {severity: warning}
+        annotations: {summary: "The certificate of {{ $labels.identity }} expires within 30 days. Renew and deliver it."}
+      - alert: InterbankAuthorityExpiring
+        expr: min by (cluster) (interbank_authority_expiry_seconds) - time() < 30 * 86400
+        labels: {severity: warning}
+        annotations: {summary: "The certificate authority expires within 30 days. Run `cluster certs rotate --ca`."}
       - alert: InterbankProxyCertificateExpiring
-        expr: envoy_server_days_until_first_cert_expiring{job="interbank"} < 5
+        expr: envoy_server_days_until_first_cert_expiring{job="interbank"} < 30
         labels: {severity: warning}
-        annotations: {summary: "Envoy's certificate expires within 5 days. Run `cluster export envoy`."}
+        annotations: {summary: "Envoy's certificate expires within 30 days. Run `cluster export envoy`."}
       - alert: InterbankNeedsAttention
         expr: interbank_warnings > 0
         for: 5m

@@ -36,6 +36,7 @@ _WEB_PROBE = (
     "import ssl, sys, urllib.request as r; _, url, ca, *pair = sys.argv; c = ssl.create_default_context(cafile=ca)"
     "; c.check_hostname = False; c.load_cert_chain(*pair); r.urlopen(url, context=c)"
 )
+_WEB_LIVENESS_PROBE = "import ssl, sys; ssl.get_server_certificate(('127.0.0.1', int(sys.argv[1])))"
 _TEMPLATES = jinja2.Environment(  # noqa: S701 - not HTML
     loader=jinja2.PackageLoader(__package__),
     undefined=jinja2.StrictUndefined,
@@ -72,6 +73,14 @@ class Process:
             return []
         ca, *pair = (self.arguments[self.arguments.index(flag) + 1] for flag in ("--ca", "--certificate", "--key"))
         return ["python", "-S", "-c", _WEB_PROBE, f"https://127.0.0.1:{self.port}/readyz", ca, *pair]
+
+    @property
+    def web_liveness_probe(self) -> list[str]:
+        """A command that makes a TLS handshake, which takes a working event loop.
+
+        It verifies nothing, because a restart does not renew a certificate.
+        """
+        return ["python", "-S", "-c", _WEB_LIVENESS_PROBE, str(self.port)]
 
 
 def prepare_sources(config: ClusterConfig) -> None:

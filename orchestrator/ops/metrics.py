@@ -1,6 +1,7 @@
 """The status of a cluster as Prometheus metrics: those that each node serves, and those of the supervisor."""
 
 from collections.abc import Iterable, Iterator
+from datetime import datetime
 
 from google.protobuf.json_format import ParseDict
 from prometheus_client.core import Metric
@@ -46,6 +47,8 @@ def _samples(node: Node, nodes: Nodes) -> Iterator[Sample]:
     elif node["role"] in WEB:
         yield "node_ready", {}, node["is_ready"]
         yield "warnings", {}, len(node["warnings"])
+        if ends_at := node["certificate_ends_at"]:
+            yield "node_certificate_expiry_seconds", {}, datetime.fromisoformat(ends_at).timestamp()
     yield "node_restarts_total", {}, node["restarts"]
     yield "node_faults", {}, len(node["faults"])
     if node["pid"] is not None:
@@ -59,7 +62,11 @@ def _status_to_proto(node: Node, nodes: Nodes) -> GetStatusResponse:
     status = {
         "is_ready": node["is_ready"],
         "replica": node["replica"],
-        "certificate": {"not_after": node["certificate_ends_at"] or None},
+        "certificate": {
+            "not_after": node["certificate_ends_at"] or None,
+            "authority_not_after": node["certificate"].get("authority_ends_at"),
+            "caller_expiries": node["certificate"].get("caller_expiries"),
+        },
         "warnings": [warning for warning in list_warnings(nodes) if warning.startswith(f"{node['name']}: ")],
         "rejections": counters.pop("rejections", []),
         node["role"]: counters or None,

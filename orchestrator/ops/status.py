@@ -25,8 +25,8 @@ NEEDS_ATTENTION = 16
 _IN_DOUBT_LIMIT_S = 10
 _BALANCE_CHECK_LIMIT_S = 60
 """How long the gateway's balance check may fail to run before that is a warning. After a start it is normal."""
-_RENEWAL_DAYS = 7
-_EXPORT_DAYS = 5
+_RENEWAL_DAYS = 30
+_EXPORT_DAYS = 28
 """With this many days left, a certificate has been renewed here, and a remote bank still lacks the new one."""
 
 _WIDE_COLUMNS = ("address", "version")
@@ -184,7 +184,7 @@ def _hints(nodes: Nodes) -> Iterator[str]:
         is_absent = node["state"] == "REMOTE" and not node["is_responding"]
         if node["name"] == node["node"] and (is_absent or any(_stale_exports(node, nodes))):
             yield f"export {node['name']}"
-    if any(days is not None and days <= _RENEWAL_DAYS for days in map(_certificate_days, nodes)):
+    if any(days is not None and days < _RENEWAL_DAYS for days in map(_certificate_days, nodes)):
         yield "certs rotate"
     if any(node["faults"] for node in nodes):
         yield "chaos ls"

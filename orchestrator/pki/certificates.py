@@ -63,7 +63,9 @@ from orchestrator.pki.x509 import (
 from orchestrator.proxy.addresses import GATEWAY, split_address
 
 LEAF_LIFETIME = timedelta(days=365)
-RENEWAL_WINDOW = timedelta(days=7)
+RENEWAL_WINDOW = timedelta(days=30)
+_AUTHORITY_REPLACEMENT_WINDOW = timedelta(days=7)
+"""Replacing the CA in one step locks out other hosts, so the operator first gets some weeks to rotate it."""
 REVOKED = "was revoked"
 PROXY_HINT = "run `cluster export envoy`, and restart Envoy with the result"
 _MISSING = "missing"
@@ -173,7 +175,9 @@ def ensure_certificates(config: ClusterConfig) -> Iterator[CertificateChange]:
     folder.certs.mkdir(mode=0o700, parents=True, exist_ok=True)
     yield from _restrict_permissions(folder)
     has_key = authority.load_authority(folder) is not None
-    problem = authority.diagnose_authority(config, margin=RENEWAL_WINDOW if has_key else timedelta())
+    problem = authority.diagnose_authority(
+        config, margin=_AUTHORITY_REPLACEMENT_WINDOW if has_key else timedelta()
+    )
     if problem:
         if folder.ca_certificate.exists():
             authority.require_signing_key(folder, f"another {folder.ca_certificate.name} ({problem})")
@@ -263,6 +267,8 @@ def _renew(folder: ClusterFolder, leaf: LeafSpec, ca: x509.Certificate | None, p
     issue_leaf(leaf, authority.require_signing_key(folder, f"{leaf.certificate.name} ({problem})"))
     if leaf.name == PROXY:
         return f"replaced; {PROXY_HINT}"
+    if leaf.identity.kind is PeerKind.CLIENT and leaf.name not in ("shell", CONSOLE) and problem != _MISSING:
+        return f"replaced; give {leaf.name} the new certificate and key"
     return "; ".join(["replaced", *map(export_hint, leaf.remote if problem != _MISSING else ())])
 
 

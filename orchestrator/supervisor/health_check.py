@@ -8,12 +8,14 @@ The two exchange JSON lines, and the checker exits at the end of its input::
     out  {"node": "HDFC", "instance": "...", "responder": "...", "health": {"is_ready": true, ...}}
     out  {"node": "HDFC", "instance": "...", "error": "...", "waited_s": 1.0}
 
+An error has ``is_certificate_error`` if the node's certificate or the checker's is not valid at present.
 A target with a ``url`` is checked over HTTP, any other over gRPC.
 ``instance`` repeats that of the target. ``responder`` is the instance id in the node's response.
 """
 
 import asyncio
 import json
+import re
 import ssl
 import sys
 import time
@@ -33,7 +35,7 @@ from interbank.v1 import operator_pb2, operator_pb2_grpc
 from nodes.common.errors import print_error
 from nodes.common.file_watch import FileWatch
 from nodes.common.tasks import cancel_all
-from nodes.security.tls import reload_server_tls
+from nodes.security.tls import diagnose_certificate, reload_server_tls
 from orchestrator.proxy.addresses import split_address
 from orchestrator.supervisor.control import Message
 
@@ -47,6 +49,8 @@ _RESPONSE_MAX_BYTES = 2 * 1024 * 1024
 """Enough for 30,000 revocations, which every node reports."""
 _TEXT_MAX = 1000
 _WARNINGS_MAX = 50
+_VALIDITY_ERROR = re.compile("certificate (has expired|is not yet valid)")
+"""In the words of OpenSSL and BoringSSL."""
 
 
 class _OperatorCredentials:
@@ -160,7 +164,7 @@ def _status_from_proto(status: operator_pb2.GetStatusResponse | None, role: str)
         raise ValueError("it is not a protobuf message")
     if status.ByteSize() > _RESPONSE_MAX_BYTES:
         raise ValueError("it is too large")
-    certificate = status.certificate
+    certificate, authority_end = status.certificate, status.certificate.authority_not_after
     health: Message = {
         "is_ready": status.is_ready,
         "reason": "" if status.is_ready else _sanitize(status.not_ready_reason) or "not ready",
@@ -169,6 +173,8 @@ def _status_from_proto(status: operator_pb2.GetStatusResponse | None, role: str)
         "certificate": {
             "serial": certificate.serial,
             "ends_at": certificate.not_after.ToJsonString(),
+            "authority_ends_at": authority_end.ToJsonString() if authority_end.seconds else None,
+            "caller_expiries": {_sanitize(name): end for name, end in certificate.caller_expiries.items()},
             "authorities": list(certificate.authorities),
             "revoked": dict(certificate.revoked),
             "token_key": certificate.token_key,
@@ -231,6 +237,9 @@ async def _poll(node: str, target: Message, get_tls: Callable[[], Tls], interval
             result = await probe.check()
             if "error" in result:
                 result["waited_s"] = round(time.monotonic() - started_s, 3)
+                if problem := diagnose_certificate(credentials.current()):
+                    result["error"] = f"the operator cannot call, because {problem}"
+                result["is_certificate_error"] = bool(problem or _VALIDITY_ERROR.search(result["error"]))
             elif result["health"]["is_ready"]:
                 startup_until_s = 0.0
             click.echo(json.dumps({"node": node, "instance": target["instance"], **result}))

@@ -98,7 +98,7 @@ def test_a_stolen_gateway_key_can_be_revoked_under_load(cluster):
 
 
 def test_up_renews_an_expired_certificate_and_opens_new_accounts(cluster):
-    """A node whose certificate expires gets no answers, is killed, and waits for a new certificate."""
+    """A node cannot start with an expired certificate, and is retried until it has a new one."""
     folder = ClusterFolder(cluster.folder)
     config = load_config(folder.config)
     [sbi] = [leaf for leaf in list_leaves(config) if leaf.name == "SBI"]
@@ -138,11 +138,13 @@ def test_an_expiring_certificate_is_shown_and_renewed_while_its_node_runs(cluste
     [hdfc] = [leaf for leaf in list_leaves(load_config(folder.config)) if leaf.name == "HDFC"]
     running = processes(cluster)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(certificates, "LEAF_LIFETIME", timedelta(days=3, minutes=1))
+        patch.setattr(certificates, "LEAF_LIFETIME", timedelta(days=29, minutes=1))
         issue_leaf(hdfc, load_authority(folder))
     wait_until(lambda: "hint: cluster certs rotate" in cluster.run("status").stdout, "a hint in the status")
-    assert re.search(r"HDFC +bank .* 3d ", cluster.run("status").stdout)
+    assert re.search(r"HDFC +bank .* 29d ", cluster.run("status").stdout)
     assert "certificates: bank/HDFC.crt: expires on" in cluster.run("certs", "renew").stderr
     wait_until(lambda: all_in_use(certificates_of(cluster)), "HDFC presents its new certificate")
-    assert cluster.run("certs", "renew").stderr == "certificates: all are usable, and none expires within a week\n"
+    assert (
+        cluster.run("certs", "renew").stderr == "certificates: all are usable, and none expires within 30 days\n"
+    )
     assert processes(cluster) == running

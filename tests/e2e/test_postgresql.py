@@ -4,10 +4,13 @@ import json
 import os
 import signal
 from contextlib import suppress
+from functools import reduce
+from operator import getitem
 
 import pytest
+import yaml
 
-from interbank import Unavailable
+from interbank import ClientError, Unavailable
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.shell.session import connect
 from orchestrator.supervisor.postmaster import find_programs
@@ -105,3 +108,59 @@ def test_every_command_works_with_replicas(tmp_path):
         restored.run("up", "--wait", "60s")
         restored.shell("alice", "pay bob@HDFC 10 from ICICI")
         assert audited_decisions(restored) == 2
+
+
+def use_database(cluster, location, *keys):
+    file = cluster.folder / "cluster.yaml"
+    document = yaml.safe_load(file.read_text())
+    section = reduce(getitem, keys, document)
+    section["database"] = location.url
+    if location.password_file:
+        section["password_file"] = str(location.password_file)
+    file.write_text(yaml.safe_dump(document))
+
+
+def test_doctor_and_up_name_a_pooler_in_transaction_mode(postgres, tmp_path):
+    database = postgres.create_database()
+    with RunningCluster(tmp_path) as cluster, postgres.pooled(database, "pool_mode = transaction") as pooled:
+        use_database(cluster, pooled, "banks", "HDFC")
+        assert "PgBouncer" in cluster.run("doctor", expect=1).stdout
+        assert "PgBouncer" in cluster.run("up", expect=1).stderr
+
+
+def test_a_publication_stops_no_node_and_whatever_does_is_shown(postgres, tmp_path):
+    databases = {name: postgres.create_database() for name in ("gateway", "HDFC", "api")}
+    refuse = "CREATE TRIGGER broken BEFORE {} EXECUTE FUNCTION refuse_change()"
+    with RunningCluster(tmp_path, is_web=True) as cluster:
+
+        def require_shown(cause):
+            wait_until(lambda: cause in cluster.run("status", expect=None).stdout, f"the status has {cause!r}")
+            assert cause in cluster.run("doctor", expect=1).stdout
+
+        for keys in ["gateway"], ["banks", "HDFC"], ["api"]:
+            use_database(cluster, databases[keys[-1]], *keys)
+        cluster.run("up")
+        for database in databases.values():
+            postgres.sql("CREATE PUBLICATION everything FOR ALL TABLES", database)
+        cluster.shell("alice", "pay bob@HDFC 10 from ICICI")
+        cluster.run("status")
+
+        postgres.sql(refuse.format("UPDATE ON lease"), databases["HDFC"])
+        postgres.sql("REVOKE SELECT ON endpoint FROM node", databases["api"])
+        require_shown("lease is written once")
+        require_shown("SELECT on the table endpoint")
+        assert all("lease is written once" in cluster.nodes()["HDFC"]["reason"] for _ in range(3))
+        postgres.sql("DROP TRIGGER broken ON lease", databases["HDFC"])
+        postgres.sql("GRANT SELECT ON endpoint TO node", databases["api"])
+        wait_until(lambda: not cluster.run("status", expect=None).returncode, "all is well again")
+
+        with postgres.connect(databases["HDFC"]) as other, other.transaction():
+            other.execute("SELECT FROM lease FOR UPDATE")
+            require_shown("keeps the lease locked")
+
+        # The next term begins well, and would fail only at the next login.
+        postgres.sql(refuse.format("INSERT ON session"), databases["gateway"])
+        with connect(load_config(tmp_path / "cluster.yaml")) as client, pytest.raises(ClientError):
+            client.login("alice", "alice123")
+        wait_until(lambda: cluster.nodes()["gateway"]["is_ready"], "the next term")
+        require_shown("session is written once")

@@ -141,7 +141,7 @@ class Tls:
     authorities: tuple[str, ...]
     """The serial numbers of the trusted CAs, hexadecimal."""
     ca_not_after: datetime
-    """When the last trusted CA expires."""
+    """When the CA that signed the certificate expires."""
     ca_pem: bytes
     certificate_pem: bytes
     key_pem: bytes = field(repr=False)
@@ -312,7 +312,8 @@ def _load_tls(files: TlsFiles, kind: PeerKind, name: str | None, contents: Mappi
     pem = read(files.certificate, "its own certificate", f"client/{name or 'NAME'}.crt")
     leaf = _parse_certificates(files.certificate, pem)[0]
     key_pem = _matching_key(files, read(files.key, "its own key", f"client/{name or 'NAME'}.key"), leaf)
-    if not any(is_issued_by(leaf, authority) for authority in authorities):
+    issuers = [authority for authority in authorities if is_issued_by(leaf, authority)]
+    if not issuers:
         raise CertificateError(f"{files.certificate} is not signed by {files.ca}: replace it")
     _require_valid_now(files.certificate, leaf)
     _require_key_usage(files.certificate, leaf, kind)
@@ -329,7 +330,7 @@ def _load_tls(files: TlsFiles, kind: PeerKind, name: str | None, contents: Mappi
         not_after=leaf.not_valid_after_utc,
         thumbprint=certificate_thumbprint(leaf),
         authorities=tuple(f"{authority.serial_number:x}" for authority in authorities),
-        ca_not_after=max(authority.not_valid_after_utc for authority in authorities),
+        ca_not_after=max(issuer.not_valid_after_utc for issuer in issuers),
         ca_pem=b"".join(authority.public_bytes(serialization.Encoding.PEM) for authority in authorities),
         certificate_pem=pem,
         key_pem=key_pem,

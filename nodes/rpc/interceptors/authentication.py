@@ -29,6 +29,7 @@ from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, Peer, read_forwarded_p
 FENCING_TOKEN_KEY = "x-fencing-token"  # noqa: S105 - the name of metadata
 _PROXIES = PeerKind.PROXY, PeerKind.API
 _HOST_MAX = 64
+_CALLER_REMEMBERED_S = 24 * 3600
 
 Authenticate = Callable[[str, str], Principal]
 """Takes a token and the thumbprint of the caller's certificate, and returns the user. Raises `RpcError`."""
@@ -46,6 +47,7 @@ class AuthenticationInterceptor(Interceptor):
         self._rules = rules
         self._authenticate = authenticate
         self._streams: dict[Call, asyncio.Timeout] = {}
+        self._last_calls: dict[Identity, tuple[Peer, float]] = {}
 
     async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
         """Verify the certificate, and the bearer token if the method requires a session."""
@@ -70,6 +72,18 @@ class AuthenticationInterceptor(Interceptor):
             except (PermissionDenied, Unavailable):
                 if not scope.expired():
                     scope.reschedule(0)
+
+    def caller_expiries(self) -> dict[Identity, float]:
+        """Return the Unix time at which the certificate of each recent caller expires, except for nodes."""
+        since_s = time.monotonic() - _CALLER_REMEMBERED_S
+        streaming = {call.peer.identity for call in self._streams}
+        return {
+            identity: peer.valid_until
+            for identity, (peer, at_s) in self._last_calls.items()
+            if (at_s > since_s or identity in streaming)
+            and identity.kind not in (PeerKind.GATEWAY, PeerKind.BANK)
+            and not peer.is_revoked(self._tls.revoked)
+        }
 
     async def _proceed_until_revoked(self, call: Call, proceed: Proceed) -> Message | None:
         try:
@@ -133,6 +147,7 @@ class AuthenticationInterceptor(Interceptor):
         elif self._tls.revoked and peer.is_revoked(self._tls.revoked):
             problem = f"the certificate of {identity.path} was revoked: ask the operator for a new one"
         else:
+            self._last_calls[identity] = peer, time.monotonic()
             return identity
         # Naming the field lets a client tell a rejected certificate from a rejected request.
         raise PermissionDenied(problem, [(CERTIFICATE_FIELD, problem)])

@@ -531,7 +531,7 @@ def _add_monitoring(services: Any, describe: Any) -> None:
     """Add the services that monitoring calls constantly."""
     dates = dict.fromkeys(("not_before", "not_after", "ca_not_after"), datetime.now(UTC))
     tls = SimpleNamespace(serial="1", authorities=(), revoked={}, is_revoked=False, **dates)
-    server = SimpleNamespace(tls=tls, watch=SimpleNamespace(errors=[]), rejections=Counter())
+    server = SimpleNamespace(tls=tls, watch=SimpleNamespace(errors=[]), rejections=Counter(), caller_expiries=dict)
     node: Any = NodeService(name="x", role="x", instance="", describe=describe, server=server)  # type: ignore[arg-type]
     operator_pb2_grpc.add_NodeServiceServicer_to_server(node, services)
     health = HealthService()

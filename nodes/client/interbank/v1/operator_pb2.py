@@ -28,7 +28,7 @@ from interbank.v1 import bank_pb2 as interbank_dot_v1_dot_bank__pb2
 from interbank.v1 import payment_pb2 as interbank_dot_v1_dot_payment__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1binterbank/v1/operator.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\x1a\x17interbank/v1/bank.proto\x1a\x1ainterbank/v1/payment.proto\"\x1a\n\x18\x41uthorizeOverviewRequest\"\x1b\n\x19\x41uthorizeOverviewResponse\"\'\n\x15\x41uthorizeChaosRequest\x12\x0e\n\x06\x61\x63tion\x18\x01 \x01(\t\"\x18\n\x16\x41uthorizeChaosResponse\"\x12\n\x10GetStatusRequest\"\xff\x03\n\x11GetStatusResponse\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\x10\n\x08instance\x18\x03 \x01(\t\x12\x0b\n\x03pid\x18\x04 \x01(\x05\x12\x0f\n\x07version\x18\x05 \x01(\t\x12\x10\n\x08is_ready\x18\x06 \x01(\x08\x12\x18\n\x10not_ready_reason\x18\x07 \x01(\t\x12.\n\nstarted_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\x07gateway\x18\t \x01(\x0b\x32\x1b.interbank.v1.GatewayStatusH\x00\x12(\n\x04\x62\x61nk\x18\n \x01(\x0b\x32\x18.interbank.v1.BankStatusH\x00\x12\x0f\n\x07\x63ommits\x18\x0b \x01(\x04\x12\x34\n\x0b\x63\x65rtificate\x18\x0c \x01(\x0b\x32\x1f.interbank.v1.CertificateStatus\x12\x10\n\x08warnings\x18\r \x03(\t\x12,\n\nrejections\x18\x0e \x03(\x0b\x32\x18.interbank.v1.Rejections\x12,\n\x07replica\x18\x0f \x01(\x0b\x32\x1b.interbank.v1.ReplicaStatus\x12\x14\n\x0cusers_digest\x18\x10 \x01(\t\x12\x13\n\x0b\x63\x61ps_digest\x18\x11 \x01(\tB\x08\n\x06\x64\x65tail\"P\n\rReplicaStatus\x12\x11\n\tis_leader\x18\x01 \x01(\x08\x12\x16\n\x0eleader_address\x18\x02 \x01(\t\x12\x14\n\x0cleases_taken\x18\x03 \x01(\x04\"<\n\nRejections\x12\x10\n\x08identity\x18\x01 \x01(\t\x12\r\n\x05limit\x18\x02 \x01(\t\x12\r\n\x05\x63ount\x18\x03 \x01(\x04\"\x84\x02\n\x11\x43\x65rtificateStatus\x12\x0e\n\x06serial\x18\x01 \x01(\t\x12-\n\tnot_after\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0b\x61uthorities\x18\x03 \x03(\t\x12=\n\x07revoked\x18\x04 \x03(\x0b\x32,.interbank.v1.CertificateStatus.RevokedEntry\x12\x11\n\ttoken_key\x18\x05 \x01(\t\x12\x19\n\x11has_stale_streams\x18\x06 \x01(\x08\x1a.\n\x0cRevokedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"\x87\x04\n\rGatewayStatus\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x11\n\tcommitted\x18\x02 \x01(\x04\x12\x10\n\x08\x64\x65\x63lined\x18\x03 \x01(\x04\x12\x11\n\tin_flight\x18\x04 \x01(\x04\x12\x31\n\x05\x62\x61nks\x18\x05 \x03(\x0b\x32\".interbank.v1.BankConnectionStatus\x12\x15\n\rbalance_check\x18\x06 \x01(\t\x12\x1c\n\x14\x62\x61lance_check_failed\x18\x07 \x01(\x08\x12\x1c\n\x14\x62\x61lance_check_age_ms\x18\x08 \x01(\x04\x12\x1b\n\x13\x62\x61lance_check_error\x18\t \x01(\t\x12\x16\n\x0e\x64iverged_banks\x18\n \x03(\t\x12\x11\n\tdurations\x18\x0b \x03(\x04\x12\x18\n\x10\x64urations_sum_us\x18\x0c \x01(\x04\x12\x10\n\x08\x63urrency\x18\r \x01(\t\x12.\n\x0enet_debit_caps\x18\x0e \x03(\x0b\x32\x16.interbank.v1.LimitUse\x12,\n\x0c\x64\x61ily_limits\x18\x0f \x03(\x0b\x32\x16.interbank.v1.LimitUse\x12\x1e\n\x16users_near_daily_limit\x18\x10 \x01(\x04\x12\x1e\n\x16\x64\x65\x63lined_by_user_limit\x18\x11 \x01(\x04\x12\x17\n\x0f\x64\x65\x63lined_by_cap\x18\x12 \x01(\x04\"A\n\x08LimitUse\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0blimit_minor\x18\x02 \x01(\x03\x12\x12\n\nused_minor\x18\x03 \x01(\x03\"K\n\x14\x42\x61nkConnectionStatus\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x14\n\x0cis_connected\x18\x03 \x01(\x08\"\x94\x01\n\nBankStatus\x12\x10\n\x08in_doubt\x18\x01 \x01(\x04\x12\x1a\n\x12oldest_in_doubt_ms\x18\x02 \x01(\x04\x12\x1c\n\x14gateway_is_connected\x18\x03 \x01(\x08\x12\x11\n\tcustomers\x18\x04 \x01(\x04\x12\x15\n\rnet_due_minor\x18\x05 \x01(\x03\x12\x10\n\x08\x63urrency\x18\x06 \x01(\t\")\n\x13TracePaymentRequest\x12\x12\n\npayment_id\x18\x01 \x01(\t\"B\n\x14TracePaymentResponse\x12*\n\x06traces\x18\x01 \x03(\x0b\x32\x1a.interbank.v1.PaymentTrace\"\xc3\x02\n\x0cPaymentTrace\x12&\n\x07payment\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Payment\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12&\n\x05\x62\x61nks\x18\x03 \x03(\x0b\x32\x17.interbank.v1.BankTrace\x12\x12\n\nresolution\x18\x04 \x01(\t\x12+\n\x04kind\x18\x05 \x01(\x0e\x32\x1d.interbank.v1.TransactionKind\x12+\n\treference\x18\x06 \x01(\x0b\x32\x18.interbank.v1.PaymentKey\x12\x19\n\x11payer_voted_at_us\x18\x07 \x01(\x03\x12\x19\n\x11payee_voted_at_us\x18\x08 \x01(\x03\x12\x11\n\tinitiator\x18\t \x01(\t\x12\r\n\x05\x61\x63tor\x18\n \x01(\t\x12\x0e\n\x06window\x18\x0b \x01(\x04\"\xcf\x01\n\x15SearchPaymentsRequest\x12\x12\n\npayment_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x0c\n\x04\x62\x61nk\x18\x03 \x01(\t\x12&\n\x07outcome\x18\x04 \x01(\x0e\x32\x15.interbank.v1.Outcome\x12+\n\x04kind\x18\x05 \x01(\x0e\x32\x1d.interbank.v1.TransactionKind\x12\x0e\n\x06window\x18\x06 \x01(\x04\x12\x0e\n\x06\x62\x65\x66ore\x18\x07 \x01(\x04\x12\x11\n\tpage_size\x18\x08 \x01(\r\"[\n\x16SearchPaymentsResponse\x12,\n\x08payments\x18\x01 \x03(\x0b\x32\x1a.interbank.v1.FoundPayment\x12\x13\n\x0bnext_before\x18\x02 \x01(\x04\"[\n\x0c\x46oundPayment\x12&\n\x07payment\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Payment\x12\x11\n\tinitiator\x18\x02 \x01(\t\x12\x10\n\x08sequence\x18\x03 \x01(\x04\"]\n\tBankTrace\x12\x0c\n\x04\x62\x61nk\x18\x01 \x01(\t\x12\x33\n\x0ctransactions\x18\x02 \x03(\x0b\x32\x1d.interbank.v1.BankTransaction\x12\r\n\x05\x65rror\x18\x03 \x01(\t\"M\n\x17GetInDoubtStatusRequest\x12\x32\n\x0ctransactions\x18\x01 \x03(\x0b\x32\x1c.interbank.v1.TransactionKey\",\n\x18GetInDoubtStatusResponse\x12\x10\n\x08statuses\x18\x01 \x03(\t\"\x87\x01\n\x15ResolveInDoubtRequest\x12\x0c\n\x04\x62\x61nk\x18\x01 \x01(\t\x12\x31\n\x0btransaction\x18\x02 \x01(\x0b\x32\x1c.interbank.v1.TransactionKey\x12\x0e\n\x06\x63ommit\x18\x03 \x01(\x08\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\"\x18\n\x16ResolveInDoubtResponse\"-\n\x15\x43reateSnapshotRequest\x12\x14\n\x0cretain_state\x18\x01 \x01(\x08\"\x92\x01\n\x16\x43reateSnapshotResponse\x12\x17\n\x0fsnapshot_number\x18\x01 \x01(\x04\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12%\n\x04head\x18\x03 \x01(\x0b\x32\x17.interbank.v1.ChainHead\x12)\n\x05\x62\x61nks\x18\x04 \x03(\x0b\x32\x1a.interbank.v1.BankSnapshot\"\x16\n\x14\x43ollectTotalsRequest\"b\n\x15\x43ollectTotalsResponse\x12.\n\x05\x62\x61nks\x18\x01 \x03(\x0b\x32\x1f.interbank.v1.GetTotalsResponse\x12\x19\n\x11unavailable_banks\x18\x02 \x03(\t2f\n\x0bNodeService\x12W\n\tGetStatus\x12\x1e.interbank.v1.GetStatusRequest\x1a\x1f.interbank.v1.GetStatusResponse\"\t\xaa\xbb\x18\x05\n\x01\x02\x1a\x00\x32\xe8\x06\n\x0fOperatorService\x12\x65\n\x0cTracePayment\x12!.interbank.v1.TracePaymentRequest\x1a\".interbank.v1.TracePaymentResponse\"\x0e\xaa\xbb\x18\n\n\x01\x02\x1a\x05\n\x03\x01\x02\x03\x12m\n\x0eSearchPayments\x12#.interbank.v1.SearchPaymentsRequest\x1a$.interbank.v1.SearchPaymentsResponse\"\x10\x90\x02\x01\xaa\xbb\x18\t\n\x01\x02\x1a\x04\n\x02\x02\x03\x12j\n\x0e\x43reateSnapshot\x12#.interbank.v1.CreateSnapshotRequest\x1a$.interbank.v1.CreateSnapshotResponse\"\r\xaa\xbb\x18\t\n\x01\x02\x1a\x04\n\x02\x02\x03\x12j\n\x10GetInDoubtStatus\x12%.interbank.v1.GetInDoubtStatusRequest\x1a&.interbank.v1.GetInDoubtStatusResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12\x64\n\x0eResolveInDoubt\x12#.interbank.v1.ResolveInDoubtRequest\x1a$.interbank.v1.ResolveInDoubtResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12\x61\n\rCollectTotals\x12\".interbank.v1.CollectTotalsRequest\x1a#.interbank.v1.CollectTotalsResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12s\n\x11\x41uthorizeOverview\x12&.interbank.v1.AuthorizeOverviewRequest\x1a\'.interbank.v1.AuthorizeOverviewResponse\"\r\x90\x02\x01\xaa\xbb\x18\x06\x1a\x04\n\x02\x02\x03\x12i\n\x0e\x41uthorizeChaos\x12#.interbank.v1.AuthorizeChaosRequest\x1a$.interbank.v1.AuthorizeChaosResponse\"\x0c\x90\x02\x01\xaa\xbb\x18\x05\x1a\x03\n\x01\x02\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1binterbank/v1/operator.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\x1a\x17interbank/v1/bank.proto\x1a\x1ainterbank/v1/payment.proto\"\x1a\n\x18\x41uthorizeOverviewRequest\"\x1b\n\x19\x41uthorizeOverviewResponse\"\'\n\x15\x41uthorizeChaosRequest\x12\x0e\n\x06\x61\x63tion\x18\x01 \x01(\t\"\x18\n\x16\x41uthorizeChaosResponse\"\x12\n\x10GetStatusRequest\"\xff\x03\n\x11GetStatusResponse\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\x10\n\x08instance\x18\x03 \x01(\t\x12\x0b\n\x03pid\x18\x04 \x01(\x05\x12\x0f\n\x07version\x18\x05 \x01(\t\x12\x10\n\x08is_ready\x18\x06 \x01(\x08\x12\x18\n\x10not_ready_reason\x18\x07 \x01(\t\x12.\n\nstarted_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\x07gateway\x18\t \x01(\x0b\x32\x1b.interbank.v1.GatewayStatusH\x00\x12(\n\x04\x62\x61nk\x18\n \x01(\x0b\x32\x18.interbank.v1.BankStatusH\x00\x12\x0f\n\x07\x63ommits\x18\x0b \x01(\x04\x12\x34\n\x0b\x63\x65rtificate\x18\x0c \x01(\x0b\x32\x1f.interbank.v1.CertificateStatus\x12\x10\n\x08warnings\x18\r \x03(\t\x12,\n\nrejections\x18\x0e \x03(\x0b\x32\x18.interbank.v1.Rejections\x12,\n\x07replica\x18\x0f \x01(\x0b\x32\x1b.interbank.v1.ReplicaStatus\x12\x14\n\x0cusers_digest\x18\x10 \x01(\t\x12\x13\n\x0b\x63\x61ps_digest\x18\x11 \x01(\tB\x08\n\x06\x64\x65tail\"P\n\rReplicaStatus\x12\x11\n\tis_leader\x18\x01 \x01(\x08\x12\x16\n\x0eleader_address\x18\x02 \x01(\t\x12\x14\n\x0cleases_taken\x18\x03 \x01(\x04\"<\n\nRejections\x12\x10\n\x08identity\x18\x01 \x01(\t\x12\r\n\x05limit\x18\x02 \x01(\t\x12\r\n\x05\x63ount\x18\x03 \x01(\x04\"\xc2\x03\n\x11\x43\x65rtificateStatus\x12\x0e\n\x06serial\x18\x01 \x01(\t\x12-\n\tnot_after\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0b\x61uthorities\x18\x03 \x03(\t\x12=\n\x07revoked\x18\x04 \x03(\x0b\x32,.interbank.v1.CertificateStatus.RevokedEntry\x12\x11\n\ttoken_key\x18\x05 \x01(\t\x12\x19\n\x11has_stale_streams\x18\x06 \x01(\x08\x12\x37\n\x13\x61uthority_not_after\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12L\n\x0f\x63\x61ller_expiries\x18\x08 \x03(\x0b\x32\x33.interbank.v1.CertificateStatus.CallerExpiriesEntry\x1a.\n\x0cRevokedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\x1a\x35\n\x13\x43\x61llerExpiriesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"\x87\x04\n\rGatewayStatus\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x11\n\tcommitted\x18\x02 \x01(\x04\x12\x10\n\x08\x64\x65\x63lined\x18\x03 \x01(\x04\x12\x11\n\tin_flight\x18\x04 \x01(\x04\x12\x31\n\x05\x62\x61nks\x18\x05 \x03(\x0b\x32\".interbank.v1.BankConnectionStatus\x12\x15\n\rbalance_check\x18\x06 \x01(\t\x12\x1c\n\x14\x62\x61lance_check_failed\x18\x07 \x01(\x08\x12\x1c\n\x14\x62\x61lance_check_age_ms\x18\x08 \x01(\x04\x12\x1b\n\x13\x62\x61lance_check_error\x18\t \x01(\t\x12\x16\n\x0e\x64iverged_banks\x18\n \x03(\t\x12\x11\n\tdurations\x18\x0b \x03(\x04\x12\x18\n\x10\x64urations_sum_us\x18\x0c \x01(\x04\x12\x10\n\x08\x63urrency\x18\r \x01(\t\x12.\n\x0enet_debit_caps\x18\x0e \x03(\x0b\x32\x16.interbank.v1.LimitUse\x12,\n\x0c\x64\x61ily_limits\x18\x0f \x03(\x0b\x32\x16.interbank.v1.LimitUse\x12\x1e\n\x16users_near_daily_limit\x18\x10 \x01(\x04\x12\x1e\n\x16\x64\x65\x63lined_by_user_limit\x18\x11 \x01(\x04\x12\x17\n\x0f\x64\x65\x63lined_by_cap\x18\x12 \x01(\x04\"A\n\x08LimitUse\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0blimit_minor\x18\x02 \x01(\x03\x12\x12\n\nused_minor\x18\x03 \x01(\x03\"K\n\x14\x42\x61nkConnectionStatus\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x14\n\x0cis_connected\x18\x03 \x01(\x08\"\x94\x01\n\nBankStatus\x12\x10\n\x08in_doubt\x18\x01 \x01(\x04\x12\x1a\n\x12oldest_in_doubt_ms\x18\x02 \x01(\x04\x12\x1c\n\x14gateway_is_connected\x18\x03 \x01(\x08\x12\x11\n\tcustomers\x18\x04 \x01(\x04\x12\x15\n\rnet_due_minor\x18\x05 \x01(\x03\x12\x10\n\x08\x63urrency\x18\x06 \x01(\t\")\n\x13TracePaymentRequest\x12\x12\n\npayment_id\x18\x01 \x01(\t\"B\n\x14TracePaymentResponse\x12*\n\x06traces\x18\x01 \x03(\x0b\x32\x1a.interbank.v1.PaymentTrace\"\xc3\x02\n\x0cPaymentTrace\x12&\n\x07payment\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Payment\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12&\n\x05\x62\x61nks\x18\x03 \x03(\x0b\x32\x17.interbank.v1.BankTrace\x12\x12\n\nresolution\x18\x04 \x01(\t\x12+\n\x04kind\x18\x05 \x01(\x0e\x32\x1d.interbank.v1.TransactionKind\x12+\n\treference\x18\x06 \x01(\x0b\x32\x18.interbank.v1.PaymentKey\x12\x19\n\x11payer_voted_at_us\x18\x07 \x01(\x03\x12\x19\n\x11payee_voted_at_us\x18\x08 \x01(\x03\x12\x11\n\tinitiator\x18\t \x01(\t\x12\r\n\x05\x61\x63tor\x18\n \x01(\t\x12\x0e\n\x06window\x18\x0b \x01(\x04\"\xcf\x01\n\x15SearchPaymentsRequest\x12\x12\n\npayment_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x0c\n\x04\x62\x61nk\x18\x03 \x01(\t\x12&\n\x07outcome\x18\x04 \x01(\x0e\x32\x15.interbank.v1.Outcome\x12+\n\x04kind\x18\x05 \x01(\x0e\x32\x1d.interbank.v1.TransactionKind\x12\x0e\n\x06window\x18\x06 \x01(\x04\x12\x0e\n\x06\x62\x65\x66ore\x18\x07 \x01(\x04\x12\x11\n\tpage_size\x18\x08 \x01(\r\"[\n\x16SearchPaymentsResponse\x12,\n\x08payments\x18\x01 \x03(\x0b\x32\x1a.interbank.v1.FoundPayment\x12\x13\n\x0bnext_before\x18\x02 \x01(\x04\"[\n\x0c\x46oundPayment\x12&\n\x07payment\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Payment\x12\x11\n\tinitiator\x18\x02 \x01(\t\x12\x10\n\x08sequence\x18\x03 \x01(\x04\"]\n\tBankTrace\x12\x0c\n\x04\x62\x61nk\x18\x01 \x01(\t\x12\x33\n\x0ctransactions\x18\x02 \x03(\x0b\x32\x1d.interbank.v1.BankTransaction\x12\r\n\x05\x65rror\x18\x03 \x01(\t\"M\n\x17GetInDoubtStatusRequest\x12\x32\n\x0ctransactions\x18\x01 \x03(\x0b\x32\x1c.interbank.v1.TransactionKey\",\n\x18GetInDoubtStatusResponse\x12\x10\n\x08statuses\x18\x01 \x03(\t\"\x87\x01\n\x15ResolveInDoubtRequest\x12\x0c\n\x04\x62\x61nk\x18\x01 \x01(\t\x12\x31\n\x0btransaction\x18\x02 \x01(\x0b\x32\x1c.interbank.v1.TransactionKey\x12\x0e\n\x06\x63ommit\x18\x03 \x01(\x08\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\"\x18\n\x16ResolveInDoubtResponse\"-\n\x15\x43reateSnapshotRequest\x12\x14\n\x0cretain_state\x18\x01 \x01(\x08\"\x92\x01\n\x16\x43reateSnapshotResponse\x12\x17\n\x0fsnapshot_number\x18\x01 \x01(\x04\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12%\n\x04head\x18\x03 \x01(\x0b\x32\x17.interbank.v1.ChainHead\x12)\n\x05\x62\x61nks\x18\x04 \x03(\x0b\x32\x1a.interbank.v1.BankSnapshot\"\x16\n\x14\x43ollectTotalsRequest\"b\n\x15\x43ollectTotalsResponse\x12.\n\x05\x62\x61nks\x18\x01 \x03(\x0b\x32\x1f.interbank.v1.GetTotalsResponse\x12\x19\n\x11unavailable_banks\x18\x02 \x03(\t2f\n\x0bNodeService\x12W\n\tGetStatus\x12\x1e.interbank.v1.GetStatusRequest\x1a\x1f.interbank.v1.GetStatusResponse\"\t\xaa\xbb\x18\x05\n\x01\x02\x1a\x00\x32\xe8\x06\n\x0fOperatorService\x12\x65\n\x0cTracePayment\x12!.interbank.v1.TracePaymentRequest\x1a\".interbank.v1.TracePaymentResponse\"\x0e\xaa\xbb\x18\n\n\x01\x02\x1a\x05\n\x03\x01\x02\x03\x12m\n\x0eSearchPayments\x12#.interbank.v1.SearchPaymentsRequest\x1a$.interbank.v1.SearchPaymentsResponse\"\x10\x90\x02\x01\xaa\xbb\x18\t\n\x01\x02\x1a\x04\n\x02\x02\x03\x12j\n\x0e\x43reateSnapshot\x12#.interbank.v1.CreateSnapshotRequest\x1a$.interbank.v1.CreateSnapshotResponse\"\r\xaa\xbb\x18\t\n\x01\x02\x1a\x04\n\x02\x02\x03\x12j\n\x10GetInDoubtStatus\x12%.interbank.v1.GetInDoubtStatusRequest\x1a&.interbank.v1.GetInDoubtStatusResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12\x64\n\x0eResolveInDoubt\x12#.interbank.v1.ResolveInDoubtRequest\x1a$.interbank.v1.ResolveInDoubtResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12\x61\n\rCollectTotals\x12\".interbank.v1.CollectTotalsRequest\x1a#.interbank.v1.CollectTotalsResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12s\n\x11\x41uthorizeOverview\x12&.interbank.v1.AuthorizeOverviewRequest\x1a\'.interbank.v1.AuthorizeOverviewResponse\"\r\x90\x02\x01\xaa\xbb\x18\x06\x1a\x04\n\x02\x02\x03\x12i\n\x0e\x41uthorizeChaos\x12#.interbank.v1.AuthorizeChaosRequest\x1a$.interbank.v1.AuthorizeChaosResponse\"\x0c\x90\x02\x01\xaa\xbb\x18\x05\x1a\x03\n\x01\x02\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,6 +37,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_CERTIFICATESTATUS_REVOKEDENTRY']._loaded_options = None
   _globals['_CERTIFICATESTATUS_REVOKEDENTRY']._serialized_options = b'8\001'
+  _globals['_CERTIFICATESTATUS_CALLEREXPIRIESENTRY']._loaded_options = None
+  _globals['_CERTIFICATESTATUS_CALLEREXPIRIESENTRY']._serialized_options = b'8\001'
   _globals['_NODESERVICE'].methods_by_name['GetStatus']._loaded_options = None
   _globals['_NODESERVICE'].methods_by_name['GetStatus']._serialized_options = b'\252\273\030\005\n\001\002\032\000'
   _globals['_OPERATORSERVICE'].methods_by_name['TracePayment']._loaded_options = None
@@ -72,49 +74,51 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REJECTIONS']._serialized_start=898
   _globals['_REJECTIONS']._serialized_end=958
   _globals['_CERTIFICATESTATUS']._serialized_start=961
-  _globals['_CERTIFICATESTATUS']._serialized_end=1221
-  _globals['_CERTIFICATESTATUS_REVOKEDENTRY']._serialized_start=1175
-  _globals['_CERTIFICATESTATUS_REVOKEDENTRY']._serialized_end=1221
-  _globals['_GATEWAYSTATUS']._serialized_start=1224
-  _globals['_GATEWAYSTATUS']._serialized_end=1743
-  _globals['_LIMITUSE']._serialized_start=1745
-  _globals['_LIMITUSE']._serialized_end=1810
-  _globals['_BANKCONNECTIONSTATUS']._serialized_start=1812
-  _globals['_BANKCONNECTIONSTATUS']._serialized_end=1887
-  _globals['_BANKSTATUS']._serialized_start=1890
-  _globals['_BANKSTATUS']._serialized_end=2038
-  _globals['_TRACEPAYMENTREQUEST']._serialized_start=2040
-  _globals['_TRACEPAYMENTREQUEST']._serialized_end=2081
-  _globals['_TRACEPAYMENTRESPONSE']._serialized_start=2083
-  _globals['_TRACEPAYMENTRESPONSE']._serialized_end=2149
-  _globals['_PAYMENTTRACE']._serialized_start=2152
-  _globals['_PAYMENTTRACE']._serialized_end=2475
-  _globals['_SEARCHPAYMENTSREQUEST']._serialized_start=2478
-  _globals['_SEARCHPAYMENTSREQUEST']._serialized_end=2685
-  _globals['_SEARCHPAYMENTSRESPONSE']._serialized_start=2687
-  _globals['_SEARCHPAYMENTSRESPONSE']._serialized_end=2778
-  _globals['_FOUNDPAYMENT']._serialized_start=2780
-  _globals['_FOUNDPAYMENT']._serialized_end=2871
-  _globals['_BANKTRACE']._serialized_start=2873
-  _globals['_BANKTRACE']._serialized_end=2966
-  _globals['_GETINDOUBTSTATUSREQUEST']._serialized_start=2968
-  _globals['_GETINDOUBTSTATUSREQUEST']._serialized_end=3045
-  _globals['_GETINDOUBTSTATUSRESPONSE']._serialized_start=3047
-  _globals['_GETINDOUBTSTATUSRESPONSE']._serialized_end=3091
-  _globals['_RESOLVEINDOUBTREQUEST']._serialized_start=3094
-  _globals['_RESOLVEINDOUBTREQUEST']._serialized_end=3229
-  _globals['_RESOLVEINDOUBTRESPONSE']._serialized_start=3231
-  _globals['_RESOLVEINDOUBTRESPONSE']._serialized_end=3255
-  _globals['_CREATESNAPSHOTREQUEST']._serialized_start=3257
-  _globals['_CREATESNAPSHOTREQUEST']._serialized_end=3302
-  _globals['_CREATESNAPSHOTRESPONSE']._serialized_start=3305
-  _globals['_CREATESNAPSHOTRESPONSE']._serialized_end=3451
-  _globals['_COLLECTTOTALSREQUEST']._serialized_start=3453
-  _globals['_COLLECTTOTALSREQUEST']._serialized_end=3475
-  _globals['_COLLECTTOTALSRESPONSE']._serialized_start=3477
-  _globals['_COLLECTTOTALSRESPONSE']._serialized_end=3575
-  _globals['_NODESERVICE']._serialized_start=3577
-  _globals['_NODESERVICE']._serialized_end=3679
-  _globals['_OPERATORSERVICE']._serialized_start=3682
-  _globals['_OPERATORSERVICE']._serialized_end=4554
+  _globals['_CERTIFICATESTATUS']._serialized_end=1411
+  _globals['_CERTIFICATESTATUS_REVOKEDENTRY']._serialized_start=1310
+  _globals['_CERTIFICATESTATUS_REVOKEDENTRY']._serialized_end=1356
+  _globals['_CERTIFICATESTATUS_CALLEREXPIRIESENTRY']._serialized_start=1358
+  _globals['_CERTIFICATESTATUS_CALLEREXPIRIESENTRY']._serialized_end=1411
+  _globals['_GATEWAYSTATUS']._serialized_start=1414
+  _globals['_GATEWAYSTATUS']._serialized_end=1933
+  _globals['_LIMITUSE']._serialized_start=1935
+  _globals['_LIMITUSE']._serialized_end=2000
+  _globals['_BANKCONNECTIONSTATUS']._serialized_start=2002
+  _globals['_BANKCONNECTIONSTATUS']._serialized_end=2077
+  _globals['_BANKSTATUS']._serialized_start=2080
+  _globals['_BANKSTATUS']._serialized_end=2228
+  _globals['_TRACEPAYMENTREQUEST']._serialized_start=2230
+  _globals['_TRACEPAYMENTREQUEST']._serialized_end=2271
+  _globals['_TRACEPAYMENTRESPONSE']._serialized_start=2273
+  _globals['_TRACEPAYMENTRESPONSE']._serialized_end=2339
+  _globals['_PAYMENTTRACE']._serialized_start=2342
+  _globals['_PAYMENTTRACE']._serialized_end=2665
+  _globals['_SEARCHPAYMENTSREQUEST']._serialized_start=2668
+  _globals['_SEARCHPAYMENTSREQUEST']._serialized_end=2875
+  _globals['_SEARCHPAYMENTSRESPONSE']._serialized_start=2877
+  _globals['_SEARCHPAYMENTSRESPONSE']._serialized_end=2968
+  _globals['_FOUNDPAYMENT']._serialized_start=2970
+  _globals['_FOUNDPAYMENT']._serialized_end=3061
+  _globals['_BANKTRACE']._serialized_start=3063
+  _globals['_BANKTRACE']._serialized_end=3156
+  _globals['_GETINDOUBTSTATUSREQUEST']._serialized_start=3158
+  _globals['_GETINDOUBTSTATUSREQUEST']._serialized_end=3235
+  _globals['_GETINDOUBTSTATUSRESPONSE']._serialized_start=3237
+  _globals['_GETINDOUBTSTATUSRESPONSE']._serialized_end=3281
+  _globals['_RESOLVEINDOUBTREQUEST']._serialized_start=3284
+  _globals['_RESOLVEINDOUBTREQUEST']._serialized_end=3419
+  _globals['_RESOLVEINDOUBTRESPONSE']._serialized_start=3421
+  _globals['_RESOLVEINDOUBTRESPONSE']._serialized_end=3445
+  _globals['_CREATESNAPSHOTREQUEST']._serialized_start=3447
+  _globals['_CREATESNAPSHOTREQUEST']._serialized_end=3492
+  _globals['_CREATESNAPSHOTRESPONSE']._serialized_start=3495
+  _globals['_CREATESNAPSHOTRESPONSE']._serialized_end=3641
+  _globals['_COLLECTTOTALSREQUEST']._serialized_start=3643
+  _globals['_COLLECTTOTALSREQUEST']._serialized_end=3665
+  _globals['_COLLECTTOTALSRESPONSE']._serialized_start=3667
+  _globals['_COLLECTTOTALSRESPONSE']._serialized_end=3765
+  _globals['_NODESERVICE']._serialized_start=3767
+  _globals['_NODESERVICE']._serialized_end=3869
+  _globals['_OPERATORSERVICE']._serialized_start=3872
+  _globals['_OPERATORSERVICE']._serialized_end=4744
 # @@protoc_insertion_point(module_scope)

@@ -247,12 +247,30 @@ class CertificateStatus(google.protobuf.message.Message):
         ) -> None: ...
         def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
 
+    @typing.final
+    class CallerExpiriesEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.int
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.int = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     SERIAL_FIELD_NUMBER: builtins.int
     NOT_AFTER_FIELD_NUMBER: builtins.int
     AUTHORITIES_FIELD_NUMBER: builtins.int
     REVOKED_FIELD_NUMBER: builtins.int
     TOKEN_KEY_FIELD_NUMBER: builtins.int
     HAS_STALE_STREAMS_FIELD_NUMBER: builtins.int
+    AUTHORITY_NOT_AFTER_FIELD_NUMBER: builtins.int
+    CALLER_EXPIRIES_FIELD_NUMBER: builtins.int
     serial: builtins.str
     """Hexadecimal."""
     token_key: builtins.str
@@ -273,6 +291,17 @@ class CertificateStatus(google.protobuf.message.Message):
         before the given time (Unix time in seconds).
         """
 
+    @property
+    def authority_not_after(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """When the certificate authority that signed the certificate expires."""
+
+    @property
+    def caller_expiries(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
+        """Gateway only: for each caller of the last day, such as "client/shop", when the certificate
+        of its latest call expires (Unix time in seconds). At most the 100 that expire first, and
+        neither banks nor replicas, which report their own.
+        """
+
     def __init__(
         self,
         *,
@@ -282,9 +311,11 @@ class CertificateStatus(google.protobuf.message.Message):
         revoked: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
         token_key: builtins.str = ...,
         has_stale_streams: builtins.bool = ...,
+        authority_not_after: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        caller_expiries: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["not_after", b"not_after"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["authorities", b"authorities", "has_stale_streams", b"has_stale_streams", "not_after", b"not_after", "revoked", b"revoked", "serial", b"serial", "token_key", b"token_key"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["authority_not_after", b"authority_not_after", "not_after", b"not_after"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["authorities", b"authorities", "authority_not_after", b"authority_not_after", "caller_expiries", b"caller_expiries", "has_stale_streams", b"has_stale_streams", "not_after", b"not_after", "revoked", b"revoked", "serial", b"serial", "token_key", b"token_key"]) -> None: ...
 
 Global___CertificateStatus: typing_extensions.TypeAlias = CertificateStatus
 

@@ -25,7 +25,11 @@ RULES = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]
 GATEWAY = GetStatusResponse(
     is_ready=True,
     replica={"is_leader": True, "leases_taken": 2},
-    certificate={"not_after": {"seconds": 86_400}},
+    certificate={
+        "not_after": {"seconds": 86_400},
+        "authority_not_after": {"seconds": 90_000},
+        "caller_expiries": {"client/till": 80_000},
+    },
     warnings=["users.json is invalid"],
     rejections=[{"identity": "client/till", "limit": "rate_limit", "count": 9}],
     gateway={
@@ -167,6 +171,7 @@ def test_the_nodes_serve_every_metric_that_is_described_or_that_an_alert_names()
     assert set(METRICS) - served == {"payment_seconds"}  # a histogram's samples have suffixes
 
 
+EXPIRIES = [f"{31 * 86_400}x10"], [f"{29 * 86_400}x10"]
 # For each alert: a metric, and its values for two processes, by the minute, when all is well and when it is not.
 CASES = {
     "NoLeader": ("interbank_node_leader", ["0x10", "1x8 0 1"], ["0x10", "1x7 0x2"]),
@@ -178,8 +183,10 @@ CASES = {
     "BalanceCheckFailed": ("interbank_money_conserved", ["1x10"], ["1x9 0"]),
     "BalanceCheckOverdue": ("interbank_money_conserved_age_seconds", ["5x10"], ["5+60x10"]),
     "NetDebitCapNearlyUsed": ("interbank_net_debit_cap_used_minor", ["-900x5 799x4"], ["0x9 800"]),
-    "CertificateExpiring": ("interbank_node_certificate_expiry_seconds", ["518400x10"], ["345600x10"]),
-    "ProxyCertificateExpiring": ("envoy_server_days_until_first_cert_expiring", ["6x10"], ["4x10"]),
+    "CertificateExpiring": ("interbank_node_certificate_expiry_seconds", *EXPIRIES),
+    "ClientCertificateExpiring": ("interbank_client_certificate_expiry_seconds", *EXPIRIES),
+    "AuthorityExpiring": ("interbank_authority_expiry_seconds", *EXPIRIES),
+    "ProxyCertificateExpiring": ("envoy_server_days_until_first_cert_expiring", ["31x10"], ["29x10"]),
     "NeedsAttention": ("interbank_warnings", ["0x8 1 1"], ["1x10"]),
 }
 

@@ -186,13 +186,13 @@ def test_a_remote_bank_is_reported_before_its_certificate_expires():
     def ends_in(days, **fields):
         return node(certificate_ends_at=(datetime.now(UTC) + timedelta(days=days, hours=1)).isoformat(), **fields)
 
-    late = ends_in(5, state="REMOTE", pid=None)
+    late = ends_in(28, state="REMOTE", pid=None)
     assert list_warnings([late]) == [
-        "HDFC: its certificate expires in 5 days, and it has no new one yet:"
+        "HDFC: its certificate expires in 28 days, and it has no new one yet:"
         " HDFC runs elsewhere: run `cluster export HDFC` and copy the result to its host"
     ]
     assert (exit_code([late]), hint([node("gateway"), late])) == (16, "cluster export HDFC")
-    assert not list_warnings([ends_in(5), ends_in(8, state="REMOTE", pid=None)])
+    assert not list_warnings([ends_in(5), ends_in(31, state="REMOTE", pid=None)])
 
 
 def test_a_remote_bank_that_was_unavailable_when_the_gateways_key_was_revoked_is_reported():

@@ -168,7 +168,7 @@ async def test_a_node_that_comes_back_is_found(bank, checker):
     checker.watch(bank.port)
     result = await checker.result("error")
     assert result["error"].startswith("UNAVAILABLE: ")
-    assert result["instance"] == "i1"
+    assert (result["instance"], result["is_certificate_error"]) == ("i1", False)
     await bank.start()
     await checker.result("is_ready", True)
 
@@ -187,7 +187,7 @@ async def test_a_node_whose_certificate_has_expired_is_reported_as_such(bank, ch
     bank.authority.leaf(bank.authority.identity(PeerKind.BANK, "HDFC"), file_name="node", days=(-3, -1))
     await bank.start()
     checker.watch(bank.port)
-    await checker.result("error", "UNAVAILABLE: certificate has expired")
+    assert (await checker.result("error", "UNAVAILABLE: certificate has expired"))["is_certificate_error"]
 
 
 async def test_a_server_with_the_wrong_name_is_not_trusted(bank, checker):

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from interbank.names import PeerKind
-from interbank.tls import dial
+from interbank.tls import dial, load_tls
 from interbank.v1 import payment_pb2
 from nodes.rpc.context import Caller
 from tests.support.credentials import Authority
@@ -94,3 +94,14 @@ async def test_a_client_of_a_replaced_ca_keeps_its_session_but_cannot_start_anot
         gateway.server.renew(replace(gateway.server.tls, ca_pem=Authority(tmp_path / "new").ca.read_bytes()))
         await pay(channel, BEARER)
         assert (await fails(login(channel))).code() is CODE.PERMISSION_DENIED
+
+
+async def test_the_expiry_of_a_callers_latest_certificate_is_known_until_it_is_revoked(gateway):
+    shell = gateway.authority.identity(PeerKind.CLIENT, "shell")
+    for days in 3, 60:
+        tls = load_tls(gateway.authority.leaf(shell, days=(-1, days)), kind=PeerKind.CLIENT)
+        async with dial(gateway.address, tls, gateway.identity) as channel:
+            await login(channel)
+        assert gateway.server.caller_expiries() == {shell: tls.not_after.timestamp()}
+    revoke_shell(gateway)
+    assert not gateway.server.caller_expiries()
