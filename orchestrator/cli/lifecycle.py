@@ -30,6 +30,8 @@ from orchestrator.supervisor.control import (
 if TYPE_CHECKING:
     from orchestrator.config.cluster_yaml import ClusterConfig
 
+_WAIT_DEFAULT = "Default: while a starting node makes progress, and 30s more."
+
 
 @click.command()
 @click.argument("folder", type=click.Path(path_type=Path, file_okay=False), default=".")
@@ -71,7 +73,7 @@ def init(*, folder: Path, free_ports: bool, replicated: bool, no_web: bool, outp
 @click.option("--foreground", is_flag=True, help="Stay in the foreground, show events, and stop on Ctrl-C.")
 @click.option("--json-logs", is_flag=True, help="With --foreground: print requests and events as JSON lines.")
 @click.option(
-    "--wait", "wait_s", type=DURATION, default="30s", show_default=True, help="How long to wait for the nodes."
+    "--wait", "wait_s", type=DURATION, default="30s", help=f"How long to wait for the nodes. {_WAIT_DEFAULT}"
 )
 @click.option("--dry-run", is_flag=True, help="Only validate the configuration, and show what would be started.")
 @click.option("--lifeline-fd", type=int, hidden=True, help="Stop the cluster when this pipe is closed.")
@@ -128,12 +130,16 @@ def up(
             load_zone()  # now, and not at the first event
         run_in_foreground(config, wait_s, event_printer(output), lifeline_fd)
     else:
-        nodes, is_new = bring_up(config, wait_s, lifeline_fd)
+        nodes, is_new = bring_up(config, wait_s, lifeline_fd, extends=_is_default_wait())
         code = _show_outcome(config, nodes, wait_s, output)
         if code == 0:
             click.echo(_next_steps(is_new), err=True)
             _warn_if_insecure(config)
         sys.exit(code)
+
+
+def _is_default_wait() -> bool:
+    return click.get_current_context().get_parameter_source("wait_s") is click.core.ParameterSource.DEFAULT
 
 
 def _show_plan(config: "ClusterConfig", output: str) -> None:
@@ -279,7 +285,7 @@ def _stop_with_progress(folder: ClusterFolder) -> bool:
 @click.argument("node", type=fold_node, shell_complete=complete_node, required=False)
 @click.option("--rolling", is_flag=True, help="Restart all nodes, each once the previous one is ready.")
 @click.option(
-    "--wait", "wait_s", type=DURATION, default="30s", show_default=True, help="How long to wait for each node."
+    "--wait", "wait_s", type=DURATION, default="30s", help=f"How long to wait for each node. {_WAIT_DEFAULT}"
 )
 @output_option
 @folder_option
@@ -299,6 +305,6 @@ def restart(*, node: str | None, rolling: bool, wait_s: float, output: str, fold
 
     if (node is not None) == rolling:
         raise click.UsageError("name one node, or give --rolling for all of them")
-    for restarted in restart_nodes(folder, node, wait_s):
+    for restarted in restart_nodes(folder, node, wait_s, extends=_is_default_wait()):
         name, pid = restarted["name"], restarted["pid"]
         print_result(output, f"{name} was restarted (process {pid})", node=name, pid=pid)

@@ -110,14 +110,19 @@ def wait_for_nodes(
     *,
     timeout_s: float,
     watch: Callable[[Nodes], None] = lambda _: None,
+    extends: bool = False,
 ) -> Nodes:
     """Return the nodes once ``condition`` holds or the timeout expires. Until then, ``watch`` sees each change.
 
+    With ``extends``, the timeout begins only when no starting node makes progress any more.
     Raises `SupervisorNotRunning` if the daemon exits first.
     """
     deadline_s = time.monotonic() + timeout_s
-    for response in stream_command(path, {"do": "watch"}, timeout_s=RESPONSE_TIMEOUT_S):
+    silence_s = max(RESPONSE_TIMEOUT_S, timeout_s if extends else 0)  # the daemon is as slow as its nodes
+    for response in stream_command(path, {"do": "watch"}, timeout_s=silence_s):
         nodes: Nodes = response["nodes"]
+        if extends and any(node.get("is_progressing") for node in nodes):
+            deadline_s = time.monotonic() + timeout_s
         if condition(nodes) or time.monotonic() >= deadline_s:
             return nodes
         watch(nodes)

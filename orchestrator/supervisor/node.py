@@ -21,6 +21,7 @@ from nodes.common.platform import uptime_s
 from orchestrator.config.paths import POSTGRES
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import format_time
+from orchestrator.supervisor.activity import Activity
 from orchestrator.supervisor.control import Message
 from orchestrator.supervisor.events import RecordEvent
 from orchestrator.supervisor.plan import NodeSpec, Plan
@@ -44,8 +45,6 @@ from orchestrator.supervisor.restart_policy import (
 
 _LAST_LINES = 10
 _POSTGRES_CHECK_INTERVAL_S = 0.1
-_BUSY_CPU_SHARE = 0.05
-"""A process that uses more of one core is busy. A hung one uses about 0.01, however often it is called."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +85,7 @@ class Health:
             "checked_at": self.checked_at,
             "is_responding": self.is_responding,
             "is_ready": self.is_ready,
+            "is_progressing": False,
             "reason": self.reason,
             "pid": None,
             "starts": 0,
@@ -178,8 +178,8 @@ class ManagedNode:
         self._usage = ProcessUsage()
         self._pause_reason = ""
         self._is_killed_by_chaos = False
-        self._first_failed_check: tuple[float, float] | None = None
-        """When the process became unresponsive, and its CPU time by then."""
+        self._activity = Activity()
+        """Since the process started or last responded."""
 
     @property
     def is_down(self) -> bool:
@@ -233,15 +233,21 @@ class ManagedNode:
         """Handle a result of the health checker. Results for an earlier process are ignored."""
         if self._process is None or result["instance"] != self._instance:
             return
-        if "error" in result:
+        if result.get("is_certificate_error"):
+            # Not a sign of a hang. The process loads a new certificate by itself, but could not start without one.
+            self._mark_unreachable(f"{result['error']}; check the clock, and run `cluster certs renew`")
+            self._activity = Activity()
+            self._apply(CheckPassed())
+        elif "error" in result:
             self._mark_unreachable(f"no response: {result['error']}")
-            self._apply(CheckFailed(result["waited_s"], self._is_busy(self._process)))
+            self._observe(self._process)
+            self._apply(CheckFailed(result["waited_s"], self._activity.is_busy, self._activity.mean_cpu_share))
         elif result["responder"] != self._instance:
             self._mark_unreachable(f"another process responds at {self.spec.address}")
             self._apply(CheckFailed())
         else:
             was_ready = self.is_ready
-            self._first_failed_check = None
+            self._activity = Activity()
             self._health = Health(is_responding=True, **result["health"])
             self._apply(CheckPassed())
             if self.is_ready != was_ready:
@@ -256,6 +262,8 @@ class ManagedNode:
     def sample(self) -> None:
         """Measure the resource usage and trim the output file. Call this every few seconds."""
         self._usage = self._process.usage() if self._process else ProcessUsage()
+        if self._process and self._node.state is ProcessState.STARTING:
+            self._observe(self._process)  # on a slow machine, the health checker is still starting too
         trim_output(self._output)
 
     def describe(self) -> Message:
@@ -267,6 +275,8 @@ class ManagedNode:
             **self._health.describe(self.spec),
             "state": node.state.value,
             "is_ready": self.is_ready,
+            # Not after a failure, or `up` would wait for a crash loop without end.
+            "is_progressing": node.state is ProcessState.STARTING and not node.failures and self._activity.is_busy,
             "reason": self._reason(),
             "pid": process.pid if process else None,
             "started_at": started_at if process else None,
@@ -290,11 +300,8 @@ class ManagedNode:
             raise CommandError(f"{self.spec.name} is not running (it is {self._node.state})")
         return self._process
 
-    def _is_busy(self, process: ChildProcess) -> bool:
-        """Return whether the process has been using the CPU since it became unresponsive."""
-        now_s, cpu_s = _now_s(), process.cpu_time_s()
-        since_s, cpu_before_s = self._first_failed_check = self._first_failed_check or (now_s, cpu_s)
-        return cpu_s - cpu_before_s > _BUSY_CPU_SHARE * (now_s - since_s)
+    def _observe(self, process: ChildProcess) -> None:
+        self._activity.add(_now_s(), process.read_cpu())
 
     def _apply(self, event: PolicyEvent) -> None:
         previous = self._node.state
@@ -353,7 +360,7 @@ class ManagedNode:
         self._last_lines = self._require_process().last_lines(_LAST_LINES)
         message = self._last_lines[-1].strip() if self._last_lines and code > 0 else ""
         event = Exited(code, message, self._is_killed_by_chaos)
-        self._process = self._first_failed_check = None
+        self._process, self._activity = None, Activity()
         self._health = Health()
         self._pause_reason = ""
         self._is_killed_by_chaos = False

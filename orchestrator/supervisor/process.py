@@ -26,6 +26,7 @@ import psutil
 
 from nodes.common.failpoints import failpoint
 from nodes.common.platform import call_on_exit
+from orchestrator.supervisor.activity import CpuReading, read_cpu
 from orchestrator.supervisor.control import Message
 from orchestrator.supervisor.events import RecordEvent
 from orchestrator.supervisor.restart_policy import RestartPolicy
@@ -144,13 +145,9 @@ class ChildProcess:
         except psutil.Error:
             return ProcessUsage()
 
-    def cpu_time_s(self) -> float:
-        """Return the CPU time that the child has used; 0 if it has exited."""
-        try:
-            times = self._stats.cpu_times()
-        except psutil.Error:
-            return 0.0
-        return float(times.user + times.system)
+    def read_cpu(self) -> CpuReading:
+        """Return the child's CPU time, and whether it sleeps."""
+        return read_cpu(self.pid)
 
     def last_lines(self, count: int) -> list[str]:
         """Return the last lines that this run printed."""

@@ -25,6 +25,7 @@ Invariants:
 - Only a failed health check counts against a node, so a dead health checker cannot make a node look hung.
 - An unresponsive node that uses the CPU is busy, not hung, and gets a longer timeout. Killing it would delay
   every client, and would let anyone who can overload a node also kill it.
+- A busy node that is starting gets the longer the less of the CPU it has, because a restart only repeats its work.
 - Exit code 78 is fatal at once: the configuration is wrong, and a restart will not help.
 - External causes never count towards the start limit: exit code 75 (a full disk, a port in use, a certificate
   that is not valid now), a spawn that fails, and a SIGKILL from elsewhere, usually the
@@ -42,6 +43,8 @@ from typing import TypeAlias
 
 _BUSY_FACTOR = 12
 """A busy node may stay unresponsive this many times longer than an idle one."""
+_CPU_SHARE_MIN = 0.1
+"""Limits the time for a start to an hour, so that an endless loop ends on a slow machine too."""
 
 
 class ProcessState(StrEnum):
@@ -88,6 +91,8 @@ class CheckFailed:
 
     waited_s: float = 0.0
     is_busy: bool = False
+    cpu_share: float = 1.0
+    """How much of one core it has used, on average since its start."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,6 +228,8 @@ def _check_failed(node: NodeState, event: CheckFailed, policy: RestartPolicy, no
     timeout_s = policy.hung_after_s if is_running else max(policy.start_timeout_s, policy.hung_after_s)
     if event.is_busy:
         timeout_s *= _BUSY_FACTOR
+        if not is_running:
+            timeout_s /= min(1.0, max(event.cpu_share, _CPU_SHARE_MIN))
     since_s = node.unresponsive_since_s
     if since_s is None:
         # One failed check is never enough: the health checker itself may have stalled.

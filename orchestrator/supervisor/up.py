@@ -26,10 +26,12 @@ from orchestrator.output.formats import summarize_names
 from orchestrator.pki.authority import diagnose_authority, explain_unusable_authority
 from orchestrator.pki.certificates import ensure_certificates, ensure_token_key, renew_leaves
 from orchestrator.proxy.addresses import GATEWAY, split_address
+from orchestrator.supervisor.activity import Activity, read_cpu
 from orchestrator.supervisor.control import (
     PROGRAM_CHANGED,
     Node,
     Nodes,
+    SupervisorTimeout,
     all_ready,
     fetch_nodes,
     has_program_changed,
@@ -45,7 +47,12 @@ from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.planner import addable_banks, bank_list, caps_file, have_caps_changed, make_plan
 from orchestrator.supervisor.postgres import ensure_databases
 from orchestrator.supervisor.postmaster import find_programs
-from orchestrator.supervisor.preflight import record_stores, require_usable_databases, restrict_access
+from orchestrator.supervisor.preflight import (
+    check_api_database,
+    record_stores,
+    require_usable_databases,
+    restrict_access,
+)
 from orchestrator.supervisor.process import child_environment, module_command, open_output
 
 _DAEMON_START_TIMEOUT_S = 15.0
@@ -55,9 +62,12 @@ _RELOAD_DELAY_S = 0.5
 """The longest that a node takes to notice a changed file."""
 
 
-def bring_up(config: ClusterConfig, timeout_s: float, lifeline_fd: int | None = None) -> tuple[Nodes, bool]:
+def bring_up(
+    config: ClusterConfig, timeout_s: float, lifeline_fd: int | None = None, *, extends: bool = True
+) -> tuple[Nodes, bool]:
     """Start the cluster or update the running one, and wait at most ``timeout_s`` until it `is_settled`.
 
+    With ``extends``, that time begins only when no starting node makes progress any more.
     Returns the nodes, and whether this call started the daemon. Raises `CommandError` and `ConfigError`.
     """
     folder = config.folder
@@ -65,7 +75,7 @@ def bring_up(config: ClusterConfig, timeout_s: float, lifeline_fd: int | None = 
     if not is_new:
         _update_running_cluster(config)
     try:
-        return _wait_with_progress(folder, is_settled, timeout_s), is_new
+        return _wait_with_progress(folder, is_settled, timeout_s, extends=extends), is_new
     except KeyboardInterrupt:
         _notify("The cluster is still starting: `cluster status -w` shows its progress, `cluster down` stops it.")
         raise
@@ -95,7 +105,7 @@ def is_settled(nodes: Nodes) -> bool:
     return all(
         node["is_ready"]
         or node["state"] in ("FATAL", "REMOTE")
-        or (node["state"] == "BACKOFF" and node["role"] in WEB)
+        or (node["role"] in WEB and (node["state"] == "BACKOFF" or "was revoked" in node["reason"]))
         or (node["state"] == "RUNNING" and (is_blocked or node["node"] in rejected))
         for node in nodes
     )
@@ -110,14 +120,16 @@ def _notify(message: str) -> None:
     click.echo(message, err=True)
 
 
-def _wait_with_progress(folder: ClusterFolder, condition: Callable[[Nodes], bool], timeout_s: float) -> Nodes:
+def _wait_with_progress(
+    folder: ClusterFolder, condition: Callable[[Nodes], bool], timeout_s: float, *, extends: bool
+) -> Nodes:
     with Progress() as progress:
 
         def show(nodes: Nodes) -> None:
             pending = [node for node in nodes if not node["is_ready"] and node["state"] != "REMOTE"]
             progress.update("waiting for " + summarize_names([f"{n['name']} ({n['state']})" for n in pending]))
 
-        return wait_for_nodes(folder.control_socket, condition, timeout_s=timeout_s, watch=show)
+        return wait_for_nodes(folder.control_socket, condition, timeout_s=timeout_s, watch=show, extends=extends)
 
 
 # -- the files that nodes need ------------------------------------------------------
@@ -132,8 +144,8 @@ def prepare(config: ClusterConfig, notify: Callable[[str], None] = lambda _: Non
     if config.postgres:
         find_programs()
     require_usable_databases(config)
-    for change in restrict_access(config):
-        notify(change)
+    for message in (*check_api_database(config), *restrict_access(config)):
+        notify(message)
     for bank in ensure_accounts(config):
         if bank in config.remote_banks and folder.certificate(bank).exists():
             notify(f"accounts: updated the list for {bank}; {export_hint(bank)}")
@@ -272,12 +284,17 @@ def _start_daemon(plan: Plan, lifeline_fd: int | None) -> None:
         with suppress(BrokenPipeError), daemon.stdin as stdin:  # an early exit is reported below
             stdin.write(plan.to_json())
         failpoint("up.supervisor.after-plan")
-        deadline_s = time.monotonic() + _DAEMON_START_TIMEOUT_S
-        while not is_responding(plan.folder.control_socket):
+        deadline_s, activity = time.monotonic() + _DAEMON_START_TIMEOUT_S, Activity()
+        while True:
+            with suppress(SupervisorTimeout):
+                if is_responding(plan.folder.control_socket):
+                    break
             if (code := daemon.poll()) is not None:
                 lines = output.read_bytes()[output_offset:].decode(errors="replace").strip().splitlines()
                 raise CommandError(f"the supervisor exited with code {code}: {lines[-1] if lines else output}")
-            if time.monotonic() >= deadline_s:
+            activity.add(time.monotonic(), reading := read_cpu(daemon.pid))
+            is_progressing = activity.is_busy and reading.cpu_s < _DAEMON_START_TIMEOUT_S
+            if time.monotonic() >= deadline_s and not is_progressing:
                 raise CommandError(f"the supervisor did not start in {_DAEMON_START_TIMEOUT_S:g} s; see {output}")
             time.sleep(POLL_INTERVAL_S)
     except BaseException:  # including Ctrl-C, after which nobody expects the cluster to start
@@ -327,12 +344,15 @@ def _add_banks(config: ClusterConfig, banks: list[str]) -> None:
     _notify(f"added to the running cluster: {', '.join(banks)}")
 
 
-def restart_nodes(folder: ClusterFolder, name: str | None, timeout_s: float) -> Iterator[Node]:
+def restart_nodes(
+    folder: ClusterFolder, name: str | None, timeout_s: float, *, extends: bool = True
+) -> Iterator[Node]:
     """Restart the process ``name``, the local replicas of the node ``name``, or all local nodes, one at a time.
 
     Yields each process when it is ready again. Followers come first, so that the lease changes hands only once.
 
     Raises `CommandError` unless every node that was ready before is ready again within ``timeout_s``.
+    ``extends`` is as in `bring_up`.
     """
     socket = folder.control_socket
     if has_program_changed(socket):
@@ -347,7 +367,7 @@ def restart_nodes(folder: ClusterFolder, name: str | None, timeout_s: float) -> 
     local.sort(key=lambda node: (node["role"] in WEB, node["role"] == "gateway", is_leader(node)))
     for each in [node["name"] for node in local if name in (None, node["node"])] or [str(name)]:
         send_command(socket, {"do": "restart", "node": each})
-        yield _wait_for_restart(folder, before[each], timeout_s)
+        yield _wait_for_restart(folder, before[each], timeout_s, extends=extends)
     # After a restart of the gateway, the banks are ready only once they have reconnected.
     was_ready = {each for each, node in before.items() if node["is_ready"]}
     require_nodes(
@@ -355,7 +375,7 @@ def restart_nodes(folder: ClusterFolder, name: str | None, timeout_s: float) -> 
     )
 
 
-def _wait_for_restart(folder: ClusterFolder, before: Node, timeout_s: float) -> Node:
+def _wait_for_restart(folder: ClusterFolder, before: Node, timeout_s: float, *, extends: bool) -> Node:
     def select(nodes: Nodes) -> Node:
         return next(node for node in nodes if node["name"] == before["name"])
 
@@ -363,7 +383,7 @@ def _wait_for_restart(folder: ClusterFolder, before: Node, timeout_s: float) -> 
         node = select(nodes)
         return bool(node["starts"] > before["starts"] and (node["is_ready"] or node["state"] == "FATAL"))
 
-    node = select(_wait_with_progress(folder, has_restarted, timeout_s))
+    node = select(_wait_with_progress(folder, has_restarted, timeout_s, extends=extends))
     if not node["is_ready"]:
         click.echo(format_last_output(node), err=True, nl=False)
         raise CommandError(f"{node['name']} is {node['state']}, not serving: {node['reason']}".removesuffix(": "))

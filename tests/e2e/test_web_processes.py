@@ -3,11 +3,19 @@
 import json
 import socket
 import ssl
+import subprocess
+import sys
+import time
+from datetime import timedelta
 
 import httpx
 import pytest
 
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.deploy.processes import Process
 from orchestrator.ops.status import NEEDS_ATTENTION
+from orchestrator.pki import certificates
+from orchestrator.pki.authority import load_authority
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
 
@@ -88,6 +96,9 @@ def test_a_revoked_api_cannot_forward_until_it_has_a_new_certificate(cluster):
     cluster.run("certs", "revoke", "api")
     assert log_in(cluster).status_code == 403
     assert "api: its certificate was revoked" in cluster.run("status", expect=NEEDS_ATTENTION).stdout
+    with connect(cluster) as client:
+        response = client.get(f"{cluster.api_url}/readyz")
+    assert (response.status_code, response.json()["not_ready_reason"]) == (503, "its certificate was revoked")
     cluster.run("certs", "rotate", "api")
     assert log_in(cluster).status_code == 201
 
@@ -102,3 +113,27 @@ def test_both_follow_a_rotation_of_the_authority_without_a_restart(cluster):
     for name in "api", "console":
         assert rows[name]["served_serial"] == rows[name]["serial"] != before[name]["certificate"]["serial"]
         assert cluster.nodes()[name]["pid"] == before[name]["pid"]
+
+
+def test_processes_whose_certificates_expire_say_so_and_recover_without_a_restart(cluster, monkeypatch):
+    config, before = load_config(cluster.folder / "cluster.yaml"), cluster.nodes()
+    monkeypatch.setattr(certificates, "LEAF_LIFETIME", timedelta(seconds=5))
+    for leaf in certificates.list_leaves(config):
+        certificates.issue_leaf(leaf, load_authority(config.folder))
+
+    def all_expired():
+        return all("expired" in each["reason"] and not each["is_ready"] for each in cluster.nodes().values())
+
+    wait_until(all_expired, "every process names the cause")
+    hung_at_s = time.monotonic() + config.liveness.hung_after + config.liveness.interval
+    response = httpx.get(f"{cluster.console_url}/readyz", verify=False, trust_env=False)
+    assert response.status_code == 503
+    assert "its certificate expired at" in response.text
+    for member in config.web_members:  # Kubernetes would not restart them either
+        subprocess.run([sys.executable, *Process(member, [], {}, None, None).web_liveness_probe[1:]], check=True)
+    while time.monotonic() < hung_at_s:
+        assert all_expired()
+    cluster.run("certs", "renew")
+    wait_until(lambda: all(each["is_ready"] for each in cluster.nodes().values()), "all serve again")
+    assert [each["pid"] for each in cluster.nodes().values()] == [each["pid"] for each in before.values()]
+    cluster.shell("alice", "pay bob@HDFC 2 from ICICI")

@@ -30,7 +30,7 @@ def up_with(run, monkeypatch, configured):
     """Return a function that runs `up` as if it had started the gateway and these banks."""
 
     def up_with(*banks, output="table"):
-        monkeypatch.setattr(up, "bring_up", lambda *_: ([node("gateway"), *banks], True))
+        monkeypatch.setattr(up, "bring_up", lambda *_, **__: ([node("gateway"), *banks], True))
         return run("up", "-o", output)
 
     return up_with

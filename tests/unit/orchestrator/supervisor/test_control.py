@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from orchestrator.supervisor import control
 from orchestrator.supervisor.control import SupervisorNotRunning, SupervisorTimeout, send_command
 from orchestrator.supervisor.control_server import serve_control_socket
 
@@ -92,3 +93,18 @@ def test_a_hung_daemon_times_out_even_when_its_backlog_is_full(listener, path):
     for message in (f"process {os.getpid()}", "does not respond", "does not respond"):
         with pytest.raises(SupervisorTimeout, match=message):
             send_command(path, {"do": "status"}, timeout_s=0.01)
+
+
+@pytest.mark.parametrize(("extends", "expected_s"), [(True, 130), (False, 30)])
+def test_a_wait_can_outlast_the_progress_of_a_slow_start(path, monkeypatch, extends, expected_s):
+    clock = SimpleNamespace(now_s=0, monotonic=lambda: clock.now_s)
+
+    def heartbeats(*_, **__):
+        while True:
+            clock.now_s += 1
+            yield {"nodes": [{"is_progressing": clock.now_s <= 100}]}
+
+    monkeypatch.setattr(control, "time", clock)
+    monkeypatch.setattr(control, "stream_command", heartbeats)
+    control.wait_for_nodes(path, lambda _: False, timeout_s=30, extends=extends)
+    assert clock.now_s == expected_s

@@ -10,6 +10,7 @@ from datetime import datetime
 import pytest
 
 from orchestrator.supervisor import node as node_module
+from orchestrator.supervisor.activity import CpuReading
 from orchestrator.supervisor.node import ManagedNode, RemoteNode
 from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.process import ProcessUsage
@@ -21,7 +22,7 @@ POLICY = RestartPolicy(backoff_s=0.001, max_backoff_s=0.001, start_limit=3)
 
 
 class FakeProcess:
-    pid, cpu_s = 7, 0.0
+    pid, cpu_s, is_sleeping = 7, 0.0, True
 
     def __init__(self):
         self.signals = []
@@ -33,8 +34,8 @@ class FakeProcess:
     def terminate(self):
         self.signals.append(signal.SIGTERM)
 
-    def cpu_time_s(self):
-        return self.cpu_s
+    def read_cpu(self):
+        return CpuReading(self.cpu_s, self.is_sleeping)
 
     def last_lines(self, count):
         return []
@@ -141,6 +142,44 @@ async def test_a_slow_start_is_not_measured_against_the_cpu_time_of_the_last_pro
     await rig.crash()
     rig.time_out(60, cpu_share=1.0)
     assert rig.processes[1].signals == []
+
+
+def seconds_until_killed(rig, cpu_share, *, is_sleeping, within_s=5000):
+    rig.processes[-1].is_sleeping = is_sleeping
+    for elapsed_s in range(5, within_s, 5):
+        rig.time_out(5, cpu_share=cpu_share)
+        if rig.processes[-1].signals:
+            return elapsed_s
+    return None
+
+
+@pytest.mark.parametrize(
+    ("cpu_share", "is_sleeping", "expected_s"),
+    [(0.01, False, 3600), (0.04, False, 3600), (1.0, False, 360), (0.01, True, 30), (0.0, False, 30)],
+    ids=["1 % of a core", "4 % of a core", "endless loop", "hung", "frozen"],
+)
+async def test_a_node_is_left_to_start_while_it_makes_progress(rig, cpu_share, is_sleeping, expected_s):
+    await rig.crash()
+    assert seconds_until_killed(rig, cpu_share, is_sleeping=is_sleeping) == pytest.approx(expected_s, abs=5)
+
+
+async def test_a_node_that_hangs_late_in_a_slow_start_is_killed(rig):
+    await rig.crash()
+    assert seconds_until_killed(rig, 0.02, is_sleeping=False, within_s=600) is None
+    assert seconds_until_killed(rig, 0.01, is_sleeping=True) <= 30
+
+
+async def test_a_running_node_that_waits_for_the_cpu_is_busy(rig):
+    assert seconds_until_killed(rig, 0.01, is_sleeping=False) == 60
+
+
+async def test_a_start_counts_as_progress_unless_it_follows_a_crash(monkeypatch, tmp_path):
+    rig = Rig(monkeypatch, tmp_path)
+    rig.node.start()
+    for expected in True, False:
+        rig.time_out(0.01, cpu_share=1.0)
+        assert rig.node.describe()["is_progressing"] == expected
+        await rig.crash()
 
 
 async def test_only_the_injected_kill_is_attributed_to_chaos(rig):

@@ -1,0 +1,64 @@
+"""Whether a process that does not respond is busy or hung.
+
+Its share of the CPU cannot tell: the background threads of a hung node use about 1 % of a core, and a slow machine
+may give a healthy node no more. But the main thread of a hung process sleeps, while that of a slow one waits for
+the CPU or the disk. A frozen process does not sleep either, but its CPU time stands still.
+"""
+
+from collections import deque
+from typing import NamedTuple
+
+import psutil
+
+_WINDOW_S = 30.0
+_BUSY_CPU_SHARE = 0.05
+"""A process that uses more of one core is busy, whatever its main thread does."""
+
+
+class CpuReading(NamedTuple):
+    """The CPU time that a process has used, and whether its main thread sleeps at this moment."""
+
+    cpu_s: float
+    is_sleeping: bool
+
+
+def read_cpu(pid: int) -> CpuReading:
+    """Read a process. One that has exited counts as asleep."""
+    try:
+        process = psutil.Process(pid)
+        times = process.cpu_times()
+        return CpuReading(times.user + times.system, process.status() == psutil.STATUS_SLEEPING)
+    except psutil.Error:
+        return CpuReading(0.0, is_sleeping=True)
+
+
+class Activity:
+    """The readings of one process that span the last 30 seconds."""
+
+    def __init__(self) -> None:
+        self._readings: deque[tuple[float, CpuReading]] = deque()
+        self._first: tuple[float, CpuReading] | None = None
+
+    def add(self, now_s: float, reading: CpuReading) -> None:
+        """Add a reading, with its time on a monotonic clock."""
+        self._first = self._first or (now_s, reading)
+        self._readings.append((now_s, reading))
+        while len(self._readings) > 1 and self._readings[1][0] <= now_s - _WINDOW_S:
+            self._readings.popleft()
+
+    @property
+    def mean_cpu_share(self) -> float:
+        """The share of one core that the process has used since the very first reading."""
+        return self._share_since(*self._first) if self._first else 0.0
+
+    def _share_since(self, start_s: float, first: CpuReading) -> float:
+        end_s, last = self._readings[-1]
+        return (last.cpu_s - first.cpu_s) / (end_s - start_s) if end_s > start_s else 0.0
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the process uses much of the CPU, or uses some and mostly waits for more."""
+        if not self._readings:
+            return False
+        mostly_sleeps = sum(reading.is_sleeping for _, reading in self._readings) > len(self._readings) / 2
+        return self._share_since(*self._readings[0]) > (_BUSY_CPU_SHARE if mostly_sleeps else 0)
