@@ -237,7 +237,7 @@ async def _poll(node: str, target: Message, get_tls: Callable[[], Tls], interval
             result = await probe.check()
             if "error" in result:
                 result["waited_s"] = round(time.monotonic() - started_s, 3)
-                if problem := diagnose_certificate(credentials.current()):
+                if problem := diagnose_certificate(get_tls()):
                     result["error"] = f"the operator cannot call, because {problem}"
                 result["is_certificate_error"] = bool(problem or _VALIDITY_ERROR.search(result["error"]))
             elif result["health"]["is_ready"]:
