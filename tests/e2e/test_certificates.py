@@ -75,7 +75,7 @@ def test_a_revoked_bank_stays_locked_out_until_its_certificate_is_rotated(cluste
     revoked = cluster.run("certs", "revoke", "HDFC")
     assert "`cluster certs rotate HDFC` issues a new certificate" in revoked.stderr
     assert certificates_of(cluster)["HDFC"]["problem"] == "was revoked"
-    reason = "the certificate of bank/HDFC was revoked"
+    reason = "its certificate was revoked"
     wait_until(lambda: reason in cluster.nodes()["HDFC"]["reason"], "HDFC reports the revocation")
     status = cluster.run("status", expect=None)
     assert status.returncode & 2
