@@ -59,7 +59,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
             grant.ClearField("revocations_digest")
             if self._end_reason(user, grant):
                 grant.CopyFrom(self._new_grant(user))
-        client, valid_from = caller.identity.name, int(current_call.get().peer.valid_from)
+        client, valid_from = caller.identity.name, int(max(0, current_call.get().peer.valid_from))
         grant.clients[client] = min(valid_from, grant.clients.get(client, valid_from))
         await self._engine.confirm_lease()  # and with it, that the version is durable
         fields = {"endpoint": request.endpoint_id, "change": request.change, "origin": request.origin}
