@@ -152,7 +152,7 @@ __all__ = [
     "statements_to_csv",
 ]
 
-__version__ = "1.0.0"
+__version__ = "1.0.1"
 """The version of the library and of the server. Both builds read it here."""
 
 
