@@ -65,9 +65,9 @@ from nodes.gateway.transaction_log import TransactionLog
 from nodes.gateway.window_schedule import DAY_S, close_windows, parse_times
 from nodes.replica.node import Node, Term
 from nodes.rpc.context import Principal
-from nodes.rpc.errors import RETRY_AFTER_S, Unavailable
+from nodes.rpc.errors import RETRY_AFTER_S, Unauthenticated, Unavailable
 from nodes.rpc.interceptors.authorization import AccessRule
-from nodes.rpc.interceptors.base import Call
+from nodes.rpc.interceptors.base import Call, current_call
 from nodes.rpc.interceptors.limits import Limits
 from nodes.rpc.server import NodeServer
 from nodes.security.signing_keys import load_token_keys, retired_keys_path
@@ -80,7 +80,8 @@ from nodes.telemetry.logs import EventLog, log_contradiction, open_event_log
 if TYPE_CHECKING:
     from nodes.gateway.tracing import PaymentTracer
 
-_EXEMPT_FROM_LIMITS = frozenset({"/interbank.v1.PaymentService/Logout"})
+_LOGOUT = "/interbank.v1.PaymentService/Logout"
+_EXEMPT_FROM_LIMITS = frozenset({_LOGOUT})
 """Otherwise a thief who uses up the certificate's quota could keep the victim from ending the stolen session."""
 _CONNECT_S = 2.0
 """How long readiness waits for the first attempt to connect to each bank."""
@@ -314,7 +315,12 @@ class Gateway(Node[GatewayStore]):
     def _authenticate(self, token: str, thumbprint: str) -> Principal:
         if self._sessions is None:
             raise Unavailable("this replica is no longer the leader")
-        return self._sessions.authenticate(token, thumbprint)
+        try:
+            return self._sessions.authenticate(token, thumbprint)
+        except Unauthenticated:
+            if current_call.get().method == _LOGOUT:  # whose caller takes this error as a success
+                self._sessions.require_durable_endings()
+            raise
 
     def _admit_console_call(self, call: Call, rule: AccessRule) -> None:
         # After a stall, the call of an operator who was disabled meanwhile may come before the next poll.

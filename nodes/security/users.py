@@ -69,6 +69,8 @@ class User:
     accounts: Mapping[str, int]
     """The opening balance at each bank, in minor units; empty if the file was parsed without balances."""
     is_disabled: bool = False
+    disabled_at: str = field(default="", kw_only=True)
+    """When `cluster user disable` last ran. It stays, for a gateway that sees the user only when enabled again."""
     banks: tuple[str, ...] = field(default=(), compare=False)
     """The banks at which the user has an account."""
     limits: UserLimits | None = None
@@ -198,6 +200,7 @@ class _UserSchema(_Schema):
     accounts: Annotated[dict[str, _Amount], AfterValidator(_validate_bank_names)] = {}
     ibans: Annotated[dict[str, _Iban], AfterValidator(_validate_iban_banks)] = {}
     disabled: bool = False
+    disabled_at: str = ""
     limits: _LimitsSchema | None = None
 
     def to_user(self) -> User:
@@ -205,7 +208,17 @@ class _UserSchema(_Schema):
         role = Role[self.role.upper()]
         limits = UserLimits(self.limits.per_payment, self.limits.per_day) if self.limits else None
         banks = tuple(self.accounts)
-        return User(self.name, role, self.password_hash, balances, self.disabled, banks, limits, self.ibans)
+        return User(
+            self.name,
+            role,
+            self.password_hash,
+            balances,
+            self.disabled,
+            banks,
+            limits,
+            self.ibans,
+            disabled_at=self.disabled_at,
+        )
 
 
 def _parse_rows(text: str, file: object) -> list[object]:

@@ -3,6 +3,7 @@
 import json
 import sys
 from collections.abc import Collection
+from datetime import UTC, datetime
 from typing import Any
 
 import click
@@ -102,7 +103,7 @@ def user_disable(*, name: str, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster user disable alice
     """
-    _apply(folder, name, "disabled", output, disabled=True)
+    _apply(folder, name, "disabled", output, disabled=True, disabled_at=datetime.now(UTC).isoformat())
 
 
 @user.command("enable")

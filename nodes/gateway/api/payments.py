@@ -284,6 +284,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         principal, ended = current_principal(), {}
         if request.session_id:
             if all(each.token_id != request.session_id for each in self._sessions.list_sessions(principal.user)):
+                await self._engine.confirm_lease()  # and with it, that an earlier logout is durable
                 raise NotFound(f"{principal.user} has no such session; it may have ended already")
             principal, ended = principal._replace(token_id=request.session_id), {"ended": request.session_id}
         # Recorded first, because the sessions end even if the call is cancelled during the commit.

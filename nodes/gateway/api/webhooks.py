@@ -58,7 +58,12 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         if request.confirm:
             grant.ClearField("revocations_digest")
             if self._end_reason(user, grant):
-                grant.CopyFrom(self._new_grant(user))
+                # Its clients stay, so that only the revocations up to now are forgiven.
+                current = self._current(user)
+                grant.credential_digest, grant.credential_version = current.digest, current.version
+                for client, before in self._revoked_clients():
+                    if client in grant.clients:
+                        grant.clients[client] = max(grant.clients[client], before)
         client, valid_from = caller.identity.name, int(max(0, current_call.get().peer.valid_from))
         grant.clients[client] = min(valid_from, grant.clients.get(client, valid_from))
         await self._engine.confirm_lease()  # and with it, that the version is durable

@@ -31,7 +31,7 @@ from nodes.core.records import PasswordOverride
 from nodes.gateway.auth.login_limiter import LoginLimiter
 from nodes.gateway.auth.users import Users
 from nodes.rpc.context import Caller, Principal
-from nodes.rpc.errors import Unauthenticated, invalid_fields
+from nodes.rpc.errors import RETRY_AFTER_S, Unauthenticated, Unavailable, invalid_fields
 from nodes.rpc.interceptors.limits import ConcurrencyLimit
 from nodes.security.passwords import (
     PASSWORD_RULE,
@@ -99,6 +99,7 @@ class SessionManager:
         # counts a running login as failed, and could reject another because of it.
         self._running = asyncio.Lock()
         self._hashing = ThreadPoolExecutor(1, "password", lower_thread_priority, (_NICE_INCREMENT,))
+        self._last_ending: asyncio.Future[None] | None = None
         sessions, overrides = stored
         self._overrides = dict(overrides)
         self._sessions: dict[str, dict[str, Session]] = {}
@@ -134,6 +135,13 @@ class SessionManager:
         ):
             raise Unauthenticated("this session has ended: log in again", about=claims.user)
         return Principal(claims.user, claims.role, claims.token_id, self._tokens.bank_token(claims))
+
+    def require_durable_endings(self) -> None:
+        """Raise `Unavailable` while a session that has ended here would still be valid at the next leader."""
+        if (commit := self._last_ending) and (not commit.done() or commit.cancelled() or commit.exception()):
+            raise Unavailable(
+                "the end of a session is not recorded yet; log out again", retry_after_s=RETRY_AFTER_S
+            )
 
     def is_enabled(self, user: str) -> bool:
         """Return whether ``user`` exists and is not disabled."""
@@ -306,7 +314,10 @@ class SessionManager:
                 self._overrides[name] = override
         token_ids = [session.token_id for session in ended]
         self.on_ended(token_ids)
-        return self._queue_commit(SessionChanges(token_ids, created, overrides or {}))
+        commit = asyncio.ensure_future(self._queue_commit(SessionChanges(token_ids, created, overrides or {})))
+        if ended:
+            self._last_ending = commit
+        return asyncio.shield(commit)
 
     def _activate(self, session: Session) -> None:
         remaining_s = min(session.expires_at - self._clock(), LIFETIME_S_MAX)
@@ -318,5 +329,5 @@ def _wrong_password(user: str) -> Unauthenticated:
 
 
 def _credential_digest(user: User) -> str:
-    """Return a value that changes with the user's role and password hash, and reveals neither."""
-    return hashlib.sha256(f"{user.role:d} {user.password_hash}".encode()).hexdigest()[:16]
+    """Return a value that changes with the user's role, password hash and ``disabled_at``, and reveals none."""
+    return hashlib.sha256(f"{user.role:d} {user.password_hash}{user.disabled_at}".encode()).hexdigest()[:16]

@@ -43,7 +43,15 @@ class Grants:
 
 
 @pytest.mark.parametrize(
-    "change", [{"password_hash": "new"}, {"is_disabled": True}, {"role": Role.AUDITOR}, {"name": "bob"}], ids=str
+    "change",
+    [
+        {"password_hash": "new"},
+        {"is_disabled": True},
+        {"disabled_at": "noon"},
+        {"role": Role.AUDITOR},
+        {"name": "bob"},
+    ],
+    ids=str,
 )
 async def test_a_change_of_the_user_ends_a_grant_even_if_it_is_reverted_before_any_check(gateway, change):
     grants = await Grants(gateway).start()
@@ -66,6 +74,17 @@ async def test_a_grant_ends_with_any_certificate_that_has_changed_the_endpoint(g
     grants.revoked = revoked
     assert bool(await grants.check(grant)) == holds
     assert await grants.check(await grants.change(grant, valid_from=200))
+
+
+async def test_a_confirmed_endpoint_still_ends_with_the_client_that_registered_it(gateway):
+    grants = await Grants(gateway).start()
+    grant = await grants.change()
+    await grants.start(replace(USER, password_hash="new"))
+    for revoked_before in (101, 300):
+        grant = await grants.change(grant, client=SHOP)
+        assert await grants.check(grant)
+        grants.revoked[TILL] = revoked_before
+        assert not await grants.check(grant)
 
 
 async def test_an_endpoint_of_an_unknown_client_ends_with_the_next_client_unless_it_was_confirmed(gateway):

@@ -16,7 +16,7 @@ from nodes.gateway.auth import sessions as module
 from nodes.gateway.auth.login_limiter import PER_USER_AND_SOURCE
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.rpc.context import Caller
-from nodes.rpc.errors import ResourceExhausted, RpcError, Unauthenticated
+from nodes.rpc.errors import ResourceExhausted, RpcError, Unauthenticated, Unavailable
 from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
@@ -102,6 +102,21 @@ async def test_all_spellings_of_a_user_share_one_login_limit(sessions: SessionMa
                 await sessions.log_in("Alice", "wrong", caller())
     with pytest.raises(ResourceExhausted):
         await sessions.log_in("aLICE", "alice123", caller())
+
+
+async def test_a_logout_whose_caller_has_left_is_not_final_until_it_is_durable(gateway, sessions) -> None:
+    token = (await sessions.log_in("alice", "alice123", caller())).token
+    gateway.may_commit.clear()
+    logout = asyncio.create_task(sessions.log_out(sessions.authenticate(token, SHELL)))
+    await run_ready_tasks()
+    logout.cancel()
+    await run_ready_tasks()
+    with pytest.raises(Unavailable):
+        sessions.require_durable_endings()
+    gateway.may_commit.set()
+    await asyncio.gather(*gateway.commits)
+    await run_ready_tasks()
+    sessions.require_durable_endings()
 
 
 class SlowHashing:
