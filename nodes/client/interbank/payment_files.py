@@ -334,7 +334,7 @@ class _Reader:
             advice = "if that is one amount, quote it; if not, give the amount its decimals"
             self._note(line, "AM12", f"{quote(split[0])} is split at its comma; {advice}")
         fields["amount"] = line, self._delocalize(line, amount, delimiter)
-        self._add(line, fields)
+        self._add(line, fields, amount)
 
     def _delocalize(self, line: int, text: str, delimiter: str) -> str:
         """Rewrite an amount such as 1.200,50 or 1'200.50 for `parse_amount`, which judges all others."""
@@ -365,14 +365,14 @@ class _Reader:
                 problem = f"{quote(text)} is ambiguous, because other amounts have the decimal mark {other!r}"
                 self._defer(line, "AM12", f"{problem}; write all amounts alike, with their decimals")
 
-    def _add(self, line: int, fields: pain.Fields) -> None:
+    def _add(self, line: int, fields: pain.Fields, amount_as_written: str = "") -> None:
         if len(self._instructions) == FILE_PAYMENTS_MAX:
             self._note(line, "AM18", f"the file has more than {FILE_PAYMENTS_MAX:,} payments; split it")
             raise _TooManyMistakes
         payer, payee = self._account(*fields["payer"], "payer"), self._account(*fields["payee"], "payee")
         if payer and payer == payee:
             self._note(fields["payee"][0], "AC03", f"the payee {payee} is also the payer; name another account")
-        amount_minor = self._amount(*fields["amount"], fields.get("currency", (line, ""))[1])
+        amount_minor = self._amount(*fields["amount"], fields.get("currency", (line, ""))[1], amount_as_written)
         texts = self._memo(fields), self._text(fields, "end_to_end_id", _REFERENCE_MAX)
         reference = self._text(fields, "creditor_reference", _REFERENCE_MAX)
         date = intern(fields.get("date", (line, ""))[1].strip()[:10])
@@ -406,7 +406,7 @@ class _Reader:
                 self._note(line, "AC02" if role == "payer" else "AC03", f"{role}: {problem}")
         return self._accounts.get(text, "")
 
-    def _amount(self, line: int, text: str, currency: str) -> int:
+    def _amount(self, line: int, text: str, currency: str, as_written: str) -> int:
         code = "AM03"
         try:
             if not (currency := currency or self._default_currency):
@@ -418,7 +418,7 @@ class _Reader:
             code = "AM12"
             amount_minor = parse_amount(Decimal(text) if self._xml else text, currency)
         except ValueError as error:
-            self._note(line, code, str(error))
+            self._note(line, code, str(error).replace(quote(text), quote(as_written or text)))
             return 0
         if amount_minor == 0:
             self._note(line, "AM01", "the amount is zero; remove the payment")

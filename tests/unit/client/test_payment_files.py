@@ -373,7 +373,7 @@ CSV_MISTAKES = [
     ("rent", "\0", 2, "FF01", "U+0000"),
     ('two"', "two", 3, "FF01", "quotation marks"),
     ("two", "\udce9", 3, "FF01", "save it as UTF-8"),
-    (CSV, "payer;payee;amount;currency\na@A;b@B;1,234;INR", 2, "AM12", "ambiguous"),
+    (CSV, "payer;payee;amount;currency\na@A;b@B;1,234;INR", 2, "AM12", "'1,234' is an ambiguous"),
 ]
 
 
