@@ -17,7 +17,10 @@ from fastapi.routing import iter_route_contexts
 from playwright.sync_api import expect
 from pycamt.parser import Camt053Parser
 
+from nodes.security.passwords import hash_password
+from orchestrator.config.cluster_yaml import load_config
 from orchestrator.console.main import create_app
+from orchestrator.ops.users import wait_until_applied, write_user
 from tests.support.browser import assert_accessible
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
@@ -344,8 +347,9 @@ def test_a_customer_sees_the_deliveries_of_their_own_webhooks(cluster, open_page
 def test_a_user_ends_a_thiefs_session_changes_the_password_and_reviews_endpoints(
     cluster, open_page, api, other_site
 ):
-    user = "qzv-xkj"  # so that its demo password is strong enough
-    cluster.run("user", "add", user, stdin=f"{user}123")
+    user, config = "frank", load_config(cluster.folder / "cluster.yaml")
+    write_user(config, user, {"role": "customer", "password_hash": hash_password("frank123")}, is_new=True)
+    wait_until_applied(config, user)
     for path in ("own", "thief"):
         api(user, "/webhook_endpoints", url=f"{other_site}/{path}")
     other_browser, page = open_page(cluster, user), open_page(cluster, user, "/security")
