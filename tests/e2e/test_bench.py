@@ -19,7 +19,7 @@ pytestmark = pytest.mark.cluster
 
 def test_a_load_is_measured_and_passes_its_audit(cluster, tmp_path):
     loads = [arg for name in ("unary", "callers", "history") for arg in ("--load", name)]
-    sizes = ("--batch", "64", "--history", "100", "--callers", "16", "--for", "800ms", "--scratch", str(tmp_path))
+    sizes = ("--batch", "64", "--history", "100", "--callers", "16", "--for", "2s", "--scratch", str(tmp_path))
     document = json.loads(cluster.run("bench", *loads, *sizes, "-o", "json").stdout)
     titles = [load["title"] for load in document["loads"]]
     assert titles == ["unary, 16 at once", "callers, 32 at once", "history, 64 a message, 100 before"]

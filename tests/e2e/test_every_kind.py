@@ -50,12 +50,12 @@ def test_every_kind_is_listed_and_explained_with_its_links(cluster, lines):
 
 
 @pytest.mark.usefixtures("lines")
-def test_a_backup_of_the_running_cluster_has_the_windows_and_a_recovery_names_the_lost_ones(cluster):
+def test_a_backup_of_the_running_cluster_has_the_windows_and_a_recovery_restores_them(cluster):
     assert cluster.run("audit").stdout.startswith("money OK 38,100.00 INR")
     cluster.run("backup")  # It audits the copy, in which a settlement without its window would be a finding.
     cluster.run("down")
     (cluster.folder / "state" / "gateway.db").unlink()
-    assert "Window 1 now stands for the lost windows" in cluster.run("recover", "gateway", *BY_EVE).stderr
+    assert "restored as settled" in cluster.run("recover", "gateway", *BY_EVE).stderr
     cluster.run("up")
     assert "7.00" in cluster.shell("bob", "capture open")
     assert cluster.run("audit").stdout.endswith("all records agree\n")

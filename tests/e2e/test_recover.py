@@ -109,7 +109,7 @@ def test_a_recovered_gateway_keeps_its_declines_windows_and_payment_files(cluste
     backup = run_json(cluster, "backup")["backup"]
     pay_file("december", 900, expect=3)
     cluster.run("settlement", "settle", "1", "--reference", "RTGS 1", "--by", "priya")
-    cluster.shell("alice", pay(20))
+    cluster.shell("alice", pay(21))
     closed = run_json(cluster, "settlement", "close")
     cluster.run("down")
     config.write_text(uncapped)
