@@ -164,14 +164,14 @@ async def process_batch(
     recorded, followups = await _load(state.store, events)
     result = _apply(state.coordinator, events, recorded, followups, now)
     effects = result.effects
-    if effects.decisions or effects.contradictions or effects.resolutions:
+    if totals.day_ends_at_us < day_ended_at_us:  # No decision would tell the next epoch of the corrected clock.
+        await _commit(state, effects, now, with_totals=True)
+    elif effects.decisions or effects.contradictions or effects.resolutions:
         await _commit(state, effects, now)
     # Prepares alone need no fence: those of a former leader can never be committed.
     elif effects.answers or effects.decision_messages or result.inquiries or result.resolutions:
         await state.store.fence()
     send(result)
-    if totals.day_ends_at_us < day_ended_at_us:  # No decision would tell the next epoch of the corrected clock.
-        await state.store.commit(GatewayChanges(totals=totals))
     if queries := [event for event in events if isinstance(event, Query)]:
         for query in queries:
             await query.run(state)
@@ -262,7 +262,7 @@ def _apply(
     return BatchResult(coordinator.take_effects(), inquiries, resolutions)
 
 
-async def _commit(state: GatewayState, effects: Effects, now: Now) -> None:
+async def _commit(state: GatewayState, effects: Effects, now: Now, *, with_totals: bool = False) -> None:
     """Write the records of the whole batch with one fsync. Its payments are committed when this returns."""
     chain, decisions, resolutions = state.chain, list(effects.decisions.values()), []
     for resolution in effects.resolutions:
@@ -273,6 +273,7 @@ async def _commit(state: GatewayState, effects: Effects, now: Now) -> None:
     changes = GatewayChanges(decisions, effects.contradictions, resolutions, chain=chain.take_changes())
     totals = state.coordinator.totals
     # The totals of many users take longer to write, so they are written less often.
-    if totals.sequence - state.totals_stored_at >= TOTALS_INTERVAL + len(totals.spent) + len(totals.reserved):
+    interval = TOTALS_INTERVAL + len(totals.spent) + len(totals.reserved)
+    if with_totals or totals.sequence - state.totals_stored_at >= interval:
         changes, state.totals_stored_at = replace(changes, totals=totals), totals.sequence
     await state.store.commit(changes)
