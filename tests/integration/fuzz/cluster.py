@@ -55,6 +55,7 @@ from nodes.gateway.api.registry import RegistryService
 from nodes.gateway.api.settlement import SettlementService
 from nodes.gateway.api.transactions import Transactions
 from nodes.gateway.api.webhooks import WebhookService
+from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.auth import sessions
 from nodes.gateway.auth.login_limiter import LoginLimiter
 from nodes.gateway.auth.sessions import SessionManager
@@ -171,13 +172,9 @@ class StreamContext(FakeContext):
 class _NullAuditLog:
     """An audit log that keeps nothing."""
 
-    def record_payments(self, *_: Any) -> None: ...
-
-    def record(self, *_: Any, **__: Any) -> None: ...
-
-    def record_request(self, *_: Any) -> None: ...
-
-    def deny_payment(self, *_: Any) -> None: ...
+    def __getattr__(self, name: str) -> Any:
+        getattr(PaymentAuditLog, name)  # fails for a method that the real one lacks
+        return lambda *_, **__: None
 
 
 class LocalBank:
@@ -324,7 +321,7 @@ class FuzzCluster:
         checking = patch.multiple(sessions, hash_password=lambda *_: _PASSWORD_HASH, verify_password=_is_password)
         self._patches.enter_context(checking)
         self._patches.enter_context(patch.object(handshake, "_STARTUP_GRACE_S", 0))
-        self.sessions = SessionManager(users, issuer, self.store.commit_sessions, ([], {}))
+        self.sessions = SessionManager(users, issuer, self._commit_sessions, ([], {}))
         self.sessions._limiter = LoginLimiter(count().__next__)
         self._coordinator = _ManualClockCoordinator(epoch=epoch, last_sequence=0, timeout_ms=1)
         state = GatewayState(self._coordinator, HashChain(genesis_head("gateway")), self.store)
@@ -429,6 +426,11 @@ class FuzzCluster:
     def authorize(self, prepare: Prepare) -> Prepare:
         """Add the payer's authorization to a prepare."""
         return replace(prepare, authorization=self._authorization(prepare.payment))
+
+    def _commit_sessions(self, changes: Any) -> "asyncio.Future[None]":
+        done = asyncio.get_running_loop().create_future()
+        done.set_result(complete(self.store.commit_sessions(changes)))
+        return done
 
     def _authenticate(self, token: str, thumbprint: str) -> Principal:
         claims = self._issuer.verify(token, thumbprint, time.time())

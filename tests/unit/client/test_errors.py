@@ -85,6 +85,7 @@ def test_only_errors_that_end_a_payment_finally_are_rejections():
         client.Rejected,
         client.FailedPrecondition,
         client.InvalidFile,
+        client.DuplicateFile,
         IdempotencyConflict,
         InvalidArgument,
         PermissionDenied,
