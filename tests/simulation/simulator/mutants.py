@@ -408,7 +408,7 @@ MUTANTS = [
     Mutant(0, "gives up when a call breaks", outbox_sender, "classify", "        case PaymentResult() | Unavailable()", "        case Unavailable() if not isinstance(answer, NotStarted):\n            return Disposition(OutboxState.REJECTED, _describe(answer))\n        case PaymentResult() | Unavailable()"),
     Mutant(57, "gives up on a TLS error", outbox_sender, "classify", "Rejected():", "Rejected() | TlsError():"),
     Mutant(0, "omits the reason of a decline", outbox_sender, "classify", "Disposition(OutboxState.DECLINED, reason)", 'Disposition(OutboxState.DECLINED, "")'),
-    Mutant(9021, "accepts a payment with another memo as its own", PaymentView, "fulfills", "fields(request)", "fields(request)[:-2]"),
+    Mutant(9021, "accepts a payment with another memo as its own", PaymentView, "fulfills", "fields(request)", "[each for each in fields(request) if each.name != 'memo']"),
     # -- replicas: the gateway's fence
     Mutant(306, "does not fence a step that writes nothing", gateway_batch, "process_batch", "elif effects.answers or effects.decision_messages or result.inquiries or result.resolutions:", "elif False:"),
     Mutant(678, "does not fence answers to clients", gateway_batch, "process_batch", "elif effects.answers or ", "elif "),
