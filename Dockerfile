@@ -5,9 +5,10 @@ COPY requirements/runtime.txt /opt/interbank/
 # Wheels only: a source build would run build tools that are not pinned.
 RUN pip install --no-cache-dir --only-binary :all: --require-hashes -r /opt/interbank/runtime.txt
 
+COPY client /opt/interbank/client
 COPY nodes /opt/interbank/nodes
 COPY orchestrator /opt/interbank/orchestrator
-ENV PYTHONPATH=/opt/interbank:/opt/interbank/nodes/client
+ENV PYTHONPATH=/opt/interbank:/opt/interbank/client
 # A new volume inherits the mode of its mount point, and Compose runs nodes as the owner of their keys.
 RUN python -m compileall -q /opt/interbank && chmod -R a+rX /opt/interbank && install -d -m 1777 /var/lib/interbank
 

@@ -76,7 +76,7 @@ handshakes: setup ## 100,000 TLS handshakes while certificates are replaced; HAN
 	$(PY) -m tests.integration.handshakes --handshakes $(or $(HANDSHAKES),100000)
 
 bench-peers: .venv-bench/.stamp ## compare with two-phase commit on PostgreSQL; OPTIONS=--publish updates the README
-	PYTHONPATH=$(CURDIR):$(CURDIR)/nodes/client .venv-bench/bin/python -m tests.benchmarks.peers $(OPTIONS)
+	PYTHONPATH=$(CURDIR):$(CURDIR)/client .venv-bench/bin/python -m tests.benchmarks.peers $(OPTIONS)
 
 bench-against: setup ## CPU time and rate, compared with another checkout; CHECKOUT=path, OPTIONS="--rounds 5"
 	$(PY) -m tests.benchmarks.checkouts $(CHECKOUT) $(OPTIONS)
@@ -127,7 +127,7 @@ fuzz: setup ## fuzz every RPC and text parser; FOR=60s, REQUESTS=n per target at
 	touch $@
 
 fuzz-guided: .venv-fuzz/.stamp ## the same, guided by code coverage; SECONDS=n, TARGETS="Pay users"
-	PYTHONPATH=.:nodes/client .venv-fuzz/bin/python -m tests.integration.fuzz.coverage_guided $(or $(SECONDS),300) $(TARGETS)
+	PYTHONPATH=.:client .venv-fuzz/bin/python -m tests.integration.fuzz.coverage_guided $(or $(SECONDS),300) $(TARGETS)
 
 .venv-schemathesis/.stamp: requirements/schemathesis.txt
 	$$(./cluster --which-python) -m venv --clear .venv-schemathesis
@@ -153,11 +153,11 @@ coverage: setup ## measure test coverage, into htmlcov/
 	$(PY) -m coverage run -m pytest && $(PY) -m coverage combine && $(PY) -m coverage html
 
 proto: .venv-proto/.stamp ## regenerate the stubs from proto/**/*.proto
-	$(PROTO_PY) -m grpc_tools.protoc -Iproto --python_out=nodes/client --grpc_python_out=nodes/client \
-		--plugin=protoc-gen-mypy=.venv-proto/bin/protoc-gen-mypy --mypy_out=quiet:nodes/client \
-		--plugin=protoc-gen-mypy_grpc=.venv-proto/bin/protoc-gen-mypy_grpc --mypy_grpc_out=quiet:nodes/client \
+	$(PROTO_PY) -m grpc_tools.protoc -Iproto --python_out=client --grpc_python_out=client \
+		--plugin=protoc-gen-mypy=.venv-proto/bin/protoc-gen-mypy --mypy_out=quiet:client \
+		--plugin=protoc-gen-mypy_grpc=.venv-proto/bin/protoc-gen-mypy_grpc --mypy_grpc_out=quiet:client \
 		proto/interbank/v1/*.proto
-	rm -f nodes/client/interbank/v1/{access,error_details}_pb2_grpc.{py,pyi}
+	rm -f client/interbank/v1/{access,error_details}_pb2_grpc.{py,pyi}
 
 .PHONY: record-formats
 record-formats: setup .venv-proto/.stamp ## record a release's wire and file formats; VERSION=1.1; needs PostgreSQL
@@ -175,7 +175,7 @@ lock: ## pin changed requirements, or with NEWEST=1 upgrade all; needs uv
 	$(COMPILE) requirements/failover.in -c requirements/runtime.txt -o requirements/failover.txt
 
 wheel: setup ## build the wheels of the server and of the client library into dist/
-	$(PY) -m pip wheel --quiet --no-deps --no-build-isolation -w dist . ./nodes/client
+	$(PY) -m pip wheel --quiet --no-deps --no-build-isolation -w dist . ./client
 
 clean: ## remove everything generated here except certs, logs and state
 	rm -rf .venv .venv-proto .venv-fuzz .venv-bench .venv-envoy .venv-failover .venv-schemas .venv-schemathesis .venv-tools dist build htmlcov .coverage* .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -18,7 +18,7 @@ from tests.benchmarks.slices import Slice, alternate, errors_as_messages, median
 from tests.benchmarks.table import format_table
 
 _ROOT = Path(__file__).parents[2]
-_IMPORT_FOLDERS = (".", "nodes/client", "proto")
+_IMPORT_FOLDERS = (".", "client", "nodes/client", "proto")
 """Where a checkout has its packages. Older ones have the generated stubs in proto/."""
 _LOADS = {
     "64": ("64 callers", "--load unary --callers 64"),

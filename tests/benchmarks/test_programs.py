@@ -24,7 +24,7 @@ def run(python, module, options):
         Path(scratch).chmod(0o711)
         small = ["--rounds", "1", "--slice", "0.3", "--scratch", scratch]
         command = [python, "-m", f"tests.benchmarks.{module}", *options.split(), *small]
-        env = environment(PYTHONPATH=f"{ROOT}:{ROOT}/nodes/client")
+        env = environment(PYTHONPATH=f"{ROOT}:{ROOT}/client")
         done = subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True, check=False, timeout=400)
         assert done.returncode == 0, done.stderr
         assert not list(Path(scratch).iterdir())

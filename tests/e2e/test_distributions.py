@@ -18,7 +18,7 @@ from tests.support.running_cluster import ROOT
 from tests.support.timing import wait_until
 from tests.support.tools import skip_for_lack_of
 
-LIBRARY = ROOT / "nodes/client"
+LIBRARY = ROOT / "client"
 PIP = sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"
 TESTS_OF_A_SHOP = """
 import importlib.util, os, signal, sys

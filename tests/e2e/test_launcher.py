@@ -20,7 +20,7 @@ PRINT_PATHS = "import sys, nodes, interbank\nprint(nodes.__file__, interbank.__f
 def installed(tmp_path_factory):
     """Set up a checkout without dependencies, once. It starts with an environment that does not work."""
     checkout = tmp_path_factory.mktemp("installed") / "a Käfer's checkout"
-    for package in ("orchestrator", "nodes", "nodes/client/interbank", "requirements"):
+    for package in ("orchestrator", "nodes", "client/interbank", "requirements"):
         (checkout / package).mkdir(parents=True)
         (checkout / package / "__init__.py").touch()
     (checkout / "orchestrator" / "__main__.py").write_text(PRINT_PATHS)
@@ -55,7 +55,7 @@ def call(checkout, *words, cwd="/", **environment):
 
 
 def expected_output(checkout, *words):
-    return f"{checkout}/nodes/__init__.py {checkout}/nodes/client/interbank/__init__.py {' '.join(words)}\n"
+    return f"{checkout}/nodes/__init__.py {checkout}/client/interbank/__init__.py {' '.join(words)}\n"
 
 
 def test_a_working_environment_is_reused(installed):

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.cluster
 
 NOT_LINUX = {
     "INTERBANK_PORTABLE": "1",
-    "PYTHONPATH": f"{ROOT}:{ROOT / 'nodes/client'}:{ROOT / 'tests/support/not_linux'}",
+    "PYTHONPATH": f"{ROOT}:{ROOT / 'client'}:{ROOT / 'tests/support/not_linux'}",
 }
 PAY = ("shell", "-u", "alice", "-e", "pay bob@HDFC 1 from ICICI")
 NO_SUCH_USER = 54321

@@ -15,7 +15,7 @@ from orchestrator.supervisor.process import Lifeline
 ROOT = Path(__file__).parents[2]
 DEADLINE_S = 180.0
 """Only ends a test that hangs. Beside other tests on a slow machine, eleven nodes need a minute to start."""
-_VARIABLES = {"PYTHONPATH": f"{ROOT}:{ROOT / 'nodes/client'}", "TZ": "UTC"}
+_VARIABLES = {"PYTHONPATH": f"{ROOT}:{ROOT / 'client'}", "TZ": "UTC"}
 _LIFELINE = Lifeline()
 """Closes when the test process exits, however it exits, and so stops every cluster that a test has left."""
 

@@ -93,7 +93,7 @@ class RunningNodes:
     def spawn(self, name: str, *extra_options: str) -> subprocess.Popen[bytes]:
         """Start one node's process without waiting."""
         program = "nodes.gateway" if node_of(name) == "gateway" else "nodes.bank"
-        environment = {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'nodes/client'}"}
+        environment = {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'client'}"}
         command = [sys.executable, "-m", program, *self.options(name), *extra_options]
         with (self.folder / f"{name}.stderr").open("ab") as stderr:
             process = subprocess.Popen(command, env=environment, stderr=stderr)
