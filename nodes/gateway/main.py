@@ -41,15 +41,6 @@ from nodes.common.process import (
     run_node,
 )
 from nodes.common.tasks import cancel_all
-from nodes.gateway.api.accounts import AccountService
-from nodes.gateway.api.feed import FeedService
-from nodes.gateway.api.files import FileService
-from nodes.gateway.api.operator import OperatorService
-from nodes.gateway.api.payments import PaymentService
-from nodes.gateway.api.registry import RegistryService
-from nodes.gateway.api.settlement import SettlementService
-from nodes.gateway.api.transactions import Transactions
-from nodes.gateway.api.webhooks import WebhookService
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.auth.users import load_users, load_users_incrementally
@@ -60,6 +51,15 @@ from nodes.gateway.directory import Directory
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.expiry import expire_authorizations
 from nodes.gateway.limits import ConfiguredLimits
+from nodes.gateway.services.accounts import AccountService
+from nodes.gateway.services.feed import FeedService
+from nodes.gateway.services.files import FileService
+from nodes.gateway.services.operator import OperatorService
+from nodes.gateway.services.payments import PaymentService
+from nodes.gateway.services.registry import RegistryService
+from nodes.gateway.services.settlement import SettlementService
+from nodes.gateway.services.transactions import Transactions
+from nodes.gateway.services.webhooks import WebhookService
 from nodes.gateway.status import GatewayStatusReporter
 from nodes.gateway.transaction_log import TransactionLog
 from nodes.gateway.window_schedule import DAY_S, close_windows, parse_times

@@ -29,7 +29,7 @@ from interbank.models import (
 )
 from interbank.v1 import feed_pb2
 from interbank.v1 import payment_pb2 as pb
-from nodes.web.problems import to_problem
+from nodes.http_server.problems import to_problem
 from orchestrator.console.pages import live, page, render
 from orchestrator.console.sessions import CurrentSession, Session
 from orchestrator.console.state import Console, CurrentConsole

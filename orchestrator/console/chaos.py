@@ -13,7 +13,7 @@ from typing import Annotated
 from fastapi import APIRouter, Form, Request, Response
 
 from interbank.v1.operator_pb2 import AuthorizeChaosRequest
-from nodes.web.problems import Problem, invalid_request
+from nodes.http_server.problems import Problem, invalid_request
 from orchestrator.console.monitor import PAYMENT_ROLES
 from orchestrator.console.overview import show_cluster, stream_cluster
 from orchestrator.console.pages import toast

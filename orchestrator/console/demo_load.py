@@ -16,7 +16,7 @@ from interbank import ClientError, Rejected, Unauthenticated
 from interbank.connection import CALL_TIMEOUT_S
 from interbank.models import new_payment_id
 from interbank.v1 import payment_pb2 as pb
-from nodes.web.gateway import Gateway
+from nodes.http_server.gateway import Gateway
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.users import read_users
 

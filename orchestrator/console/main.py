@@ -14,9 +14,9 @@ from fastapi.staticfiles import StaticFiles
 from interbank.names import PeerKind
 from nodes.common.process import FILE, exit_with_parent, run_node
 from nodes.common.tasks import first_to_end
-from nodes.web.gateway import Gateway
-from nodes.web.problems import EXPECTED_ERRORS
-from nodes.web.server import WebOptions, WebServer, web_options
+from nodes.http_server.gateway import Gateway
+from nodes.http_server.problems import EXPECTED_ERRORS
+from nodes.http_server.server import WebOptions, WebServer, web_options
 from orchestrator.chaos.harness.report import STATIC_FOLDER
 from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.config.users import read_users, users_with_demo_password

@@ -17,7 +17,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from interbank import ClientError, PaymentView, PermissionDenied, Unauthenticated
 from interbank.models import describe_reason
 from interbank.money import format_money
-from nodes.web.problems import to_problem
+from nodes.http_server.problems import to_problem
 from orchestrator.chaos.harness.report import template_environment
 
 

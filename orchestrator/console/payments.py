@@ -12,7 +12,7 @@ from interbank import NotFound, OutcomeUnknown, Unavailable
 from interbank.names import fold_bank, fold_user, is_payment_id, is_user_name, payment_id_from_key, split_account
 from interbank.v1 import operator_pb2
 from nodes.core.models import Kind, Outcome, Reason
-from nodes.web.problems import invalid_request
+from nodes.http_server.problems import invalid_request
 from orchestrator.console.diagram import make_diagram
 from orchestrator.console.pages import live, page, redirect, render
 from orchestrator.console.sessions import CurrentSession, Session

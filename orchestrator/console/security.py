@@ -6,7 +6,7 @@ from fastapi import APIRouter, Form, Request, Response
 
 from interbank import Unauthenticated
 from interbank.v1 import payment_pb2 as pb
-from nodes.web.problems import invalid_request
+from nodes.http_server.problems import invalid_request
 from orchestrator.console.pages import load_page, page
 from orchestrator.console.sessions import CurrentSession, start_session
 from orchestrator.console.state import CurrentConsole

@@ -23,9 +23,9 @@ from interbank import ClientError, OutcomeUnknown, Unauthenticated, Unavailable
 from interbank.connection import CALL_TIMEOUT_S
 from interbank.models import describe_role
 from interbank.v1 import payment_pb2 as pb
+from nodes.http_server.gateway import Stubs
+from nodes.http_server.problems import Problem, to_problem
 from nodes.rpc.context import FORWARDED_FOR_KEY
-from nodes.web.gateway import Stubs
-from nodes.web.problems import Problem, to_problem
 from orchestrator.console import cookies
 from orchestrator.console.pages import page, redirect
 from orchestrator.console.state import Console, CurrentConsole

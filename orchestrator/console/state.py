@@ -5,8 +5,8 @@ from typing import Annotated
 
 from fastapi import Depends, Request
 
-from nodes.web.gateway import Gateway
-from nodes.web.server import WebServer
+from nodes.http_server.gateway import Gateway
+from nodes.http_server.server import WebServer
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.console.demo_load import DemoLoad
 from orchestrator.console.monitor import Monitor

@@ -10,7 +10,7 @@ from fastapi import APIRouter, Path, Request, Response
 from interbank import Unavailable
 from interbank.connection import CALL_TIMEOUT_S
 from interbank.names import Identity, PeerKind
-from nodes.web.problems import Problem
+from nodes.http_server.problems import Problem
 from orchestrator.console.pages import load_page, page
 from orchestrator.console.sessions import CurrentSession, Session
 from orchestrator.console.state import Console, CurrentConsole

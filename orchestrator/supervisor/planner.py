@@ -165,7 +165,7 @@ def _web_command(
     flags = {**flags, "host": split_address(member.config.address)[0], "gateway": gateway}
     if member.node == API and config.api:
         allowed = [word for network in config.api.webhooks.allow for word in ("--webhook-allow", network)]
-        return module_command("nodes.api", **flags) + allowed
+        return module_command("nodes.http_api", **flags) + allowed
     assert config.console is not None
     options = ["--tls"] if config.console.has_tls else []
     options += ["--public-url", config.console.public_url] if config.console.public_url else []

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
-from nodes.api.main import create_app
+from nodes.http_api.main import create_app
 
 Place = tuple[str, ...]
 """An operation, a part of its request or response, and the path to a field."""

@@ -502,7 +502,7 @@ def test_what_the_dockerfile_copies_is_a_complete_program_for_the_user_of_the_ma
     paths = [f"{tmp_path}{path}" for path in re.search(r"PYTHONPATH=(\S+)", dockerfile)[1].split(":")]
     # -S skips the .pth file that points to the checkout.
     variables = {"PYTHONPATH": ":".join([*paths, *(path for path in sys.path if path.endswith("site-packages"))])}
-    for module in ("nodes.gateway", "nodes.bank", "nodes.api", "orchestrator", "orchestrator.console"):
+    for module in ("nodes.gateway", "nodes.bank", "nodes.http_api", "orchestrator", "orchestrator.console"):
         assert_succeeds(run(sys.executable, "-S", "-P", "-m", module, "--help", env=variables))
     pod = load_manifests(exported / "kubernetes")["StatefulSet", "gateway"]["spec"]["template"]["spec"]
     assert "\nUSER {runAsUser}:{fsGroup}\n".format(**pod["securityContext"]) in dockerfile

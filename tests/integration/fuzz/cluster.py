@@ -46,15 +46,6 @@ from nodes.core.authorization import fingerprint
 from nodes.core.coordinator import Coordinator, Request
 from nodes.core.hash_chain import HashChain, genesis_head
 from nodes.core.models import PayerAuthorization, Payment, Prepare
-from nodes.gateway.api.accounts import AccountService
-from nodes.gateway.api.feed import FeedService
-from nodes.gateway.api.files import FileService
-from nodes.gateway.api.operator import OperatorService
-from nodes.gateway.api.payments import PaymentService
-from nodes.gateway.api.registry import RegistryService
-from nodes.gateway.api.settlement import SettlementService
-from nodes.gateway.api.transactions import Transactions
-from nodes.gateway.api.webhooks import WebhookService
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.auth import sessions
 from nodes.gateway.auth.login_limiter import LoginLimiter
@@ -65,6 +56,15 @@ from nodes.gateway.banks.stream import Batch
 from nodes.gateway.batch import GatewayState, Tick
 from nodes.gateway.directory import Directory
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.accounts import AccountService
+from nodes.gateway.services.feed import FeedService
+from nodes.gateway.services.files import FileService
+from nodes.gateway.services.operator import OperatorService
+from nodes.gateway.services.payments import PaymentService
+from nodes.gateway.services.registry import RegistryService
+from nodes.gateway.services.settlement import SettlementService
+from nodes.gateway.services.transactions import Transactions
+from nodes.gateway.services.webhooks import WebhookService
 from nodes.gateway.status import GatewayStatusReporter
 from nodes.rpc.context import Caller, Principal
 from nodes.rpc.health_service import HealthService

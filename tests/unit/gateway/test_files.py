@@ -7,7 +7,7 @@ import pytest
 from interbank.payment_files import file_payment_id
 from nodes.core.records import RegisteredFile
 from nodes.core.validation import parse_payment_id
-from nodes.gateway.api.files import find_duplicate
+from nodes.gateway.services.files import find_duplicate
 
 HOUR_US = 3600 * 10**6
 

@@ -1,5 +1,0 @@
-"""``python -m nodes.api``."""
-
-from nodes.api.main import main
-
-main()

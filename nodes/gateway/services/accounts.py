@@ -1,0 +1,114 @@
+"""The operator's service for accounts: funding, freezing, closing and listing them."""
+
+from msgspec.structs import replace
+
+from interbank.money import EXPONENTS
+from interbank.names import USER_NAME_RULE, fold_bank, fold_user, is_user_name, split_account
+from interbank.v1 import account_pb2 as pb
+from interbank.v1 import account_pb2_grpc, payment_pb2
+from nodes.core.coordinator import BankUnknown
+from nodes.core.followups import void_of
+from nodes.core.models import BY_GATEWAY, BY_OPERATOR, STATUS_CHANGES, THE_BANK, Kind, Payment
+from nodes.core.validation import ValidationError, validate_followup
+from nodes.gateway.codec import payment_id_from_request, payment_to_proto, rejection_error
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.transactions import Transactions
+from nodes.rpc.context import Context
+from nodes.rpc.errors import invalid_fields
+
+_FUNDING = frozenset({Kind.DEPOSIT, Kind.WITHDRAWAL})
+_PAGE_SIZE_MAX = 1000
+
+
+class AccountService(account_pb2_grpc.AccountServiceServicer):
+    """Implements the AccountService of account.proto."""
+
+    def __init__(self, engine: PaymentEngine, transactions: Transactions) -> None:
+        self._engine = engine
+        self._transactions = transactions
+
+    async def ChangeAccount(self, request: pb.ChangeAccountRequest, context: Context) -> pb.ChangeAccountResponse:
+        """Deposit into an account, withdraw from it, or change its status."""
+        payment = _parse_change(request)
+        if payment.payer_bank not in (*self._engine.connections, *self._engine.unregistered_banks()):
+            raise rejection_error(BankUnknown(payment.payer_bank, "account"))
+        answer = await self._transactions.submit(payment)
+        decided = payment_to_proto(answer.decision, BY_OPERATOR)
+        return pb.ChangeAccountResponse(payment=decided, replayed=answer.replayed)
+
+    async def VoidAuthorization(
+        self, request: pb.VoidAuthorizationRequest, context: Context
+    ) -> pb.VoidAuthorizationResponse:
+        """Release an authorization without its payee."""
+        key = _parse_order(request, None), BY_OPERATOR
+        found = await self._transactions.find_original(Kind.VOID, key, request.original_id, request.original_payer)
+        if found.initiator in (BY_OPERATOR, BY_GATEWAY):
+            # Not a recorded decline: a void of a deposit, for example, would not be a well-formed record.
+            raise invalid_fields(("original_id", "must be the id of an authorization"))
+        answer = await self._transactions.submit(replace(void_of(found, *key, request.memo), actor=request.actor))
+        decided = payment_to_proto(answer.decision, BY_OPERATOR)
+        return pb.VoidAuthorizationResponse(payment=decided, replayed=answer.replayed)
+
+    async def ListAccounts(self, request: pb.ListAccountsRequest, context: Context) -> pb.ListAccountsResponse:
+        """Return a page of accounts, which the banks report one after another."""
+        bank, user, connections = fold_bank(request.bank), fold_user(request.user), self._engine.connections
+        if user and not is_user_name(user):
+            raise invalid_fields(("user", f"must be {USER_NAME_RULE}"))
+        if request.status not in payment_pb2.AccountStatus.values():
+            raise invalid_fields(("status", "must be an AccountStatus"))
+        start = split_account(request.page_token) if request.page_token else ("", "")
+        if start is None:
+            raise invalid_fields(("page_token", "must be the next_page_token of the previous page"))
+        banks = sorted({*connections, *self._engine.unregistered_banks()})
+        if bank and bank not in banks:
+            raise rejection_error(BankUnknown(bank, "bank"))
+        page, remaining = pb.ListAccountsResponse(), min(request.page_size or _PAGE_SIZE_MAX, _PAGE_SIZE_MAX)
+        for name in [each for each in banks if bank in ("", each) and each >= start[1]]:
+            try:
+                if user:
+                    balances = (await connections[name].get_balances(user)).balances
+                else:
+                    after = start[0] if name == start[1] else ""
+                    balances = (await connections[name].list_balances(after, remaining)).balances
+                    remaining -= len(balances)
+            except (KeyError, ConnectionError):  # a bank has no connection until it has registered
+                page.unavailable_banks.append(name)
+                continue
+            page.accounts.extend(each for each in balances if request.status in (0, each.status))
+            if remaining <= 0:
+                page.next_page_token = balances[-1].account
+                break
+        return page
+
+
+def _parse_change(request: pb.ChangeAccountRequest) -> Payment:
+    """Return the transaction that a request describes. A bank would end its stream over a malformed one."""
+    if int(request.kind) not in _FUNDING | STATUS_CHANGES:
+        raise invalid_fields(("kind", "must be DEPOSIT, WITHDRAWAL, FREEZE, UNFREEZE or CLOSE"))
+    kind, account = Kind(request.kind), split_account(request.account)
+    payment_id = _parse_order(request, request.amount_minor if kind in _FUNDING else None)
+    if account is None:
+        raise invalid_fields(("account", "must be an account written user@BANK, such as bob@HDFC"))
+    if kind in STATUS_CHANGES and request.amount_minor:
+        raise invalid_fields(("amount_minor", "must be 0 for a change of status"))
+    if request.currency not in EXPONENTS:
+        raise invalid_fields(("currency", "must be a current ISO 4217 code, such as INR"))
+    bank = THE_BANK, account[1]
+    accounts = (*bank, *account) if kind is Kind.DEPOSIT else (*account, *bank)
+    amount = request.amount_minor, request.currency
+    return Payment(payment_id, *accounts, *amount, request.memo, kind, initiator=BY_OPERATOR, actor=request.actor)
+
+
+def _parse_order(
+    request: pb.ChangeAccountRequest | pb.VoidAuthorizationRequest, amount_minor: int | None
+) -> bytes:
+    """Validate who orders a transaction, why, and any amount. Return its id."""
+    if not is_user_name(request.actor):
+        raise invalid_fields(("actor", f"must be {USER_NAME_RULE}"))
+    if not request.memo.strip():
+        raise invalid_fields(("memo", "must give the reason"))
+    try:
+        validate_followup(amount_minor, request.memo)
+    except ValidationError as error:
+        raise invalid_fields(*error.violations) from error
+    return payment_id_from_request(request.payment_id)

@@ -1,0 +1,253 @@
+"""The service for operators: payment traces and searches, snapshots, totals and in-doubt transactions."""
+
+import time
+from collections.abc import Mapping
+
+from google.protobuf.field_mask_pb2 import FieldMask
+
+from interbank.names import is_user_name
+from interbank.v1 import bank_pb2, operator_pb2_grpc, payment_pb2
+from interbank.v1 import operator_pb2 as pb
+from nodes.core.coordinator import PendingPayment
+from nodes.core.heuristic import (
+    JUSTIFICATION_MAX,
+    Resolution,
+    ResolutionError,
+    TransactionState,
+    heuristic_decision,
+    is_valid_justification,
+)
+from nodes.core.ledger import Hold, counterparty_bank
+from nodes.core.models import BY_OPERATOR, Decision, TransactionKey
+from nodes.gateway.banks.connection import fan_out
+from nodes.gateway.batch import GatewayState
+from nodes.gateway.codec import keys_from_request, payment_id_from_request, payment_to_proto
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.search import search_payments
+from nodes.gateway.services.transactions import describe_payment
+from nodes.gateway.snapshots import SnapshotUnavailable
+from nodes.rpc.context import Context, current_caller
+from nodes.rpc.errors import FailedPrecondition, NotFound, PermissionDenied, Unavailable, invalid_fields
+from nodes.security.users import Role
+from nodes.telemetry.audit_log import AuditLog
+from nodes.telemetry.logs import describe
+from nodes.wire.codec import head_to_proto, hold_from_proto, key_from_proto, reference_to_proto
+
+_RETRY_AFTER_S = 1.0
+_CUSTOMER_FIELDS = FieldMask(
+    paths=["payment", "epoch", "kind", "reference", "payer_voted_at_us", "payee_voted_at_us", "initiator"]
+)
+_CUSTOMER_BANK_FIELDS = FieldMask(paths=["key", "state", "reason", "at_us", "held_at_us"])
+
+
+class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
+    """Implements the OperatorService of operator.proto."""
+
+    def __init__(self, engine: PaymentEngine, audit: AuditLog) -> None:
+        self._engine = engine
+        self._audit = audit
+
+    async def TracePayment(self, request: pb.TracePaymentRequest, context: Context) -> pb.TracePaymentResponse:
+        """Return the gateway's and the banks' records of a payment id, for each initiator who used it."""
+        payment_id = payment_id_from_request(request.payment_id)
+        principal = current_caller().principal
+        viewer = principal.user if principal and principal.role == Role.CUSTOMER else BY_OPERATOR
+        if not await self._engine.query(lambda state: _traces(state, payment_id, viewer)):
+            if viewer == BY_OPERATOR:
+                raise NotFound(f"no user has a payment {request.payment_id}")
+            if (
+                self._engine.coordinator.may_lack_records
+            ):  # A customer might conclude that it is safe to pay again.
+                raise Unavailable("the gateway's records may be incomplete", retry_after_s=_RETRY_AFTER_S)
+            raise NotFound(f"{viewer} has no payment {request.payment_id}")
+        responses, errors = await fan_out(
+            self._engine.sorted_connections(), lambda connection: connection.get_transactions(payment_id)
+        )
+        # Read again: a payment may have been decided while the banks were queried.
+        traces = await self._engine.query(lambda state: _traces(state, payment_id, viewer))
+        for payer, trace in traces.items():
+            trace.banks.extend(_bank_traces(responses, errors, payer))
+        return pb.TracePaymentResponse(
+            traces=traces.values() if viewer == BY_OPERATOR else map(_for_customer, traces.values())
+        )
+
+    async def SearchPayments(
+        self, request: pb.SearchPaymentsRequest, context: Context
+    ) -> pb.SearchPaymentsResponse:
+        """Return one page of the matching decisions, newest first."""
+        return await search_payments(self._engine, request)
+
+    async def CreateSnapshot(
+        self, request: pb.CreateSnapshotRequest, context: Context
+    ) -> pb.CreateSnapshotResponse:
+        """Take a consistent snapshot of all ledgers."""
+        if request.retain_state and current_caller().principal:  # It would displace that of a running backup.
+            raise PermissionDenied("retain_state needs the operator's certificate")
+        try:
+            snapshot = await self._engine.snapshots.take(retain_state=request.retain_state)
+        except SnapshotUnavailable as error:
+            raise Unavailable(f"cannot take a snapshot: {error}", retry_after_s=_RETRY_AFTER_S) from error
+        return pb.CreateSnapshotResponse(
+            snapshot_number=snapshot.number,
+            epoch=self._engine.coordinator.epoch,
+            head=head_to_proto(snapshot.head),
+            banks=snapshot.banks,
+        )
+
+    async def CollectTotals(self, request: pb.CollectTotalsRequest, context: Context) -> pb.CollectTotalsResponse:
+        """Return every bank's totals."""
+        responses, errors = await fan_out(self._engine.sorted_connections(), lambda each: each.get_totals())
+        return pb.CollectTotalsResponse(banks=responses.values(), unavailable_banks=errors.keys())
+
+    # -- what the console does by itself, once the interceptors have authorized and recorded it
+
+    async def AuthorizeOverview(
+        self, request: pb.AuthorizeOverviewRequest, context: Context
+    ) -> pb.AuthorizeOverviewResponse:
+        """Confirm that this replica still leads, because a successor may have ended the session."""
+        await self._engine.confirm_lease()
+        return pb.AuthorizeOverviewResponse()
+
+    async def AuthorizeChaos(
+        self, request: pb.AuthorizeChaosRequest, context: Context
+    ) -> pb.AuthorizeChaosResponse:
+        """Do the same as `AuthorizeOverview`, under another access rule."""
+        await self._engine.confirm_lease()
+        return pb.AuthorizeChaosResponse()
+
+    # -- in-doubt transactions --------------------------------------------------
+
+    async def GetInDoubtStatus(
+        self, request: pb.GetInDoubtStatusRequest, context: Context
+    ) -> pb.GetInDoubtStatusResponse:
+        """Explain how the gateway would respond to an inquiry about each transaction."""
+        keys = keys_from_request(request.transactions)
+
+        async def explain(state: GatewayState) -> list[str]:
+            decisions = await state.store.load_decisions([each.key for each in keys])
+            return [state.coordinator.in_doubt_status(each, decisions.get(each.key)).explanation for each in keys]
+
+        return pb.GetInDoubtStatusResponse(statuses=await self._engine.query(explain))
+
+    async def ResolveInDoubt(
+        self, request: pb.ResolveInDoubtRequest, context: Context
+    ) -> pb.ResolveInDoubtResponse:
+        """Record a heuristic decision, unless the records of the gateway or of a participant rule it out."""
+        [key] = keys_from_request([request.transaction])
+        if not is_user_name(request.actor):
+            raise invalid_fields(("actor", "must be a user name"))
+        if not is_valid_justification(request.reason):
+            raise invalid_fields(("reason", f"must be one line of 1 to {JUSTIFICATION_MAX} characters"))
+        records = await self._participant_records(request.bank, key)
+        states = {bank: TransactionState(record.state) if record else None for bank, record in records.items()}
+        holds = {
+            bank: hold_from_proto(record)
+            for bank, record in records.items()
+            if record and states[bank] is not TransactionState.ABORTED
+        }
+        # A decision has one set of terms. A compromised bank must not get its own recorded as another bank's debt.
+        if request.commit and len({_terms(bank, hold) for bank, hold in holds.items()}) > 1:
+            message = f"{' and '.join(holds)} report different amounts or terms, so it can only be aborted"
+            raise FailedPrecondition(message)
+        resolution = Resolution(
+            *key.key, key.epoch, request.commit, request.actor, request.reason, time.time_ns() // 1000
+        )
+        try:
+            await self._engine.resolve(resolution, heuristic_decision(resolution, holds), states)
+        except ResolutionError as error:
+            raise FailedPrecondition(str(error)) from error
+        details = {
+            "bank": request.bank,
+            "commit": request.commit,
+            "actor": request.actor,
+            "reason": request.reason,
+        }
+        self._audit.record(current_caller(), "resolve", **describe(request.transaction) | details)
+        return pb.ResolveInDoubtResponse()
+
+    async def _participant_records(
+        self, bank: str, key: TransactionKey
+    ) -> dict[str, bank_pb2.BankTransaction | None]:
+        """Return each participant's record of a transaction that ``bank`` has prepared."""
+        if bank not in self._engine.connections:
+            raise NotFound(f"there is no bank {bank[:40]!r}")
+        prepared = await self._bank_record(bank, key)
+        if prepared is None or prepared.state != bank_pb2.TRANSACTION_STATE_PREPARED:
+            raise NotFound(f"this transaction is not in doubt at {bank}")
+        others = filter(None, map(counterparty_bank, (prepared.debit_account, prepared.credit_account)))
+        return {bank: prepared} | {other: await self._bank_record(other, key) for other in others}
+
+    async def _bank_record(self, bank: str, key: TransactionKey) -> bank_pb2.BankTransaction | None:
+        try:
+            if bank not in self._engine.connections:
+                raise ConnectionError(f"{bank} has never registered")
+            response = await self._engine.connections[bank].get_transactions(key.payment_id)
+        except ConnectionError as error:
+            message = f"the records of every bank in this payment are required, but {error}"
+            raise Unavailable(message, retry_after_s=_RETRY_AFTER_S) from error
+        return next((record for record in response.transactions if key_from_proto(record.key) == key), None)
+
+
+def _terms(bank: str, hold: Hold) -> tuple[object, ...]:
+    """Return what the holds of one transaction have in common at both of its banks."""
+    banks = (counterparty_bank(each) or bank for each in (hold.debit_account, hold.credit_account))
+    amounts = hold.amount_minor, hold.released_minor, hold.currency
+    return *banks, *amounts, hold.kind, hold.reference, hold.expires_at_us
+
+
+async def _traces(state: GatewayState, payment_id: bytes, viewer: str) -> dict[str, pb.PaymentTrace]:
+    """Return the gateway's part of the trace of each decided or in-flight payment with an id, by initiator.
+
+    ``viewer`` is `BY_OPERATOR`, or the customer to whose payments the result is restricted.
+    """
+    resolutions = {each.transaction: f"{each.actor}: {each.reason}" for each in await state.store.resolutions()}
+    pending = [each for each in state.coordinator.in_flight.values() if each.payment.payment_id == payment_id]
+    records: list[Decision | PendingPayment] = [*await state.store.decisions_of(payment_id), *pending]
+    traces = {}
+    for record in records:
+        payment = record.payment
+        is_visible = record.is_visible_to(viewer) if isinstance(record, Decision) else viewer == payment.key[1]
+        if not is_visible and viewer != BY_OPERATOR:
+            continue
+        if isinstance(record, Decision):
+            epoch, message = record.epoch, await describe_payment(state.store, record, viewer)
+            window = state.windows.number_of(record.sequence)
+        else:
+            epoch, message, window = state.coordinator.epoch, payment_to_proto(record, viewer), 0
+        if viewer == BY_OPERATOR:
+            message.ClearField("direction")  # The operator is not a party.
+        traces[payment.key[1]] = pb.PaymentTrace(
+            payment=message,
+            initiator=payment.key[1],
+            actor=payment.actor,
+            epoch=epoch,
+            resolution=resolutions.get(TransactionKey(*payment.key, epoch), ""),
+            kind=payment_pb2.TransactionKind.ValueType(payment.kind),
+            reference=reference_to_proto(payment.reference) if payment.reference else None,
+            payer_voted_at_us=record.payer_voted_at_us,
+            payee_voted_at_us=record.payee_voted_at_us,
+            window=window,
+        )
+    return traces
+
+
+def _for_customer(trace: pb.PaymentTrace) -> pb.PaymentTrace:
+    """Copy what a customer may see of a trace, so that a new field is private until it is listed here."""
+    shown = pb.PaymentTrace(resolution=trace.resolution and "by hand")
+    _CUSTOMER_FIELDS.MergeMessage(trace, shown)
+    for bank in trace.banks:
+        copy = shown.banks.add(bank=bank.bank, error=bank.error and "it does not respond")
+        for transaction in bank.transactions:
+            _CUSTOMER_BANK_FIELDS.MergeMessage(transaction, copy.transactions.add())
+    return shown
+
+
+def _bank_traces(
+    responses: Mapping[str, bank_pb2.GetTransactionsResponse], errors: Mapping[str, str], payer: str
+) -> list[pb.BankTrace]:
+    """Return the banks that have records of this payer, and the unavailable banks, ordered by name."""
+    traces = [pb.BankTrace(bank=bank, error=error) for bank, error in errors.items()]
+    for bank, response in responses.items():
+        if transactions := [record for record in response.transactions if record.key.payer == payer]:
+            traces.append(pb.BankTrace(bank=bank, transactions=transactions))
+    return sorted(traces, key=lambda trace: trace.bank)

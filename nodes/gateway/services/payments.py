@@ -1,0 +1,503 @@
+"""The service for clients: sessions, payments, refunds, authorizations, payment history and balances.
+
+The interceptors have authenticated the caller and checked the role. The handlers check ownership: customers use
+only their own accounts, and other users' payments look as if they did not exist.
+"""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import suppress
+from typing import Any
+from weakref import WeakValueDictionary
+
+from msgspec.structs import replace
+
+from interbank.names import fold_bank, fold_user, is_user_name
+from interbank.v1 import access_pb2, bank_pb2, payment_pb2_grpc
+from interbank.v1 import payment_pb2 as pb
+from nodes.common.batch_queue import BatchQueue
+from nodes.common.failpoints import failpoint
+from nodes.core.authorization import fingerprint
+from nodes.core.coordinator import (
+    Answer,
+    BankUnknown,
+    Decided,
+    RecordConflict,
+    Request,
+)
+from nodes.core.followups import AUTHORIZATION_DEFAULT_S, AUTHORIZATION_MAX_S, capture_of, refund_of, void_of
+from nodes.core.models import Kind, PayerAuthorization, Payment
+from nodes.core.validation import (
+    ValidationError,
+    add_creditor_reference,
+    format_payment_id,
+    parse_payment,
+    parse_payment_id,
+    validate_followup,
+)
+from nodes.gateway.audit_log import PaymentAuditLog
+from nodes.gateway.auth.sessions import SessionManager
+from nodes.gateway.banks.connection import fan_out
+from nodes.gateway.batch import GatewayState
+from nodes.gateway.codec import (
+    error_to_proto,
+    payment_id_from_request,
+    payment_to_proto,
+    rejection_error,
+    timestamp_to_proto,
+)
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.transactions import Transactions, describe_payment, describe_payments
+from nodes.rpc.context import Context, current_caller, current_principal, peer_host
+from nodes.rpc.errors import (
+    RETRY_AFTER_S,
+    NotFound,
+    PermissionDenied,
+    ResourceExhausted,
+    RpcError,
+    Unavailable,
+    invalid_fields,
+)
+from nodes.rpc.interceptors.limits import admit_items
+from nodes.storage.interface import GatewayStore
+
+PAYMENTS_PER_MESSAGE_MAX = 4096
+"""The size limit alone would admit 65,000 empty requests, each of which needs an error."""
+STREAM_WINDOW = 4096
+"""The limit on payments in flight for each user, and on those in flight or with unread results for each stream."""
+_RESULTS_PER_MESSAGE_MAX = 512
+"""A result may carry a kilobyte of errors."""
+_ECHOED_ID_MAX = 64
+"""How many characters of an invalid payment id its result repeats. A valid id has 36."""
+_SHUTDOWN_NOTICE_S = 0.2
+_PAGE_SIZE_DEFAULT = 20
+_PAGE_SIZE_MAX = 500
+_SEQUENCE_MAX = 2**63 - 1
+
+
+class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
+    """Implements payment.proto, whose comments are the reference for clients."""
+
+    def __init__(
+        self, sessions: SessionManager, engine: PaymentEngine, audit: PaymentAuditLog, transactions: Transactions
+    ) -> None:
+        self._transactions = transactions
+        self._sessions = sessions
+        self._engine = engine
+        self._audit = audit
+        self._user_windows = WeakValueDictionary[str, _Window]()
+        self._stream_readers: set[asyncio.Task[None]] = set()
+        self._stopping = asyncio.Event()
+
+    # -- payments ---------------------------------------------------------------
+
+    async def Pay(self, request: pb.PayRequest, context: Context) -> pb.PayResponse:
+        """Execute one payment, and respond once its outcome is durable."""
+        principal = current_principal()
+        payment = _parse_own_payment(request, principal.user, request.end_to_end_id)
+        self._audit.record_payments(current_caller(), [payment])
+        failpoint("gateway.pay.admitted")
+        authorization = PayerAuthorization(principal.bank_token, fingerprint(payment), time.time_ns() // 1000)
+        answer = await self._engine.pay(payment, authorization)
+        failpoint("gateway.pay.before-response")
+        if not isinstance(answer, Decided):
+            raise rejection_error(answer)
+        decision = answer.decision
+        return pb.PayResponse(
+            payment_id=request.payment_id,
+            outcome=pb.Outcome.ValueType(decision.outcome),
+            reason=pb.DeclineReason.ValueType(decision.reason),
+            replayed=answer.replayed,
+            decided_at=timestamp_to_proto(decision.decided_at_us),
+            created_at=timestamp_to_proto(decision.created_at_us),
+        )
+
+    async def PayMany(
+        self, request_iterator: AsyncIterator[pb.PayManyRequest], context: Context
+    ) -> AsyncIterator[pb.PayManyResponse]:
+        """Start payments as they arrive, and send their results in batches as they are decided."""
+        user_window = self._user_windows.setdefault(current_principal().user, _Window())
+        stream = _PaymentStream(self._sessions, self._engine, self._audit, user_window, self._stopping)
+        reader = asyncio.create_task(stream.read(request_iterator))
+        self._stream_readers.add(reader)
+        try:
+            async for response in stream.responses():
+                yield response
+            if reader.cancelled():
+                raise _stopping_error()
+            await reader
+        finally:
+            reader.cancel()
+            self._stream_readers.discard(reader)
+
+    async def drain_streams(self) -> None:
+        """Accept no more payments on streams, and end each stream once its payments in flight have results.
+
+        For a moment new payments are rejected individually, so that clients stop writing. If a stream ends during
+        a write, gRPC for Python may hide the status, and the client would consider those outcomes unknown.
+        """
+        self._stopping.set()
+        if self._stream_readers:
+            await asyncio.sleep(_SHUTDOWN_NOTICE_S)
+        for reader in self._stream_readers:
+            reader.cancel()
+
+    # -- refunds and authorizations ---------------------------------------------
+
+    async def Refund(self, request: pb.RefundRequest, context: Context) -> pb.RefundResponse:
+        """Return all or a part of a payment that the user has received."""
+        amount_minor = request.amount_minor if request.HasField("amount_minor") else None
+        original, payment_id = await self._find_original(Kind.REFUND, request, amount_minor)
+        return pb.RefundResponse(**await self._submit(refund_of(original, payment_id, amount_minor, request.memo)))
+
+    async def Authorize(self, request: pb.AuthorizeRequest, context: Context) -> pb.AuthorizeResponse:
+        """Reserve an amount in the user's account for a payee."""
+        payment = _parse_own_payment(request, current_principal().user)
+        duration_s = request.duration.seconds if request.HasField("duration") else AUTHORIZATION_DEFAULT_S
+        if not 0 < duration_s <= AUTHORIZATION_MAX_S or request.duration.nanos:
+            raise invalid_fields(("duration", "must be whole seconds, from 1 second to 30 days"))
+        expires_at_us = time.time_ns() // 1000 + duration_s * 1_000_000
+        payment = replace(payment, kind=Kind.AUTHORIZATION, expires_at_us=expires_at_us, duration_s=duration_s)
+        return pb.AuthorizeResponse(**await self._submit(payment))
+
+    async def Capture(self, request: pb.CaptureRequest, context: Context) -> pb.CaptureResponse:
+        """Take all or a part of an authorization in favor of the user, and release the rest."""
+        amount_minor = request.amount_minor if request.HasField("amount_minor") else None
+        original, payment_id = await self._find_original(Kind.CAPTURE, request, amount_minor)
+        return pb.CaptureResponse(
+            **await self._submit(capture_of(original, payment_id, amount_minor, request.memo))
+        )
+
+    async def Void(self, request: pb.VoidRequest, context: Context) -> pb.VoidResponse:
+        """Release an authorization in favor of the user."""
+        original, payment_id = await self._find_original(Kind.VOID, request, None)
+        void = void_of(original, payment_id, current_principal().user, request.memo)
+        return pb.VoidResponse(**await self._submit(void))
+
+    async def _find_original(
+        self, kind: Kind, request: pb.RefundRequest | pb.CaptureRequest | pb.VoidRequest, amount_minor: int | None
+    ) -> tuple[Payment, bytes]:
+        """Validate the request for a follow-up, and return its original and its own id."""
+        key = payment_id_from_request(request.payment_id), current_principal().user
+        try:
+            validate_followup(amount_minor, request.memo)
+        except ValidationError as error:
+            raise invalid_fields(*error.violations) from error
+        original = await self._transactions.find_original(kind, key, request.original_id, request.original_payer)
+        if not isinstance(request, pb.VoidRequest) and request.currency not in ("", original.currency):
+            raise invalid_fields(("currency", f"must be {original.currency}, the currency of the original"))
+        return original, key[0]
+
+    async def _submit(self, payment: Payment) -> dict[str, Any]:
+        """Execute a transaction, and return the fields of its response."""
+        answer = await self._transactions.submit(payment)
+        return {"payment": payment_to_proto(answer.decision, payment.key[1]), "replayed": answer.replayed}
+
+    # -- queries ----------------------------------------------------------------
+
+    async def GetPayment(self, request: pb.GetPaymentRequest, context: Context) -> pb.GetPaymentResponse:
+        """Return one payment that the user sent or received.
+
+        A client may conclude from NOT_FOUND that it can pay again. That code therefore takes all earlier requests
+        into account, and is not returned while the gateway's records are in question.
+        """
+        user = self.authorize_subject(request.user)
+        payment_id = payment_id_from_request(request.payment_id)
+        payment = await self._engine.query(
+            lambda state: _find_payment(state, payment_id, user, fold_user(request.payer))
+        )
+        return pb.GetPaymentResponse(payment=payment)
+
+    async def ListPayments(self, request: pb.ListPaymentsRequest, context: Context) -> pb.ListPaymentsResponse:
+        """Return a page of the user's payments, newest first."""
+        user = self.authorize_subject(request.user)
+        size = min(request.page_size, _PAGE_SIZE_MAX) if request.page_size > 0 else _PAGE_SIZE_DEFAULT
+
+        async def read_page(state: GatewayState) -> pb.ListPaymentsResponse:
+            before = await _parse_page_token(state.store, request.page_token, user)
+            decisions = await state.store.history(user, before, size + 1)
+            page = pb.ListPaymentsResponse(payments=await describe_payments(state.store, decisions[:size], user))
+            if len(decisions) > size:
+                # Not the sequence number, which would reveal how many payments other users make.
+                payment_id, payer = decisions[size - 1].payment.key
+                page.next_page_token = f"{payer}/{format_payment_id(payment_id)}"
+            return page
+
+        return await self._engine.query(read_page)
+
+    async def GetBalance(self, request: pb.GetBalanceRequest, context: Context) -> pb.GetBalanceResponse:
+        """Return the user's balance at one bank, or at all banks."""
+        accounts, unavailable = await self.read_accounts(self.authorize_subject(request.user), request.bank)
+        balances = [balance for each in accounts for balance in each.balances]
+        return pb.GetBalanceResponse(balances=balances, unavailable_banks=unavailable)
+
+    async def read_accounts(self, user: str, bank: str) -> tuple[list[bank_pb2.GetBalancesResponse], list[str]]:
+        """Return the user's accounts at one bank or at all, and the unavailable banks. Raises `RpcError`."""
+        bank = fold_bank(bank)
+        connections = [each for each in self._engine.sorted_connections() if bank in ("", each.name)]
+        unregistered = [name for name in self._engine.unregistered_banks() if bank in ("", name)]
+        if bank and not connections and not unregistered:
+            raise rejection_error(BankUnknown(bank, "bank"))
+        responses, errors = await fan_out(connections, lambda connection: connection.get_balances(user))
+        accounts = [response for response in responses.values() if response.balances]
+        unavailable = sorted([*errors, *unregistered])
+        if bank and unavailable:
+            raise Unavailable(f"{bank} is unavailable; retry later", retry_after_s=RETRY_AFTER_S)
+        if bank and not accounts:
+            raise NotFound(f"{user} has no account at {bank}")
+        return accounts, unavailable
+
+    def authorize_subject(self, requested: str) -> str:
+        """Return the user whose data is requested: the caller, or the user that an auditor names."""
+        principal, requested = current_principal(), fold_user(requested)
+        if principal.role == access_pb2.ROLE_AUDITOR:
+            if not is_user_name(requested):
+                raise invalid_fields(("user", "an auditor must name the user whose accounts to show"))
+        elif requested not in ("", principal.user):
+            raise PermissionDenied(f"{principal.user} may not read other users' accounts")
+        user = requested or principal.user
+        if user != principal.user:
+            self._audit.record(current_caller(), "read", about_user=user)
+        return user
+
+    # -- sessions ---------------------------------------------------------------
+
+    async def Login(self, request: pb.LoginRequest, context: Context) -> pb.LoginResponse:
+        """Start a session, and change the password if the request has a new one."""
+        caller, host = current_caller(), peer_host(context)
+        result = await self._sessions.log_in(
+            request.user, request.password, caller, request.new_password, host=host
+        )
+        action = "change-password" if request.new_password else "login"
+        self._audit.record(caller, action, user=result.user, session=result.token_id, host=host)
+        failpoint("gateway.login.before-response")
+        return pb.LoginResponse(
+            token=result.token,
+            expires_at=timestamp_to_proto(int(result.expires_at * 1_000_000)),
+            user=result.user,
+            role=access_pb2.Role.ValueType(result.role),
+        )
+
+    async def Logout(self, request: pb.LogoutRequest, context: Context) -> pb.LogoutResponse:
+        """End the session of this call, another one of its user, or all of them."""
+        principal, ended = current_principal(), {}
+        if request.session_id:
+            if all(each.token_id != request.session_id for each in self._sessions.list_sessions(principal.user)):
+                await self._engine.confirm_lease()  # and with it, that an earlier logout is durable
+                raise NotFound(f"{principal.user} has no such session; it may have ended already")
+            principal, ended = principal._replace(token_id=request.session_id), {"ended": request.session_id}
+        # Recorded first, because the sessions end even if the call is cancelled during the commit.
+        self._audit.record(current_caller(), "logout-everywhere" if request.everywhere else "logout", **ended)
+        await self._sessions.log_out(principal, everywhere=request.everywhere)
+        failpoint("gateway.logout.before-response")
+        return pb.LogoutResponse()
+
+    async def ListSessions(self, request: pb.ListSessionsRequest, context: Context) -> pb.ListSessionsResponse:
+        """List the user's active sessions."""
+        await self._engine.confirm_lease()
+        principal = current_principal()
+        return pb.ListSessionsResponse(
+            sessions=[
+                pb.Session(
+                    created_at=timestamp_to_proto(int(session.created_at * 1_000_000)),
+                    expires_at=timestamp_to_proto(int(session.expires_at * 1_000_000)),
+                    certificate=session.certificate,
+                    is_current=session.token_id == principal.token_id,
+                    id=session.token_id,
+                )
+                for session in self._sessions.list_sessions(principal.user)
+            ],
+            user=principal.user,
+            role=access_pb2.Role.ValueType(principal.role),
+        )
+
+
+class _Window:
+    """Flow control for streams. It closes at `STREAM_WINDOW` payments, and opens again at half of that."""
+
+    def __init__(self) -> None:
+        self.used = 0
+        self._is_open = asyncio.Event()
+        self._is_open.set()
+
+    async def wait(self) -> None:
+        while not self._is_open.is_set():
+            await self._is_open.wait()
+
+    def acquire(self, count: int) -> None:
+        self.used += count
+        if self.used >= STREAM_WINDOW:
+            self._is_open.clear()
+
+    def release(self, count: int) -> None:
+        self.used -= count
+        if self.used <= STREAM_WINDOW // 2:
+            self._is_open.set()
+
+
+_Result = tuple[str, Answer | pb.PayError]
+"""A payment id as the client sent it, and the engine's answer or the reason why the engine never saw it."""
+
+
+class _PaymentStream:
+    """The current PayMany call. `read` and `responses` run concurrently."""
+
+    def __init__(
+        self,
+        sessions: SessionManager,
+        engine: PaymentEngine,
+        audit: PaymentAuditLog,
+        user_window: _Window,
+        stopping: asyncio.Event,
+    ) -> None:
+        self._caller = current_caller()
+        self._user = current_principal().user
+        self._sessions = sessions
+        self._engine = engine
+        self._audit = audit
+        self._user_window = user_window
+        self._stopping = stopping
+        self._window = _Window()
+        self._results: BatchQueue[_Result | None] = BatchQueue()
+        """None marks the end of the requests."""
+
+    async def read(self, requests: AsyncIterator[pb.PayManyRequest]) -> None:
+        """Start the payments of each message, as fast as the windows allow."""
+        try:
+            async for request in requests:
+                failpoint("gateway.pay-many.read")
+                if len(request.payments) > PAYMENTS_PER_MESSAGE_MAX:
+                    raise ResourceExhausted(
+                        f"a message may have at most {PAYMENTS_PER_MESSAGE_MAX} payments, but this one has"
+                        f" {len(request.payments)}; none was started"
+                    )
+                await self._user_window.wait()
+                # The user may have ended the session while the message waited, perhaps because it was stolen.
+                principal = self._sessions.authenticate(self._caller.token, self._caller.thumbprint)
+                self._start(request.payments, principal.bank_token)
+                await self._window.wait()
+        finally:
+            self._results.put(None)
+
+    async def responses(self) -> AsyncIterator[pb.PayManyResponse]:
+        """Yield results until the requests have ended and every payment has its result."""
+        is_reading = True
+        async for queued in self._results.batches():
+            results = [result for result in queued if result is not None]
+            is_reading = is_reading and len(results) == len(queued)
+            for start in range(0, len(results), _RESULTS_PER_MESSAGE_MAX):
+                failpoint("gateway.pay-many.before-response")
+                yield _results_to_proto(results[start : start + _RESULTS_PER_MESSAGE_MAX])
+            # Only after sending, so that a client that does not read its results cannot start more payments.
+            self._window.release(len(results))
+            if not is_reading and not self._window.used:
+                return
+
+    def _start(self, requests: Sequence[pb.PayRequest], bank_token: str) -> None:
+        """Queue the valid payments in the engine, and reject the others individually."""
+        self._window.acquire(len(requests))
+        self._user_window.acquire(len(requests))
+        now_us, reply = time.time_ns() // 1000, self._reply
+        accepted: list[Request] = []
+        admitted, over_limit = admit_items(len(requests))
+        if over_limit is not None:
+            self._reject(requests[admitted:], over_limit)
+        if self._stopping.is_set():
+            self._reject(requests[:admitted], _stopping_error())
+            return
+        for request in requests[:admitted]:
+            try:
+                payment = _parse_own_payment(request, self._user, request.end_to_end_id)
+            except RpcError as error:
+                if isinstance(error, PermissionDenied):
+                    self._audit.deny_payment(self._caller, request.payment_id, error.message)
+                self._reject([request], error)
+            else:
+                # What was requested with which token, for the banks to verify (`nodes.bank.authorization`).
+                authorization = PayerAuthorization(bank_token, fingerprint(payment), now_us)
+                accepted.append(Request(payment, reply, authorization, request.payment_id))
+        if accepted:
+            self._audit.record_payments(self._caller, [each.payment for each in accepted])
+            self._engine.begin(accepted)
+
+    def _reply(self, answers: list[tuple[Request, Answer]]) -> None:
+        self._results.extend([(request.label, answer) for request, answer in answers])
+        self._user_window.release(len(answers))
+
+    def _reject(self, requests: Sequence[pb.PayRequest], error: RpcError) -> None:
+        rejection = error_to_proto(error)
+        self._results.extend([(request.payment_id[:_ECHOED_ID_MAX], rejection) for request in requests])
+        self._user_window.release(len(requests))
+
+
+async def _find_payment(state: GatewayState, payment_id: bytes, user: str, payer: str) -> pb.Payment:
+    """Return a payment that ``user`` sent or received, from ``payer`` unless that is empty. Raises `RpcError`."""
+    coordinator = state.coordinator
+    pending = coordinator.in_flight.get((payment_id, user))
+    if pending is not None and payer in ("", pending.payment.payer):
+        return payment_to_proto(pending, user)
+    # The user's own payment first: somebody who paid the user may have used the same id.
+    for decision in sorted(
+        await state.store.decisions_of(payment_id), key=lambda each: each.payment.key[1] != user
+    ):
+        if decision.is_visible_to(user) and payer in ("", decision.payment.payer):
+            return await describe_payment(state.store, decision, user)
+    if bank := coordinator.contradicted.get((payment_id, user)):
+        raise rejection_error(RecordConflict(bank))
+    if coordinator.may_lack_records:
+        message = "the gateway's records may be incomplete until it has compared them with every bank's"
+        raise Unavailable(message, retry_after_s=RETRY_AFTER_S)
+    raise NotFound(f"{user} has no payment {format_payment_id(payment_id)}")
+
+
+async def _parse_page_token(store: GatewayStore, page_token: str, user: str) -> int:
+    """Return the sequence number below which the page starts. Raises `RpcError`."""
+    if not page_token:
+        return _SEQUENCE_MAX
+    payer, _, payment_id = page_token.partition("/")
+    with suppress(ValidationError):
+        for decision in await store.decisions_of(parse_payment_id(payment_id)):
+            if decision.payment.key[1] == payer and decision.is_visible_to(user):
+                return decision.sequence
+    raise invalid_fields(("page_token", "must be empty or an unchanged next_page_token"))
+
+
+def _parse_own_payment(
+    request: pb.PayRequest | pb.AuthorizeRequest, user: str, end_to_end_id: str = ""
+) -> Payment:
+    """Validate a request, and require that it debits an account of ``user``. Raises `RpcError`."""
+    accounts = request.payer_account, request.payee_account
+    try:
+        payment = parse_payment(
+            request.payment_id, accounts, request.amount_minor, request.currency, request.memo, end_to_end_id
+        )
+        if isinstance(request, pb.PayRequest) and request.creditor_reference:
+            payment = add_creditor_reference(payment, request.creditor_reference)
+    except ValidationError as error:
+        raise invalid_fields(*error.violations) from error
+    if payment.payer != user:
+        raise PermissionDenied(f"{user} may not pay from {request.payer_account}")
+    return payment
+
+
+def _stopping_error() -> RpcError:
+    return ResourceExhausted("the gateway is stopping; retry later with the same id", retry_after_s=RETRY_AFTER_S)
+
+
+def _results_to_proto(results: Iterable[_Result]) -> pb.PayManyResponse:
+    response = pb.PayManyResponse()
+    add = response.results.add
+    for payment_id, answer in results:
+        # Built in place, field by field: keyword arguments take twice as long, and a separate message is copied.
+        result: Any = add()
+        result.payment_id = payment_id
+        if isinstance(answer, Decided):
+            result.outcome = answer.decision.outcome
+            if answer.decision.reason or answer.replayed:
+                result.reason, result.replayed = answer.decision.reason, answer.replayed
+        else:
+            result.error.CopyFrom(
+                answer if isinstance(answer, pb.PayError) else error_to_proto(rejection_error(answer))
+            )
+    return response

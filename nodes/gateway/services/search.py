@@ -1,0 +1,77 @@
+"""The operator's search of the decision log.
+
+An index for each condition would slow every payment. A search instead reads backwards through a user's history, or
+else through the log, in steps of a few milliseconds between two batches, and returns a cursor after `_STEPS_MAX`.
+"""
+
+from functools import partial
+
+from interbank.names import is_bank_name, is_user_name
+from interbank.v1 import operator_pb2 as pb
+from nodes.core.models import BY_OPERATOR, Decision
+from nodes.gateway.batch import GatewayState
+from nodes.gateway.codec import payment_id_from_request, payment_to_proto
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.settlement import find_window
+from nodes.rpc.errors import invalid_fields
+from nodes.storage.interface import DecisionFilter
+
+_PAGE_DEFAULT, _PAGE_MAX = 50, 500
+_STEPS_MAX = 5
+_LOG_STEP, _HISTORY_STEP = 20_000, 500
+"""The decisions that one step reads. The database filters the log, but a history is decoded first."""
+
+
+async def search_payments(engine: PaymentEngine, request: pb.SearchPaymentsRequest) -> pb.SearchPaymentsResponse:
+    """Return one page, as operator.proto describes. Raises `RpcError`."""
+    for field, is_valid in (("user", is_user_name), ("bank", is_bank_name)):
+        if (name := getattr(request, field)) and not is_valid(name):
+            raise invalid_fields((field, f"must be empty or the name of a {field}"))
+    size = min(request.page_size or _PAGE_DEFAULT, _PAGE_MAX)
+    found: list[Decision] = []
+    before = request.before
+    for _ in range(_STEPS_MAX):
+        # One more than a page shows whether there is another page.
+        more, before = await engine.query(partial(_step, request, before, size + 1 - len(found)))
+        found += more
+        if len(found) > size or not before:
+            break
+    response = pb.SearchPaymentsResponse(next_before=found[size - 1].sequence if len(found) > size else before)
+    for decision in found[:size]:
+        payment = payment_to_proto(decision, BY_OPERATOR)
+        payment.ClearField("direction")  # The operator is not a party.
+        response.payments.add(payment=payment, initiator=decision.payment.key[1], sequence=decision.sequence)
+    return response
+
+
+async def _step(
+    request: pb.SearchPaymentsRequest, before: int, limit: int, state: GatewayState
+) -> tuple[list[Decision], int]:
+    """Return some matches below ``before``, and the cursor below which nothing was read, or 0 at the end."""
+    after, until = 0, state.coordinator.last_sequence
+    if request.window:
+        window = await find_window(state, request.window)
+        after, until = window.after, window.until
+    until = min(until, before - 1) if before else until
+    if request.payment_id:
+        read = await state.store.decisions_of(payment_id_from_request(request.payment_id))
+        read, lowest = sorted(read, key=lambda each: -each.sequence), 0
+    elif request.user:
+        read = await state.store.history(request.user, until + 1, _HISTORY_STEP)
+        lowest = read[-1].sequence if len(read) == _HISTORY_STEP else 0
+    else:
+        lowest = max(after, until - _LOG_STEP) + 1
+        where = DecisionFilter(request.outcome, request.kind, request.bank)
+        read = await state.store.search_decisions(lowest - 1, until, where, limit)
+    matches = [each for each in read if after < each.sequence <= until and _matches(request, each)]
+    return matches, lowest if lowest > after + 1 else 0
+
+
+def _matches(request: pb.SearchPaymentsRequest, decision: Decision) -> bool:
+    payment = decision.payment
+    accounts = (payment.payer, payment.payer_bank), (payment.payee, payment.payee_bank)
+    return (
+        request.outcome in (0, decision.outcome)
+        and request.kind in (0, payment.kind)
+        and any(request.user in ("", user) and request.bank in ("", bank) for user, bank in accounts)
+    )

@@ -1,0 +1,181 @@
+"""The service for settlement windows (`nodes.core.settlement`)."""
+
+import asyncio
+import time
+from collections import Counter, defaultdict
+from functools import partial
+from uuid import uuid4
+
+from msgspec.structs import replace
+
+from interbank.money import AMOUNT_MAX
+from interbank.names import is_user_name
+from interbank.sanitize import validate_memo
+from interbank.v1 import settlement_pb2 as pb
+from interbank.v1 import settlement_pb2_grpc
+from nodes.core.settlement import Debt, Window
+from nodes.gateway.audit_log import PaymentAuditLog
+from nodes.gateway.batch import GatewayState, close_window, store_window
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.transactions import Transactions
+from nodes.rpc.context import Context, current_caller
+from nodes.rpc.errors import FailedPrecondition, NotFound, RpcError, Unavailable, invalid_fields
+
+_PAGE_DEFAULT, _PAGE_MAX = 20, 1000
+
+
+class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
+    """Implements the SettlementService of settlement.proto."""
+
+    def __init__(self, engine: PaymentEngine, audit: PaymentAuditLog, transactions: Transactions) -> None:
+        self._engine = engine
+        self._audit = audit
+        self._transactions = transactions
+
+    async def ListWindows(self, request: pb.ListWindowsRequest, context: Context) -> pb.ListWindowsResponse:
+        """Return one page of windows, newest first."""
+
+        async def page(state: GatewayState) -> list[Window]:
+            windows = [*state.windows.closed.values(), await find_window(state, 0)]
+            return [each for each in reversed(windows) if not request.before or each.number < request.before]
+
+        windows = (await self._engine.query(page))[: min(request.page_size or _PAGE_DEFAULT, _PAGE_MAX)]
+        return pb.ListWindowsResponse(windows=map(_summary, windows))
+
+    async def GetWindow(self, request: pb.GetWindowRequest, context: Context) -> pb.GetWindowResponse:
+        """Return a window with its report."""
+        window = await self._engine.query(lambda state: find_window(state, request.number))
+        return pb.GetWindowResponse(window=_report(window))
+
+    async def CloseWindow(self, request: pb.CloseWindowRequest, context: Context) -> pb.CloseWindowResponse:
+        """Close a window, unless it is closed."""
+        _attribute_and_validate(request)
+        caller = current_caller()
+
+        async def close(state: GatewayState) -> tuple[Window, bool]:
+            if (window := await find_window(state, request.number)).closed_at_us:
+                return window, True
+            if state.coordinator.may_lack_records:  # This window may have been closed, with another report.
+                raise Unavailable("the gateway's records may be incomplete; see `cluster status`", retry_after_s=1)
+            log = partial(self._audit.record_closing, caller)
+            return await close_window(state, request.actor, time.time_ns() // 1000, log), False
+
+        window, replayed = await self._engine.query(close)
+        return pb.CloseWindowResponse(window=_report(window), replayed=replayed)
+
+    async def SettleWindow(self, request: pb.SettleWindowRequest, context: Context) -> pb.SettleWindowResponse:
+        """Cancel the debts that are left, and record the window as settled if none remains.
+
+        Only the decision log says which are left, so calls may overlap or be interrupted, and a bank cannot keep
+        a claim by voting that it is already settled.
+        """
+        _attribute_and_validate(request)
+        try:
+            validate_memo(request.reference)
+        except ValueError as error:
+            raise invalid_fields(("reference", str(error))) from error
+        if not request.reference.strip():
+            raise invalid_fields(("reference", "must identify the transfers that the banks have made"))
+        caller, actor, reference = current_caller(), request.actor, request.reference
+
+        async def settle(state: GatewayState) -> tuple[Window, bool, list[Debt]]:
+            if (window := await find_window(state, request.number)).settled_at_us:
+                return window, True, []
+            if debts := await _remaining_debts(state, window):
+                return window, False, debts
+            now_us = time.time_ns() // 1000
+            self._audit.record(caller, "settle_window", window=window.number, actor=actor, reference=reference)
+            window = replace(window, settled_at_us=now_us, settled_by=actor, reference=reference)
+            return await store_window(state, window, now_us), False, []
+
+        window, replayed, debts = await self._engine.query(settle)
+        errors = await asyncio.gather(*(self._cancel(each, request) for each in debts))
+        error_of = dict(zip(debts, errors, strict=True))
+        if debts:
+            window, replayed, debts = await self._engine.query(settle)
+        remaining = [_debt(each, error_of[each]) for each in debts]
+        return pb.SettleWindowResponse(window=_report(window), replayed=replayed, remaining=remaining)
+
+    async def _cancel(self, debt: Debt, request: pb.SettleWindowRequest) -> str:
+        """Submit the settlement of a debt, under a new id because a decline is final. Return why it failed."""
+        if debt.amount_minor > AMOUNT_MAX:
+            return "it exceeds the largest amount of a transaction"
+        try:
+            decided = await self._transactions.submit(
+                debt.settlement(uuid4().bytes, request.actor, request.reference)
+            )
+        except RpcError as error:
+            return error.message.partition(";")[0]  # The rest is advice for a payer.
+        return decided.decision.reason.name.lower().replace("_", " ")
+
+
+def _attribute_and_validate(request: pb.CloseWindowRequest | pb.SettleWindowRequest) -> None:
+    """Make the user of a token the request's actor. Only the operator's certificate may declare one."""
+    if principal := current_caller().principal:
+        request.actor = principal.user
+    if not request.number:
+        raise invalid_fields(("number", "must be the number of a window"))
+    if not is_user_name(request.actor):
+        raise invalid_fields(("actor", "must be a user name"))
+
+
+async def find_window(state: GatewayState, number: int) -> Window:
+    """Return a window, or for 0 the open one. Raises `NotFound`."""
+    window = state.windows.closed.get(number) or state.windows.current(state.coordinator.totals)
+    if number not in (0, window.number):
+        raise NotFound(f"there is no window {number}; the open window is {window.number}")
+    return window
+
+
+async def _remaining_debts(state: GatewayState, window: Window) -> list[Debt]:
+    """Return the debts without a committed settlement. Raises `FailedPrecondition` unless the window is next."""
+    oldest = state.windows.next_to_settle()
+    if oldest is None or not window.closed_at_us:
+        raise FailedPrecondition(f"window {window.number} is open; close it first")
+    if oldest.number != window.number:
+        raise FailedPrecondition(f"windows are settled in order; settle window {oldest.number} first")
+    debts = {debt.reference: debt for debt in window.debts()}
+    settled = await state.store.load_followups(debts) if debts else {}
+    return [debt for reference, debt in debts.items() if reference not in settled]
+
+
+def _summary(window: Window) -> pb.Window:
+    closed = pb.WINDOW_STATE_SETTLED if window.settled_at_us else pb.WINDOW_STATE_CLOSED
+    message = pb.Window(
+        number=window.number,
+        state=closed if window.closed_at_us else pb.WINDOW_STATE_OPEN,
+        after_sequence=window.after,
+        until_sequence=window.until,
+        closed_by=window.closed_by,
+        settled_by=window.settled_by,
+        reference=window.reference,
+        is_recovered=window.is_recovered,
+        transfers=sum(flow.count for flows in window.flows.values() for flow in flows.values()),
+    )
+    for name in ("opened_at", "closed_at", "settled_at"):
+        if at_us := getattr(window, f"{name}_us"):
+            getattr(message, name).FromMicroseconds(at_us)
+    return message
+
+
+def _report(window: Window) -> pb.Window:
+    sums = defaultdict[tuple[str, str], Counter[str]](Counter)
+    for payer, flows in window.flows.items():
+        for payee, flow in flows.items():
+            for bank, side in [(payer, "within")] if payer == payee else [(payer, "out"), (payee, "in")]:
+                sums[bank, flow.currency].update({f"{side}_count": flow.count, side: flow.gross_minor})
+    message = _summary(window)
+    for (bank, currency), each in sorted(sums.items()):
+        position = message.banks.add(bank=bank, currency=currency, net_minor=str(each["in"] - each["out"]))
+        for side in ("out", "in", "within"):
+            setattr(position, f"{side}_count", each[f"{side}_count"])
+            setattr(position, f"{side}_minor", str(each[side]))
+    message.debts.extend(map(_debt, window.debts()))
+    return message
+
+
+def _debt(debt: Debt, error: str = "") -> pb.Debt:
+    amount = str(debt.amount_minor)
+    return pb.Debt(
+        debtor=debt.debtor, creditor=debt.creditor, amount_minor=amount, currency=debt.currency, error=error
+    )

@@ -1,0 +1,161 @@
+"""The routes for a user's sessions, balances, statements and events."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Annotated
+
+import grpc
+from fastapi import APIRouter, Depends, Header, Query, Response
+from fastapi.sse import EventSourceResponse, ServerSentEvent
+
+from interbank import camt053, feed, models
+from interbank.connection import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S
+from interbank.errors import DeadlineExceeded, from_rpc_error
+from interbank.models import describe_role
+from interbank.v1 import feed_pb2
+from interbank.v1 import payment_pb2 as pb
+from nodes.http_api import schemas
+from nodes.http_api.caller import CurrentCaller
+from nodes.http_server.problems import to_problem
+
+router = APIRouter(prefix="/v1", route_class=schemas.JsonRoute)
+
+
+class _CsvResponse(Response):
+    media_type = "text/csv"
+
+
+class _XmlResponse(Response):
+    media_type = "application/xml"
+
+
+@router.post("/sessions", tags=["Sessions"], status_code=201, openapi_extra={"security": [{"certificate": []}]})
+async def create_session(caller: CurrentCaller, body: schemas.SessionRequest) -> schemas.NewSession:
+    """Log in for at most an hour, and optionally change the password."""
+    message = pb.LoginRequest(**body.model_dump())
+    with caller.connect() as gateway:
+        login = await gateway.payments.Login(message, metadata=caller.metadata, timeout=ATTEMPT_TIMEOUT_S)
+    session = {"token": login.token, "user": login.user, "role": describe_role(login.role)}
+    return schemas.NewSession.model_validate(session | {"expires_at": login.expires_at.ToJsonString()})
+
+
+@router.get("/sessions", tags=["Sessions"])
+async def list_sessions(caller: CurrentCaller) -> schemas.SessionList:
+    """List the active sessions of the calling user, newest first."""
+    message = pb.ListSessionsRequest()
+    with caller.connect() as gateway:
+        found = await gateway.payments.ListSessions(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+    sessions = map(models.ActiveSession.from_proto, found.sessions)
+    return schemas.SessionList.whole(sessions, user=found.user, role=describe_role(found.role))
+
+
+@router.delete("/sessions/current", tags=["Sessions"], status_code=204)
+async def end_session(caller: CurrentCaller) -> None:
+    """End the session of this request."""
+    with caller.connect() as gateway:
+        await gateway.payments.Logout(pb.LogoutRequest(), metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+
+
+@router.delete("/sessions", tags=["Sessions"], status_code=204)
+async def end_all_sessions(caller: CurrentCaller) -> None:
+    """End all sessions of the calling user, including those of gRPC and the console."""
+    message = pb.LogoutRequest(everywhere=True)
+    with caller.connect() as gateway:
+        await gateway.payments.Logout(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+
+
+@router.get("/balances", tags=["Accounts"])
+async def list_balances(
+    caller: CurrentCaller, query: Annotated[schemas.BankQuery, Query()]
+) -> schemas.BalanceList:
+    """List the user's balances at all banks, or at one."""
+    message = pb.GetBalanceRequest(**query.model_dump())
+    with caller.connect() as gateway:
+        found = await gateway.payments.GetBalance(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+    balances = map(models.Balance.from_proto, found.balances)
+    return schemas.BalanceList.whole(balances, unavailable_banks=[*found.unavailable_banks])
+
+
+async def _read_statements(
+    caller: CurrentCaller, query: Annotated[schemas.StatementsQuery, Query()]
+) -> list[feed.Statement]:
+    message = feed_pb2.GetStatementsRequest(**query.model_dump(exclude={"version"}))
+    with caller.connect() as gateway:
+        call = gateway.feed.GetStatements(message, metadata=caller.metadata, timeout=feed.STATEMENT_TIMEOUT_S)
+        parts = [part async for part in call]
+    return await asyncio.to_thread(feed.statements_from_proto, parts)
+
+
+_Statements = Annotated[list[feed.Statement], Depends(_read_statements)]
+
+
+# These two are not coroutines, so that a long statement is converted in a thread while payments go on.
+@router.get("/statements", tags=["Accounts"])
+def list_statements(statements: _Statements) -> schemas.StatementList:
+    """Return a statement for each account, all as of one moment. Their banks must be available."""
+    return schemas.StatementList.whole(statements)
+
+
+@router.get("/statements.csv", tags=["Accounts"], response_class=_CsvResponse)
+def export_statements(statements: _Statements) -> str:
+    """Return the statements as CSV, with amounts in major units and times in the statement's time zone."""
+    return feed.statements_to_csv(statements)
+
+
+@router.get("/statements.xml", tags=["Accounts"], response_class=_XmlResponse)
+async def export_camt053(caller: CurrentCaller, query: Annotated[schemas.Camt053Query, Query()]) -> Response:
+    """Return the statements as ISO 20022 camt.053, for an accounting program."""
+    statements = await _read_statements(caller, query)
+    return _XmlResponse(await asyncio.to_thread(camt053.statements_to_camt053, statements, query.version))
+
+
+@router.get("/events", tags=["Events"])
+async def list_events(caller: CurrentCaller, query: Annotated[schemas.EventsQuery, Query()]) -> schemas.EventList:
+    """List the decisions on the user's transactions, oldest first. A payee sees no declines."""
+    message = feed_pb2.ListEventsRequest(user=query.user, after=query.cursor, page_size=query.limit)
+    with caller.connect() as gateway:
+        page = await gateway.feed.ListEvents(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+    events = [*map(schemas.Event.from_proto, page.events)]
+    return schemas.EventList(data=events, has_more=page.has_more, next_cursor=page.cursor)
+
+
+_Watch = tuple[feed_pb2.WatchEventsResponse, AsyncIterator[feed_pb2.WatchEventsResponse]]
+"""The first message of a stream, and the others."""
+
+
+async def _open_watch(
+    caller: CurrentCaller,
+    query: Annotated[schemas.FeedQuery, Query()],
+    last_event_id: Annotated[str, Header(alias="Last-Event-ID", description="Overrides `cursor`.")] = "",
+) -> AsyncIterator[_Watch]:
+    """Wait for the first message before the response starts, so that an error can still have its status."""
+    message = feed_pb2.WatchEventsRequest(user=query.user, after=last_event_id or query.cursor)
+    with caller.connect() as gateway:
+        call = gateway.feed.WatchEvents(message, metadata=caller.metadata)
+        try:
+            yield await asyncio.wait_for(anext(messages := aiter(call)), CALL_TIMEOUT_S), messages
+        except TimeoutError:
+            raise DeadlineExceeded("the gateway did not respond in time") from None
+        finally:
+            call.cancel()
+
+
+@router.get("/events/stream", tags=["Events"], response_class=EventSourceResponse)
+async def stream_events(watch: Annotated[_Watch, Depends(_open_watch)]) -> AsyncIterator[ServerSentEvent]:
+    """Send the events after a cursor, and then each new one, as server-sent events.
+
+    Each has its type as `event`, the `Event` as `data`, and its cursor as `id`. An idle stream has a comment every
+    15 seconds. When the session ends or the gateway stops, the last event is a `problem`: reconnect with the last
+    `id` as `Last-Event-ID`.
+    """
+    message: feed_pb2.WatchEventsResponse | None
+    message, messages = watch
+    if not message.events:
+        yield ServerSentEvent(id=message.cursor)  # or a client that began at "now" could not resume
+    try:
+        while message is not None:
+            for event in message.events:
+                yield ServerSentEvent(event=event.type, data=schemas.Event.from_proto(event), id=event.cursor)
+            message = await anext(messages, None)
+    except grpc.RpcError as error:
+        yield ServerSentEvent(event="problem", data=to_problem(from_rpc_error(error)).to_json())

@@ -1,0 +1,107 @@
+"""The process of the HTTP API."""
+
+import asyncio
+import re
+import sys
+from contextlib import aclosing
+from dataclasses import dataclass
+from http import HTTPMethod, HTTPStatus
+from typing import Any
+
+import click
+from fastapi import FastAPI, Request, Response
+from starlette.routing import Match
+
+from interbank.errors import Rejected
+from interbank.names import PeerKind
+from nodes.common.process import DatabaseOptions, database_options, exit_with_parent, run_node
+from nodes.common.tasks import first_to_end
+from nodes.http_api import accounts, payment_files, payments, webhooks
+from nodes.http_api.openapi import add_documentation
+from nodes.http_api.webhook_client import WebhookClient
+from nodes.http_api.webhook_sender import Sender
+from nodes.http_server.gateway import Gateway
+from nodes.http_server.problems import EXPECTED_ERRORS, to_problem
+from nodes.http_server.server import WebOptions, WebServer, web_options
+from nodes.storage.webhooks import WebhookStore
+
+_HTTP_NAMES = {
+    "after": "cursor",
+    "page_token": "cursor",
+    "next_page_token": "next_cursor",
+    "duration": "duration_seconds",
+}
+"""The fields that have another name in gRPC."""
+_GRPC_NAME = re.compile(r"^after(?=:)|\b(next_)?page_token\b|\bduration(?= differs)")
+
+
+@dataclass(frozen=True, kw_only=True)
+class ApiOptions(WebOptions, DatabaseOptions):
+    """The values of the command line."""
+
+    webhook_allow: tuple[str, ...]
+
+
+@click.command()
+@web_options
+@database_options("The store of webhooks.")
+@click.option(
+    "--webhook-allow", multiple=True, metavar="CIDR", help="A private network that webhooks may reach. Repeatable."
+)
+def main(**values: Any) -> None:
+    """Serve the HTTP API until SIGTERM or SIGINT."""
+    options = ApiOptions(**values)
+    exit_with_parent(options.lifeline_fd)
+    sys.exit(run_node(lambda stop: _serve(options, stop)))
+
+
+def create_app(gateway: Gateway) -> FastAPI:
+    """Return the application."""
+    app = FastAPI(
+        openapi_url=None,
+        redirect_slashes=False,
+        generate_unique_id_function=lambda route: route.name,
+        telemetry={"tracing": False, "metrics": False, "logs": False},
+    )
+    app.include_router(payments.router)
+    app.include_router(payment_files.router)
+    app.include_router(accounts.router)
+    app.include_router(webhooks.router)
+    add_documentation(app)
+    app.state.gateway = gateway
+    for kind in (*EXPECTED_ERRORS, Exception):
+        app.add_exception_handler(kind, _respond_with_problem)
+    return app
+
+
+async def _respond_with_problem(request: Request, error: Exception) -> Response:
+    problem = to_problem(error)
+    if isinstance(error, Rejected):
+        problem.detail = _to_http_names(problem.detail)
+        problem.violations = [
+            (_HTTP_NAMES.get(field, field), _to_http_names(text)) for field, text in error.violations
+        ]
+    elif problem.status == HTTPStatus.METHOD_NOT_ALLOWED:  # Starlette names only the methods of one route
+        problem.headers = {"Allow": ", ".join(each for each in HTTPMethod if _has_route(request, each))}
+    return problem.to_response()
+
+
+def _has_route(request: Request, method: str) -> bool:
+    return any(route.matches({**request.scope, "method": method})[0] is Match.FULL for route in request.app.routes)
+
+
+def _to_http_names(message: str) -> str:
+    return _GRPC_NAME.sub(lambda name: _HTTP_NAMES[name[0]], message)
+
+
+async def _serve(options: ApiOptions, stop: asyncio.Event) -> None:
+    server = WebServer("api", options, PeerKind.API, "mutual")
+    async with (
+        aclosing(Gateway(options.gateway, lambda: server.tls)) as gateway,
+        aclosing(WebhookStore(options.location)) as store,
+        aclosing(Sender(store, gateway, WebhookClient(options.webhook_allow), server.log)) as sender,
+    ):
+        app = create_app(gateway)
+        app.state.sender = sender
+        server.list_warnings = lambda: [f"webhooks are delayed: {store.error}"] if store.error else []
+        await first_to_end(server.serve(app, stop), store.monitor())

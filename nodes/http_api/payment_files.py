@@ -1,0 +1,134 @@
+"""The route that pays a file. Only a file that is paid in full, or a dry run, gets a 2xx."""
+
+import asyncio
+from functools import partial
+from http import HTTPStatus
+from typing import Annotated, Any
+
+from fastapi import APIRouter, Query, Request, Response
+
+from interbank import (
+    ClientError,
+    DuplicateFile,
+    FileResult,
+    InvalidFile,
+    OutcomeUnknown,
+    PaymentRequest,
+    ResourceExhausted,
+)
+from interbank.connection import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S
+from interbank.errors import STREAM_REJECTIONS
+from interbank.file_payer import FilePayer, summarize
+from interbank.models import answer_from_proto
+from interbank.payment_files import FILE_BYTES_MAX, Instruction
+from interbank.retry import Answer
+from interbank.v1 import payment_pb2 as pb
+from nodes.http_api import schemas
+from nodes.http_api.caller import Caller, CurrentCaller, CurrentCustomer
+from nodes.http_api.openapi import KEY_HEADER, PAYMENT_FILE
+from nodes.http_api.payments import idempotency_key
+from nodes.http_server.problems import Problem
+from nodes.rpc.errors import RpcError
+from nodes.rpc.interceptors.limits import ConcurrencyLimit
+
+router = APIRouter(prefix="/v1")
+
+_UPLOAD_TIMEOUT_S = 120.0
+_in_progress = ConcurrencyLimit("files", per_identity=2, total=4)
+"""A file is in memory from its upload until its response."""
+_in_progress_by_user = ConcurrencyLimit("files", per_identity=2)
+"""Or one user with two clients could take every place."""
+
+
+@router.post("/payment_files", tags=["Payments"], **PAYMENT_FILE)
+async def pay_file(
+    request: Request, caller: CurrentCaller, user: CurrentCustomer, query: Annotated[schemas.FileQuery, Query()]
+) -> Response:
+    """Pay a pain.001 (`application/xml`) or a CSV (`text/csv`). The same file again pays only what is left.
+
+    With the file's own type in `Accept`, the body of a 200, a 409 and a refusal is its pain.002 or CSV report.
+    """
+    media_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()
+    if media_type not in ("application/xml", "text/xml", "text/csv"):
+        raise Problem(415, "unsupported_media_type", "send the header Content-Type: application/xml or text/csv")
+    key = idempotency_key(request) if media_type == "text/csv" or KEY_HEADER in request.headers else ""
+    wants_report = media_type in request.headers.get("accept", "").lower() and not query.dry_run
+    payer = FilePayer(
+        user,
+        partial(_call, caller),
+        lambda batch: asyncio.create_task(_send(caller, batch)),
+        asyncio.sleep,
+        asyncio.to_thread,
+        CALL_TIMEOUT_S,
+    )
+    try:
+        with _in_progress.hold(request.state.client_identity), _in_progress_by_user.hold(user):
+            result = await payer.pay(await _read_body(request), key, dry_run=query.dry_run, force=query.force)
+            return await asyncio.to_thread(_respond, result, media_type if wants_report else "")
+    except RpcError as error:
+        raise ResourceExhausted(error.message, retry_after_s=1.0) from None
+    except InvalidFile as error:
+        status, code, detail = 400, "invalid_file", "the file is refused, and this request paid nothing"
+        if isinstance(error, DuplicateFile):
+            status, code, detail = 422, "duplicate_file", f"{error.mistakes[0].message} (?force=true)"
+        if wants_report and (report := error.report()):
+            return Response(report, status, media_type=media_type)
+        mistakes = [{"line": line, "reason": reason, "message": text} for line, reason, text in error.mistakes]
+        raise Problem(status, code, detail, error.violations, mistakes=mistakes) from None
+
+
+async def _read_body(request: Request) -> bytes:
+    request.state.body_bytes_max = FILE_BYTES_MAX  # only now that the gateway has confirmed the session
+    try:
+        async with asyncio.timeout(_UPLOAD_TIMEOUT_S):
+            return b"".join([chunk async for chunk in request.stream()])
+    except TimeoutError:
+        raise Problem(503, "unavailable", f"the file did not arrive within {_UPLOAD_TIMEOUT_S:g} s") from None
+
+
+def _respond(result: FileResult, report_type: str) -> Response:
+    problem = None
+    if result.pending:
+        problem = Problem(503, "unavailable", f"{result.pending} payments have no outcome; send the file again")
+    elif result.rejected:  # not 402, whose advice to use a new key would pay the others twice
+        problem = Problem(409, "payments_declined", f"{result.rejected} payments were declined, for good")
+    status = problem.status if problem else HTTPStatus.OK
+    if report_type and not result.pending:
+        return Response(result.report(), status, media_type=report_type)
+    outcomes = [*map(_describe, result.file.instructions, result.outcomes)]
+    file = schemas.PaymentFile(**summarize(result), outcomes=outcomes)
+    if problem is None:
+        return Response(file.model_dump_json(), media_type="application/json")
+    problem.members["file"] = file.model_dump(mode="json")
+    return problem.to_response()
+
+
+def _describe(instruction: Instruction, answer: Answer) -> schemas.FileOutcome:
+    if isinstance(answer, ClientError):
+        outcome, reason = "unknown" if answer.may_have_moved else "declined", answer.message
+    else:
+        outcome, reason = answer.outcome, answer.reason
+    return schemas.FileOutcome(
+        instruction.line, answer.payment_id or "", instruction.end_to_end_id or None, outcome, reason or None
+    )
+
+
+async def _call(caller: Caller, method: str, message: object) -> Any:
+    with caller.connect() as gateway:
+        return await getattr(gateway.files, method)(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+
+
+async def _send(caller: Caller, batch: list[PaymentRequest]) -> list[Answer]:
+    results: dict[str, pb.PayResult] = {}
+    failure: ClientError = OutcomeUnknown("the gateway ended the stream")
+    message = pb.PayManyRequest(payments=[each.to_proto() for each in batch])
+    try:
+        with caller.connect() as gateway:
+            async for response in gateway.pay_batch(message, metadata=caller.metadata, timeout=ATTEMPT_TIMEOUT_S):
+                results.update((each.payment_id, each) for each in response.results)
+    except ClientError as error:
+        failure = error if isinstance(error, STREAM_REJECTIONS) else OutcomeUnknown(error.message)
+    return [
+        answer_from_proto(results[each.payment_id], each) if each.payment_id in results else failure
+        for each in batch
+    ]

@@ -1,0 +1,159 @@
+"""The routes that move or reserve money, and those that look transactions up."""
+
+import re
+from http import HTTPStatus
+from typing import Annotated, Any
+
+from fastapi import APIRouter, Path, Query, Request, Response
+from google.protobuf.duration_pb2 import Duration
+
+from interbank.connection import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S
+from interbank.models import describe_reason
+from interbank.names import normalize_account, payment_id_from_key
+from interbank.v1 import payment_pb2 as pb
+from nodes.http_api import schemas
+from nodes.http_api.caller import Caller, CurrentCaller
+from nodes.http_api.openapi import IDEMPOTENT, KEY_HEADER, REPLAYED_HEADER
+from nodes.http_server.problems import Problem, invalid_request
+
+router = APIRouter(prefix="/v1", route_class=schemas.JsonRoute)
+
+_Id = Annotated[str, Path(alias="id", description="An id, or its idempotency key.", examples=["order-1042"])]
+_QUOTED = re.compile(r'"((?:[^"\\]|\\["\\])*)"')
+"""A string of RFC 9651, which is how the IETF's draft writes an idempotency key."""
+
+
+# The hot path does without FastAPI's dependencies and header parameters, which are slow.
+@router.post("/payments", tags=["Payments"], **IDEMPOTENT)
+async def create_payment(request: Request, body: schemas.PaymentRequest) -> Response:
+    """Move money from an account of the caller, exactly once for each idempotency key."""
+    caller, message = Caller(request), pb.PayRequest(**_fields(request, body))
+    with caller.connect() as gateway:
+        result = await gateway.payments.Pay(message, metadata=caller.metadata, timeout=ATTEMPT_TIMEOUT_S)
+    payer, payee = normalize_account(body.payer_account), normalize_account(body.payee_account)
+    is_own = payer.partition("@")[0] == payee.partition("@")[0]
+    # The gateway has recorded exactly this request, so a second call need not fetch it.
+    payment = pb.Payment(
+        payment_id=message.payment_id,
+        kind=pb.TRANSACTION_KIND_PAYMENT,
+        payer_account=payer,
+        payee_account=payee,
+        amount_minor=message.amount_minor,
+        currency=message.currency,
+        memo=message.memo,
+        end_to_end_id=message.end_to_end_id,
+        creditor_reference=message.creditor_reference,
+        direction=pb.DIRECTION_BETWEEN_OWN_ACCOUNTS if is_own else pb.DIRECTION_OUTGOING,
+        outcome=result.outcome,
+        reason=result.reason,
+        created_at=result.created_at,
+        decided_at=result.decided_at,
+    )
+    return _respond(payment, is_replayed=result.replayed)
+
+
+@router.get("/payments", tags=["Payments"])
+async def list_payments(
+    caller: CurrentCaller, query: Annotated[schemas.PaymentsQuery, Query()]
+) -> schemas.PaymentList:
+    """List the user's decided transactions of every kind, newest first."""
+    message = pb.ListPaymentsRequest(user=query.user, page_size=query.limit, page_token=query.cursor)
+    with caller.connect() as gateway:
+        page = await gateway.payments.ListPayments(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+    data = [*map(schemas.PaymentDetails.from_proto, page.payments)]
+    return schemas.PaymentList(data=data, has_more=bool(page.next_page_token), next_cursor=page.next_page_token)
+
+
+@router.get("/payments/{id:path}", tags=["Payments"])
+async def get_payment(
+    caller: CurrentCaller, key: _Id, query: Annotated[schemas.PaymentQuery, Query()]
+) -> schemas.PaymentDetails:
+    """Return a transaction of any kind. A 404 is final only five minutes after the last attempt to create it."""
+    message = pb.GetPaymentRequest(payment_id=_to_id(key, "id"), **query.model_dump())
+    with caller.connect() as gateway:
+        found = await gateway.payments.GetPayment(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+    return schemas.PaymentDetails.from_proto(found.payment)
+
+
+@router.post("/refunds", tags=["Refunds"], **IDEMPOTENT)
+async def create_refund(request: Request, body: schemas.RefundRequest) -> Response:
+    """Return all or a part of a payment or a capture to its payer. Only its payee may do this."""
+    fields = _fields(request, body)
+    fields["original_id"] = _to_id(body.original_id, "original_id")
+    return await _submit(request, "Refund", pb.RefundRequest(**fields))
+
+
+@router.post("/authorizations", tags=["Authorizations"], **IDEMPOTENT)
+async def create_authorization(request: Request, body: schemas.AuthorizationRequest) -> Response:
+    """Reserve an amount in an account of the caller, which the payee can capture until it expires."""
+    fields = _fields(request, body)
+    duration = Duration(seconds=fields.pop("duration_seconds"))
+    return await _submit(request, "Authorize", pb.AuthorizeRequest(**fields, duration=duration))
+
+
+@router.post("/authorizations/{id:path}/capture", tags=["Authorizations"], **IDEMPOTENT)
+async def capture_authorization(
+    request: Request,
+    key: _Id,
+    body: schemas.CaptureRequest = schemas.CaptureRequest(),  # noqa: B008
+) -> Response:
+    """Take all or a part of an authorization, and release the rest. Only its payee may do this."""
+    message = pb.CaptureRequest(**_fields(request, body), original_id=_to_id(key, "id"))
+    return await _submit(request, "Capture", message)
+
+
+@router.post("/authorizations/{id:path}/void", tags=["Authorizations"], **IDEMPOTENT)
+async def void_authorization(
+    request: Request,
+    key: _Id,
+    body: schemas.VoidRequest = schemas.VoidRequest(),  # noqa: B008
+) -> Response:
+    """Release all of an authorization. Only its payee may do this."""
+    return await _submit(request, "Void", pb.VoidRequest(**_fields(request, body), original_id=_to_id(key, "id")))
+
+
+def idempotency_key(request: Request) -> str:
+    """Return the text of the header. Raises `Problem` if it is missing."""
+    keys = request.headers.getlist(KEY_HEADER)
+    if len(keys) != 1:
+        raise invalid_request(
+            (KEY_HEADER, "send this header exactly once, with a UUID or text such as order-1042")
+        )
+    try:
+        key = keys[0].encode("latin-1").decode()
+    except UnicodeError:
+        raise invalid_request((KEY_HEADER, "must be UTF-8")) from None
+    return re.sub(r"\\(.)", r"\1", quoted[1]) if (quoted := _QUOTED.fullmatch(key)) else key
+
+
+def _fields(request: Request, body: schemas.StrictModel) -> dict[str, Any]:
+    """Return the fields of the gateway's request: the members of the body, and the id from the header."""
+    fields = body.model_dump() | {"payment_id": _to_id(idempotency_key(request), KEY_HEADER)}
+    if "amount_minor" in fields:
+        fields["amount_minor"] = int(fields["amount_minor"]) if fields["amount_minor"] else None
+        fields["currency"] = fields["currency"].upper()
+    return fields
+
+
+def _to_id(key: str, field: str) -> str:
+    try:
+        return payment_id_from_key(key)
+    except ValueError:
+        raise invalid_request((field, "must not be blank, nor the UUID of all zeros")) from None
+
+
+async def _submit(request: Request, method: str, message: object) -> Response:
+    caller = Caller(request)
+    with caller.connect() as gateway:
+        call = getattr(gateway.payments, method)
+        result = await call(message, metadata=caller.metadata, timeout=ATTEMPT_TIMEOUT_S)
+    return _respond(result.payment, is_replayed=result.replayed)
+
+
+def _respond(recorded: pb.Payment, *, is_replayed: bool) -> Response:
+    payment = schemas.Payment.from_proto(recorded)
+    headers = {REPLAYED_HEADER: "true"} if is_replayed else None
+    if payment.outcome != "committed":
+        detail = f"the {payment.kind} was declined: {describe_reason(payment.reason or '')}"
+        raise Problem(402, "declined", detail, headers=headers, payment=payment.model_dump(mode="json"))
+    return Response(payment.model_dump_json(), HTTPStatus.CREATED, headers, "application/json")

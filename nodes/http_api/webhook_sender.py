@@ -1,0 +1,288 @@
+"""Sends each user's events to that user's endpoints, at least once, by the Standard Webhooks specification.
+
+Each endpoint has two tasks, which sleep while there is nothing to do:
+
+    reader      watches the feed, and stores each page as deliveries in the transaction that advances the cursor
+    dispatcher  attempts the deliveries that are due, and records when each is due again
+
+A delivery stays due until its attempt is recorded, so a crash repeats an event and never loses one.
+
+Before each attempt the gateway checks the endpoint's grant. While it cannot be asked, nothing is sent.
+"""
+
+import asyncio
+import hmac
+import json
+import random
+import secrets
+import time
+from base64 import b64decode, b64encode
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
+from email.utils import parsedate_to_datetime
+from functools import partial
+from http import HTTPStatus
+from itertools import accumulate
+from typing import Any
+from weakref import WeakValueDictionary
+
+from interbank.connection import CALL_TIMEOUT_S
+from interbank.errors import ClientError, InvalidArgument
+from interbank.v1 import feed_pb2, webhook_pb2
+from nodes.common.process import spawn_or_die
+from nodes.common.tasks import cancel_all
+from nodes.http_api.schemas import event_to_json
+from nodes.http_api.webhook_client import REQUESTS_MAX, REQUESTS_PER_USER, WebhookClient
+from nodes.http_server.gateway import Gateway
+from nodes.storage.interface import DatabaseError
+from nodes.storage.webhooks import Attempt, Delivery, Endpoint, WebhookStore
+from nodes.telemetry.logs import EventLog
+
+_HOUR_S = 3600
+_DELAYS_S = (5, 10, 15, 30, 60, 120, 300, 600, 1800, *(hours * _HOUR_S for hours in (1, 2, 5, 10, 14, 20, 24)))
+_JITTER = 0.1
+_RETENTION_S = 7 * 24 * _HOUR_S
+_REQUESTS_PER_ENDPOINT = 8
+_SECRET_PREFIX = "whsec_"  # noqa: S105
+_RECONNECT_S = 1
+
+
+def retry_delay_s(age_s: float, retry_after_s: float | None, chance: float) -> float | None:
+    """Return the delay after a failed attempt that began ``age_s`` after the first, or None to give up.
+
+    The schedule goes by age, so that manual retries do not use it up. ``chance`` is a random number from 0 to 1.
+    The receiver's ``retry_after_s`` replaces the delay. It counts as at most a day, and as at least a second
+    and a sixtieth of the age, which bounds the number of attempts.
+    """
+    for delay_s, until_s in zip(_DELAYS_S, accumulate(_DELAYS_S), strict=True):
+        if age_s < until_s:
+            wanted_s = delay_s if retry_after_s is None else max(1, age_s / 60, retry_after_s)
+            return min(wanted_s, _DELAYS_S[-1]) * (1 + _JITTER * chance)
+    return None
+
+
+def parse_retry_after(header: str, now: float) -> float | None:
+    """Return the seconds that a Retry-After header asks for, as a number or a date; None if it is neither."""
+    try:
+        return float(header) if header.isdecimal() else parsedate_to_datetime(header).timestamp() - now
+    except (ValueError, OverflowError):
+        return None
+
+
+def new_secret() -> str:
+    """Return a signing secret of 256 bits."""
+    return _SECRET_PREFIX + b64encode(secrets.token_bytes(32)).decode()
+
+
+def new_delivery(endpoint_id: str, event: Mapping[str, Any]) -> Delivery:
+    """Return a delivery of an event, given as JSON, that is due now."""
+    payload = json.dumps(event, separators=(",", ":")).encode()
+    return Delivery(endpoint_id, event["id"], event["type"], event["data"].get("id", ""), payload, time.time())
+
+
+def signed_headers(endpoint: Endpoint, delivery: Delivery, now: float) -> dict[str, str]:
+    """Return the headers of an attempt, with a second signature while the previous secret is valid."""
+    content = f"{delivery.event_id}.{int(now)}.".encode() + delivery.payload
+    valid = [endpoint.secret, *([endpoint.previous_secret] if now < endpoint.previous_secret_expires_at else [])]
+    digests = (hmac.digest(b64decode(each.removeprefix(_SECRET_PREFIX)), content, "sha256") for each in valid)
+    return {
+        "content-type": "application/json",
+        "user-agent": "interbank-webhooks",
+        "webhook-id": delivery.event_id,
+        "webhook-timestamp": str(int(now)),
+        "webhook-signature": " ".join(f"v1,{b64encode(each).decode()}" for each in digests),
+    }
+
+
+def grant_of(endpoint: Endpoint) -> webhook_pb2.Grant | None:
+    """Return the endpoint's grant as the gateway takes it."""
+    return None if endpoint.grant is None else webhook_pb2.Grant.FromString(endpoint.grant)
+
+
+class Sender:
+    """Runs from its creation until `aclose`, and outlasts outages of the gateway and the store."""
+
+    def __init__(self, store: WebhookStore, gateway: Gateway, client: WebhookClient, log: EventLog) -> None:
+        self.store, self.client = store, client
+        self._gateway, self._log = gateway, log
+        self._readers: dict[str, asyncio.Task[None]] = {}
+        self._dispatchers: dict[str, asyncio.Task[None]] = {}
+        self._wakeups: dict[str, asyncio.Event] = {}
+        self._change = asyncio.Lock()
+        self._requests = asyncio.Semaphore(REQUESTS_MAX)
+        self._user_requests = WeakValueDictionary[str, asyncio.Semaphore]()
+        self._maintenance = spawn_or_die(self._persist(self._maintain))
+
+    async def aclose(self) -> None:
+        """Stop. The next start repeats the attempts that were in flight."""
+        await cancel_all(self._maintenance, *self._dispatchers.values())  # first, because these start readers
+        await cancel_all(*self._readers.values())
+
+    @asynccontextmanager
+    async def changing(self, endpoint_id: str) -> AsyncIterator[None]:
+        """Enclose each write that adds, updates or deletes an endpoint. One such block runs at a time."""
+        async with self._change:
+            try:
+                if reader := self._readers.pop(endpoint_id, None):
+                    await cancel_all(reader)  # or it would overwrite a new cursor
+                yield
+            finally:
+                self._start(endpoint_id)  # also after an error, because the write may have been committed
+
+    async def check(self, endpoint_id: str) -> Endpoint | None:
+        """Return an endpoint, suspended if its grant has ended. Raises `ClientError`, `DatabaseError`."""
+        while (endpoint := await self.store.endpoint(endpoint_id)) and not endpoint.disabled_reason:
+            request = webhook_pb2.CheckEndpointRequest(
+                endpoint_id=endpoint_id, user=endpoint.user, grant=grant_of(endpoint)
+            )
+            with self._gateway.connect() as gateway:
+                response = await gateway.webhooks.CheckEndpoint(request, timeout=CALL_TIMEOUT_S)
+            # The user may have confirmed, changed or deleted it during the call.
+            if not response.HasField("grant"):
+                await self.store.update_endpoint(endpoint_id, if_grant_of=endpoint, disabled_reason="suspended")
+            elif endpoint.grant is None:
+                await self.store.update_endpoint(
+                    endpoint_id, if_grant_of=endpoint, grant=response.grant.SerializeToString()
+                )
+            else:
+                return await self.store.endpoint(endpoint_id)
+        return endpoint
+
+    def wake(self, endpoint_id: str) -> None:
+        """Announce that a delivery has become due."""
+        if wakeup := self._wakeups.get(endpoint_id):
+            wakeup.set()
+
+    def _start(self, endpoint_id: str) -> None:
+        if endpoint_id not in self._readers:
+            self._readers[endpoint_id] = spawn_or_die(self._persist(partial(self._read, endpoint_id)))
+        if endpoint_id not in self._dispatchers:
+            self._wakeups[endpoint_id] = asyncio.Event()
+            self._dispatchers[endpoint_id] = spawn_or_die(self._run_dispatcher(endpoint_id))
+        self.wake(endpoint_id)
+
+    async def _persist(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Repeat ``work`` until it returns."""
+        logged_at_s = float("-inf")
+        while True:
+            try:
+                return await work()
+            except (ClientError, DatabaseError) as error:
+                if time.monotonic() - logged_at_s > 60:
+                    logged_at_s = time.monotonic()
+                    self._log.warning("webhooks_delayed", error=str(error))
+                await asyncio.sleep(_RECONNECT_S)
+
+    async def _maintain(self) -> None:
+        async with self._change:
+            for endpoint in await self.store.endpoints():
+                self._start(endpoint.id)
+        while True:
+            await self.store.prune(time.time() - _RETENTION_S)
+            await asyncio.sleep(_HOUR_S)
+
+    async def _read(self, endpoint_id: str) -> None:
+        while (endpoint := await self.check(endpoint_id)) and not endpoint.disabled_reason:
+            try:
+                await self._watch(endpoint)
+            except InvalidArgument:
+                if not endpoint.cursor:
+                    raise
+                # The gateway was restored or recovered, so nothing tells which of its events have been sent.
+                self._log.warning("webhook_cursor_lost", endpoint=endpoint_id)
+                await self.store.update_endpoint(endpoint_id, cursor="")
+
+    async def _watch(self, endpoint: Endpoint) -> None:
+        with self._gateway.connect() as gateway:
+            request = feed_pb2.WatchUserEventsRequest(user=endpoint.user, after=endpoint.cursor)
+            stream = gateway.feed.WatchUserEvents(request)
+            try:
+                async for page in stream:
+                    if page.events:
+                        if not (current := await self.store.endpoint(endpoint.id)) or current.disabled_reason:
+                            return
+                        types = endpoint.event_types
+                        events = (event_to_json(each) for each in page.events if not types or each.type in types)
+                        deliveries = [new_delivery(endpoint.id, each) for each in events]
+                        await self.store.enqueue(endpoint.id, deliveries, page.cursor)
+                        self.wake(endpoint.id)
+            finally:
+                stream.cancel()
+                self.wake(endpoint.id)  # a write that failed may have been committed
+
+    async def _run_dispatcher(self, endpoint_id: str) -> None:
+        # Results outlive an error of the store: while the disk is full, the same events must not be sent forever.
+        in_flight: dict[str, asyncio.Task[Attempt | None]] = {}
+        try:
+            await self._persist(partial(self._dispatch, endpoint_id, in_flight))
+        finally:
+            await cancel_all(*in_flight.values())
+        async with self._change:  # the endpoint has been deleted
+            await cancel_all(self._readers.pop(endpoint_id))
+            del self._dispatchers[endpoint_id], self._wakeups[endpoint_id]
+
+    async def _dispatch(self, endpoint_id: str, in_flight: dict[str, asyncio.Task[Attempt | None]]) -> None:
+        wakeup = self._wakeups[endpoint_id]
+        while True:
+            wakeup.clear()
+            done = {event_id: task for event_id, task in in_flight.items() if task.done()}
+            if attempts := [each for task in done.values() if not task.exception() and (each := task.result())]:
+                await self._record(endpoint_id, attempts)
+            for event_id in done:
+                del in_flight[event_id]
+            for task in done.values():
+                task.result()  # raises if the grant could not be checked
+            if not (endpoint := await self.store.endpoint(endpoint_id)):
+                return
+            sleep_s = None
+            pending = (
+                [] if endpoint.disabled_reason else await self.store.pending(endpoint_id, _REQUESTS_PER_ENDPOINT)
+            )
+            for delivery in pending:
+                if (due_in_s := (delivery.next_attempt_at or 0) - time.time()) > 0:
+                    sleep_s = due_in_s
+                    break
+                if delivery.event_id not in in_flight and len(in_flight) < _REQUESTS_PER_ENDPOINT:
+                    task = in_flight[delivery.event_id] = asyncio.create_task(
+                        self._attempt(endpoint.user, delivery)
+                    )
+                    task.add_done_callback(lambda _: wakeup.set())
+            with suppress(TimeoutError):
+                async with asyncio.timeout(sleep_s):
+                    await wakeup.wait()
+
+    async def _attempt(self, user: str, delivery: Delivery) -> Attempt | None:
+        """Send a delivery once it has a place, unless its endpoint is no longer enabled by then."""
+        async with self._user_requests.setdefault(user, asyncio.Semaphore(REQUESTS_PER_USER)), self._requests:
+            if not (endpoint := await self.check(delivery.endpoint_id)) or endpoint.disabled_reason:
+                return None
+            start = time.time()
+            reply = await self.client.post(
+                endpoint.url, signed_headers(endpoint, delivery, start), delivery.payload, user
+            )
+        end, delay_s, error = time.time(), None, ""
+        if not 200 <= (reply.status or 0) < 300:
+            error = reply.error or f"HTTP {reply.status}"
+            age_s = start - (delivery.first_attempt_at or start)
+            delay_s = retry_delay_s(age_s, parse_retry_after(reply.retry_after, end), random.random())  # noqa: S311
+        return Attempt(
+            endpoint_id=endpoint.id,
+            event_id=delivery.event_id,
+            event_type=delivery.event_type,
+            payment_id=delivery.payment_id,
+            attempted_at=start,
+            status_code=reply.status,
+            error=error,
+            duration_ms=round((end - start) * 1000),
+            next_attempt_at=None if delay_s is None else end + delay_s,
+        )
+
+    async def _record(self, endpoint_id: str, attempts: list[Attempt]) -> None:
+        if any(each.status_code == HTTPStatus.GONE for each in attempts):
+            async with self.changing(endpoint_id):
+                await self.store.update_endpoint(endpoint_id, disabled_reason="gone")
+            self._log.warning("webhook_endpoint_gone", endpoint=endpoint_id)
+        await self.store.record(attempts)
+        for each in attempts:
+            if each.error and each.next_attempt_at is None:
+                self._log.warning("webhook_abandoned", endpoint=endpoint_id, event_id=each.event_id)

@@ -1,0 +1,313 @@
+"""The routes for webhook endpoints. Docstrings of routes and models appear in the OpenAPI document."""
+
+import secrets
+import time
+from collections.abc import AsyncIterator
+from datetime import UTC, datetime
+from typing import Annotated, Any
+
+import httpx
+from fastapi import APIRouter, Depends, Path, Query, Request
+from msgspec.structs import replace
+from pydantic import BaseModel, Field, computed_field
+
+from interbank.connection import CALL_TIMEOUT_S
+from interbank.v1 import feed_pb2, webhook_pb2
+from nodes.core.models import Kind
+from nodes.http_api.caller import Caller, CurrentCaller, CurrentCustomer
+from nodes.http_api.openapi import CONFLICT
+from nodes.http_api.schemas import JsonRoute, OptionalText, Page, Resource, StrictModel
+from nodes.http_api.webhook_client import ForbiddenUrl
+from nodes.http_api.webhook_sender import Sender, grant_of, new_delivery, new_secret
+from nodes.http_server.problems import Problem, invalid_request
+from nodes.storage.interface import DatabaseError
+from nodes.storage.webhooks import Endpoint
+
+router = APIRouter(prefix="/v1", tags=["Webhooks"], route_class=JsonRoute)
+
+_ENDPOINTS_PER_USER = 10
+_ROTATION_S = 24 * 3600
+_ID = "^[0-9A-Za-z_-]{0,64}$"
+_EVENT_TYPE = f"^({'|'.join(kind.name.lower() for kind in Kind)})\\.(committed|declined)$"
+
+_Url = Annotated[str, Field(max_length=2000, examples=["https://shop.example/webhooks"])]
+_Description = Annotated[str, Field(max_length=200, pattern=r"^[^\x00-\x1f]*$")]
+_EventTypes = Annotated[
+    list[Annotated[str, Field(pattern=_EVENT_TYPE)]],
+    Field(max_length=32, description="Such as `payment.committed`. Empty for all types."),
+]
+
+
+class WebhookEndpointRequest(StrictModel):
+    """A new endpoint."""
+
+    url: _Url
+    description: _Description = ""
+    event_types: _EventTypes = []  # noqa: RUF012 - pydantic copies it
+
+
+class WebhookEndpointUpdate(StrictModel):
+    """Changes to an endpoint. What is absent or null stays as it is."""
+
+    url: _Url | None = None
+    description: _Description | None = None
+    event_types: _EventTypes | None = None
+    enabled: bool | None = None
+    """`true` also confirms a suspended endpoint. It then receives the events that it has missed."""
+
+
+class WebhookReplayRequest(StrictModel):
+    """Where a replay begins."""
+
+    cursor: str = Field(max_length=100)
+    """The cursor of an event, which is itself not sent; empty for the beginning of the feed, or `now`."""
+
+
+class WebhookEndpoint(Resource):
+    """A URL to which your events are sent."""
+
+    id: str
+    url: str
+    description: str
+    event_types: list[str]
+    created_at: datetime
+    disabled_reason: OptionalText
+    """`requested`; `gone` if it has answered 410; `suspended` if the credentials that set it up have ended."""
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def enabled(self) -> bool:
+        """Whether events are sent."""
+        return not self.disabled_reason
+
+
+class WebhookEndpointWithSecret(WebhookEndpoint):
+    """An endpoint with its secret, which is never shown again."""
+
+    secret: str
+
+
+class WebhookDelivery(Resource):
+    """An event that is queued for an endpoint."""
+
+    endpoint_id: str
+    event_id: str
+    event_type: str
+    attempts: int
+    """How many have been made."""
+
+
+class WebhookAttempt(Resource):
+    """One request to an endpoint."""
+
+    id: str
+    endpoint_id: str
+    event_id: str
+    event_type: str
+    payment_id: OptionalText
+    attempted_at: datetime
+    duration_ms: int
+    status_code: int | None
+    """Null if there was no response."""
+    error: OptionalText
+    """Null if it succeeded."""
+    next_attempt_at: datetime | None
+    """Null after a success, and after the last failure."""
+
+
+class WebhookEndpointList(Page[WebhookEndpoint]):
+    """All your endpoints, newest first."""
+
+
+class WebhookAttemptList(Page[WebhookAttempt]):
+    """Attempts, newest first. The last page has no cursor."""
+
+
+class AttemptsQuery(BaseModel, extra="forbid"):
+    """Selects a page of attempts."""
+
+    endpoint: str = Field("", pattern=_ID, description="Only those to the endpoint with this id.")
+    payment_id: str = Field("", pattern=_ID, description="Only those for the transaction with this id.")
+    limit: int = Field(100, ge=1, le=500)
+    cursor: str = Field("", pattern=_ID, description="The `next_cursor` of the previous page.")
+
+
+async def _current_sender(request: Request) -> AsyncIterator[Sender]:
+    try:
+        yield request.app.state.sender
+    except DatabaseError:  # its message is for the operator
+        raise Problem(503, "unavailable", "the store of webhooks is unavailable; retry later") from None
+
+
+_Sender = Annotated[Sender, Depends(_current_sender)]
+
+
+async def _own_endpoint(endpoint_id: str, user: CurrentCustomer, sender: _Sender) -> Endpoint:
+    is_own = any(each.id == endpoint_id for each in await sender.store.endpoints(user))
+    return _found(await sender.check(endpoint_id) if is_own else None)
+
+
+_OwnEndpoint = Annotated[Endpoint, Depends(_own_endpoint)]
+
+
+@router.post("/webhook_endpoints", status_code=201, responses=CONFLICT)
+async def create_webhook_endpoint(
+    body: WebhookEndpointRequest, user: CurrentCustomer, caller: CurrentCaller, sender: _Sender
+) -> WebhookEndpointWithSecret:
+    """Register a URL for your events from now on. You may have 10 endpoints."""
+    await _check_url(sender, body.url, user)
+    cursor, types = await _check_cursor(caller, "now"), tuple(body.event_types)
+    endpoint = Endpoint(
+        f"we_{secrets.token_hex(12)}", user, body.url, new_secret(), cursor, time.time(), body.description, types
+    )
+    async with sender.changing(endpoint.id):
+        if len(await sender.store.endpoints(user)) >= _ENDPOINTS_PER_USER:
+            raise Problem(409, "too_many_endpoints", f"you have {_ENDPOINTS_PER_USER} endpoints; delete one first")
+        grant = await _authorize(caller, endpoint, "create", confirm=True)
+        await sender.store.add_endpoint(replace(endpoint, grant=grant))
+    return WebhookEndpointWithSecret.model_validate(endpoint)
+
+
+@router.get("/webhook_endpoints")
+async def list_webhook_endpoints(user: CurrentCustomer, sender: _Sender) -> WebhookEndpointList:
+    """List your endpoints, without their secrets."""
+    checked = [await sender.check(each.id) for each in await sender.store.endpoints(user)]
+    return WebhookEndpointList.whole(filter(None, checked))
+
+
+@router.get("/webhook_endpoints/{endpoint_id}")
+async def get_webhook_endpoint(endpoint: _OwnEndpoint) -> WebhookEndpoint:
+    """Get an endpoint, without its secret."""
+    return WebhookEndpoint.model_validate(endpoint)
+
+
+@router.patch("/webhook_endpoints/{endpoint_id}")
+async def update_webhook_endpoint(
+    body: WebhookEndpointUpdate, endpoint: _OwnEndpoint, caller: CurrentCaller, sender: _Sender
+) -> WebhookEndpoint:
+    """Change, disable, enable or confirm an endpoint. Pending retries go to the new URL."""
+    changes = body.model_dump(exclude_none=True, exclude={"enabled"})
+    names = [*changes]
+    if body.url is not None:
+        await _check_url(sender, body.url, endpoint.user)
+    if body.enabled is not None:
+        changes["disabled_reason"] = "" if body.enabled else "requested"
+        names.append("enable" if body.enabled else "disable")
+    return WebhookEndpoint.model_validate(await _update(sender, caller, endpoint.id, " ".join(names), **changes))
+
+
+@router.delete("/webhook_endpoints/{endpoint_id}", status_code=204)
+async def delete_webhook_endpoint(endpoint: _OwnEndpoint, caller: CurrentCaller, sender: _Sender) -> None:
+    """Delete an endpoint with its pending deliveries and its attempts."""
+    await _authorize(caller, endpoint, "delete", confirm=False)
+    async with sender.changing(endpoint.id):
+        await sender.store.delete_endpoint(endpoint.id)
+
+
+@router.post("/webhook_endpoints/{endpoint_id}/rotate_secret")
+async def rotate_webhook_secret(
+    endpoint: _OwnEndpoint, caller: CurrentCaller, sender: _Sender
+) -> WebhookEndpointWithSecret:
+    """Replace the secret. For 24 hours, requests are signed with the previous one as well."""
+    previous = {"previous_secret": endpoint.secret, "previous_secret_expires_at": time.time() + _ROTATION_S}
+    rotated = await _update(sender, caller, endpoint.id, "rotate_secret", secret=new_secret(), **previous)
+    return WebhookEndpointWithSecret.model_validate(rotated)
+
+
+@router.post("/webhook_endpoints/{endpoint_id}/test", status_code=202, responses=CONFLICT)
+async def send_test_webhook(endpoint: _OwnEndpoint, sender: _Sender) -> WebhookDelivery:
+    """Send an event of the type `webhook.test`, which is not part of the feed."""
+    _require_enabled(endpoint)
+    event = {"id": f"evt_{secrets.token_hex(16)}", "type": "webhook.test", "data": {"endpoint_id": endpoint.id}}
+    delivery = new_delivery(endpoint.id, {**event, "timestamp": f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"})
+    await sender.store.enqueue(endpoint.id, [delivery])
+    sender.wake(endpoint.id)
+    return WebhookDelivery.model_validate(delivery)
+
+
+@router.post("/webhook_endpoints/{endpoint_id}/replay", status_code=202)
+async def replay_webhooks(
+    body: WebhookReplayRequest, endpoint: _OwnEndpoint, caller: CurrentCaller, sender: _Sender
+) -> WebhookEndpoint:
+    """Move the endpoint's position in your feed: every event after the cursor is sent, even if it was before."""
+    cursor = await _check_cursor(caller, body.cursor)
+    return WebhookEndpoint.model_validate(await _update(sender, caller, endpoint.id, "replay", cursor=cursor))
+
+
+@router.post("/webhook_endpoints/{endpoint_id}/deliveries/{event_id}/retry", status_code=202, responses=CONFLICT)
+async def retry_webhook(
+    event_id: Annotated[str, Path(pattern=_ID)], endpoint: _OwnEndpoint, sender: _Sender
+) -> WebhookDelivery:
+    """Send one event again now, even if it has succeeded or was given up."""
+    _require_enabled(endpoint)
+    if not (delivery := await sender.store.retry(endpoint.id, event_id, time.time())):
+        raise Problem(404, "not_found", "this endpoint has no such delivery in the last 7 days; use a replay")
+    sender.wake(endpoint.id)
+    return WebhookDelivery.model_validate(delivery)
+
+
+@router.get("/webhook_attempts")
+async def list_webhook_attempts(
+    query: Annotated[AttemptsQuery, Query()], user: CurrentCustomer, sender: _Sender
+) -> WebhookAttemptList:
+    """List the attempts of the last 7 days, newest first."""
+    found = await sender.store.attempts(
+        user, query.limit + 1, endpoint_id=query.endpoint, payment_id=query.payment_id.lower(), before=query.cursor
+    )
+    data, has_more = (
+        [WebhookAttempt.model_validate(each) for each in found[: query.limit]],
+        len(found) > query.limit,
+    )
+    return WebhookAttemptList(data=data, has_more=has_more, next_cursor=data[-1].id if has_more else None)
+
+
+def _found(endpoint: Endpoint | None) -> Endpoint:
+    if endpoint is None:
+        raise Problem(404, "not_found", "you have no webhook endpoint with this id")
+    return endpoint
+
+
+def _require_enabled(endpoint: Endpoint) -> None:
+    if endpoint.disabled_reason:
+        detail = f"this endpoint is disabled ({endpoint.disabled_reason}); check its URL, and set enabled to true"
+        raise Problem(409, "endpoint_disabled", detail)
+
+
+async def _update(sender: Sender, caller: Caller, endpoint_id: str, change: str, **changes: Any) -> Endpoint:
+    async with sender.changing(endpoint_id):
+        # Read again, or the client of a concurrent change would be dropped from the grant.
+        changed = replace(_found(await sender.store.endpoint(endpoint_id)), **changes)
+        grant = await _authorize(caller, changed, change, confirm=changes.get("disabled_reason") == "")
+        return _found(await sender.store.update_endpoint(endpoint_id, grant=grant, **changes))
+
+
+async def _authorize(caller: Caller, endpoint: Endpoint, change: str, *, confirm: bool) -> bytes:
+    """Have the gateway record a change, whose result is ``endpoint``. Return the grant to store with it."""
+    url = httpx.URL(endpoint.url)
+    request = webhook_pb2.AuthorizeEndpointChangeRequest(
+        endpoint_id=endpoint.id,
+        change=change,
+        origin=f"{url.scheme}://{url.netloc.decode()}",
+        grant=grant_of(endpoint),
+        confirm=confirm,
+    )
+    with caller.connect() as gateway:
+        response = await gateway.webhooks.AuthorizeEndpointChange(
+            request, metadata=caller.metadata, timeout=CALL_TIMEOUT_S
+        )
+    return response.grant.SerializeToString()
+
+
+async def _check_url(sender: Sender, url: str, user: str) -> None:
+    try:
+        await sender.client.check(url, user)
+    except ForbiddenUrl as error:
+        raise invalid_request(("url", str(error))) from None
+
+
+async def _check_cursor(caller: Caller, cursor: str) -> str:
+    """Return the cursor if it is one of the caller's feed, or for ``now`` the one of its end."""
+    with caller.connect() as gateway:
+        request = feed_pb2.ListEventsRequest(after=cursor, page_size=1)
+        page = await gateway.feed.ListEvents(request, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+    return page.cursor if cursor == "now" else cursor

@@ -1,0 +1,218 @@
+"""The connections of an HTTP server, with the bounds on number, memory and time that uvicorn lacks.
+
+A connection over a limit is not refused, or idle connections would keep everybody else out. Instead, the owner of
+the most connections loses one. The owner is the source address until a client certificate proves an identity.
+"""
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from ipaddress import ip_address, ip_network
+from typing import Any
+
+from cryptography import x509
+from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol, RequestResponseCycle
+
+from interbank.tls import certificate_identity
+from nodes.common.limits import source_of
+from nodes.common.platform import raise_descriptor_limit, set_send_timeout
+from nodes.common.tasks import cancel_all
+from nodes.http_server.problems import Problem
+
+_CONNECTIONS_MAX = 2048
+_CONNECTIONS_PER_SOURCE = 512
+_HEAD_TIMEOUT_S = 10.0
+"""For the TLS handshake, and again for each request's URL and headers."""
+_SEND_TIMEOUT_S = 30.0
+_HEAD_BYTES_MAX = 16 * 1024
+_PIPELINED_BYTES_MAX = 64 * 1024
+_PARSED_AT_ONCE = 1024
+"""A parsed request takes a hundred times the memory of its text."""
+_ACCEPT_RETRY_S = 0.01
+
+
+class Connection(HttpToolsProtocol):
+    """One connection. Its requests have ``peer`` in their state, and any client certificate (uvicorn#3132)."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.closed = asyncio.Event()
+        self.current: RequestResponseCycle | None = None
+        """The request that is being answered. uvicorn's ``cycle`` is the last one that was parsed."""
+        self._head_bytes = 0
+        """Parsed since the end of the headers or of a part of a body, so that trailers count too."""
+        self._head_timer: asyncio.TimerHandle | None = None
+        self._unparsed = bytearray()
+        self._has_overflowed = False
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        """Note who has connected, and wait for the first request."""
+        super().connection_made(transport)
+        if (tls := transport.get_extra_info("ssl_object")) and (der := tls.getpeercert(binary_form=True)):
+            identity = certificate_identity(x509.load_der_x509_certificate(der))
+            self.app_state |= {"client_certificate": der, "client_identity": identity.uri if identity else ""}
+        self._set_current(None)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """End the current request too: a stream with another request behind it would run forever."""
+        if self.current:
+            self.current.disconnected = True
+            self.current.message_event.set()
+        if self._head_timer:
+            self._head_timer.cancel()
+        self.pipeline.clear()
+        self._unparsed.clear()
+        super().connection_lost(exc)
+        self.closed.set()
+
+    def data_received(self, data: bytes) -> None:
+        """Parse until a request has to wait for its turn. If too much follows it, close after this response."""
+        if self._has_overflowed:
+            return
+        self._unparsed += data
+        while self._unparsed and not self.pipeline and not self.transport.is_closing():
+            if self._head_bytes >= _HEAD_BYTES_MAX:
+                detail = f"a request's URL and headers may have at most {_HEAD_BYTES_MAX} bytes"
+                self._refuse(Problem(431, "too_large", detail))
+                break
+            part = bytes(self._unparsed[:_PARSED_AT_ONCE])
+            del self._unparsed[:_PARSED_AT_ONCE]
+            self._head_bytes += len(part)
+            super().data_received(part)
+        if len(self._unparsed) > _PIPELINED_BYTES_MAX:
+            self._has_overflowed = True
+            self._unparsed.clear()
+            if self.current:
+                self.current.keep_alive = False
+
+    def on_headers_complete(self) -> None:
+        """Begin a request, or queue it."""
+        self._head_bytes = 0
+        super().on_headers_complete()
+        if not self.pipeline:
+            self._set_current(self.cycle)
+
+    def on_body(self, body: bytes) -> None:
+        """Pass on a part of a body."""
+        self._head_bytes = 0
+        super().on_body(body)
+
+    def on_response_complete(self) -> None:
+        """Go on to the next request."""
+        self._set_current(self.pipeline[-1][0] if self.pipeline else None)
+        super().on_response_complete()
+        self.data_received(b"")
+
+    def shutdown(self) -> None:
+        """Close after the current response, unless that is a stream of events, which would never end."""
+        super().shutdown()
+        if self.current and self.current.response_started:
+            self.transport.abort()
+
+    def send_400_response(self, msg: str) -> None:  # noqa: ARG002
+        """Refuse what the parser has rejected."""
+        self._refuse(Problem(400, "invalid_request", "the request is not valid HTTP/1.1"))
+
+    def _set_current(self, cycle: RequestResponseCycle | None) -> None:
+        if self._head_timer:
+            self._head_timer.cancel()
+        self.current = cycle
+        self._head_timer = None if cycle else self.loop.call_later(_HEAD_TIMEOUT_S, self._time_out)
+
+    def _time_out(self) -> None:
+        if self._head_bytes:  # a browser opens connections in advance, and expects nothing on them
+            detail = f"a request's URL and headers must arrive within {_HEAD_TIMEOUT_S:g} s; send it again"
+            self._refuse(Problem(408, "request_timeout", detail))
+        elif not self.transport.is_closing():
+            self.transport.close()
+
+    def _refuse(self, problem: Problem) -> None:
+        if not self.transport.is_closing():
+            response = problem.to_response()
+            headers = [*self.server_state.default_headers, *response.raw_headers, (b"connection", b"close")]
+            lines = b"".join(b"%s: %s\r\n" % each for each in headers)
+            self.transport.write(STATUS_LINE[problem.status] + lines + b"\r\n" + response.body)
+            self.transport.close()
+
+
+class Acceptor:
+    """Accepts connections, and counts each from before its TLS handshake.
+
+    ``create`` takes the initial state of a connection's requests. ``get_context`` returns None for plain HTTP.
+    A proxy in the networks ``trusted_proxies`` speaks for many, so only the total limits it.
+    """
+
+    def __init__(
+        self,
+        create: Callable[[dict[str, Any]], Connection],
+        get_context: Callable[[], ssl.SSLContext | None],
+        trusted_proxies: Iterable[str],
+    ) -> None:
+        self._create, self._get_context = create, get_context
+        self._proxies = [ip_network(each) for each in trusted_proxies]
+        # The other half is for logs, the store, the gateway and webhooks.
+        self._limit = min(_CONNECTIONS_MAX, raise_descriptor_limit(2 * _CONNECTIONS_MAX) // 2)
+        self._tasks: dict[Connection, asyncio.Task[None]] = {}
+        self._owners: dict[Connection, str] = {}
+        self._owned: dict[str, list[Connection]] = {}
+        """Oldest first."""
+
+    async def accept(self, listener: socket.socket) -> None:
+        """Accept until cancelled."""
+        listener.setblocking(False)
+        while True:
+            try:
+                accepted, peer = await asyncio.get_running_loop().sock_accept(listener)
+            except OSError:  # the client has left, or the process is out of file descriptors
+                await asyncio.sleep(_ACCEPT_RETRY_S)
+                continue
+            connection, source = self._create({"peer": peer[:2]}), source_of(peer[0])
+            is_proxy = any(ip_address(peer[0]) in each for each in self._proxies)
+            if len(self._owned.get(source, ())) >= _CONNECTIONS_PER_SOURCE and not is_proxy:
+                self._evict(self._owned[source])
+            elif len(self._owners) >= self._limit:
+                self._evict(max(self._owned.values(), key=len))
+            self._set_owner(connection, source)
+            self._tasks[connection] = asyncio.create_task(self._serve(connection, accepted))
+            await asyncio.sleep(0)  # a task that is cancelled before it starts would not close its socket
+
+    async def aclose(self) -> None:
+        """Abort the connections that remain."""
+        await cancel_all(*self._tasks.values())
+
+    async def _serve(self, connection: Connection, accepted: socket.socket) -> None:
+        context = self._get_context()
+        try:
+            with suppress(OSError):  # the handshake has failed
+                accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                set_send_timeout(accepted, _SEND_TIMEOUT_S)
+                await asyncio.get_running_loop().connect_accepted_socket(
+                    lambda: connection,
+                    accepted,
+                    ssl=context,
+                    ssl_handshake_timeout=_HEAD_TIMEOUT_S if context else None,
+                )
+                if identity := connection.app_state.get("client_identity"):
+                    self._set_owner(connection, identity)
+                await connection.closed.wait()
+        finally:
+            self._set_owner(connection, None)
+            del self._tasks[connection]
+            if connection.transport and not connection.closed.is_set():
+                connection.transport.abort()
+
+    def _evict(self, connections: list[Connection]) -> None:
+        oldest = next((each for each in connections if not each.current), connections[0])
+        self._set_owner(oldest, None)
+        self._tasks[oldest].cancel()
+
+    def _set_owner(self, connection: Connection, owner: str | None) -> None:
+        if previous := self._owners.pop(connection, None):
+            self._owned[previous].remove(connection)
+            if not self._owned[previous]:
+                del self._owned[previous]
+        if owner:
+            self._owners[connection] = owner
+            self._owned.setdefault(owner, []).append(connection)

@@ -1,0 +1,303 @@
+"""An HTTP server as a supervised process: uvicorn with TLS that follows the files, and checks on every request."""
+
+import asyncio
+import errno
+import html
+import socket
+import ssl
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, aclosing, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from ipaddress import ip_address
+from typing import Literal
+from urllib.parse import urlsplit
+
+import anyio
+import click
+import uvicorn
+from google.protobuf.json_format import MessageToDict
+from starlette.datastructures import Headers, MutableHeaders
+from starlette.exceptions import HTTPException
+from starlette.responses import HTMLResponse, JSONResponse, Response
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from interbank.names import PeerKind
+from interbank.tls import Tls
+from nodes.common.errors import TransientError
+from nodes.common.file_watch import FileWatch
+from nodes.common.process import ProcessOptions, combine_options, process_options
+from nodes.common.tasks import cancel_all, first_to_end
+from nodes.http_server.connections import Acceptor, Connection
+from nodes.http_server.problems import Problem
+from nodes.rpc.node_service import process_status
+from nodes.security.tls import diagnose_certificate, load_server_tls, reload_server_tls
+from nodes.telemetry.logs import open_event_log, truncate
+
+Security = Literal["plain", "tls", "mutual"]
+
+LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
+_BODY_BYTES_MAX = 16 * 1024
+_BODY_STALL_S = 10.0
+_BODY_BYTES_PER_S = 4096
+"""A body is given up when it has fallen `_BODY_STALL_S` behind this rate. Being ahead earns nothing."""
+_DRAIN_S = 2
+_RESPONSE_HEADERS = [
+    (
+        "content-security-policy",
+        "default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'",
+    ),
+    ("x-content-type-options", "nosniff"),
+    ("referrer-policy", "same-origin"),
+    ("cache-control", "no-store"),
+    ("x-accel-buffering", "no"),  # nginx would hold back server-sent events
+]
+
+
+@dataclass(frozen=True, kw_only=True)
+class WebOptions(ProcessOptions):
+    """The values of `web_options`, which every HTTP server has."""
+
+    hosts: tuple[str, ...]
+    gateway: str
+
+
+web_options = combine_options(
+    process_options,
+    click.option("--host", "hosts", multiple=True, help="A name of this server besides localhost. Repeatable."),
+    click.option("--gateway", metavar="HOST:PORT,...", required=True, help="The gateway, or its replicas."),
+)
+
+
+class WebServer:
+    """Serves an application as the process ``name``, whose certificate is of ``kind``. Raises `ConfigError`.
+
+    With mutual TLS, ``request.state.client_certificate`` is the caller's certificate in DER, and
+    ``request.state.client_identity`` its SPIFFE ID, by which limits must go. A route that takes a larger body than
+    16 KiB sets ``request.state.body_bytes_max`` before it reads.
+
+    Behind a reverse proxy, ``public_url`` is the origin that browsers use, such as ``https://pay.example.org``,
+    and ``request.url`` begins with it. ``request.client.host`` is always an IP address: the peer's or, if the peer
+    is in one of the networks ``trusted_proxies``, the last one of X-Forwarded-For that is in none of them.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        options: WebOptions,
+        kind: PeerKind,
+        security: Security,
+        public_url: str = "",
+        trusted_proxies: Sequence[str] = (),
+    ) -> None:
+        self.log = open_event_log(options.log, name)
+        self.tls = load_server_tls(options.tls_files, kind=kind)
+        self.watch = FileWatch(lambda message: self.log.warning("reload_failed", error=message))
+        self.watch.add(self._reload, *options.tls_files.paths)
+        self.list_warnings: Callable[[], list[str]] = list
+        """Returns the application's own warnings, for the status."""
+        self._name, self._options, self._security = name, options, security
+        self._context = _ssl_context(self.tls, security)
+        self._hosts = {*LOOPBACK_HOSTS, self.tls.identity.tls_name, *map(str.lower, options.hosts)}
+        self._public_url, self._trusted_proxies = public_url, list(trusted_proxies)
+
+    async def serve(self, app: ASGIApp, stop: asyncio.Event) -> None:
+        """Serve until ``stop`` is set. Raises `TransientError` if the address cannot be bound."""
+
+        async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
+            await self._handle(app, scope, receive, send)
+
+        config = uvicorn.Config(
+            guarded,
+            ws="none",
+            lifespan="off",
+            log_config=None,
+            access_log=False,
+            proxy_headers=bool(self._trusted_proxies),
+            forwarded_allow_ips=self._trusted_proxies,
+            server_header=False,
+            headers=_RESPONSE_HEADERS,
+            timeout_graceful_shutdown=_DRAIN_S,
+        )
+        server = _Server(config)
+        acceptor = Acceptor(
+            partial(Connection, config, server.server_state),
+            lambda: None if self._security == "plain" else self._context,
+            self._trusted_proxies,
+        )
+
+        async def accept_until_stopped() -> None:
+            try:
+                with _listening(self._options.listen) as sockets:
+                    self.log.info("started", listen=self._options.listen)
+                    await first_to_end(stop.wait(), self.watch.run(), *map(acceptor.accept, sockets))
+            finally:
+                server.should_exit = True
+
+        async with aclosing(acceptor):
+            accepting = asyncio.create_task(accept_until_stopped())
+            try:
+                await server.serve(sockets=[])  # it keeps the header Date current, and drains at the end
+                await accepting
+            finally:
+                await cancel_all(accepting)
+
+    def _reload(self) -> None:
+        if (tls := reload_server_tls(self.tls)) != self.tls:
+            self.tls, self._context = tls, _ssl_context(tls, self._security)
+
+    async def _handle(self, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["path"] == "/readyz":  # before the check of Host: a probe may use any address
+            return await self._readiness(scope["query_string"])(scope, receive, send)
+        started_s, status = time.perf_counter(), 0
+
+        async def send_and_note(message: Message) -> None:
+            nonlocal status
+            status = message.get("status", status)
+            await send(message)
+
+        if not (scope["client"] and _is_ip_address(scope["client"][0])):  # uvicorn takes any text from a proxy
+            scope["client"] = scope["state"]["peer"]
+        if problem := self._check_headers(scope):
+            app = _refusal(problem, scope)
+        elif self._public_url:
+            self._use_public_url(scope)
+        try:
+            await app(scope, _limited(scope, receive), send_and_note)
+        except* anyio.BrokenResourceError:
+            pass  # FastAPI raises it if the reader of server-sent events leaves while some are unsent
+        finally:
+            # Without the query, the headers and the body, any of which may contain a secret.
+            duration_ms = round((time.perf_counter() - started_s) * 1000, 3)
+            path = truncate(scope["path"])
+            self.log.info("http", method=scope["method"], path=path, status=status, duration_ms=duration_ms)
+
+    def _readiness(self, query: bytes) -> JSONResponse:
+        """Return a ``GetStatusResponse``. Only the supervisor knows the instance id, and gets the details."""
+        problem = diagnose_certificate(self.tls)
+        body: dict[str, object] = (
+            {"is_ready": False, "not_ready_reason": problem} if problem else {"is_ready": True}
+        )
+        if self._options.instance and query == f"instance={self._options.instance}".encode():
+            status = process_status(self._name, self.tls, self.watch)
+            status.warnings.extend(self.list_warnings())
+            body |= MessageToDict(status) | {"instance": self._options.instance}
+        return JSONResponse(body, 503 if problem else 200)
+
+    def _check_headers(self, scope: Scope) -> Problem | None:
+        """Refuse DNS rebinding, requests that a page of another origin makes, and changes of protocol."""
+        headers = Headers(scope=scope)
+        host = headers.get("host", "").lower()
+        name = host[1:].partition("]")[0] if host.startswith("[") else host.partition(":")[0]
+        public = urlsplit(self._public_url)
+        # Unless told otherwise, a proxy sends the address or the label of its upstream, which DNS cannot rebind.
+        is_proxied = self._public_url and (name == public.hostname or "." not in name or _is_ip_address(name))
+        advice = (
+            "Behind a proxy, set console.public_url in cluster.yaml to the URL that browsers use."
+            if self._name == "console"
+            else f"The name of this server is {self._name}.address in cluster.yaml."
+        )
+        if name not in self._hosts and not is_proxied:
+            return Problem(421, "unknown_host", f"The host {truncate(host)!r} is not this server. {advice}")
+        origins = [self._public_url] if self._public_url else []
+        if name in self._hosts and host != public.netloc:
+            origins.append(f"{scope['scheme']}://{host}")
+        if "origin" in headers and headers["origin"].lower() not in origins:
+            detail = f"Requests from {truncate(headers['origin'])!r} are not allowed, only from {origins[0]}."
+            return Problem(403, "foreign_origin", f"{detail} {advice}")
+        if "upgrade" in headers:  # the parser has skipped the body, and a capture without one takes everything
+            detail = "send the request as HTTP/1.1, without the header Upgrade"
+            return Problem(400, "invalid_request", detail, headers={"Connection": "close"})
+        return None
+
+    def _use_public_url(self, scope: Scope) -> None:
+        """Make ``request.url`` public, unless the request's Origin shows that the browser bypasses the proxy."""
+        headers = MutableHeaders(scope=scope)
+        if headers.get("origin", self._public_url).lower() == self._public_url:
+            scope["scheme"], headers["host"] = self._public_url.split("://")
+
+
+def _is_ip_address(text: str) -> bool:
+    try:
+        ip_address(text)
+    except ValueError:
+        return False
+    return "%" not in text  # a zone can be any text
+
+
+def _refusal(problem: Problem, scope: Scope) -> Response:
+    """Return a page for a browser, and otherwise the document. A style sheet would be refused like the request."""
+    if "text/html" not in Headers(scope=scope).get("accept", ""):
+        return problem.to_response()
+    page = (
+        '<!doctype html><html lang="en"><meta name="viewport" content="width=device-width">'
+        f"<title>Request refused</title><h1>Request refused</h1><p>{html.escape(problem.detail)}</p></html>"
+    )
+    return HTMLResponse(page, problem.status, problem.headers)
+
+
+class _Server(uvicorn.Server):
+    @contextmanager
+    def capture_signals(self) -> Iterator[None]:
+        """Leave the signals to `run_node`."""
+        yield
+
+
+def _ssl_context(tls: Tls, security: Security) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    try:
+        context.load_cert_chain(tls.files.certificate, tls.files.key)
+    except OSError as error:  # it reads only the first key, which is the old one in the middle of a rotation
+        raise TransientError(f"{tls.files.certificate}: cannot be loaded: {error}") from error
+    if security == "mutual":
+        context.load_verify_locations(cadata=tls.ca_pem.decode())
+        context.verify_mode = ssl.CERT_REQUIRED
+    return context
+
+
+@contextmanager
+def _listening(address: str) -> Iterator[list[socket.socket]]:
+    """Bind every address of the host that this machine has: many containers resolve localhost to a missing ::1."""
+    host, _, port = address.rpartition(":")
+    with ExitStack() as stack:
+        sockets, failure = [], None
+        try:
+            for family, _, _, _, target in set(
+                socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)
+            ):
+                try:
+                    listener = socket.create_server(target[:2], family=family, backlog=socket.SOMAXCONN)
+                    sockets.append(stack.enter_context(listener))
+                except OSError as error:
+                    if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
+                        raise
+                    failure = error
+            if failure and not sockets:
+                raise failure
+        except OSError as error:
+            raise TransientError(f"cannot listen on {address}: {error.strerror}") from error
+        yield sockets
+
+
+def _limited(scope: Scope, receive: Receive) -> Receive:
+    """Limit the size of a request's body, and the time that the application waits for it."""
+    size, allowance_s, has_more = 0, _BODY_STALL_S, True
+
+    async def receive_within_limit() -> Message:
+        nonlocal size, allowance_s, has_more
+        deadline_s = time.monotonic() + allowance_s
+        try:
+            async with asyncio.timeout(allowance_s if has_more else None):
+                message = await receive()
+        except TimeoutError:
+            detail = f"the request's body stalled after {size} bytes; send the request again"
+            raise HTTPException(408, detail, {"Connection": "close"}) from None
+        received, has_more = len(message.get("body", b"")), message.get("more_body", False)
+        allowance_s = min(_BODY_STALL_S, deadline_s - time.monotonic() + received / _BODY_BYTES_PER_S)
+        limit = scope["state"].get("body_bytes_max", _BODY_BYTES_MAX)
+        if (size := size + received) > limit:
+            raise HTTPException(413, f"a request's body may have at most {limit} bytes")
+        return message
+
+    return receive_within_limit

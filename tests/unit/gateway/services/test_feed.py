@@ -1,0 +1,172 @@
+"""The feed's service: what it reads and when, and the arithmetic and the calendar of statements."""
+
+import asyncio
+import csv
+from datetime import UTC, date, datetime, timedelta
+from itertools import pairwise
+from unittest.mock import Mock
+from uuid import UUID
+
+import pytest
+
+from interbank.feed import statements_from_proto, statements_to_csv
+from interbank.v1 import feed_pb2 as pb
+from interbank.v1.payment_pb2 import Balance
+from nodes.core.models import BY_OPERATOR, Decision, Kind, Outcome, Payment, Reason
+from nodes.gateway.directory import Directory
+from nodes.gateway.services import statements
+from nodes.gateway.services.feed import FeedService
+from nodes.gateway.services.payments import PaymentService
+from nodes.rpc.context import set_caller
+from nodes.rpc.errors import Unauthenticated, Unavailable
+from tests.support.timing import run_ready_tasks
+from tests.unit.gateway.support import ALICE, settle, store_decisions
+
+
+@pytest.fixture
+def sessions():
+    return Mock(remaining_s=lambda _: 3600)
+
+
+@pytest.fixture
+async def service(gateway, sessions, monkeypatch):
+    monkeypatch.setattr(statements, "_BLOCK_SIZE", 2)
+    for bank in ("HDFC", "ICICI"):
+        gateway.banks[bank].balances = [Balance(account=f"alice@{bank}", currency="INR")]
+    gateway.store.history_after = Mock(wraps=gateway.store.history_after)
+    set_caller(ALICE)
+    payments = PaymentService(None, gateway.engine, gateway.audit, None)
+    return FeedService(sessions, gateway.engine, payments, UTC, Directory({}, {}))
+
+
+def payment(number, payer="bob@HDFC", payee="alice@ICICI", memo="", **fields):
+    """Return a payment whose id and amount are ``number``."""
+    return Payment(UUID(int=number).bytes, *payer.split("@"), *payee.split("@"), number, "INR", memo, **fields)
+
+
+async def record(gateway, day, payment, reason=Reason.NONE):
+    """Store a decision at the first microsecond of a day in April 2026."""
+    gateway.coordinator.last_sequence += 1
+    at_us = int(datetime(2026, 4, day, tzinfo=UTC).timestamp()) * 1_000_000
+    outcome = Outcome.DECLINED if reason else Outcome.COMMITTED
+    decision = Decision(gateway.coordinator.last_sequence, 2, payment, outcome, reason, at_us, at_us)
+    await store_decisions(gateway.store, [decision], gateway.state.chain)
+
+
+def parts_of(service, first, last):
+    request = pb.GetStatementsRequest(first_date=f"2026-04-{first:02}", last_date=f"2026-04-{last:02}")
+    return service.GetStatements(request, None)
+
+
+async def statements_of(service, first, last):
+    return statements_from_proto([part async for part in parts_of(service, first, last)])
+
+
+def figures(statement):
+    movements = [(each.change_minor, each.balance_minor) for each in statement.movements]
+    return statement.opening_minor, movements, statement.closing_minor
+
+
+async def test_a_watcher_reads_nothing_for_others_payments_and_gets_its_own_once_durable(gateway, service):
+    stream = service.WatchEvents(pb.WatchEventsRequest(), None)
+    assert (await anext(stream)).cursor
+    waiting = asyncio.ensure_future(anext(stream))
+    await gateway.suspend_commit_of(payment(1, payee="carol@SBI"))
+    await gateway.after_commit(settle(gateway.engine))
+    await run_ready_tasks()
+    assert gateway.store.history_after.call_count == 1
+    await gateway.suspend_commit_of(payment(2))
+    response = await gateway.after_commit(asyncio.wait_for(waiting, 10))
+    assert [event.payment.amount_minor for event in response.events] == [2]
+    await stream.aclose()
+
+
+async def test_an_idle_stream_ends_when_its_session_expires(service, sessions):
+    sessions.remaining_s = lambda _: 0.01
+    stream = service.WatchEvents(pb.WatchEventsRequest(), None)
+    await anext(stream)
+    sessions.authenticate.side_effect = Unauthenticated("expired")
+    with pytest.raises(Unauthenticated):
+        await asyncio.wait_for(anext(stream), 10)
+
+
+async def test_a_statement_has_the_committed_transfers_of_its_days_with_running_balances(gateway, service):
+    await record(gateway, 1, payment(1000))
+    await record(gateway, 1, payment(500, "@ICICI", kind=Kind.DEPOSIT, initiator=BY_OPERATOR))
+    await record(gateway, 1, payment(100, "alice@ICICI", "bob@HDFC"))
+    await record(gateway, 2, payment(30, "alice@ICICI", "alice@HDFC"))
+    await record(gateway, 2, payment(9000, "alice@ICICI", "bob@HDFC"), Reason.INSUFFICIENT_FUNDS)
+    await record(gateway, 2, payment(70, "alice@ICICI", "bob@HDFC", kind=Kind.AUTHORIZATION, expires_at_us=1))
+    await record(gateway, 3, payment(5))
+    await record(gateway, 4, payment(7))
+    hdfc, icici = await statements_of(service, 2, 3)
+    assert figures(hdfc) == (0, [(30, 30)], 30)
+    assert figures(icici) == (1400, [(-30, 1370), (5, 1375)], 1375)
+
+
+async def test_consecutive_statements_join_even_if_the_clock_was_set_back(gateway, service):
+    for number, day in enumerate([1, 3, 2, 1, 2, 3, 1]):
+        await record(gateway, day, payment(2**number))
+    days = [(await statements_of(service, day, day))[1] for day in (1, 2, 3)]
+    assert [(day.opening_minor, day.closing_minor) for day in days] == [(0, 73), (73, 93), (93, 127)]
+
+
+async def test_a_statement_ignores_later_decisions_and_the_next_does_not_read_old_ones(gateway, service):
+    for number in range(1, 22):
+        await record(gateway, 1 if number < 21 else 2, payment(number))
+    stream = parts_of(service, 2, 2)
+    first = await anext(stream)
+    await record(gateway, 2, payment(100))
+    assert figures(statements_from_proto([first, *[part async for part in stream]])[1]) == (210, [(21, 231)], 231)
+    gateway.store.history_after.reset_mock()
+    assert (await statements_of(service, 2, 2))[1].closing_minor == 331
+    assert gateway.store.history_after.call_count <= 3
+
+
+async def test_a_statement_of_all_accounts_needs_all_banks(gateway, service):
+    gateway.banks["SBI"].error = ConnectionError()
+    with pytest.raises(Unavailable, match="SBI is unavailable"):
+        await statements_of(service, 1, 1)
+
+
+async def test_csv_has_plain_numbers_and_no_formula(gateway, service):
+    await record(gateway, 1, payment(123456, "@ICICI", memo="=1+1", kind=Kind.DEPOSIT, initiator=BY_OPERATOR))
+    await record(gateway, 1, payment(5, "alice@ICICI", "bob@HDFC", memo=' -2, "a-b";@SUM(A1)'))
+    rows = list(csv.reader(statements_to_csv((await statements_of(service, 1, 1))[1:]).splitlines()))
+    assert [[row[2], *row[4:]] for row in rows] == [
+        ["kind", "counterparty", "amount", "balance", "currency", "memo"],
+        ["opening", "", "", "0.00", "INR", ""],
+        ["deposit", "'@ICICI", "1234.56", "1234.56", "INR", "'=1+1"],
+        ["payment", "bob@HDFC", "-0.05", "1234.51", "INR", "' -2, \"a-b\";'@SUM(A1)"],
+        ["closing", "", "", "1234.51", "INR", ""],
+    ]
+
+
+def period_of(day, zone):
+    return statements.parse_period(pb.GetStatementsRequest(first_date=day, last_date=day, time_zone=zone), UTC)
+
+
+@pytest.mark.parametrize(
+    ("zone", "day", "start", "hours"),
+    [
+        ("Asia/Kolkata", "2026-04-01", "00:00+05:30", 24),
+        ("Europe/Berlin", "2026-03-29", "00:00+01:00", 23),
+        ("Europe/Berlin", "2026-10-25", "00:00+02:00", 25),
+        ("America/Sao_Paulo", "2018-11-04", "01:00-02:00", 23),  # no midnight
+        ("America/Havana", "2026-11-01", "00:00-04:00", 25),  # two midnights
+        ("Australia/Lord_Howe", "2025-10-05", "00:00+10:30", 23.5),
+        ("Asia/Kolkata", "1970-01-01", "00:00+05:30", 24),
+        ("Asia/Kolkata", "9998-12-31", "00:00+05:30", 24),
+        ("Pacific/Apia", "2011-12-30", "00:00-10:00", 0),  # skipped
+    ],
+)
+def test_a_day_is_that_of_the_zones_calendar(zone, day, start, hours):
+    start_us, end_us, _ = period_of(day, zone)
+    assert start_us == datetime.fromisoformat(f"{day}T{start}").timestamp() * 1_000_000
+    assert end_us - start_us == hours * 3600 * 1_000_000
+
+
+@pytest.mark.parametrize("zone", ["America/Sao_Paulo", "America/Havana", "America/St_Johns", "Africa/Cairo"])
+def test_consecutive_days_neither_overlap_nor_leave_a_gap(zone):
+    days = [period_of(str(date(2010, 1, 1) + timedelta(number)), zone) for number in range(365)]
+    assert all(earlier.end_us == later.start_us for earlier, later in pairwise(days))

@@ -1,0 +1,369 @@
+"""The clients' service: users see only their own data, and streams have flow control."""
+
+import asyncio
+from unittest.mock import Mock
+from uuid import UUID, uuid4
+
+import grpc
+import pytest
+
+from interbank.v1 import bank_pb2
+from interbank.v1 import payment_pb2 as pb
+from nodes.core.coordinator import Decided, Overloaded, Request
+from nodes.core.models import Decision, Outcome, Payment, Reason
+from nodes.gateway.banks.handshake import Challenge
+from nodes.gateway.services import payments
+from nodes.gateway.services.payments import PAYMENTS_PER_MESSAGE_MAX, PaymentService
+from nodes.rpc.context import set_caller
+from nodes.rpc.errors import (
+    DataLoss,
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    PermissionDenied,
+    ResourceExhausted,
+    Unauthenticated,
+    Unavailable,
+)
+from tests.support.timing import run_ready_tasks
+from tests.unit.gateway.support import ALICE, settle
+
+WINDOW = 8
+OVER_HALF = WINDOW // 2 + 1
+
+
+def payment(number, payer, payee):
+    return Payment(UUID(int=number).bytes, payer, "ICICI", payee, "HDFC", 1, "INR", "")
+
+
+def request(**changes):
+    fields = {"payer_account": "alice@ICICI", "payee_account": "bob@HDFC", "amount_minor": 1, "currency": "INR"}
+    return pb.PayRequest(**fields | {"payment_id": str(uuid4())} | changes)
+
+
+@pytest.fixture
+async def service(gateway):
+    """Serve alice, who paid bob (1) and carol (3). Dave paid her once (4) and was declined once (5)."""
+    for number, parties in enumerate(
+        [("alice", "bob"), ("bob", "carol"), ("alice", "carol"), ("dave", "alice")], 1
+    ):
+        await gateway.record(payment(number, *parties))
+    await gateway.record(payment(5, "dave", "alice"), Reason.INSUFFICIENT_FUNDS)
+    set_caller(ALICE)
+    return PaymentService(None, gateway.engine, gateway.audit, None)
+
+
+async def get_payment(service, number, **fields):
+    return (
+        await service.GetPayment(pb.GetPaymentRequest(payment_id=str(UUID(int=number)), **fields), None)
+    ).payment
+
+
+async def test_a_retry_with_the_same_idempotency_key_replays_the_outcome(service):
+    response = await service.Pay(request(payment_id=str(UUID(int=1))), None)
+    assert (response.outcome, response.replayed) == (pb.OUTCOME_COMMITTED, True)
+
+
+@pytest.mark.parametrize(
+    ("changes", "error", "message"),
+    [
+        ({"amount_minor": 0}, InvalidArgument, "amount_minor"),
+        ({"payer_account": "bob@HDFC", "payee_account": "alice@SBI"}, PermissionDenied, "may not pay from"),
+        ({"payment_id": str(UUID(int=1)), "amount_minor": 2}, FailedPrecondition, "amount_minor differs"),
+        ({"payee_account": "bob@YES"}, NotFound, "there is no bank 'YES'"),
+        ({"payee_account": "bob@AXIS"}, Unavailable, "AXIS is unavailable; the payment was not started"),
+    ],
+)
+async def test_a_rejected_payment_has_its_status_code_and_is_not_started(
+    service, gateway, changes, error, message
+):
+    gateway.engine.allow_banks(["AXIS"])
+    with pytest.raises(error, match=message):
+        await service.Pay(request(**changes), None)
+    assert not gateway.coordinator.in_flight
+
+
+async def test_pages_list_the_users_payments_without_declined_incoming_ones(service):
+    first = await service.ListPayments(pb.ListPaymentsRequest(page_size=1), None)
+    rest = await service.ListPayments(pb.ListPaymentsRequest(page_token=first.next_page_token), None)
+    numbers = [UUID(each.payment_id).int for page in (first, rest) for each in page.payments]
+    assert (numbers, rest.next_page_token) == ([4, 3, 1], "")
+
+
+async def test_a_page_token_must_name_one_of_the_users_payments(service):
+    with pytest.raises(InvalidArgument, match="page_token"):
+        await service.ListPayments(pb.ListPaymentsRequest(page_token=f"bob/{UUID(int=2)}"), None)
+
+
+@pytest.mark.parametrize("number", [2, 5], ids=["between others", "declined incoming"])
+async def test_other_users_payments_are_not_found(service, number):
+    with pytest.raises(NotFound):
+        await get_payment(service, number)
+
+
+async def test_a_customer_cannot_name_another_user(service):
+    with pytest.raises(PermissionDenied):
+        await get_payment(service, 2, user="bob")
+
+
+async def test_the_payer_field_selects_between_payments_with_the_same_id(service, gateway):
+    gateway.engine.begin([Request(payment(4, "alice", "carol"), Mock())])
+    await settle(gateway.engine)
+    assert (await get_payment(service, 4)).outcome == pb.OUTCOME_PENDING
+    assert (await get_payment(service, 4, payer="dave")).payer_account == "dave@ICICI"
+
+
+async def test_a_payment_whose_commit_is_suspended_is_neither_shown_nor_reported_as_missing(service, gateway):
+    await gateway.suspend_commit_of(payment(7, "alice", "bob"))
+    assert (await gateway.after_commit(get_payment(service, 7))).outcome == pb.OUTCOME_COMMITTED
+
+
+async def test_a_page_waits_for_a_suspended_commit(service, gateway):
+    await gateway.suspend_commit_of(payment(7, "alice", "bob"))
+    page = await gateway.after_commit(service.ListPayments(pb.ListPaymentsRequest(), None))
+    assert UUID(page.payments[0].payment_id).int == 7
+
+
+async def test_a_queued_payment_is_shown_as_pending(service, gateway):
+    gateway.engine.begin([Request(payment(7, "alice", "bob"), Mock())])
+    assert (await get_payment(service, 7)).outcome == pb.OUTCOME_PENDING
+
+
+async def test_a_contradicted_payment_is_not_reported_as_missing(service, gateway):
+    gateway.coordinator.contradicted[payment(7, "alice", "bob").key] = "HDFC"
+    with pytest.raises(DataLoss):
+        await get_payment(service, 7)
+
+
+async def test_a_payment_is_not_reported_as_missing_while_the_database_may_be_stale(service, gateway):
+    for checkpoint, error in ((bank_pb2.ChainHead(number=99, hash=b"h" * 32), Unavailable), (None, NotFound)):
+        response = bank_pb2.CompareHeadsResponse(peer_checkpoint=checkpoint)
+        await gateway.engine.divergence.check(gateway.state, "SBI", Challenge(None, None), response)
+        with pytest.raises(error):
+            await get_payment(service, 7)
+
+
+async def test_a_slow_bank_delays_no_balance_at_another(service, gateway):
+    gateway.banks["HDFC"].balances = [pb.Balance(account="alice@HDFC")]
+    gateway.banks["SBI"].may_respond.clear()
+    everywhere = asyncio.create_task(service.GetBalance(pb.GetBalanceRequest(), None))
+    response = await service.GetBalance(pb.GetBalanceRequest(bank="hdfc", user="Alice"), None)
+    assert (list(response.balances), everywhere.done()) == (gateway.banks["HDFC"].balances, False)
+    everywhere.cancel()
+
+
+async def test_balances_distinguish_unavailable_banks_from_unknown_ones(service, gateway):
+    gateway.engine.allow_banks(["AXIS"])
+    gateway.banks["SBI"].error = ConnectionError("SBI is unavailable")
+    assert (await service.GetBalance(pb.GetBalanceRequest(), None)).unavailable_banks == ["AXIS", "SBI"]
+    for bank, error in (("AXIS", Unavailable), ("SBI", Unavailable), ("YES", NotFound), ("HDFC", NotFound)):
+        with pytest.raises(error):
+            await service.GetBalance(pb.GetBalanceRequest(bank=bank), None)
+
+
+# -- PayMany ----------------------------------------------------------------------
+
+
+class Streams:
+    """A service, and its engine, which keeps payments in flight until `commit_all`."""
+
+    def __init__(self):
+        self.in_flight = []
+        self.sessions, self.audit = Mock(), Mock()
+        self.service = PaymentService(self.sessions, self, self.audit, None)
+
+    def begin(self, requests):
+        self.in_flight += requests
+
+    async def commit_all(self):
+        await run_ready_tasks()
+        in_flight, self.in_flight = self.in_flight, []
+        for each in in_flight:
+            decision = Decision(1, 1, each.payment, Outcome.COMMITTED, Reason.NONE, 1, 2)
+            each.reply([(each, Decided(decision, replayed=False))])
+        await run_ready_tasks()
+
+
+class Call:
+    """The client's end of a PayMany call."""
+
+    def __init__(self, streams):
+        set_caller(ALICE)
+        self.messages_read = 0
+        self.responses = []
+        self.is_receiving = asyncio.Event()
+        self.is_receiving.set()
+        self.requests_closed = False
+        self._messages = asyncio.Queue()
+        self.task = asyncio.create_task(self._receive(streams.service))
+
+    @property
+    def results(self):
+        return {result.payment_id: result for response in self.responses for result in response.results}
+
+    def send(self, *requests):
+        self._messages.put_nowait(pb.PayManyRequest(payments=requests))
+
+    def send_many(self, count):
+        self.send(*(request() for _ in range(count)))
+
+    async def finish(self):
+        self._messages.put_nowait(None)
+        await asyncio.wait_for(self.task, 20)
+        return self.results
+
+    async def _requests(self):
+        try:
+            while (message := await self._messages.get()) is not None:
+                self.messages_read += 1
+                yield message
+        finally:
+            self.requests_closed = True
+
+    async def _receive(self, service):
+        async for response in service.PayMany(self._requests(), None):
+            await self.is_receiving.wait()
+            self.responses.append(response)
+
+
+@pytest.fixture
+def streams(monkeypatch):
+    monkeypatch.setattr(payments, "STREAM_WINDOW", WINDOW)
+    monkeypatch.setattr(payments, "_SHUTDOWN_NOTICE_S", 0)
+    return Streams()
+
+
+@pytest.fixture
+async def call(streams):
+    return Call(streams)
+
+
+def code(result):
+    return next(each for each in grpc.StatusCode if each.value[0] == result.error.code)
+
+
+async def test_an_invalid_payment_on_a_stream_fails_alone(streams, call):
+    valid, invalid, foreign = request(), request(amount_minor=0), request(payer_account="carol@HDFC")
+    call.send(valid, invalid, foreign)
+    await streams.commit_all()
+    results = await call.finish()
+    assert results[valid.payment_id].outcome == pb.OUTCOME_COMMITTED
+    assert code(results[invalid.payment_id]) is grpc.StatusCode.INVALID_ARGUMENT
+    assert [violation.field for violation in results[invalid.payment_id].error.violations] == ["amount_minor"]
+    assert code(results[foreign.payment_id]) is grpc.StatusCode.PERMISSION_DENIED
+    streams.audit.deny_payment.assert_called_once()
+
+
+@pytest.mark.parametrize(("reason", "replayed"), [(Reason.INSUFFICIENT_FUNDS, False), (Reason.NONE, True)])
+async def test_a_result_has_the_reason_and_says_whether_it_was_replayed(streams, call, reason, replayed):
+    call.send(request())
+    await run_ready_tasks()
+    [started] = streams.in_flight
+    decision = Decision(1, 1, started.payment, Outcome.DECLINED if reason else Outcome.COMMITTED, reason, 1, 2)
+    started.reply([(started, Decided(decision, replayed))])
+    [result] = (await call.finish()).values()
+    assert (result.outcome, result.reason, result.replayed) == (decision.outcome, reason, replayed)
+
+
+async def test_a_payment_beyond_capacity_gets_a_retry_delay(streams, call):
+    call.send(request())
+    await run_ready_tasks()
+    [started] = streams.in_flight
+    started.reply([(started, Overloaded())])
+    [result] = (await call.finish()).values()
+    assert (code(result), result.error.retry_after_ms > 0) == (grpc.StatusCode.RESOURCE_EXHAUSTED, True)
+
+
+async def test_the_errors_of_a_full_message_fit_the_clients_size_limit(call):
+    call.send(
+        *(pb.PayRequest(payment_id=f"{number:<200}", memo="\n") for number in range(PAYMENTS_PER_MESSAGE_MAX))
+    )
+    results = await call.finish()
+    assert (len(results), max(map(len, results))) == (PAYMENTS_PER_MESSAGE_MAX, 64)
+    assert max(response.ByteSize() for response in call.responses) < 4 * 1024 * 1024
+
+
+async def test_no_payment_of_an_oversized_message_is_started(streams, call):
+    call.send(*[request()] * (PAYMENTS_PER_MESSAGE_MAX + 1))
+    with pytest.raises(ResourceExhausted, match="none was started"):
+        await call.finish()
+    assert not streams.in_flight
+
+
+async def test_a_stream_is_not_read_while_its_window_is_full(streams, call):
+    for _ in range(4):
+        call.send_many(OVER_HALF)
+    for messages_read in (2, 4):
+        await run_ready_tasks()
+        assert (call.messages_read, len(streams.in_flight)) == (messages_read, 2 * OVER_HALF)
+        await streams.commit_all()
+    assert len(await call.finish()) == 4 * OVER_HALF
+
+
+async def test_a_stream_is_not_read_while_its_client_does_not_read_the_results(streams, call):
+    call.is_receiving.clear()
+    for _ in range(4):
+        call.send_many(OVER_HALF)
+    await streams.commit_all()
+    assert call.messages_read == 2
+    call.is_receiving.set()
+    await streams.commit_all()
+    assert len(await call.finish()) == 4 * OVER_HALF
+
+
+async def test_all_streams_of_a_user_share_one_window(streams):
+    calls = [Call(streams) for _ in range(5)]
+    for each in calls:
+        each.send_many(OVER_HALF)
+    for messages in (2, 2, 1):
+        await run_ready_tasks()
+        assert len(streams.in_flight) == messages * OVER_HALF
+        await streams.commit_all()
+    assert [len(await each.finish()) for each in calls] == [OVER_HALF] * 5
+
+
+async def test_payments_that_wait_for_the_window_do_not_start_after_their_session_has_ended(streams, call):
+    other = Call(streams)
+    call.send_many(1)
+    other.send_many(WINDOW)
+    await run_ready_tasks()
+    call.send_many(1)
+    await run_ready_tasks()
+    streams.sessions.authenticate.side_effect = Unauthenticated("the session has ended")
+    await streams.commit_all()
+    with pytest.raises(Unauthenticated):
+        await call.finish()
+    assert (len(call.results), streams.in_flight) == (1, [])
+    await other.finish()
+
+
+async def test_a_client_that_has_closed_its_side_still_gets_every_result(streams, call):
+    call.send_many(2)
+    finishing = asyncio.create_task(call.finish())
+    await run_ready_tasks()
+    first, second = streams.in_flight
+    for each in (first, second):
+        streams.in_flight = [each]
+        await streams.commit_all()
+    assert len(await finishing) == 2
+
+
+async def test_at_shutdown_new_payments_are_rejected_and_those_in_flight_get_their_results(streams, call):
+    started, late = request(), request()
+    call.send(started)
+    await run_ready_tasks()
+    draining = asyncio.create_task(streams.service.drain_streams())
+    call.send(late)
+    await draining
+    await streams.commit_all()
+    with pytest.raises(ResourceExhausted, match="the gateway is stopping"):
+        await call.task
+    assert call.results[started.payment_id].outcome == pb.OUTCOME_COMMITTED
+    assert code(call.results[late.payment_id]) is grpc.StatusCode.RESOURCE_EXHAUSTED
+
+
+async def test_a_cancelled_stream_is_read_no_further(call):
+    await run_ready_tasks()
+    call.task.cancel()
+    await run_ready_tasks()
+    assert call.requests_closed

@@ -1,0 +1,83 @@
+"""The operator's search: the conditions hold together, and the cursor loses and repeats nothing."""
+
+import pytest
+
+from interbank.v1 import operator_pb2 as pb
+from nodes.core.models import Kind, Outcome, Payment, Reason
+from nodes.core.settlement import Window
+from nodes.core.validation import format_payment_id
+from nodes.gateway.services import search
+from nodes.gateway.services.operator import OperatorService
+from nodes.rpc.context import set_caller
+from tests.unit.gateway.support import OPERATOR
+
+LOG = [
+    ("alice", "HDFC", "bob", "SBI", Reason.INSUFFICIENT_FUNDS),
+    ("alice", "ICICI", "carol", "HDFC", Reason.NONE),
+    ("bob", "SBI", "alice", "HDFC", Reason.NONE),
+    ("carol", "ICICI", "alice", "ICICI", Reason.INSUFFICIENT_FUNDS),
+    *[("alice", "SBI", "bob", "SBI", Reason.NONE)] * 12,
+]
+"""Window 1 has the first two. An id is sixteen times the sequence."""
+PLAIN = [*range(16, 4, -1)]
+
+
+@pytest.fixture
+async def service(gateway, monkeypatch):
+    monkeypatch.setattr(search, "_LOG_STEP", 2)
+    monkeypatch.setattr(search, "_HISTORY_STEP", 2)
+    for sequence, (*accounts, reason) in enumerate(LOG, 1):
+        await gateway.record(Payment(bytes([sequence] * 16), *accounts, 5, "INR", ""), reason)
+    gateway.coordinator.totals.sequence = len(LOG)
+    gateway.state.windows.record(Window(1, 0, 2, {}, 0))
+    return OperatorService(gateway.engine, gateway.audit)
+
+
+async def read_pages(service, **fields):
+    request, pages = pb.SearchPaymentsRequest(**fields), []
+    while request.before or not pages:
+        response = await service.SearchPayments(request, None)
+        pages.append([each.sequence for each in response.payments])
+        request.before = response.next_before
+    return pages
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({}, [*PLAIN, 4, 3, 2, 1]),
+        ({"before": 3}, [2, 1]),
+        ({"before": 1}, []),
+        ({"outcome": Outcome.DECLINED}, [4, 1]),
+        ({"kind": Kind.REFUND}, []),
+        ({"bank": "HDFC"}, [3, 2, 1]),
+        ({"window": 1}, [2, 1]),
+        ({"window": 2, "bank": "ICICI"}, [4]),
+        ({"user": "alice"}, [*PLAIN, 3, 2, 1]),
+        ({"user": "alice", "bank": "HDFC"}, [3, 1]),
+        ({"user": "alice", "outcome": Outcome.DECLINED}, [1]),
+        ({"user": "alice", "kind": Kind.REFUND}, []),
+        ({"user": "carol", "window": 1}, [2]),
+        ({"user": "carol", "window": 2}, [4]),
+        ({"payment_id": format_payment_id(bytes([3] * 16))}, [3]),
+    ],
+    ids=str,
+)
+async def test_the_pages_have_each_match_once_and_newest_first(service, fields, expected):
+    for size in (1, 3, 50):
+        pages = await read_pages(service, page_size=size, **fields)
+        assert [sequence for page in pages for sequence in page] == expected
+        assert max(map(len, pages)) <= size
+
+
+@pytest.mark.parametrize("user", ["", "alice"])
+async def test_one_call_reads_a_bounded_part_of_the_log(service, user):
+    first, second = await read_pages(service, user=user, outcome=Outcome.DECLINED)
+    assert (first, second[-1]) == ([], 1)
+
+
+async def test_a_trace_names_the_settlement_window(service):
+    set_caller(OPERATOR)
+    for sequence, window in ((2, 1), (3, 2)):
+        request = pb.TracePaymentRequest(payment_id=format_payment_id(bytes([sequence] * 16)))
+        assert (await service.TracePayment(request, None)).traces[0].window == window

@@ -1,0 +1,121 @@
+"""Settlement windows at a gateway whose banks the test controls: the schedule, huge sums, and a lying bank."""
+
+import asyncio
+import time
+from datetime import datetime
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from interbank.v1 import settlement_pb2 as pb
+from nodes.common.tasks import cancel_all
+from nodes.core.models import Payment, Reason
+from nodes.core.totals import Flow
+from nodes.gateway.batch import close_window
+from nodes.gateway.services.settlement import SettlementService
+from nodes.gateway.window_schedule import close_windows, next_close_us, parse_times
+from nodes.rpc.errors import Unavailable
+from tests.support.timing import run_ready_tasks
+from tests.unit.gateway.support import settle
+
+DAY_US = 86_400_000_000
+CLOSE = pb.CloseWindowRequest(number=1, actor="priya")
+SETTLE = pb.SettleWindowRequest(number=1, actor="priya", reference="RTGS 1")
+
+
+@pytest.fixture(autouse=True)
+def _caller(monkeypatch):
+    monkeypatch.setattr(
+        "nodes.gateway.services.settlement.current_caller", Mock(return_value=Mock(principal=None))
+    )
+
+
+@pytest.mark.parametrize(
+    ("zone", "times", "after", "expected"),
+    [
+        ("Asia/Kolkata", "17:00", "2026-12-18T16:59:59+05:30", "2026-12-18T17:00+05:30"),
+        ("Asia/Kolkata", "17:00", "2026-12-18T17:00+05:30", "2026-12-19T17:00+05:30"),
+        ("Asia/Kolkata", "0:00,9:00", "2026-12-18T00:00+05:30", "2026-12-18T09:00+05:30"),
+        ("Asia/Kolkata", "0:00,9:00", "2026-12-31T09:01+05:30", "2027-01-01T00:00+05:30"),
+        ("Europe/Berlin", "17:00", "2026-03-28T17:00+01:00", "2026-03-29T17:00+02:00"),
+        ("Europe/Berlin", "02:30", "2026-03-28T02:30+01:00", "2026-03-29T03:30+02:00"),
+        ("Europe/Berlin", "02:30", "2026-10-25T02:30+02:00", "2026-10-26T02:30+01:00"),
+        ("Europe/Berlin", "02:30", "2026-10-25T02:10+01:00", "2026-10-25T02:30+01:00"),
+    ],
+)
+def test_the_next_closing_is_at_the_next_scheduled_local_time(zone, times, after, expected):
+    after_us, expected_us = (int(datetime.fromisoformat(each).timestamp()) * 10**6 for each in (after, expected))
+    assert next_close_us(after_us, parse_times(times), ZoneInfo(zone)) == expected_us
+
+
+async def closers_after_a_term(gateway):
+    """Run a daily schedule, whose time is twelve hours away, until it is idle. Return who closed each window."""
+    task = asyncio.create_task(
+        close_windows(gateway.engine, gateway.audit, [(int(time.time()) + 43_200) % 86_400])
+    )
+    for _ in range(5):
+        await run_ready_tasks()
+        await settle(gateway.engine)
+    await cancel_all(task)
+    return [window.closed_by for window in await gateway.store.windows()]
+
+
+async def test_after_days_of_downtime_the_schedule_closes_one_window_and_a_restart_closes_none(gateway):
+    await gateway.engine.query(lambda state: close_window(state, "priya", time.time_ns() // 1000 - 3 * DAY_US))
+    assert await closers_after_a_term(gateway) == ["priya", "@gateway"]
+    assert await closers_after_a_term(gateway) == ["priya", "@gateway"]
+
+
+@pytest.mark.parametrize("ahead_us", [30 * DAY_US, DAY_US, 10**6])
+async def test_the_schedule_continues_after_the_clock_was_corrected(gateway, monkeypatch, ahead_us):
+    now_us = DAY_US // 2
+
+    async def sleep(seconds):
+        nonlocal now_us
+        now_us += DAY_US // 4 * (seconds > 0)
+        if now_us >= 3 * DAY_US:
+            raise TimeoutError
+
+    monkeypatch.setattr("nodes.gateway.window_schedule.time", SimpleNamespace(time_ns=lambda: now_us * 1000))
+    monkeypatch.setattr("nodes.gateway.window_schedule.asyncio", SimpleNamespace(sleep=sleep))
+    await gateway.engine.query(lambda state: close_window(state, "priya", now_us + ahead_us))
+    with pytest.raises(TimeoutError):
+        await close_windows(gateway.engine, gateway.audit, [0])
+    assert [each.closed_at_us for each in await gateway.store.windows()][1:] == [DAY_US, 2 * DAY_US]
+
+
+async def test_the_first_window_is_due_from_its_first_decision_on(gateway):
+    assert await closers_after_a_term(gateway) == []
+    await gateway.record(Payment(bytes(16), "alice", "SBI", "bob", "HDFC", 5, "INR", ""))  # in 1970
+    assert await closers_after_a_term(gateway) == ["@gateway"]
+
+
+async def test_a_gateway_whose_database_may_be_stale_closes_no_window(gateway):
+    await gateway.record(Payment(bytes(16), "alice", "SBI", "bob", "HDFC", 5, "INR", ""))
+    gateway.engine.divergence.may_lack_records = lambda _: True
+    assert await closers_after_a_term(gateway) == []
+    with pytest.raises(Unavailable):
+        await SettlementService(gateway.engine, gateway.audit, None).CloseWindow(CLOSE, None)
+
+
+async def close_with_debt(gateway, amount_minor, transactions):
+    gateway.coordinator.totals.flows["SBI"] = {"HDFC": Flow("INR", 1, amount_minor)}
+    service = SettlementService(gateway.engine, gateway.audit, transactions)
+    return service, (await service.CloseWindow(CLOSE, None)).window
+
+
+async def test_sums_beyond_64_bits_are_exact_and_never_sent_to_a_bank(gateway):
+    service, window = await close_with_debt(gateway, 2**70 + 1, None)
+    assert [int(bank.net_minor) for bank in window.banks] == [2**70 + 1, -(2**70) - 1]
+    assert (await gateway.store.windows())[0].flows["SBI"]["HDFC"].gross_minor == 2**70 + 1
+    [debt] = (await service.SettleWindow(SETTLE, None)).remaining
+    assert "largest amount" in debt.error
+
+
+async def test_a_bank_cannot_keep_its_claim_by_voting_that_it_is_already_settled(gateway):
+    declined = SimpleNamespace(decision=SimpleNamespace(reason=Reason.ALREADY_SETTLED))
+    service, _ = await close_with_debt(gateway, 5, Mock(submit=AsyncMock(return_value=declined)))
+    response = await service.SettleWindow(SETTLE, None)
+    assert (response.window.state, len(response.remaining)) == (pb.WINDOW_STATE_CLOSED, 1)

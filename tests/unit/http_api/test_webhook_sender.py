@@ -1,0 +1,108 @@
+"""The schedule of retries, signatures, and what an attempt waits for."""
+
+import asyncio
+import time
+from contextlib import aclosing, nullcontext
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from standardwebhooks import Webhook, WebhookVerificationError
+
+from interbank import Unavailable
+from interbank.v1.webhook_pb2 import CheckEndpointResponse, Grant
+from nodes.http_api import webhook_sender
+from nodes.http_api.webhook_client import REQUESTS_PER_USER, Reply
+from nodes.http_api.webhook_sender import (
+    new_delivery,
+    new_secret,
+    parse_retry_after,
+    retry_delay_s,
+    signed_headers,
+)
+from nodes.storage.webhooks import Endpoint, WebhookStore
+from tests.support.timing import until
+
+HOUR_S = 3600
+
+
+@pytest.mark.parametrize(("chance", "factor"), [(0, 1), (1, 1.1)])
+def test_retries_begin_with_short_steps_and_go_on_for_three_days(chance, factor):
+    delays = []
+    while (delay_s := retry_delay_s(sum(delays), None, chance)) is not None:
+        delays.append(delay_s)
+    expected = [5, 10, 15, 30, 60, 120, 300, 600, 1800, *(hours * HOUR_S for hours in (1, 2, 5, 10, 14, 20, 24))]
+    assert delays == pytest.approx([each * factor for each in expected])
+
+
+@pytest.mark.parametrize(
+    ("header", "delay_s"),
+    [
+        ("120", 120),
+        ("Thu, 01 Jan 1970 00:17:40 GMT", 60),
+        ("2", 2),
+        ("0", 1),
+        ("9" * 5000, 24 * HOUR_S),
+        *((header, 5) for header in ("", "soon", "nan", "-9", "²", f"1 Jan {'9' * 30} 00:00 GMT")),
+    ],
+    ids=lambda value: str(value)[:12],
+)
+def test_retry_after_sets_the_delay_between_a_second_and_a_day(header, delay_s):
+    assert retry_delay_s(0, parse_retry_after(header, now=1000), 0) == delay_s
+
+
+def test_a_receiver_cannot_ask_for_endless_attempts():
+    delays = []
+    while (delay_s := retry_delay_s(sum(delays), 0, 0)) is not None:
+        delays.append(delay_s)
+        assert len(delays) < 600
+
+
+def test_the_previous_secret_signs_until_it_expires():
+    now, old, event = time.time(), new_secret(), {"id": "evt_1", "type": "a.b", "data": {"memo": "₹"}}
+    endpoint = Endpoint(
+        "we_1", "bob", "", new_secret(), "", 0, previous_secret=old, previous_secret_expires_at=now
+    )
+    delivery = new_delivery(endpoint.id, event)
+    assert Webhook(old).verify(delivery.payload, signed_headers(endpoint, delivery, now - 1)) == event
+    assert Webhook(endpoint.secret).verify(delivery.payload, signed_headers(endpoint, delivery, now)) == event
+    with pytest.raises(WebhookVerificationError):
+        Webhook(old).verify(delivery.payload, signed_headers(endpoint, delivery, now))
+
+
+@pytest.fixture
+async def backlog(tmp_path, monkeypatch):
+    """Run a sender with 80 deliveries of mallory and one of bob. Receivers answer once ``answer`` is set."""
+    monkeypatch.setattr(webhook_sender, "REQUESTS_MAX", REQUESTS_PER_USER + 1)
+    monkeypatch.setattr(webhook_sender, "_RECONNECT_S", 0.01)
+    fake = Mock(sent=[], answer=asyncio.Event(), store=WebhookStore(tmp_path / "api.db"))
+
+    async def post(_url, _headers, _body, user):
+        fake.sent.append(user)
+        await fake.answer.wait()
+        return Reply(204)
+
+    fake.post, fake.connect = post, lambda: nullcontext(fake)
+    fake.feed.WatchUserEvents.side_effect = Unavailable("no feed")
+    fake.webhooks.CheckEndpoint = AsyncMock(return_value=CheckEndpointResponse(grant=Grant(credential_digest="d")))
+    async with aclosing(fake.store) as store:
+        for number, (user, count) in enumerate([("bob", 1), *[("mallory", 8)] * 10]):
+            await store.add_endpoint(endpoint := Endpoint(f"we_{number}", user, "", new_secret(), "", number))
+            events = ({"id": f"evt_{each}", "type": "a.b", "data": {}} for each in range(count))
+            await store.enqueue(endpoint.id, [new_delivery(endpoint.id, each) for each in events])
+        async with aclosing(webhook_sender.Sender(store, fake, fake, Mock())):
+            await until(lambda: len(fake.sent) > REQUESTS_PER_USER)
+            yield fake
+
+
+async def test_one_users_stalling_endpoints_leave_places_for_others(backlog):
+    assert "bob" in backlog.sent
+
+
+async def test_nothing_is_sent_while_the_gateway_cannot_be_asked(backlog):
+    check = backlog.webhooks.CheckEndpoint
+    check.side_effect, calls = Unavailable("down"), check.call_count
+    backlog.answer.set()
+    await until(lambda: check.call_count > calls + 200)
+    assert len(backlog.sent) == REQUESTS_PER_USER + 1
+    check.side_effect = None
+    await until(lambda: len(backlog.sent) == 81)

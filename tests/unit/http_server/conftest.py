@@ -1,0 +1,60 @@
+"""A `WebServer` in the test's process, with a small application."""
+
+import asyncio
+
+import pytest
+from fastapi import FastAPI, Request, Response
+from fastapi.responses import StreamingResponse
+
+from interbank.names import PeerKind
+from nodes.http_server.problems import EXPECTED_ERRORS, to_problem
+from nodes.http_server.server import WebOptions, WebServer
+from orchestrator.config.ports import reserve_port
+from tests.support.credentials import Authority
+from tests.support.timing import run_ready_tasks
+
+app = FastAPI(exception_handlers=dict.fromkeys(EXPECTED_ERRORS, lambda _, error: to_problem(error).to_response()))
+
+
+@app.api_route("/echo", methods=["GET", "POST"])
+async def echo(request: Request):
+    return {"client": request.client.host, "url": str(request.url), "body": (await request.body()).decode()}
+
+
+@app.get("/large")
+async def large():
+    return Response(bytes(20_000_000))
+
+
+@app.get("/live")
+async def live():
+    async def events():
+        asyncio.current_task().set_name("live")
+        yield "data: first\n\n"
+        await asyncio.Event().wait()
+
+    return StreamingResponse(events(), media_type="text/event-stream")
+
+
+@pytest.fixture
+def authority(tmp_path):
+    return Authority(tmp_path)
+
+
+@pytest.fixture
+async def serve(authority, tmp_path):
+    """Provide a function that starts a server with the arguments of `WebServer`, and returns its port."""
+    stop, tasks = asyncio.Event(), []
+
+    async def serve(security="plain", **proxy):
+        files, port = authority.leaf(authority.identity(PeerKind.CLIENT, "console")), reserve_port()
+        process = {"log": tmp_path / "console.log", "instance": "", "lifeline_fd": None, **files._asdict()}
+        options = WebOptions(listen=f"127.0.0.1:{port}", hosts=(), gateway="", **process)
+        server = WebServer("console", options, PeerKind.CLIENT, security, **proxy)
+        tasks.append(asyncio.create_task(server.serve(app, stop)))
+        await run_ready_tasks()
+        return port
+
+    yield serve
+    stop.set()
+    await asyncio.gather(*tasks)
