@@ -2,7 +2,7 @@
 
 The path of a payment, after the interceptors of `nodes.rpc` have authenticated the caller:
 
-1. `api.payments.PaymentService.Pay` validates the request and calls `engine.PaymentEngine.pay`, which queues it.
+1. `services.payments.PaymentService.Pay` validates the request, and `engine.PaymentEngine.pay` queues it.
 2. The engine's next batch (`batch.process_batch`) looks up the idempotency key, and
    `nodes.core.coordinator.Coordinator.begin` produces a prepare for each bank.
 3. `banks.connection.BankConnection.send` puts the prepares on the bank's stream. `nodes.bank` describes how the

@@ -13,7 +13,7 @@ A payment does not depend on the call that brought it. It continues if the calle
 import asyncio
 import time
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from typing import TypeVar
 
@@ -26,15 +26,14 @@ from nodes.core.models import (
     Contradiction,
     Decision,
     DecisionMessage,
-    Outcome,
     PayerAuthorization,
     Payment,
     Prepare,
-    Reason,
     TransactionKey,
 )
 from nodes.gateway.banks.connection import BankConnection, BankListener
 from nodes.gateway.banks.handshake import DivergenceCheck
+from nodes.gateway.banks.membership import Membership
 from nodes.gateway.banks.stream import Batch
 from nodes.gateway.batch import (
     BatchResult,
@@ -53,9 +52,9 @@ from nodes.gateway.batch import (
 )
 from nodes.gateway.commit_delay import CommitDelay
 from nodes.gateway.snapshots import SnapshotManager
+from nodes.gateway.statistics import Statistics
 from nodes.storage import STORE_FAILURES
 from nodes.storage.interface import Counters, GatewayChanges, GatewayStore
-from nodes.telemetry.metrics import LatencyHistogram
 from nodes.wire.codec import head_from_proto, keys_from_proto, votes_from_proto
 
 T = TypeVar("T")
@@ -71,7 +70,6 @@ class PaymentEngine(BankListener):
 
     ``record`` receives the decisions of each batch, and ``report`` each contradiction, once they are durable.
     ``observe`` receives the banks and the requests that are about to be queued, in the context of their call.
-    ``committed``, ``declined``, ``in_flight`` and ``commits`` are counts as of the last commit, for the status.
     """
 
     def __init__(
@@ -85,17 +83,14 @@ class PaymentEngine(BankListener):
     ) -> None:
         self.coordinator = state.coordinator
         self.epoch = state.coordinator.epoch
-        self.connections: dict[str, BankConnection] = {}
-        self.divergence = DivergenceCheck(self._disconnect_banks)
+        self.banks = Membership(state.coordinator.connected)
+        self.divergence = DivergenceCheck(self.banks.disconnect_all)
         self.snapshots = SnapshotManager(
-            state.coordinator, state.chain, self.connections, self._tick, self.confirm_lease
+            state.coordinator, state.chain, self.banks.connections, self._tick, self.confirm_lease
         )
         self.on_decided: Callable[[Collection[Decision]], None] = lambda _: None
         """Called with the decisions of each batch, once they are durable."""
-        self.durations = LatencyHistogram()
-        self.committed, self.declined, self.in_flight = counters.committed, counters.declined, 0
-        self.decline_reasons: Counter[Reason] = Counter()
-        """Since the start of the epoch."""
+        self.statistics = Statistics(counters)
         self._state = state
         self._durable_head = state.chain.head
         self._record = record
@@ -105,7 +100,6 @@ class PaymentEngine(BankListener):
         self._queries: deque[Query] = deque()
         """While any is waiting, the queue has a `Tick` for them."""
         self._commit_delay = CommitDelay(self._queue, state.coordinator.count_awaited_banks)
-        self._allows_any_bank = True
         self._deferred_inquiries: dict[str, list[TransactionKey]] = {}
         """What each bank listed as in doubt while the gateway's database might have been stale."""
         self._stream_changes: Counter[str] = Counter()
@@ -115,11 +109,6 @@ class PaymentEngine(BankListener):
         self._decided: Collection[Decision] = ()
         self._deadline_timer: asyncio.TimerHandle | None = None
         self._is_stopping = False
-
-    @property
-    def commits(self) -> int:
-        """The number of database transactions since the start."""
-        return self._state.store.commits
 
     async def run(self) -> None:
         """Process batches until `stop`, then close the store. After an exception the epoch must end."""
@@ -154,7 +143,7 @@ class PaymentEngine(BankListener):
     def begin(self, requests: list[Request]) -> None:
         """Queue the payments of one message. Their ``reply`` gets the answers once they are durable."""
         if self._observe:
-            self._observe(self.connections, requests)
+            self._observe(self.banks.connections, requests)
         self._queue.put(Begin(requests))
 
     def query(self, function: Callable[[GatewayState], Awaitable[T]]) -> "asyncio.Future[T]":
@@ -190,32 +179,6 @@ class PaymentEngine(BankListener):
 
     # -- banks ------------------------------------------------------------------
 
-    def allow_banks(self, banks: Iterable[str]) -> None:
-        """Add banks to the allowlist. From the first call on, unlisted banks cannot register.
-
-        A listed bank that has not registered is unavailable rather than unknown, so clients retry.
-        """
-        self._allows_any_bank = False
-        for bank in banks:
-            self.coordinator.connected.setdefault(bank, False)
-
-    def is_allowed(self, bank: str) -> bool:
-        """Return whether a bank may register: it is listed or already known, or there is no allowlist."""
-        return self._allows_any_bank or bank in self.coordinator.connected
-
-    def add_bank(self, connection: BankConnection) -> None:
-        """Add a registered bank. Its payments are accepted once it connects."""
-        self.connections[connection.name] = connection
-        self.coordinator.connected.setdefault(connection.name, False)
-
-    def sorted_connections(self) -> list[BankConnection]:
-        """Return the connections of all registered banks, ordered by name."""
-        return [connection for _, connection in sorted(self.connections.items())]
-
-    def unregistered_banks(self) -> set[str]:
-        """Return the listed banks that have never registered."""
-        return self.coordinator.connected.keys() - self.connections.keys()
-
     def bank_connected(self, bank: str, opening: pb.TransactResponse) -> None:
         """Handle the first message of a stream, which lists the bank's in-doubt transactions."""
         self._queue.put(Connected(bank, keys_from_proto(opening.in_doubt)))
@@ -238,10 +201,6 @@ class PaymentEngine(BankListener):
             contradictions = _contradictions_from_proto(bank, response.contradictions)
             self._queue.put(Voted(bank, votes_from_proto(response.votes), contradictions, time.time_ns() // 1000))
 
-    def _disconnect_banks(self, reason: str) -> None:
-        for connection in self.connections.values():
-            connection.disconnect(reason)
-
     # -- one step ---------------------------------------------------------------
 
     async def _wait_for_more(self) -> None:
@@ -259,6 +218,7 @@ class PaymentEngine(BankListener):
                 self._tick()
         now = Now(time.monotonic_ns() // 1_000_000, time.time_ns() // 1000)
         await process_batch(self._state, events, now, partial(self._send, events))
+        self.statistics.commits = self._state.store.commits
         failpoint("gateway.transaction-log.before-write")
         await self._record(self._decided, self._state.store)
         failpoint("gateway.transaction-log.after-write")
@@ -315,20 +275,14 @@ class PaymentEngine(BankListener):
         if bank in self._stream_changes:
             self._withheld[bank] = decisions
         else:
-            self.connections[bank].send(Batch(prepares, decisions, self._durable_head))
+            self.banks.connections[bank].send(Batch(prepares, decisions, self._durable_head))
 
     def _publish(self, decisions: Collection[Decision]) -> None:
         """Update what may be read during the next commit."""
         self._decided, self._durable_head = decisions, self._state.chain.head
-        self.in_flight = len(self.coordinator.in_flight)
+        self.statistics.count_batch(decisions, len(self.coordinator.in_flight))
         if decisions:
-            committed = [decision.outcome for decision in decisions].count(Outcome.COMMITTED)
             self.on_decided(decisions)
-            self.committed += committed
-            self.declined += len(decisions) - committed
-            if committed < len(decisions):
-                self.decline_reasons.update(each.reason for each in decisions if not each.is_committed)
-            self.durations.observe([decision.created_at_us for decision in decisions], time.time_ns() // 1000)
 
     def _schedule_deadline(self) -> None:
         """Make sure that a batch runs at the next deadline, even if no event arrives."""

@@ -280,7 +280,7 @@ class Gateway(Node[GatewayStore]):
                 self._server.set_ready(True)
                 await stop.wait()
                 failpoint("gateway.stop.requested")
-                log.info("stopping", in_flight=engine.in_flight)
+                log.info("stopping", in_flight=engine.statistics.in_flight)
                 await asyncio.gather(self._stop_server(), payments.drain_streams(), feed.drain_streams())
             failpoint("gateway.stop.calls-drained")
             if self._tracer:

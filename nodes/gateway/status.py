@@ -21,20 +21,20 @@ class GatewayStatusReporter:
 
     def describe(self, status: pb.GetStatusResponse) -> None:
         """Fill in the fields of ``status`` that are specific to the gateway."""
-        connections = self.engine.connections.values()
+        connections, statistics = self.engine.banks.connections.values(), self.engine.statistics
         status.is_ready = self.is_ready
         status.not_ready_reason = "" if self.is_ready else "connecting to the banks"
-        status.commits = self.engine.commits
+        status.commits = statistics.commits
         status.certificate.has_stale_streams = any(each.has_stale_stream for each in connections)
         status.warnings.extend(self._warnings())
         gateway = status.gateway
         gateway.epoch = self.engine.epoch
-        gateway.committed, gateway.declined = self.engine.committed, self.engine.declined
-        gateway.declined_by_user_limit = self.engine.decline_reasons[Reason.USER_LIMIT_EXCEEDED]
-        gateway.declined_by_cap = self.engine.decline_reasons[Reason.BANK_LIMIT_EXCEEDED]
-        gateway.in_flight = self.engine.in_flight
-        gateway.durations.extend(self.engine.durations.counts)
-        gateway.durations_sum_us = self.engine.durations.sum_us
+        gateway.committed, gateway.declined = statistics.committed, statistics.declined
+        gateway.declined_by_user_limit = statistics.decline_reasons[Reason.USER_LIMIT_EXCEEDED]
+        gateway.declined_by_cap = statistics.decline_reasons[Reason.BANK_LIMIT_EXCEEDED]
+        gateway.in_flight = statistics.in_flight
+        gateway.durations.extend(statistics.durations.counts)
+        gateway.durations_sum_us = statistics.durations.sum_us
         if check := self.balance_monitor.latest:
             gateway.balance_check, gateway.balance_check_failed = check.summary, check.has_failed
             gateway.balance_check_age_ms = int((time.monotonic() - check.at_s) * 1000)
@@ -46,7 +46,7 @@ class GatewayStatusReporter:
         gateway.diverged_banks.extend(each.name for each in connections if each.divergence)
 
     def _warnings(self) -> Iterator[str]:
-        coordinator, connections = self.engine.coordinator, self.engine.connections.values()
+        coordinator, connections = self.engine.coordinator, self.engine.banks.connections.values()
         yield from sorted({each.divergence for each in connections if each.divergence})
         # Transactions that await a heuristic decision are reported by `cluster indoubt`.
         unresolved = {transaction.key for transaction in coordinator.unresolved}

@@ -1,4 +1,4 @@
-"""The banks of the cluster: which may register, their addresses, and a connection to each.
+"""Loads the bank list, dials each bank at its registered address, and keeps the connections running.
 
 A bank's certificate may stay valid for a year after the bank has left the cluster, so membership is decided by the
 bank list, a JSON file such as ``{"HDFC": "localhost:60051", "SBI": null}`` that is reloaded when it changes. The
@@ -58,8 +58,8 @@ class BankRegistry:
         listed: dict[str, str | None] = {}
         if bank_list is not None:
             listed = load_bank_list(bank_list)
-            self._engine.allow_banks(listed)
-            self._term.watch.add(lambda: self._engine.allow_banks(load_bank_list(bank_list)), bank_list)
+            self._engine.banks.allow(listed)
+            self._term.watch.add(lambda: self._engine.banks.allow(load_bank_list(bank_list)), bank_list)
             for name in await self._engine.query(lambda state: state.store.forget_banks(listed)):
                 self._log.info("bank_removed", bank=name)
         stored = await self._engine.query(lambda state: state.store.banks())
@@ -69,7 +69,7 @@ class BankRegistry:
 
     def dial(self, name: str, address: str) -> None:
         """Connect to a new or known bank at ``address``."""
-        connection = self._engine.connections.get(name)
+        connection = self._engine.banks.connections.get(name)
         if connection is None:
             connection = BankConnection(
                 name,
@@ -79,14 +79,14 @@ class BankRegistry:
                 token_keys=self._token_keys,
                 epoch=self._engine.epoch,
             )
-            self._engine.add_bank(connection)
+            self._engine.banks.add(connection)
             # An empty context, so that the task does not inherit the request id of the RegisterBank call.
             self._tasks.append(contextvars.Context().run(self._term.spawn, connection.run()))
         connection.dial(address)
 
     def renew(self, old: Tls, new: Tls) -> None:
         """Move every connection to the new certificates, and disconnect banks whose certificate was revoked."""
-        for connection in self._engine.connections.values():
+        for connection in self._engine.banks.connections.values():
             bank = Identity(new.identity.cluster, PeerKind.BANK, connection.name)
             is_revoked = expected_server_name(bank, new.revoked) != expected_server_name(bank, old.revoked)
             connection.renew(within_s=_REVOCATION_GRACE_S if is_revoked else None)
@@ -95,14 +95,16 @@ class BankRegistry:
         """Wait until each known bank is connected or has proved unreachable."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                for connection in list(self._engine.connections.values()):
+                for connection in list(self._engine.banks.connections.values()):
                     await connection.attempted.wait()
 
     async def close(self) -> None:
         """Give the banks a moment to apply the last decisions, and close all connections."""
         with suppress(TimeoutError):
             async with asyncio.timeout(_FLUSH_TIMEOUT_S):
-                await asyncio.gather(*(connection.flush() for connection in self._engine.connections.values()))
+                await asyncio.gather(
+                    *(connection.flush() for connection in self._engine.banks.connections.values())
+                )
         await cancel_all(*self._tasks)
 
     def _open_channel(self, name: str, address: str) -> grpc.aio.Channel:

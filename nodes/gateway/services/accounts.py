@@ -30,7 +30,7 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
     async def ChangeAccount(self, request: pb.ChangeAccountRequest, context: Context) -> pb.ChangeAccountResponse:
         """Deposit into an account, withdraw from it, or change its status."""
         payment = _parse_change(request)
-        if payment.payer_bank not in (*self._engine.connections, *self._engine.unregistered_banks()):
+        if payment.payer_bank not in (*self._engine.banks.connections, *self._engine.banks.unregistered()):
             raise rejection_error(BankUnknown(payment.payer_bank, "account"))
         answer = await self._transactions.submit(payment)
         decided = payment_to_proto(answer.decision, BY_OPERATOR)
@@ -51,7 +51,7 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
 
     async def ListAccounts(self, request: pb.ListAccountsRequest, context: Context) -> pb.ListAccountsResponse:
         """Return a page of accounts, which the banks report one after another."""
-        bank, user, connections = fold_bank(request.bank), fold_user(request.user), self._engine.connections
+        bank, user, connections = fold_bank(request.bank), fold_user(request.user), self._engine.banks.connections
         if user and not is_user_name(user):
             raise invalid_fields(("user", f"must be {USER_NAME_RULE}"))
         if request.status not in payment_pb2.AccountStatus.values():
@@ -59,7 +59,7 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
         start = split_account(request.page_token) if request.page_token else ("", "")
         if start is None:
             raise invalid_fields(("page_token", "must be the next_page_token of the previous page"))
-        banks = sorted({*connections, *self._engine.unregistered_banks()})
+        banks = sorted({*connections, *self._engine.banks.unregistered()})
         if bank and bank not in banks:
             raise rejection_error(BankUnknown(bank, "bank"))
         page, remaining = pb.ListAccountsResponse(), min(request.page_size or _PAGE_SIZE_MAX, _PAGE_SIZE_MAX)

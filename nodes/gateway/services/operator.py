@@ -61,7 +61,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
                 raise Unavailable("the gateway's records may be incomplete", retry_after_s=_RETRY_AFTER_S)
             raise NotFound(f"{viewer} has no payment {request.payment_id}")
         responses, errors = await fan_out(
-            self._engine.sorted_connections(), lambda connection: connection.get_transactions(payment_id)
+            self._engine.banks.sorted_connections(), lambda connection: connection.get_transactions(payment_id)
         )
         # Read again: a payment may have been decided while the banks were queried.
         traces = await self._engine.query(lambda state: _traces(state, payment_id, viewer))
@@ -96,7 +96,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
 
     async def CollectTotals(self, request: pb.CollectTotalsRequest, context: Context) -> pb.CollectTotalsResponse:
         """Return every bank's totals."""
-        responses, errors = await fan_out(self._engine.sorted_connections(), lambda each: each.get_totals())
+        responses, errors = await fan_out(self._engine.banks.sorted_connections(), lambda each: each.get_totals())
         return pb.CollectTotalsResponse(banks=responses.values(), unavailable_banks=errors.keys())
 
     # -- what the console does by itself, once the interceptors have authorized and recorded it
@@ -169,7 +169,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         self, bank: str, key: TransactionKey
     ) -> dict[str, bank_pb2.BankTransaction | None]:
         """Return each participant's record of a transaction that ``bank`` has prepared."""
-        if bank not in self._engine.connections:
+        if bank not in self._engine.banks.connections:
             raise NotFound(f"there is no bank {bank[:40]!r}")
         prepared = await self._bank_record(bank, key)
         if prepared is None or prepared.state != bank_pb2.TRANSACTION_STATE_PREPARED:
@@ -179,9 +179,9 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
 
     async def _bank_record(self, bank: str, key: TransactionKey) -> bank_pb2.BankTransaction | None:
         try:
-            if bank not in self._engine.connections:
+            if bank not in self._engine.banks.connections:
                 raise ConnectionError(f"{bank} has never registered")
-            response = await self._engine.connections[bank].get_transactions(key.payment_id)
+            response = await self._engine.banks.connections[bank].get_transactions(key.payment_id)
         except ConnectionError as error:
             message = f"the records of every bank in this payment are required, but {error}"
             raise Unavailable(message, retry_after_s=_RETRY_AFTER_S) from error

@@ -235,8 +235,8 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
     async def read_accounts(self, user: str, bank: str) -> tuple[list[bank_pb2.GetBalancesResponse], list[str]]:
         """Return the user's accounts at one bank or at all, and the unavailable banks. Raises `RpcError`."""
         bank = fold_bank(bank)
-        connections = [each for each in self._engine.sorted_connections() if bank in ("", each.name)]
-        unregistered = [name for name in self._engine.unregistered_banks() if bank in ("", name)]
+        connections = [each for each in self._engine.banks.sorted_connections() if bank in ("", each.name)]
+        unregistered = [name for name in self._engine.banks.unregistered() if bank in ("", name)]
         if bank and not connections and not unregistered:
             raise rejection_error(BankUnknown(bank, "bank"))
         responses, errors = await fan_out(connections, lambda connection: connection.get_balances(user))

@@ -56,7 +56,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
     def _calling_bank(self) -> str:
         """Return the caller's name. Deny a bank that has left the cluster but still has a valid certificate."""
         bank = current_caller().identity.name
-        if not self._engine.is_allowed(bank):
+        if not self._engine.banks.is_allowed(bank):
             raise PermissionDenied(f"{bank} is not among the banks of this cluster")
         return bank
 

@@ -328,7 +328,7 @@ class FuzzCluster:
         self.gateway = PaymentEngine(state, Counters(0, 0), record=_record_nothing, report=lambda _: None)
         self.banks = {name: LocalBank(name, self.gateway, issuer) for name in BANKS}
         for bank in self.banks.values():
-            self.gateway.add_bank(bank)  # type: ignore[arg-type]
+            self.gateway.banks.add(bank)  # type: ignore[arg-type]
             self.gateway.bank_connected(bank.name, bank_pb2.TransactResponse())
         self._methods: dict[tuple[str, str], Any] = {}
         self._streams: dict[str, OpenStream] = {}

@@ -87,7 +87,7 @@ class Gateway:
         self.engine = await make_engine(self.state, self._record, self.reported.put_nowait)
         self.running = asyncio.create_task(self.engine.run())
         for bank in self.banks:
-            self.engine.add_bank(bank)
+            self.engine.banks.add(bank)
             await self.handshake(bank.name)
             self.engine.bank_connected(bank.name, SimpleNamespace(in_doubt=()))
         await settle(self.engine)
@@ -152,7 +152,7 @@ async def test_a_payment_is_decided_even_if_its_caller_has_left(gateway):
 
 
 async def test_presumed_abort_waits_until_every_bank_has_ruled_out_missing_records(gateway):
-    gateway.engine.add_bank(Bank("AXIS"))
+    gateway.engine.banks.add(Bank("AXIS"))
     gateway.engine.bank_connected(
         "HDFC", pb.TransactResponse(in_doubt=[key_to_proto(TransactionKey(*PAYMENT.key, 1))])
     )
@@ -184,10 +184,10 @@ async def test_a_contradiction_that_the_database_cannot_store_is_rejected_before
 
 
 async def test_any_bank_may_register_until_there_is_a_list_then_only_those_on_it(gateway):
-    assert gateway.engine.is_allowed("AXIS")
-    gateway.engine.allow_banks(["AXIS"])
-    assert [gateway.engine.is_allowed(bank) for bank in ("AXIS", "HDFC", "YES")] == [True, True, False]
-    assert gateway.engine.unregistered_banks() == {"AXIS"}
+    assert gateway.engine.banks.is_allowed("AXIS")
+    gateway.engine.banks.allow(["AXIS"])
+    assert [gateway.engine.banks.is_allowed(bank) for bank in ("AXIS", "HDFC", "YES")] == [True, True, False]
+    assert gateway.engine.banks.unregistered() == {"AXIS"}
 
 
 async def test_the_chain_head_of_a_bank_becomes_a_peer_checkpoint(gateway):
@@ -325,10 +325,19 @@ async def test_nothing_of_a_batch_is_sent_logged_or_counted_before_it_is_durable
     call, engine = await gateway.suspend_commit(), gateway.engine
     await run_ready_tasks()
     assert (call.done(), gateway.banks[0].batches, gateway.recorded.empty()) == (False, [], True)
-    assert (engine.committed, engine.in_flight, sum(engine.durations.counts)) == (0, 1, 0)
+    assert (engine.statistics.committed, engine.statistics.in_flight, sum(engine.statistics.durations.counts)) == (
+        0,
+        1,
+        0,
+    )
     await gateway.resume_commit()
     assert (await call).decision.is_committed
-    assert (engine.committed, engine.declined, engine.in_flight, sum(engine.durations.counts)) == (1, 0, 0, 1)
+    assert (
+        engine.statistics.committed,
+        engine.statistics.declined,
+        engine.statistics.in_flight,
+        sum(engine.statistics.durations.counts),
+    ) == (1, 0, 0, 1)
 
 
 async def test_a_new_stream_starts_with_the_in_doubt_decisions_and_gets_the_barrier_after_them(gateway):
@@ -369,7 +378,7 @@ async def test_a_snapshot_fails_at_once_if_a_stream_is_lost_during_the_commit_be
 
 
 async def test_decisions_that_a_snapshot_releases_during_a_commit_carry_a_durable_chain_head(gateway):
-    gateway.engine.add_bank(axis := Bank("AXIS"))
+    gateway.engine.banks.add(axis := Bank("AXIS"))
     in_doubt = [key_to_proto(TransactionKey(*OTHER.key, 1))]
     gateway.engine.bank_connected("SBI", pb.TransactResponse(in_doubt=in_doubt))
     gateway.engine.bank_connected(axis.name, pb.TransactResponse())

@@ -14,7 +14,7 @@ from tests.unit.gateway.support import make_engine
 async def reporter(state):
     engine = await make_engine(state)
     fields = {"is_connected": True, "has_stale_stream": False, "divergence": "", "last_error": ""}
-    engine.add_bank(SimpleNamespace(name="HDFC", address="localhost:1", **fields))
+    engine.banks.add(SimpleNamespace(name="HDFC", address="localhost:1", **fields))
     monitor = SimpleNamespace(latest=None, error="")
     return GatewayStatusReporter(engine, monitor, is_ready=True)
 
@@ -38,7 +38,7 @@ def test_the_latest_balance_check_is_reported_with_the_reason_why_it_was_not_rep
 
 
 def test_a_stale_database_is_a_warning(reporter):
-    reporter.engine.connections["HDFC"].divergence = "HDFC's database is stale"
+    reporter.engine.banks.connections["HDFC"].divergence = "HDFC's database is stale"
     assert describe(reporter).warnings == ["HDFC's database is stale"]
 
 

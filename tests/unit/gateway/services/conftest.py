@@ -51,9 +51,9 @@ class GatewayParts:
         self.state, self.store, self.coordinator, self.engine = state, state.store, state.coordinator, engine
         self.audit = Mock()
         self.banks = {name: FakeConnection(name) for name in ("HDFC", "ICICI", "SBI")}
-        self.engine.allow_banks(self.banks)
+        self.engine.banks.allow(self.banks)
         for name, connection in self.banks.items():
-            self.engine.add_bank(connection)
+            self.engine.banks.add(connection)
             self.engine.bank_connected(name, bank_pb2.TransactResponse())
 
     async def record(self, payment, reason=Reason.NONE):

@@ -138,7 +138,7 @@ async def test_nothing_is_resolved_without_every_participants_records(service, g
     gateway.banks["SBI"].error = ConnectionError("SBI is unavailable")
     with pytest.raises(Unavailable, match="SBI is unavailable"):
         await resolve(service, "HDFC")
-    del gateway.engine.connections["SBI"]
+    del gateway.engine.banks.connections["SBI"]
     with pytest.raises(Unavailable, match="SBI has never registered"):
         await resolve(service, "HDFC")
 

@@ -1,0 +1,45 @@
+"""Which banks belong to the cluster: those that may register, and the connections of those that have."""
+
+from collections.abc import Iterable
+
+from nodes.gateway.banks.connection import BankConnection
+
+
+class Membership:
+    """The banks of one epoch. It enters each in ``connected``, which is `Coordinator.connected`."""
+
+    def __init__(self, connected: dict[str, bool]) -> None:
+        self.connections: dict[str, BankConnection] = {}
+        self._connected = connected
+        self._allows_any_bank = True
+
+    def allow(self, banks: Iterable[str]) -> None:
+        """Add banks to the allowlist. From the first call on, unlisted banks cannot register.
+
+        A listed bank that has not registered is unavailable rather than unknown, so clients retry.
+        """
+        self._allows_any_bank = False
+        for bank in banks:
+            self._connected.setdefault(bank, False)
+
+    def is_allowed(self, bank: str) -> bool:
+        """Return whether a bank may register: it is listed or already known, or there is no allowlist."""
+        return self._allows_any_bank or bank in self._connected
+
+    def add(self, connection: BankConnection) -> None:
+        """Add a registered bank. Its payments are accepted once it connects."""
+        self.connections[connection.name] = connection
+        self._connected.setdefault(connection.name, False)
+
+    def sorted_connections(self) -> list[BankConnection]:
+        """Return the connections of all registered banks, ordered by name."""
+        return [connection for _, connection in sorted(self.connections.items())]
+
+    def unregistered(self) -> set[str]:
+        """Return the listed banks that have never registered."""
+        return self._connected.keys() - self.connections.keys()
+
+    def disconnect_all(self, reason: str) -> None:
+        """End the stream to every bank."""
+        for connection in self.connections.values():
+            connection.disconnect(reason)
