@@ -244,7 +244,7 @@ class Gateway(Node[GatewayStore]):
         banks = BankRegistry(engine, self._server, log, self._issuer.public_keys, term)
         transactions = Transactions(engine, audit, self._issuer)
         payments = PaymentService(sessions, engine, audit, transactions)
-        feed = FeedService(sessions, engine, payments, self._options.time_zone, self._directory)
+        feed = FeedService(sessions, engine, audit, self._options.time_zone, self._directory)
         balance_monitor = BalanceMonitor(engine.snapshots, log)
         status = GatewayStatusReporter(engine, balance_monitor)
         term.describe = status.describe

@@ -20,13 +20,15 @@ from interbank.v1 import feed_pb2 as pb
 from interbank.v1 import feed_pb2_grpc
 from nodes.common.tasks import cancel_all
 from nodes.core.models import PAYMENT_ID_BYTES, Decision
+from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import payment_to_proto
 from nodes.gateway.directory import Directory
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.services.payments import PaymentService
+from nodes.gateway.services.balances import read_accounts
 from nodes.gateway.services.statements import Statements, parse_period
+from nodes.gateway.services.subject import resolve_subject
 from nodes.rpc.context import Context, current_caller, current_principal
 from nodes.rpc.errors import RETRY_AFTER_S, NotFound, Unavailable, invalid_fields
 
@@ -45,13 +47,13 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         self,
         sessions: SessionManager,
         engine: PaymentEngine,
-        payments: PaymentService,
+        audit: PaymentAuditLog,
         time_zone: tzinfo,
         directory: Directory,
     ) -> None:
         self._sessions = sessions
         self._engine = engine
-        self._payments = payments
+        self._audit = audit
         self._time_zone = time_zone
         self._directory = directory
         self._statements = Statements(engine)
@@ -63,7 +65,7 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
 
     async def ListEvents(self, request: pb.ListEventsRequest, context: Context) -> pb.ListEventsResponse:
         """Return a page of the user's events, oldest first."""
-        user = self._payments.authorize_subject(request.user)
+        user = resolve_subject(self._audit, request.user)
         size = min(request.page_size, _PAGE_SIZE_MAX) if request.page_size > 0 else _PAGE_SIZE_DEFAULT
         return await self._engine.query(partial(_read_page, user, request.after, size))
 
@@ -71,7 +73,7 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         self, request: pb.WatchEventsRequest, context: Context
     ) -> AsyncIterator[pb.WatchEventsResponse]:
         """Send the user's events until the session ends or the gateway stops."""
-        user, token_id = self._payments.authorize_subject(request.user), current_principal().token_id
+        user, token_id = resolve_subject(self._audit, request.user), current_principal().token_id
         with self._open_stream({user, token_id}) as wakeup:
             async for page in self._watch(user, request.after, wakeup, token_id):
                 yield pb.WatchEventsResponse(events=page.events, cursor=page.cursor)
@@ -90,9 +92,9 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         self, request: pb.GetStatementsRequest, context: Context
     ) -> AsyncIterator[pb.GetStatementsResponse]:
         """Send the statements of the user's accounts in parts."""
-        user, period = self._payments.authorize_subject(request.user), parse_period(request, self._time_zone)
+        user, period = resolve_subject(self._audit, request.user), parse_period(request, self._time_zone)
         with self._open_stream():
-            accounts, unavailable = await self._payments.read_accounts(user, request.bank)
+            accounts, unavailable = await read_accounts(self._engine.banks, user, request.bank)
             if unavailable:
                 message = f"{unavailable[0]} is unavailable; retry later, or name one of the other banks"
                 raise Unavailable(message, retry_after_s=RETRY_AFTER_S)

@@ -1,4 +1,4 @@
-"""The service for clients: sessions, payments, refunds, authorizations, payment history and balances.
+"""Payments, refunds, authorizations and their history. `login` and `balances` have the rest of PaymentService.
 
 The interceptors have authenticated the caller and checked the role. The handlers check ownership: customers use
 only their own accounts, and other users' payments look as if they did not exist.
@@ -13,15 +13,14 @@ from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
-from interbank.names import fold_bank, fold_user, is_user_name
-from interbank.v1 import access_pb2, bank_pb2, payment_pb2_grpc
+from interbank.names import fold_user
 from interbank.v1 import payment_pb2 as pb
+from interbank.v1 import payment_pb2_grpc
 from nodes.common.batch_queue import BatchQueue
 from nodes.common.failpoints import failpoint
 from nodes.core.authorization import fingerprint
 from nodes.core.coordinator import (
     Answer,
-    BankUnknown,
     Decided,
     RecordConflict,
     Request,
@@ -38,7 +37,6 @@ from nodes.core.validation import (
 )
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.auth.sessions import SessionManager
-from nodes.gateway.banks.connection import fan_out
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import (
     error_to_proto,
@@ -48,8 +46,11 @@ from nodes.gateway.codec import (
     timestamp_to_proto,
 )
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.balances import BalanceMethods
+from nodes.gateway.services.login import LoginMethods
+from nodes.gateway.services.subject import resolve_subject
 from nodes.gateway.services.transactions import Transactions, describe_payment, describe_payments
-from nodes.rpc.context import Context, current_caller, current_principal, peer_host
+from nodes.rpc.context import Context, current_caller, current_principal
 from nodes.rpc.errors import (
     RETRY_AFTER_S,
     NotFound,
@@ -76,7 +77,7 @@ _PAGE_SIZE_MAX = 500
 _SEQUENCE_MAX = 2**63 - 1
 
 
-class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
+class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServiceServicer):
     """Implements payment.proto, whose comments are the reference for clients."""
 
     def __init__(
@@ -202,7 +203,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         A client may conclude from NOT_FOUND that it can pay again. That code therefore takes all earlier requests
         into account, and is not returned while the gateway's records are in question.
         """
-        user = self.authorize_subject(request.user)
+        user = resolve_subject(self._audit, request.user)
         payment_id = payment_id_from_request(request.payment_id)
         payment = await self._engine.query(
             lambda state: _find_payment(state, payment_id, user, fold_user(request.payer))
@@ -211,7 +212,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
 
     async def ListPayments(self, request: pb.ListPaymentsRequest, context: Context) -> pb.ListPaymentsResponse:
         """Return a page of the user's payments, newest first."""
-        user = self.authorize_subject(request.user)
+        user = resolve_subject(self._audit, request.user)
         size = min(request.page_size, _PAGE_SIZE_MAX) if request.page_size > 0 else _PAGE_SIZE_DEFAULT
 
         async def read_page(state: GatewayState) -> pb.ListPaymentsResponse:
@@ -225,92 +226,6 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
             return page
 
         return await self._engine.query(read_page)
-
-    async def GetBalance(self, request: pb.GetBalanceRequest, context: Context) -> pb.GetBalanceResponse:
-        """Return the user's balance at one bank, or at all banks."""
-        accounts, unavailable = await self.read_accounts(self.authorize_subject(request.user), request.bank)
-        balances = [balance for each in accounts for balance in each.balances]
-        return pb.GetBalanceResponse(balances=balances, unavailable_banks=unavailable)
-
-    async def read_accounts(self, user: str, bank: str) -> tuple[list[bank_pb2.GetBalancesResponse], list[str]]:
-        """Return the user's accounts at one bank or at all, and the unavailable banks. Raises `RpcError`."""
-        bank = fold_bank(bank)
-        connections = [each for each in self._engine.banks.sorted_connections() if bank in ("", each.name)]
-        unregistered = [name for name in self._engine.banks.unregistered() if bank in ("", name)]
-        if bank and not connections and not unregistered:
-            raise rejection_error(BankUnknown(bank, "bank"))
-        responses, errors = await fan_out(connections, lambda connection: connection.get_balances(user))
-        accounts = [response for response in responses.values() if response.balances]
-        unavailable = sorted([*errors, *unregistered])
-        if bank and unavailable:
-            raise Unavailable(f"{bank} is unavailable; retry later", retry_after_s=RETRY_AFTER_S)
-        if bank and not accounts:
-            raise NotFound(f"{user} has no account at {bank}")
-        return accounts, unavailable
-
-    def authorize_subject(self, requested: str) -> str:
-        """Return the user whose data is requested: the caller, or the user that an auditor names."""
-        principal, requested = current_principal(), fold_user(requested)
-        if principal.role == access_pb2.ROLE_AUDITOR:
-            if not is_user_name(requested):
-                raise invalid_fields(("user", "an auditor must name the user whose accounts to show"))
-        elif requested not in ("", principal.user):
-            raise PermissionDenied(f"{principal.user} may not read other users' accounts")
-        user = requested or principal.user
-        if user != principal.user:
-            self._audit.record(current_caller(), "read", about_user=user)
-        return user
-
-    # -- sessions ---------------------------------------------------------------
-
-    async def Login(self, request: pb.LoginRequest, context: Context) -> pb.LoginResponse:
-        """Start a session, and change the password if the request has a new one."""
-        caller, host = current_caller(), peer_host(context)
-        result = await self._sessions.log_in(
-            request.user, request.password, caller, request.new_password, host=host
-        )
-        action = "change-password" if request.new_password else "login"
-        self._audit.record(caller, action, user=result.user, session=result.token_id, host=host)
-        failpoint("gateway.login.before-response")
-        return pb.LoginResponse(
-            token=result.token,
-            expires_at=timestamp_to_proto(int(result.expires_at * 1_000_000)),
-            user=result.user,
-            role=access_pb2.Role.ValueType(result.role),
-        )
-
-    async def Logout(self, request: pb.LogoutRequest, context: Context) -> pb.LogoutResponse:
-        """End the session of this call, another one of its user, or all of them."""
-        principal, ended = current_principal(), {}
-        if request.session_id:
-            if all(each.token_id != request.session_id for each in self._sessions.list_sessions(principal.user)):
-                await self._engine.confirm_lease()  # and with it, that an earlier logout is durable
-                raise NotFound(f"{principal.user} has no such session; it may have ended already")
-            principal, ended = principal._replace(token_id=request.session_id), {"ended": request.session_id}
-        # Recorded first, because the sessions end even if the call is cancelled during the commit.
-        self._audit.record(current_caller(), "logout-everywhere" if request.everywhere else "logout", **ended)
-        await self._sessions.log_out(principal, everywhere=request.everywhere)
-        failpoint("gateway.logout.before-response")
-        return pb.LogoutResponse()
-
-    async def ListSessions(self, request: pb.ListSessionsRequest, context: Context) -> pb.ListSessionsResponse:
-        """List the user's active sessions."""
-        await self._engine.confirm_lease()
-        principal = current_principal()
-        return pb.ListSessionsResponse(
-            sessions=[
-                pb.Session(
-                    created_at=timestamp_to_proto(int(session.created_at * 1_000_000)),
-                    expires_at=timestamp_to_proto(int(session.expires_at * 1_000_000)),
-                    certificate=session.certificate,
-                    is_current=session.token_id == principal.token_id,
-                    id=session.token_id,
-                )
-                for session in self._sessions.list_sessions(principal.user)
-            ],
-            user=principal.user,
-            role=access_pb2.Role.ValueType(principal.role),
-        )
 
 
 class _Window:

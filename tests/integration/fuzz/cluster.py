@@ -472,7 +472,7 @@ class FuzzCluster:
             FileService(self.gateway, audit_log, directory, "INR", UTC), services
         )
         feed_pb2_grpc.add_FeedServiceServicer_to_server(
-            FeedService(manager, self.gateway, payments, UTC, directory), services
+            FeedService(manager, self.gateway, audit_log, UTC, directory), services
         )
         webhooks = WebhookService(self.sessions, self.gateway, audit_log, dict, [])
         webhook_pb2_grpc.add_WebhookServiceServicer_to_server(webhooks, services)

@@ -16,7 +16,6 @@ from nodes.core.models import BY_OPERATOR, Decision, Kind, Outcome, Payment, Rea
 from nodes.gateway.directory import Directory
 from nodes.gateway.services import statements
 from nodes.gateway.services.feed import FeedService
-from nodes.gateway.services.payments import PaymentService
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import Unauthenticated, Unavailable
 from tests.support.timing import run_ready_tasks
@@ -35,8 +34,7 @@ async def service(gateway, sessions, monkeypatch):
         gateway.banks[bank].balances = [Balance(account=f"alice@{bank}", currency="INR")]
     gateway.store.history_after = Mock(wraps=gateway.store.history_after)
     set_caller(ALICE)
-    payments = PaymentService(None, gateway.engine, gateway.audit, None)
-    return FeedService(sessions, gateway.engine, payments, UTC, Directory({}, {}))
+    return FeedService(sessions, gateway.engine, gateway.audit, UTC, Directory({}, {}))
 
 
 def payment(number, payer="bob@HDFC", payee="alice@ICICI", memo="", **fields):

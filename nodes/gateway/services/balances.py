@@ -1,0 +1,55 @@
+"""A user's balances. The gateway stores none, and asks the banks."""
+
+from interbank.names import fold_bank
+from interbank.v1 import bank_pb2
+from interbank.v1 import payment_pb2 as pb
+from nodes.core.coordinator import (
+    BankUnknown,
+)
+from nodes.gateway.audit_log import PaymentAuditLog
+from nodes.gateway.banks.connection import fan_out
+from nodes.gateway.banks.membership import Membership
+from nodes.gateway.codec import (
+    rejection_error,
+)
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.subject import resolve_subject
+from nodes.rpc.context import Context
+from nodes.rpc.errors import (
+    RETRY_AFTER_S,
+    NotFound,
+    Unavailable,
+)
+
+
+class BalanceMethods:
+    """A part of `nodes.gateway.services.payments.PaymentService`, which sets the attributes."""
+
+    _engine: PaymentEngine
+    _audit: PaymentAuditLog
+
+    async def GetBalance(self, request: pb.GetBalanceRequest, context: Context) -> pb.GetBalanceResponse:
+        """Return the user's balance at one bank, or at all banks."""
+        user = resolve_subject(self._audit, request.user)
+        accounts, unavailable = await read_accounts(self._engine.banks, user, request.bank)
+        balances = [balance for each in accounts for balance in each.balances]
+        return pb.GetBalanceResponse(balances=balances, unavailable_banks=unavailable)
+
+
+async def read_accounts(
+    banks: Membership, user: str, bank: str
+) -> tuple[list[bank_pb2.GetBalancesResponse], list[str]]:
+    """Return the user's accounts at one bank or at all, and the unavailable banks. Raises `RpcError`."""
+    bank = fold_bank(bank)
+    connections = [each for each in banks.sorted_connections() if bank in ("", each.name)]
+    unregistered = [name for name in banks.unregistered() if bank in ("", name)]
+    if bank and not connections and not unregistered:
+        raise rejection_error(BankUnknown(bank, "bank"))
+    responses, errors = await fan_out(connections, lambda connection: connection.get_balances(user))
+    accounts = [response for response in responses.values() if response.balances]
+    unavailable = sorted([*errors, *unregistered])
+    if bank and unavailable:
+        raise Unavailable(f"{bank} is unavailable; retry later", retry_after_s=RETRY_AFTER_S)
+    if bank and not accounts:
+        raise NotFound(f"{user} has no account at {bank}")
+    return accounts, unavailable

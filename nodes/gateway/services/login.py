@@ -1,0 +1,72 @@
+"""The RPCs that start, list and end sessions. `nodes.gateway.auth.sessions` has the rules."""
+
+from interbank.v1 import access_pb2
+from interbank.v1 import payment_pb2 as pb
+from nodes.common.failpoints import failpoint
+from nodes.gateway.audit_log import PaymentAuditLog
+from nodes.gateway.auth.sessions import SessionManager
+from nodes.gateway.codec import (
+    timestamp_to_proto,
+)
+from nodes.gateway.engine import PaymentEngine
+from nodes.rpc.context import Context, current_caller, current_principal, peer_host
+from nodes.rpc.errors import (
+    NotFound,
+)
+
+
+class LoginMethods:
+    """A part of `nodes.gateway.services.payments.PaymentService`, which sets the attributes."""
+
+    _sessions: SessionManager
+    _engine: PaymentEngine
+    _audit: PaymentAuditLog
+
+    async def Login(self, request: pb.LoginRequest, context: Context) -> pb.LoginResponse:
+        """Start a session, and change the password if the request has a new one."""
+        caller, host = current_caller(), peer_host(context)
+        result = await self._sessions.log_in(
+            request.user, request.password, caller, request.new_password, host=host
+        )
+        action = "change-password" if request.new_password else "login"
+        self._audit.record(caller, action, user=result.user, session=result.token_id, host=host)
+        failpoint("gateway.login.before-response")
+        return pb.LoginResponse(
+            token=result.token,
+            expires_at=timestamp_to_proto(int(result.expires_at * 1_000_000)),
+            user=result.user,
+            role=access_pb2.Role.ValueType(result.role),
+        )
+
+    async def Logout(self, request: pb.LogoutRequest, context: Context) -> pb.LogoutResponse:
+        """End the session of this call, another one of its user, or all of them."""
+        principal, ended = current_principal(), {}
+        if request.session_id:
+            if all(each.token_id != request.session_id for each in self._sessions.list_sessions(principal.user)):
+                await self._engine.confirm_lease()  # and with it, that an earlier logout is durable
+                raise NotFound(f"{principal.user} has no such session; it may have ended already")
+            principal, ended = principal._replace(token_id=request.session_id), {"ended": request.session_id}
+        # Recorded first, because the sessions end even if the call is cancelled during the commit.
+        self._audit.record(current_caller(), "logout-everywhere" if request.everywhere else "logout", **ended)
+        await self._sessions.log_out(principal, everywhere=request.everywhere)
+        failpoint("gateway.logout.before-response")
+        return pb.LogoutResponse()
+
+    async def ListSessions(self, request: pb.ListSessionsRequest, context: Context) -> pb.ListSessionsResponse:
+        """List the user's active sessions."""
+        await self._engine.confirm_lease()
+        principal = current_principal()
+        return pb.ListSessionsResponse(
+            sessions=[
+                pb.Session(
+                    created_at=timestamp_to_proto(int(session.created_at * 1_000_000)),
+                    expires_at=timestamp_to_proto(int(session.expires_at * 1_000_000)),
+                    certificate=session.certificate,
+                    is_current=session.token_id == principal.token_id,
+                    id=session.token_id,
+                )
+                for session in self._sessions.list_sessions(principal.user)
+            ],
+            user=principal.user,
+            role=access_pb2.Role.ValueType(principal.role),
+        )
