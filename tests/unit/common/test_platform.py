@@ -20,7 +20,12 @@ LINUX_ONLY = re.compile(
 
 
 def test_no_other_file_uses_what_only_linux_has():
-    files = {ROOT / "cluster", *(ROOT / "nodes").rglob("*.py"), *(ROOT / "orchestrator").rglob("*.py")}
+    files = {
+        ROOT / "cluster",
+        *(ROOT / "client").rglob("*.py"),
+        *(ROOT / "nodes").rglob("*.py"),
+        *(ROOT / "orchestrator").rglob("*.py"),
+    }
     found = {path.relative_to(ROOT).as_posix() for path in files if LINUX_ONLY.search(path.read_text())}
     assert found == {"nodes/common/platform.py"}
 

@@ -29,7 +29,9 @@ def literal_names(argument):
 
 def test_the_registry_lists_each_failpoint_of_the_source_once():
     sources = (
-        path.read_text() for package in ("nodes", "orchestrator") for path in (ROOT / package).rglob("*.py")
+        path.read_text()
+        for package in ("client", "nodes", "orchestrator")
+        for path in (ROOT / package).rglob("*.py")
     )
     nodes = (node for source in sources if "failpoint(" in source for node in ast.walk(ast.parse(source)))
     calls = (node for node in nodes if isinstance(node, ast.Call) and getattr(node.func, "id", "") == "failpoint")
