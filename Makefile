@@ -106,13 +106,13 @@ failover: setup .venv-failover/.stamp ## 100 faults on three hosts with Patroni;
 	$(PY) -m tests.failover --faults $(or $(FAULTS),100) --seed $(or $(SEED),1) $(OPTIONS)
 
 torture: setup ## 500 kills under load, each round checked; resumes where it stopped; CYCLES=n, SEED=n
-	nice $(PY) -m orchestrator.chaos.soak --cycles $(or $(CYCLES),500) --seed $(or $(SEED),1) --report $(or $(REPORT),torture)
+	nice $(PY) -m tests.crashes.soak --cycles $(or $(CYCLES),500) --seed $(or $(SEED),1) --report $(or $(REPORT),torture)
 
 soak: setup ## an hour of all faults under load, with a report; SEED=n
 	nice $(PY) -m orchestrator chaos run --for 1h --every 8s --seed $(or $(SEED),1) --report $(or $(REPORT),soak)
 
-matrix: setup ## crash at every failpoint under load, and check the result; SEED=n
-	$(PY) -m orchestrator chaos matrix --every-bank --seed $(or $(SEED),0)
+matrix: setup ## crash at every failpoint under load, and check the result; SEED=n, OPTIONS=--help
+	$(PY) -m tests.crashes.matrix --every-bank --seed $(or $(SEED),0) $(OPTIONS)
 
 login-timing: setup ## test whether response times reveal who has an account; SAMPLES=n of each
 	$(PY) -m tests.benchmarks.login_timing --samples $(or $(SAMPLES),500)

@@ -4,7 +4,7 @@ A failpoint lies between two steps that have an effect on disk or on another pro
 money and leave no client with a false response. A name has the form ``process.operation.position``. The registry
 follows the order of a payment and of a process's life, so that gaps are easy to see.
 
-`nodes.common.failpoints` implements failpoints in the processes, and `orchestrator.chaos.scenarios` drives a
+`nodes.common.failpoints` implements failpoints in the processes, and `tests.crashes.scenarios` drives a
 process to each. A test verifies that the registry lists exactly the ``failpoint("...")`` calls of the source.
 """
 

@@ -9,7 +9,6 @@ import os
 import secrets
 import sys
 from collections.abc import Callable
-from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -362,54 +361,6 @@ def crash(
     fields = {"is_hit": result.is_hit, "recovered_after_s": result.recovered_after_s}
     print_result(output, result.message, node=node, point=name, action=action, **fields)
     sys.exit(OK if result.is_recovered else FAILED)
-
-
-@chaos.command()
-@click.option(
-    "--points", "patterns", multiple=True, metavar="GLOB", help="Only these failpoints; may be repeated."
-)
-@click.option("--seed", default=0, show_default=True, help="Chooses the bank and the hit at each failpoint.")
-@click.option("--every-bank", is_flag=True, help="Crash every bank at each failpoint, not only one.")
-@output_option
-def matrix(*, patterns: tuple[str, ...], seed: int, every_bank: bool, output: str) -> None:
-    """Crash processes at every failpoint while payments run, and check each recovery.
-
-    Runs in temporary clusters on free ports; a cluster that is running here is not touched. After each crash the
-    cluster must serve again, nothing may stay in doubt, no money may be created or lost, and every acknowledged
-    outcome must still hold, both when the payment is looked up and when it is retried. At the end all databases
-    are audited. Each failpoint takes some seconds. Exits with 1 if one was not reached or a check fails.
-
-    \b
-    Examples:
-      cluster chaos matrix
-      cluster chaos matrix --points "gateway.decision.*"
-      cluster chaos matrix --every-bank --seed 7 -o json
-    """
-    from orchestrator.chaos.failpoints import match_failpoints
-    from orchestrator.chaos.harness.cluster import TempCluster
-    from orchestrator.chaos.matrix import HEADER, SPEC, Matrix, make_cases, summarize
-
-    selected, results = match_failpoints(patterns or ["*"]), []
-    show: Callable[..., None] = click.secho if output != "json" else lambda *_, **__: None
-    with TempCluster(SPEC) as main, TempCluster(SPEC) as disposable, closing(Matrix(main, disposable)) as runner:
-        show(HEADER)
-        for case in make_cases(main.config, selected, seed, every_bank=every_bank):
-            results.append(result := runner.run_case(case))
-            show("\n    ".join([result.format_row(), *result.findings]), fg=None if result.is_passed else "red")
-        findings = runner.audit()
-        is_passed = not findings and all(result.is_passed for result in results)
-        if not is_passed:
-            main.keep()
-            click.echo(f"the cluster's folder is kept: {main.folder.root}", err=True)
-    for finding in findings:
-        show(finding, fg="red")
-    show(summarize(results, findings, runner.acknowledged))
-    if output == "json":
-        cases = [result.to_json() for result in results]
-        click.echo(
-            json.dumps({"seed": seed, "is_passed": is_passed, "cases": cases, "findings": findings}, indent=2)
-        )
-    sys.exit(OK if is_passed else FAILED)
 
 
 # -- runs -----------------------------------------------------------------------------

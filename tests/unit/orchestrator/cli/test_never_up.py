@@ -78,7 +78,6 @@ def test_a_dry_run_reports_errors_in_the_users_file(run, tmp_path):
         ("status --file /none/cluster.yaml", "/none/cluster.yaml does not exist"),
         ("certs rotate HDFC --ca", "cannot be combined"),
         ("chaos cut HDFC-", "quote it, as in 'HDFC->gateway', or write HDFC:gateway"),
-        ("chaos matrix --points nowhere.*", "no failpoint matches nowhere.*; `cluster chaos points` lists all"),
         (f"indoubt resolve HDFC {ID} --abort", "--reason"),
         (f"indoubt resolve HDFC {ID} --reason lost", "--commit or --abort"),
         ("certs rotate --overlap 0s", "--overlap needs --tokens"),

@@ -1,24 +1,28 @@
-"""`cluster chaos matrix`: a crash at every failpoint, in every process that can reach it, while payments run.
+"""``make matrix``: a crash at every failpoint, in every process that can reach it, while payments run.
 
-Each case arms a failpoint, drives the process to it (`orchestrator.chaos.scenarios`), and checks the result. The
+Each case arms a failpoint, drives the process to it (`tests.crashes.scenarios`), and checks the result. The
 cluster must serve again, nothing may stay in doubt, no money may be created or lost, and every acknowledged
 outcome must still hold. At the end the databases are compared with the whole history. A failpoint that was not
 reached counts as a failure.
 """
 
+import json
+import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from itertools import cycle
 from random import Random
 
+import click
+
 from interbank import CertificateError, ClientError, OutboxError
 from interbank.money import parse_amount
 from nodes.storage.interface import DatabaseError
-from orchestrator.chaos.failpoints import FAILPOINTS, SHELL, Crash, Failpoint, Scenario, armed
+from orchestrator.chaos.failpoints import FAILPOINTS, SHELL, Crash, Failpoint, Scenario, armed, match_failpoints
 from orchestrator.chaos.harness import checker, kinds
-from orchestrator.chaos.harness.cluster import ClusterHandle, ClusterSpec, poll
+from orchestrator.chaos.harness.cluster import ClusterHandle, ClusterSpec, TempCluster, poll
 from orchestrator.chaos.harness.report import percentile
 from orchestrator.chaos.harness.workload import (
     COMMITTED,
@@ -29,12 +33,13 @@ from orchestrator.chaos.harness.workload import (
     Workload,
     new_request,
 )
-from orchestrator.chaos.scenarios import BANKS, PAYERS, SCENARIOS, SHELL_USER, ScenarioContext
+from orchestrator.cli.options import output_option
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.ops.audit import bank_databases
-from orchestrator.output.errors import CommandError
+from orchestrator.output.errors import FAILED, OK, CommandError
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.control import SupervisorNotRunning, SupervisorTimeout
+from tests.crashes.scenarios import BANKS, PAYERS, SCENARIOS, SHELL_USER, ScenarioContext
 
 _EMPTY_USER = "empty"
 """A user without money, all of whose payments are declined."""
@@ -299,3 +304,53 @@ def _check_shell(context: ScenarioContext, point: Failpoint) -> list[str]:
     was_saved = point.name.startswith("client.") and not point.name.endswith(".before-save")
     findings = checker.check_outbox(items, recorded, was_saved=was_saved)
     return [*findings, "a shell printed a traceback"] if "Traceback" in context.shell_output else findings
+
+
+@click.command()
+@click.option(
+    "--points", "patterns", multiple=True, metavar="GLOB", help="Only these failpoints; may be repeated."
+)
+@click.option("--seed", default=0, show_default=True, help="Chooses the bank and the hit at each failpoint.")
+@click.option("--every-bank/--one-bank", help="Crash every bank at each failpoint, or only one.")
+@output_option
+def main(*, patterns: tuple[str, ...], seed: int, every_bank: bool, output: str) -> None:
+    """Crash processes at every failpoint while payments run, and check each recovery.
+
+    Runs in temporary clusters on free ports; a cluster that is running here is not touched. After each crash the
+    cluster must serve again, nothing may stay in doubt, no money may be created or lost, and every acknowledged
+    outcome must still hold, both when the payment is looked up and when it is retried. At the end all databases
+    are audited. Each failpoint takes some seconds. Exits with 1 if one was not reached or a check fails.
+    """
+    try:
+        selected = match_failpoints(patterns or ["*"])
+    except CommandError as error:
+        raise click.BadParameter(str(error), param_hint="--points") from None
+    results = []
+    show: Callable[..., None] = click.secho if output != "json" else lambda *_, **__: None
+    with (
+        TempCluster(SPEC) as cluster,
+        TempCluster(SPEC) as disposable,
+        closing(Matrix(cluster, disposable)) as runner,
+    ):
+        show(HEADER)
+        for case in make_cases(cluster.config, selected, seed, every_bank=every_bank):
+            results.append(result := runner.run_case(case))
+            show("\n    ".join([result.format_row(), *result.findings]), fg=None if result.is_passed else "red")
+        findings = runner.audit()
+        is_passed = not findings and all(result.is_passed for result in results)
+        if not is_passed:
+            cluster.keep()
+            click.echo(f"the cluster's folder is kept: {cluster.folder.root}", err=True)
+    for finding in findings:
+        show(finding, fg="red")
+    show(summarize(results, findings, runner.acknowledged))
+    if output == "json":
+        cases = [result.to_json() for result in results]
+        click.echo(
+            json.dumps({"seed": seed, "is_passed": is_passed, "cases": cases, "findings": findings}, indent=2)
+        )
+    sys.exit(OK if is_passed else FAILED)
+
+
+if __name__ == "__main__":
+    main()

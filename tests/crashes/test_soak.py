@@ -3,8 +3,8 @@
 import pytest
 from click.testing import CliRunner
 
-from orchestrator.chaos import soak
-from orchestrator.chaos.soak import Round, summarize
+from tests.crashes import soak
+from tests.crashes.soak import Round, summarize
 
 
 def make_round(seed, *, is_passed=True):

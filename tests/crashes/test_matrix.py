@@ -4,13 +4,14 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+from click.testing import CliRunner
 
-from orchestrator.chaos import matrix
 from orchestrator.chaos.failpoints import FAILPOINTS, Crash, Scenario, get_failpoint, match_failpoints
-from orchestrator.chaos.matrix import CaseResult, Matrix, make_cases, summarize
-from orchestrator.chaos.scenarios import BANKS, SCENARIOS
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import CommandError
+from tests.crashes import matrix
+from tests.crashes.matrix import CaseResult, Matrix, make_cases, summarize
+from tests.crashes.scenarios import BANKS, SCENARIOS
 
 CONFIG = SimpleNamespace(banks=BANKS, addresses=("gateway", *BANKS))
 CRASH = Crash("gateway", get_failpoint("gateway.decision.before-write"), "full")
@@ -21,6 +22,12 @@ def test_the_cases_cover_every_failpoint_with_kills_and_disk_errors():
     cases = list(make_cases(CONFIG, FAILPOINTS, 0, every_bank=False))
     assert {case.point for case in cases} == set(FAILPOINTS)
     assert {case.action for case in cases} == {"kill", "kill-twice", "full", "commit-then-error"}
+
+
+def test_a_pattern_that_matches_no_failpoint_is_one_clear_error():
+    result = CliRunner().invoke(matrix.main, ["--points", "nowhere.*"], catch_exceptions=False)
+    assert result.exit_code == 2
+    assert "no failpoint matches nowhere.*; `cluster chaos points` lists all" in result.stderr
 
 
 def test_every_scenario_is_implemented_and_used():

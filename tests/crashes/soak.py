@@ -24,7 +24,7 @@ from orchestrator.output.errors import FAILED, OK
 _KINDS = ("kill", "kill", "kill", "kill", "kill-all", "kill-supervisor", "kill-client")
 _KILL_EVERY_S = 1.5
 _ROUND_S = 40.0
-_ON_DISK = Path("/var/tmp")  # noqa: S108 - the parent of a folder from mkdtemp
+_ON_DISK = Path("/var/tmp")
 
 
 class Round(NamedTuple):
