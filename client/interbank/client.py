@@ -3,11 +3,11 @@
 import time
 from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from datetime import date, timedelta
 from decimal import Decimal
 from functools import partial
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
 from uuid import UUID
 
 import grpc
@@ -22,14 +22,7 @@ from interbank.connection import (
     Response,
     join_addresses,
 )
-from interbank.errors import (
-    STREAM_REJECTIONS,
-    ClientError,
-    OutcomeUnknown,
-    Unauthenticated,
-    from_rpc_error,
-    invalid_field,
-)
+from interbank.errors import STREAM_REJECTIONS, ClientError, OutcomeUnknown, Unauthenticated, from_rpc_error
 from interbank.failpoints import failpoint, has_failpoint_hook
 from interbank.feed import STATEMENT_TIMEOUT_S, Event, EventPage, Statement, Subscription, statements_from_proto
 from interbank.file_payer import FilePayer, FileSource, OnProgress
@@ -49,23 +42,14 @@ from interbank.models import (
     followup_request,
     parse_key,
 )
-from interbank.names import fold_user
 from interbank.payment_files import FileResult
 from interbank.retry import Answer, Attempts, Request, Result, login_errors, policy, seconds, split_batches, unwrap
+from interbank.session import Session, SessionState
 from interbank.tls import PathLike, Pem, Tls, load_client_tls
 from interbank.v1 import feed_pb2, feed_pb2_grpc, file_pb2_grpc, payment_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
 
-_Metadata = tuple[tuple[str, str], ...]
 _GetMethod = Callable[[], Callable[..., Response]]
-
-
-class _Session(NamedTuple):
-    """The logged-in user, the token, and the password if it is kept. One object, so threads replace it whole."""
-
-    user: str = ""
-    metadata: _Metadata = ()
-    password: str = ""
 
 
 class Client(Connection):
@@ -99,7 +83,7 @@ class Client(Connection):
         address = join_addresses(address)
         super().__init__(address, load_client_tls(certs, name, (ca, certificate, key), revoked), interceptors)
         self._retry = retry
-        self._session = _Session()
+        self._session = SessionState()
         self._unknown: set[str] = set()
 
     def _open(self) -> None:
@@ -121,9 +105,7 @@ class Client(Connection):
 
         Raises `Unauthenticated` for a wrong password, and `ResourceExhausted` after too many.
         """
-        previous = self._session
-        if not password or (previous.user, previous.password) != (fold_user(user), password):
-            self._session = previous = _Session()  # the previous user is logged out even if this call fails
+        previous = self._session.begin_login(user, password)
         request = pb.LoginRequest(user=user, password=password)
         return self._retrying(login_errors(self._address))(self._login, request, previous, renew=renew)
 
@@ -131,12 +113,9 @@ class Client(Connection):
         """End this session, or with ``everywhere`` all sessions of the user. After an error, call it again."""
         if everywhere:
             self.sessions()  # renews an expired session, which could not end the others
-        self._session = session = self._session._replace(password="")
         request = pb.LogoutRequest(everywhere=everywhere)
-        with suppress(*() if everywhere else (Unauthenticated,)):  # it has ended already
+        with self._session.logging_out(everywhere=everywhere) as session:
             self._retrying()(self._call, lambda: self._stub.Logout, request, metadata=session.metadata)
-        if self._session is session:
-            self._session = _Session()
 
     def change_password(self, password: str, new_password: str) -> SessionInfo:
         """Change the password of the logged-in user, and end all of the user's other sessions.
@@ -144,8 +123,8 @@ class Client(Connection):
         It is never retried. After `OutcomeUnknown` or `Unavailable`, either password may be valid: try both.
         """
         with self._exclusive("renewal"):  # a renewal would try the old password
-            session = self._session
-            request = password_change(session.user, password, new_password)
+            session = self._session.current
+            request = session.password_change(password, new_password)
             return self._login(request, session, renew=bool(session.password))
 
     def sessions(self) -> tuple[ActiveSession, ...]:
@@ -179,7 +158,7 @@ class Client(Connection):
             payer, payee, amount, currency, amount_minor=amount_minor, idempotency_key=idempotency_key, memo=memo,
             end_to_end_id=end_to_end_id, creditor_reference=creditor_reference,
         )  # fmt: skip
-        return unwrap(self._settle(self._send_all, [request], timeout, self._session.user)[0])
+        return unwrap(self._settle(self._send_all, [request], timeout, self._session.current.user)[0])
 
     def pay_many(
         self, requests: Iterable[PaymentRequest], *, timeout: float | None = PAY_TIMEOUT_S
@@ -189,7 +168,7 @@ class Client(Connection):
         Each batch of up to 1,024 is retried as in `pay`, for ``timeout`` seconds. Its payments run concurrently,
         so none may depend on money that another brings. If ``requests`` itself raises, nothing is paid.
         """
-        user = self._session.user
+        user = self._session.current.user
         answers: list[Answer] = []
         for batch in split_batches(requests):
             if isinstance(batch, ClientError):
@@ -217,7 +196,7 @@ class Client(Connection):
 
         Raises `DuplicateFile` if a file of the last three days has the same payments and dates, unless ``force``.
         """
-        user = self._session.user
+        user = self._session.current.user
         threads = ThreadPoolExecutor(2)
 
         async def call(name: str, request: object) -> Any:
@@ -400,7 +379,7 @@ class Client(Connection):
         return self._query(lambda: read, request)
 
     def _follow(self, subscription: Subscription) -> Iterator[Event]:
-        user, streams = self._session.user, ExitStack()
+        user, streams = self._session.current.user, ExitStack()
 
         def open_stream(request: feed_pb2.WatchEventsRequest, **options: Any) -> Any:
             stream = self._feed.WatchEvents(request, **options)
@@ -427,40 +406,29 @@ class Client(Connection):
         return Retrying(**policy(timeout if self._retry else 0, only))
 
     def _query(self, get_method: _GetMethod[Response], request: Any) -> Response:
-        user = self._session.user
+        user = self._session.current.user
         return self._retrying()(lambda: self._authorized(get_method, request, user))
 
     def _authorized(self, get_method: _GetMethod[Response], request: Any, user: str, **options: Any) -> Response:
         """Make a call in the session of ``user``. If that has ended, renew it and call again."""
-        session = self._session_of(user)
+        session = self._session.require(user)
         try:
             return self._call(get_method, request, metadata=session.metadata, **options)
         except Unauthenticated:
             if not session.password:
                 raise
         with self._exclusive("renewal"):
-            if self._session is session:
+            if (login := self._session.renewal(session)) is not None:
                 try:
-                    self._login(pb.LoginRequest(user=session.user, password=session.password), session, renew=True)
+                    self._login(login, session, renew=True)
                 except Unauthenticated:
-                    if self._session is session:
-                        self._session = _Session()  # more attempts with this password would lock the user out
+                    self._session.reject_login(session)
                     raise
-        return self._call(get_method, request, metadata=self._session_of(session.user).metadata, **options)
+        return self._call(get_method, request, metadata=self._session.require(session.user).metadata, **options)
 
-    def _session_of(self, user: str) -> _Session:
-        session = self._session
-        if user not in ("", session.user):
-            raise Unauthenticated(f"{user} is not logged in on this client")
-        return session
-
-    def _login(self, request: pb.LoginRequest, previous: _Session, *, renew: bool) -> SessionInfo:
+    def _login(self, request: pb.LoginRequest, previous: Session, *, renew: bool) -> SessionInfo:
         response = self._call(lambda: self._stub.Login, request, at_most_once=bool(request.new_password))
-        # Otherwise another thread has logged in or out during the call. Of concurrent logins, any one will do.
-        if self._session is previous or (self._session == previous and not previous.user):
-            password = (request.new_password or request.password) if renew else ""
-            self._session = _Session(response.user, (("authorization", f"Bearer {response.token}"),), password)
-        return SessionInfo.from_proto(response)
+        return self._session.accept_login(previous, request, response, renew=renew)
 
     def _transact(self, request: TransactionRequest, timeout: float | None) -> TransactionResult:
         def send(_: object, timeout: float, user: str) -> list[TransactionResult | ClientError]:
@@ -473,7 +441,7 @@ class Client(Connection):
                 return [error]
             return [TransactionResult.from_proto(reply.payment, replayed=reply.replayed)]
 
-        return unwrap(self._settle(send, [request], timeout, self._session.user)[0])
+        return unwrap(self._settle(send, [request], timeout, self._session.current.user)[0])
 
     def _settle(
         self,
@@ -544,12 +512,3 @@ class _Blocking:
     def __await__(self) -> Generator[None, None, Any]:
         yield from ()
         return self._call()
-
-
-def password_change(user: str, password: str, new_password: str) -> pb.LoginRequest:
-    """Return the request that changes the password of the logged-in ``user``."""
-    if not user:
-        raise Unauthenticated("nobody is logged in on this client")
-    if not new_password:  # the gateway would treat the request as an ordinary login
-        raise invalid_field("new_password", "must not be empty")
-    return pb.LoginRequest(user=user, password=password, new_password=new_password)

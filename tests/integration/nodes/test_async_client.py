@@ -83,18 +83,20 @@ async def test_sessions_that_keep_expiring_under_load_lose_no_payment_and_repeat
     """Each session lasts a second or two, while 40 callers make one payment after another."""
     key = load_pem_private_key(nodes.token_key.read_bytes(), password=None)
     async with connect(nodes) as client:
-        renew, expiries = client._authenticate, []
+        renew, expiries = client._connection.authenticate, []
 
         async def renew_for_a_moment(*arguments):
             session = await renew(*arguments)
-            header, claims = read_token(client._metadata[0][1].removeprefix("Bearer "))
+            header, claims = read_token(client._session.current.metadata[0][1].removeprefix("Bearer "))
             ends_at = int(time.time()) + 2
             expiries.append(ends_at)
             token = sign_token(header, claims | {"iat": ends_at - 60, "nbf": ends_at - 60, "exp": ends_at}, key)
-            client._metadata = [("authorization", f"Bearer {token}")]
+            client._session.current = replace(
+                client._session.current, metadata=(("authorization", f"Bearer {token}"),)
+            )
             return session
 
-        client._authenticate = renew_for_a_moment
+        client._connection.authenticate = renew_for_a_moment
         await client.login("bob", "bob123")
         before = await client.balances("ICICI")
         ends = time.monotonic() + 3
@@ -137,9 +139,9 @@ async def test_a_client_over_the_concurrency_limit_knows_that_nothing_was_starte
     async with connect(nodes) as client, connect(nodes) as late:
         for each in (client, late):
             await each.login("alice", "alice123")
-        streams = [client._stub.PayMany(metadata=client._metadata) for _ in range(4)]
+        streams = [client._connection.stub.PayMany(metadata=client._session.current.metadata) for _ in range(4)]
         await asyncio.gather(*(stream.initial_metadata() for stream in streams))
-        rejected = late._stub.PayMany(metadata=late._metadata)
+        rejected = late._connection.stub.PayMany(metadata=late._session.current.metadata)
         assert REQUEST_ID_KEY not in dict(await rejected.initial_metadata())
         with pytest.raises(ResourceExhausted):
             await late.send(request())
@@ -223,7 +225,7 @@ async def test_an_ended_session_is_renewed_once_for_all_callers(nodes):
         async with connect(nodes) as client:
             await client.login("charlie", "charlie123")
             other = connect(nodes)
-            other._metadata = client._metadata
+            other._session.current = client._session.current
             await other.logout()
             await other.close()
             await asyncio.gather(*(client.balances() for _ in range(20)))

@@ -173,7 +173,7 @@ async def test_a_client_stops_waiting_for_a_revoked_gateway(nodes, trusting):
         nodes.kill("gateway", signal.SIGSTOP)
         try:
             paying = asyncio.create_task(client.send(replace(request, payment_id=new_payment_id()), 20))
-            await until(client._has_in_flight)
+            await until(client._batcher._has_in_flight)
             revoke_gateway()
             with pytest.raises(OutcomeUnknown, match="was revoked"):
                 await asyncio.wait_for(paying, WITHIN_S)

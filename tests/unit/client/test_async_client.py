@@ -13,7 +13,8 @@ from interbank import (
     OutcomeUnknown,
     PaymentRequest,
     Unauthenticated,
-    async_client,
+    async_connection,
+    batcher,
     new_payment_id,
 )
 from interbank.connection import REQUEST_ID_KEY
@@ -108,9 +109,9 @@ class Gateway:
 @pytest.fixture
 def gateway(monkeypatch):
     gateway = Gateway()
-    monkeypatch.setattr(async_client, "dial", lambda *_: gateway)
-    monkeypatch.setattr(async_client.payment_pb2_grpc, "PaymentServiceStub", lambda channel: channel)
-    monkeypatch.setattr(async_client.feed_pb2_grpc, "FeedServiceStub", lambda channel: channel)
+    monkeypatch.setattr(async_connection, "dial", lambda *_: gateway)
+    monkeypatch.setattr(async_connection.payment_pb2_grpc, "PaymentServiceStub", lambda channel: channel)
+    monkeypatch.setattr(async_connection.feed_pb2_grpc, "FeedServiceStub", lambda channel: channel)
     return gateway
 
 
@@ -138,7 +139,7 @@ async def has_sent(gateway: Gateway, *amounts: int, stream: int = 0) -> Stream:
 
 
 async def test_waiting_payments_are_sent_in_as_many_messages_as_they_need(client, gateway, monkeypatch):
-    monkeypatch.setattr(async_client, "BATCH_MAX", 2)
+    monkeypatch.setattr(batcher, "BATCH_MAX", 2)
     paying = [begin(client, request(number)) for number in range(1, 6)]
     stream = await has_sent(gateway, 1, 2, 3, 4, 5)
     assert max(map(len, stream.sent)) == 2
@@ -198,12 +199,12 @@ async def test_a_short_timeout_of_one_caller_does_not_affect_the_others(client, 
 async def test_when_a_stream_breaks_sent_payments_are_unknown_and_others_use_the_next(
     client, gateway, monkeypatch
 ):
-    monkeypatch.setattr(async_client, "BATCH_MAX", 1)
+    monkeypatch.setattr(batcher, "BATCH_MAX", 1)
     first = begin(client, request(1))
     stream = await has_sent(gateway, 1)
     stream.is_ready.clear()
     on_its_way, waiting = begin(client, request(2)), begin(client, request(3))
-    await until(lambda: len(client._queue) == 1)
+    await until(lambda: len(client._batcher._queue) == 1)
     stream.disconnect()
     for each in (first, on_its_way):
         with pytest.raises(OutcomeUnknown, match="the stream broke"):
@@ -249,7 +250,7 @@ def test_a_client_whose_gateway_is_unavailable_leaves_no_errors_to_the_next_even
 
 
 async def test_a_slow_payment_does_not_delay_others(client, gateway, monkeypatch):
-    monkeypatch.setattr(async_client, "_IDLE_S", 0.001)
+    monkeypatch.setattr(batcher, "_IDLE_S", 0.001)
     paying = begin(client, request(1))
     await has_sent(gateway, 1)
     await asyncio.sleep(0.02)
@@ -313,7 +314,7 @@ async def test_a_payment_cancelled_by_its_only_caller_before_it_was_sent_is_neve
     gateway.is_reachable = True
     (await has_sent(gateway, 2)).answer()
     await other
-    assert client._pending == {}
+    assert client._batcher._pending == {}
 
 
 @pytest.mark.parametrize("is_late", [False, True])
@@ -339,7 +340,7 @@ async def test_a_cancelled_payment_is_not_sent_again_after_a_new_login_unless_re
 async def test_a_session_is_renewed_whenever_it_has_ended_but_only_once_for_each_payment(
     client, gateway, monkeypatch
 ):
-    monkeypatch.setattr(async_client, "_IDLE_S", WITHIN_S)
+    monkeypatch.setattr(batcher, "_IDLE_S", WITHIN_S)
 
     async def reject(amount, stream):
         await until(lambda: len(gateway.streams) > stream and [amount] in gateway.streams[stream].sent)
@@ -513,7 +514,7 @@ async def test_a_rejected_password_is_not_tried_again(client, gateway):
 
 async def test_payments_wait_while_the_client_switches_to_replaced_authorities(client, gateway, monkeypatch):
     replaced = SimpleNamespace(identity=IDENTITY, files=FILES, ca_pem=b"another")
-    monkeypatch.setattr(async_client, "reload_if_changed", lambda _: replaced)
+    monkeypatch.setattr(async_connection, "reload_if_changed", lambda _: replaced)
     gateway.is_reachable = False
     paying = begin(client, request(1))
     await until(lambda: gateway.streams)
@@ -522,7 +523,7 @@ async def test_payments_wait_while_the_client_switches_to_replaced_authorities(c
     gateway.is_reachable = True
     (await has_sent(gateway, 1, stream=1)).answer()
     assert (await paying).outcome == "committed"
-    assert client._tls is replaced
+    assert client._connection.tls is replaced
 
 
 @pytest.mark.parametrize(
@@ -531,7 +532,7 @@ async def test_payments_wait_while_the_client_switches_to_replaced_authorities(c
 async def test_payments_sent_before_the_certificate_was_rejected_are_unknown_at_once(
     client, gateway, monkeypatch, on_disk
 ):
-    monkeypatch.setattr(async_client, "reload_if_changed", lambda _: on_disk)
+    monkeypatch.setattr(async_connection, "reload_if_changed", lambda _: on_disk)
     paying = begin(client, request(1))
     (await has_sent(gateway, 1)).disconnect(grpc.StatusCode.UNAVAILABLE, REJECTED_HANDSHAKE)
     with pytest.raises(OutcomeUnknown, match="the stream broke"):
@@ -557,7 +558,7 @@ def logins(gateway):
 
 async def test_switching_to_another_certificate_interrupts_no_other_login(gateway, logins, monkeypatch):
     replaced = SimpleNamespace(identity=IDENTITY, files=FILES, ca_pem=b"another")
-    monkeypatch.setattr(async_client, "reload_if_changed", lambda _: replaced)
+    monkeypatch.setattr(async_connection, "reload_if_changed", lambda _: replaced)
     client = AsyncClient("nowhere:1", TLS)
     logging_in = [asyncio.create_task(client.login("alice", "pw")) for _ in range(3)]
     await until(lambda: len(logins) == 3)

@@ -23,9 +23,9 @@ from interbank import (
     connection,
     new_payment_id,
 )
-from interbank.client import _Session
 from interbank.errors import ClientClosed, DeadlineExceeded, Unauthenticated
 from interbank.names import Identity, PeerKind
+from interbank.session import Session
 from interbank.v1 import payment_pb2 as pb
 from tests.unit.client.failed import Failed
 
@@ -38,7 +38,7 @@ class Renewed(Client):
 
     def __init__(self, *answers, retry=False):
         super().__init__("nowhere:1", SimpleNamespace(identity=Identity("test", PeerKind.CLIENT)), retry=retry)
-        self._session = _Session("alice")
+        self._session.current = Session("alice")
         self.answers = list(answers)
         self._stub = SimpleNamespace(**dict.fromkeys(("GetBalance", "Login", "Logout", "Pay"), self._take))
 
@@ -116,8 +116,8 @@ def test_the_packages_are_marked_as_typed():
 def test_a_payment_of_one_user_is_not_sent_while_another_is_logged_in():
     client = Renewed(COMMITTED, COMMITTED)
     assert client.send(request(), as_user="alice").outcome == "committed"
-    for other in (_Session("bob"), _Session()):
-        client._session = other
+    for other in (Session("bob"), Session()):
+        client._session.current = other
         with pytest.raises(Unauthenticated, match="alice is not logged in"):
             client.send(request(), as_user="alice")
     assert client.answers == [COMMITTED]
@@ -133,21 +133,21 @@ def test_a_failed_login_still_ends_the_earlier_session():
 
 def test_a_failed_logout_can_be_repeated_with_the_same_token():
     client, tokens = Renewed(Failed(CODE.DEADLINE_EXCEEDED), pb.LogoutResponse()), []
-    client._session = _Session("alice", (("authorization", "Bearer of alice"),), "pw")
+    client._session.current = Session("alice", (("authorization", "Bearer of alice"),), "pw")
     client._stub.Logout = lambda _, metadata, **__: tokens.append(metadata) or client._take()
     with pytest.raises(DeadlineExceeded):
         client.logout()
-    assert client._session.password == ""
+    assert client._session.current.password == ""
     client.logout()
     assert tokens == [(("authorization", "Bearer of alice"),)] * 2
-    assert client._session == _Session()
+    assert client._session.current == Session()
 
 
 def test_a_retry_is_not_sent_in_the_session_of_a_user_who_has_logged_in_meanwhile():
     client = Renewed(Failed(CODE.DEADLINE_EXCEEDED), COMMITTED, retry=True)
 
     def log_bob_in(*_, **__):
-        client._session = _Session("bob")
+        client._session.current = Session("bob")
         return client._take()
 
     client._stub.Pay = log_bob_in
@@ -157,14 +157,14 @@ def test_a_retry_is_not_sent_in_the_session_of_a_user_who_has_logged_in_meanwhil
 
 
 def test_a_logout_does_not_end_the_session_that_another_thread_makes_meanwhile():
-    client, of_bob = Renewed(), _Session("bob", (("authorization", "Bearer of bob"),))
+    client, of_bob = Renewed(), Session("bob", (("authorization", "Bearer of bob"),))
 
     def log_bob_in(*_, **__):
-        client._session = of_bob
+        client._session.current = of_bob
 
     client._stub.Logout = log_bob_in
     client.logout()
-    assert client._session == of_bob
+    assert client._session.current == of_bob
 
 
 def test_a_password_change_that_may_have_succeeded_is_not_repeated():

@@ -189,7 +189,7 @@ async def test_only_ready_replicas_are_called_and_watching_them_is_neither_limit
 
 @pytest.mark.parametrize("connect", [AsyncClient], indirect=True)
 async def test_a_busy_stream_leaves_a_replica_that_has_lost_its_leader(pair, connect, monkeypatch):
-    monkeypatch.setattr("interbank.async_client._IDLE_S", 60)
+    monkeypatch.setattr("interbank.batcher._IDLE_S", 60)
     client = await connect()
     await client.send(payment())
     used = pair.calls[-1][0]

@@ -1,0 +1,96 @@
+"""Who is logged in on a client, and what each login, renewal and logout changes about that.
+
+Both clients make their own calls, and report them to a `SessionState`, which does no IO. Another thread or task
+may log in or out during any call. A response is therefore reported with the session in which its call began, and
+changes nothing if that session has been superseded.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+
+from interbank.errors import Unauthenticated, invalid_field
+from interbank.models import SessionInfo
+from interbank.names import fold_user
+from interbank.v1 import payment_pb2 as pb
+
+
+@dataclass(frozen=True, slots=True)
+class Session:
+    """The user, the token as gRPC metadata, and the password if it is kept. Threads replace it as a whole."""
+
+    user: str = ""
+    metadata: tuple[tuple[str, str], ...] = field(default=(), repr=False)
+    password: str = field(default="", repr=False)
+    is_logging_out: bool = False
+
+    def password_change(self, password: str, new_password: str) -> pb.LoginRequest:
+        """Return the request that changes the user's password."""
+        if not self.user:
+            raise Unauthenticated("nobody is logged in on this client")
+        if not new_password:  # the gateway would treat the request as an ordinary login
+            raise invalid_field("new_password", "must not be empty")
+        return pb.LoginRequest(user=self.user, password=password, new_password=new_password)
+
+
+class SessionState:
+    """The ``current`` session of one client."""
+
+    def __init__(self) -> None:
+        self.current = Session()
+
+    def require(self, user: str) -> Session:
+        """Return the current session. Raises `Unauthenticated` if ``user`` is given and is not its user."""
+        session = self.current
+        if user not in ("", session.user):
+            raise Unauthenticated(f"{user} is not logged in on this client")
+        return session
+
+    def begin_login(self, user: str, password: str) -> Session:
+        """Drop the current session unless it has these credentials, so that it ends even if the login fails."""
+        session = self.current
+        if not password or (session.user, session.password) != (fold_user(user), password):
+            self.current = session = Session()
+        return session
+
+    def switch_user(self, user: str, password: str) -> Session:
+        """Begin a login with a session that has no token yet. A call made meanwhile renews it, and succeeds."""
+        self.current = session = Session(fold_user(user), password=password)
+        return session
+
+    def accept_login(
+        self, previous: Session, request: pb.LoginRequest, response: pb.LoginResponse, *, renew: bool
+    ) -> SessionInfo:
+        """Use the token of a login that began in ``previous``. With ``renew``, keep its password."""
+        if not self._is_superseded(previous):
+            password = (request.new_password or request.password) if renew else ""
+            self.current = Session(response.user, (("authorization", f"Bearer {response.token}"),), password)
+        return SessionInfo.from_proto(response)
+
+    def reject_login(self, previous: Session) -> None:
+        """Forget a session whose password was rejected, because more attempts would lock the user out."""
+        if not self._is_superseded(previous):
+            self.current = Session()
+
+    def renewal(self, expired: Session) -> pb.LoginRequest | None:
+        """Return the login that renews a session, or None if it was already replaced or has no password."""
+        if self.current is expired and expired.password:
+            return pb.LoginRequest(user=expired.user, password=expired.password)
+        return None
+
+    @contextmanager
+    def logging_out(self, *, everywhere: bool) -> Iterator[Session]:
+        """Yield the session for the block to end. If the block fails, the token is kept for another attempt."""
+        # Forget the password first, or a call rejected for the ended session would log in again.
+        self.current = session = replace(self.current, password="", is_logging_out=True)
+        try:
+            yield session
+        except Unauthenticated:
+            if everywhere:  # this session had already ended, but the others have not
+                raise
+        if self.current is session:
+            self.current = Session()
+
+    def _is_superseded(self, previous: Session) -> bool:
+        # Tokens are not compared: of concurrent logins with the same credentials, any one will do.
+        return replace(self.current, metadata=previous.metadata) != previous
