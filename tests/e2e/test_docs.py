@@ -147,5 +147,7 @@ def test_every_link_and_source_path_exists(page):
         if anchor:
             headings = re.findall(r"^#+ (.*)", target.read_text(), re.MULTILINE)
             assert anchor in [re.sub(r"[^\w -]", "", name).lower().replace(" ", "-") for name in headings]
-    for path in re.findall(r"`((?:nodes|orchestrator|tests|proto|docs|requirements)/[\w/.]*)`", text):
+    for path in re.findall(
+        r"`((?:client/interbank|nodes|orchestrator|tests|proto|docs|requirements)/[\w/.]*)`", text
+    ):
         assert (ROOT / path).exists(), path

@@ -75,6 +75,14 @@ def test_another_user_cannot_block_the_setup(checkout):
     assert open_to_others == []
 
 
+def test_an_environment_that_names_the_former_folder_of_the_library_is_repaired_in_place(checkout):
+    (paths,) = checkout.glob(".venv/lib/*/site-packages/checkout.pth")
+    paths.write_text("../../../..\n../../../../nodes/client\n")
+    (checkout / ".venv" / "kept").touch()
+    assert call(checkout, "up").stdout == expected_output(checkout, "up")
+    assert (checkout / ".venv" / "kept").exists()
+
+
 def test_a_moved_checkout_runs_its_own_code(checkout):
     done = call(checkout, "up")
     assert (done.stdout, done.stderr) == (expected_output(checkout, "up"), "")

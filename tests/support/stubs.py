@@ -25,7 +25,7 @@ def find_stale(python: str) -> list[str]:
         fresh = {path.name: path.read_text() for path in Path(made).rglob("*.py*") if path.name not in _LEFT_OUT}
     kept = {
         path.name: path.read_text()
-        for path in (ROOT / "client").rglob("*_pb2*.py*")
+        for path in (ROOT / "client/interbank").rglob("*_pb2*.py*")
         if "__pycache__" not in path.parts
     }
     return sorted(name for name in {*fresh, *kept} if fresh.get(name) != kept.get(name))
