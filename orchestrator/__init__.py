@@ -5,3 +5,5 @@
 `chaos` and `proxy` inject faults and generate load. `output` has what all commands print with.
 pyproject.toml defines which package may import which.
 """
+
+import nodes  # noqa: F401 - selects the server's copy of the client library, before any module imports it

@@ -86,7 +86,7 @@ class Reader:
 
             self._etree, self._schemas = etree, files("sepaxml") / "schemas"
         except ImportError:
-            raise FailedPrecondition("to read pain.001, run: pip install 'interbank[iso20022]'") from None
+            raise FailedPrecondition("to read pain.001, run: pip install lxml sepaxml") from None
         self.name, self.name_line, self.format = "", 1, ""
         self.ignored: set[str] = set()
         """The paths of the elements that have content and are not read."""

@@ -3,6 +3,7 @@
 import ast
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -10,7 +11,9 @@ import tomllib
 import venv
 import zipfile
 from importlib.metadata import PathDistribution, packages_distributions
+from pathlib import Path
 
+import click
 import pytest
 
 from tests.support.processes import processes_of
@@ -19,6 +22,7 @@ from tests.support.timing import wait_until
 from tests.support.tools import skip_for_lack_of
 
 LIBRARY = ROOT / "client"
+VENDOR = "nodes/_vendor/"
 PIP = sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"
 TESTS_OF_A_SHOP = """
 import importlib.util, os, signal, sys
@@ -109,7 +113,7 @@ def test_the_library_requires_exactly_what_it_imports(library):
 
 
 def test_the_server_carries_a_copy_of_the_library_and_does_not_require_it(server, library):
-    assert {name for name in files(server) if "interbank/" in name} == files(library)
+    assert {name.removeprefix(VENDOR) for name in files(server) if name.startswith(VENDOR)} == files(library)
     assert requirements(library) < requirements(server)
     assert "interbank" not in requirements(server)
 
@@ -119,10 +123,44 @@ def test_the_server_has_every_module_template_static_file_and_migration(server):
     expected = {
         str(path.relative_to(ROOT))
         for path in sources
-        if path.is_file() and LIBRARY not in path.parents and "__pycache__" not in path.parts
+        if path.is_file() and path.suffix != ".pth" and "__pycache__" not in path.parts
     }
     expected |= {f"orchestrator/templates/{name}" for name in ("cluster.yaml", "users.json")}
-    assert {name for name in files(server) if not name.startswith("interbank/")} == expected
+    assert {name for name in files(server) if not name.startswith(VENDOR)} == {*expected, "nodes_vendor.pth"}
+
+
+def test_no_file_belongs_to_both_wheels(server, library):
+    assert not files(server) & files(library)
+
+
+def test_the_wheels_install_together_and_each_works_after_the_other_is_removed(server, library, tmp_path):
+    venv.create(tmp_path, symlinks=True)
+    python, (site,) = tmp_path / "bin/python", tmp_path.glob("lib/*/site-packages")
+    shutil.copytree(Path(click.__file__).parent, site / "click")  # the only dependency of `cluster --version`
+    pip, install = (*PIP, "--python", python), ("install", "--no-index", "--no-deps", "--no-compile")
+    version = metadata(server).version
+
+    def output(*command):
+        done = run(*command, cwd=tmp_path, env={})
+        assert done.returncode == 0, done.stderr
+        return done.stdout.strip()
+
+    def library_version():
+        return output(python, "-c", "import interbank.sanitize; print(interbank.__version__)")
+
+    output(*pip, *install, server, library)
+    (site / "interbank/__init__.py").write_text("__version__ = 'another release'")
+    assert library_version() == "another release"
+    assert output(tmp_path / "bin/cluster", "--version") == f"cluster {version}"
+
+    output(*pip, "uninstall", "--yes", metadata(library).name)
+    assert output(tmp_path / "bin/cluster", "--version") == f"cluster {version}"
+    assert library_version() == version, "the server's pytest plugin imports the copy"
+
+    output(*pip, *install, library)
+    output(*pip, "uninstall", "--yes", metadata(server).name)
+    assert not (site / "nodes").exists()
+    assert library_version() == version
 
 
 def test_both_wheels_give_the_plugin_one_name_so_that_pytest_loads_it_once(server, library):

@@ -233,7 +233,7 @@ def test_a_schema_error_at_the_edge_of_a_chunk_is_found(defect):
 def test_only_a_pain001_needs_the_extra(monkeypatch):
     monkeypatch.setitem(sys.modules, "lxml", None)
     assert read_payment_file(CSV.encode(), "k").count == 2
-    with pytest.raises(errors.FailedPrecondition, match=r"interbank\[iso20022\]"):
+    with pytest.raises(errors.FailedPrecondition, match="pip install lxml sepaxml"):
         read_payment_file(pain001().encode())
 
 

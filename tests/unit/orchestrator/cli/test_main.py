@@ -53,6 +53,7 @@ def test_help_imports_only_click_and_the_list_of_commands():
     loaded = set(output.stderr.split())
     ours = {
         "interbank",  # for its version
+        "nodes",
         "orchestrator",
         "orchestrator.cli",
         "orchestrator.cli.main",
