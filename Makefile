@@ -105,6 +105,10 @@ bench-replicas: setup ## takeover times, rolling restarts, and the rate on Postg
 failover: setup .venv-failover/.stamp ## 100 faults on three hosts with Patroni; needs root; FAULTS=n, SEED=n, OPTIONS=--help
 	$(PY) -m tests.failover --faults $(or $(FAULTS),100) --seed $(or $(SEED),1) $(OPTIONS)
 
+.PHONY: test-containers
+test-containers: setup ## build the image with buildah, and run the Compose export from it; needs root
+	$(PY) -m tests.containers
+
 torture: setup ## 500 kills under load, each round checked; resumes where it stopped; CYCLES=n, SEED=n
 	nice $(PY) -m tests.crashes.soak --cycles $(or $(CYCLES),500) --seed $(or $(SEED),1) --report $(or $(REPORT),torture)
 
