@@ -2,6 +2,7 @@
 
 import errno
 import re
+import secrets
 import socket
 from contextlib import suppress
 from pathlib import Path
@@ -14,6 +15,9 @@ from nodes.common.platform import listening_pid
 from orchestrator.proxy.addresses import split_address
 
 _TEMPLATE_ADDRESS = re.compile(r"localhost:[0-9]+")
+_RESERVABLE_PORTS = range(12_000, 30_000)
+"""Below the node ports of Kubernetes, and below the default ephemeral ports of Linux and macOS."""
+_RESERVE_ATTEMPTS = 1000
 _NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 _USE_LISTEN = "write one of this machine's addresses, or, behind NAT or in a container, add `listen: 0.0.0.0`"
 
@@ -65,16 +69,29 @@ def _describe_port_owner(port: int) -> str:
 
 
 def reserve_port() -> int:
-    """Return a port of localhost that a node can bind, and that the kernel assigns to nobody for a minute.
+    """Return a port of localhost that a node can bind, also after a restart. Raises `OSError` if none is free.
 
-    A port that is merely free could go to any outgoing connection. This one is left in TIME_WAIT.
+    It is not an ephemeral port, which the kernel could assign to another socket whenever the node is down.
+    It is left in TIME_WAIT, so that for a minute no other call returns it, in any process.
     """
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        port: int = listener.getsockname()[1]
-        with socket.create_connection(("127.0.0.1", port)) as client:
-            listener.accept()[0].close()
-            client.recv(1)
-    return port
+    for _ in range(_RESERVE_ATTEMPTS):
+        port = secrets.choice(_RESERVABLE_PORTS)
+        with socket.socket() as listener:
+            try:
+                # Without SO_REUSEADDR, bind refuses a port in TIME_WAIT. The option is set afterwards, because
+                # Linux lets the node reuse the port only if both sockets have it.
+                listener.bind(("127.0.0.1", port))
+                listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                listener.listen(1)
+            except OSError as error:
+                if error.errno == errno.EADDRINUSE:
+                    continue
+                raise
+            with socket.create_connection(("127.0.0.1", port)) as client:
+                listener.accept()[0].close()
+                client.recv(1)
+        return port
+    raise OSError(errno.EADDRINUSE, f"no port from {_RESERVABLE_PORTS[0]} to {_RESERVABLE_PORTS[-1]} is free")
 
 
 def assign_free_ports(config: Path, *, always: bool) -> bool:

@@ -7,6 +7,7 @@ import socket
 import pytest
 
 from nodes.common import platform
+from orchestrator.config import ports
 from orchestrator.config.ports import bind_error, reserve_port
 
 
@@ -45,6 +46,17 @@ def test_an_unknown_host_is_named():
     error = bind_error("no-such-host.invalid:50052")
     assert error is not None
     assert error.cause.startswith("no-such-host.invalid is not a known host")
+
+
+def test_a_reserved_port_is_not_ephemeral():
+    assert all(reserve_port() < 32_768 for _ in range(20))
+
+
+def test_a_port_is_not_reserved_twice(monkeypatch):
+    port = reserve_port()
+    monkeypatch.setattr(ports, "_RESERVABLE_PORTS", [port])
+    with pytest.raises(OSError, match=f"no port from {port} to {port} is free"):
+        reserve_port()
 
 
 def test_a_reserved_port_is_never_assigned_automatically():
