@@ -3,11 +3,12 @@ SHELL := /bin/bash
 PY := .venv/bin/python
 # As in ./cluster.
 export PIP_USER := 0
+PYTEST := $(PY) -m pytest -n 3 --dist loadfile --no-loadscope-reorder
 PROTO_PY := .venv-proto/bin/python
 COMPILE = uv pip compile --universal --generate-hashes --python-version 3.11 --no-header --no-annotate \
 	--no-emit-index-url --no-emit-find-links --quiet $(if $(NEWEST),--upgrade)
 
-.PHONY: help setup check test simulate mutants power-loss torture soak handshakes bench-peers bench-against bench-history bench-fairness bench-features bench-console matrix coverage proto lock wheel clean login-timing fuzz fuzz-guided
+.PHONY: help setup check test test-slow simulate mutants power-loss torture soak handshakes bench-peers bench-against bench-history bench-fairness bench-features bench-console matrix coverage proto lock wheel clean login-timing fuzz fuzz-guided
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -50,8 +51,11 @@ check: setup .venv-proto/.stamp ## format, lint, types, import contracts, wire c
 	for image in tests/compatibility/*/grpc.binpb.gz; do .venv-proto/bin/buf breaking proto --against $$image || exit; done
 	$(PY) -m tests.support.stubs $(PROTO_PY)
 
-test: setup ## all tests, including those on real clusters
-	$(PY) -m pytest -n 3 --dist loadfile --no-loadscope-reorder
+test: setup ## the rules, and each feature once with real processes
+	$(PYTEST) -m "not slow"
+
+test-slow: setup ## all other tests: faults, variants, the guides, and short versions of the long runs
+	$(PYTEST) -m slow
 
 simulate: setup ## 10,000 simulated schedules; SCHEDULES=n, SEED=n, JOBS=n
 	$(PY) -m tests.simulation.simulator --schedules $(or $(SCHEDULES),10000) --seed $(or $(SEED),0) --jobs $(or $(JOBS),1)

@@ -1,7 +1,9 @@
 """Setup and fixtures for all tests. docs/development.md says where a new test goes."""
 
+import gc
 import os
 import signal
+from pathlib import Path
 
 import pytest
 
@@ -19,12 +21,25 @@ os.environ.pop("COLUMNS", None)
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 
+@pytest.hookimpl(trylast=True)  # after -m has deselected tests
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Begin with the files that take longest, so that no worker is left alone with one at the end."""
-    slow = {
-        item.path for item in items if item.get_closest_marker("cluster") or item.get_closest_marker("timeout")
-    }
-    items.sort(key=lambda item: item.path not in slow)
+    """Begin with the files that take longest, so that no worker is left alone with one at the end.
+
+    Those are the files that ask for the longest timeout, and then the other files that start processes.
+    """
+    weights: dict[Path, tuple[float, bool]] = {}
+    for item in items:
+        timeout = item.get_closest_marker("timeout")
+        starts_processes = item.path.parent.name == "e2e" or item.get_closest_marker("cluster") is not None
+        weight = (timeout.args[0] if timeout else 0, starts_processes)
+        weights[item.path] = max(weight, weights.get(item.path, weight))
+    items.sort(key=lambda item: weights[item.path], reverse=True)
+
+
+def pytest_collection_finish() -> None:
+    """Keep the garbage collector from scanning every test and module again in each full collection."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture

@@ -11,7 +11,8 @@ import pytest
 from tests.support.running_cluster import ROOT, environment
 from tests.support.tools import skip_for_lack_of
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(420)]  # one test starts up to eight clusters in turn
+# One test starts up to eight clusters in turn.
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(420)]
 
 BENCH_PYTHON = ROOT / ".venv-bench/bin/python"
 HAS_POSTGRES = shutil.which("initdb") or any(Path("/usr/lib/postgresql").glob("*/bin/initdb"))

@@ -23,8 +23,12 @@ def only_fields_of(recorded, value):
     return value
 
 
-@pytest.mark.parametrize("store", ["sqlite", "postgresql"])
-@pytest.mark.parametrize("recording", RECORDINGS, ids=lambda path: path.name)
+@pytest.mark.parametrize("store", ["sqlite", pytest.param("postgresql", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "recording",
+    [RECORDINGS[0], *(pytest.param(each, marks=pytest.mark.slow) for each in RECORDINGS[1:])],
+    ids=lambda path: path.name,
+)
 def test_an_upgraded_cluster_has_its_history_pays_nothing_twice_and_passes_the_audit(
     recording, store, tmp_path, request
 ):

@@ -12,7 +12,7 @@ from orchestrator.cli.users import user
 from orchestrator.ops.admin_client import connect_gateway
 from tests.support.replicated import ReplicatedCluster
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 PASSWORD = "correct horse battery"
 
 

@@ -13,7 +13,7 @@ from orchestrator.shell.session import connect
 from tests.support.running_cluster import DEADLINE_S, RunningCluster, call
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 @pytest.fixture(scope="module")

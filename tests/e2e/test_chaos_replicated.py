@@ -11,7 +11,7 @@ from orchestrator.shell.session import connect
 from tests.support.replicated import ReplicatedCluster
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 @pytest.fixture(scope="module")

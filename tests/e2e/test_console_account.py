@@ -25,7 +25,7 @@ from tests.support.browser import assert_accessible
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 HOSTILE = "<img src=x onerror=alert(1)> {{7*7}} <b hx-get=/logout>'$(id)'</b>"
 

@@ -66,6 +66,7 @@ def wait_for_payments(page):
     wait_until(lambda: int(re.sub(r"\D", "", committed.inner_text()) or 0) > target, "more payments")
 
 
+@pytest.mark.slow
 def test_a_click_kills_a_bank_in_the_middle_of_a_payment_and_the_load_outlives_faults(cluster, open_page):
     page = open_page(cluster, "dave")
     switch = page.get_by_role("switch", name="Demo load")
@@ -128,6 +129,7 @@ def test_an_auditor_only_watches_and_a_customer_sees_neither_screen(cluster, ope
         assert post(page, "heal all").status == 403
 
 
+@pytest.mark.slow
 def test_without_demo_and_a_supervisor_the_overview_works_and_chaos_is_refused(cluster, open_page, tmp_path):
     with exported_console(cluster, tmp_path, demo=False) as console:
         page = open_page(console, "dave")
@@ -139,6 +141,7 @@ def test_without_demo_and_a_supervisor_the_overview_works_and_chaos_is_refused(c
         assert [post(page, action).status for action in ("load on", "kill SBI")] == [403] * 2
 
 
+@pytest.mark.slow
 def test_chaos_says_what_it_lacks(cluster, open_page, tmp_path):
     with exported_console(cluster, tmp_path, demo=True) as console:
         page = open_page(console, "dave", "/chaos")

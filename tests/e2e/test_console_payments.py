@@ -18,7 +18,7 @@ from tests.support.browser import assert_accessible
 from tests.support.running_cluster import DEADLINE_S, RunningCluster
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 MEMO = '<img src=x onerror=alert(1)>"</td>{{7*7}}'
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 def test_the_demo_ignores_the_password_of_another_user_in_the_environment(cluster):

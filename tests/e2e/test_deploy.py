@@ -245,7 +245,15 @@ def assert_web_serves(source, console_scheme):
         assert "ICICI" in http.get(f"{console}/payments/{paid.json()['id']}").text
 
 
-@pytest.mark.parametrize("start", [start_systemd, start_compose, start_kubernetes], ids=TARGETS)
+@pytest.mark.parametrize(
+    "start",
+    [
+        pytest.param(start_systemd, marks=pytest.mark.slow),
+        start_compose,
+        pytest.param(start_kubernetes, marks=pytest.mark.slow),
+    ],
+    ids=TARGETS,
+)
 def test_the_exported_command_lines_make_a_cluster_that_pays_and_passes_an_audit(start, postgres, tmp_path):
     locations = {node: postgres.create_database() for node in ("gateway", "hdfc")}
     database_host = re.search("@([^:]+)", locations["hdfc"].url)[1]
@@ -320,6 +328,7 @@ def files_by_node(exported, target):
 
 
 @pytest.mark.parametrize("target", TARGETS)
+@pytest.mark.slow
 def test_a_node_gets_its_own_secrets_and_no_others(exported, target):
     paths = [*exported.glob("certs/*/*.key"), *exported.glob("*.password"), exported / "users.json"]
     secrets = {path.read_bytes(): path.name for path in paths}
@@ -342,6 +351,7 @@ def test_a_node_gets_its_own_secrets_and_no_others(exported, target):
         )  # fmt: skip
 
 
+@pytest.mark.slow
 def test_a_second_export_has_renewed_certificates_revocations_and_new_accounts(tmp_path):
     source = Source(tmp_path)
     files = source.export("compose") / "files/icici"
@@ -363,6 +373,7 @@ def test_a_second_export_has_renewed_certificates_revocations_and_new_accounts(t
         ("systemd", "postgresql://hdfc@db/hdfc?sslrootcert=lost.crt", "lost.crt"),
     ],
 )
+@pytest.mark.slow
 def test_a_database_that_the_target_cannot_use_is_an_error_and_nothing_is_exported(
     target, database, error, tmp_path
 ):
@@ -374,6 +385,7 @@ def test_a_database_that_the_target_cannot_use_is_an_error_and_nothing_is_export
     assert error in source.result.stderr
 
 
+@pytest.mark.slow
 def test_an_export_warns_of_data_that_it_leaves_behind_and_leaves_out_a_remote_bank(tmp_path):
     source = Source(tmp_path)
     source.config["banks"]["HDFC"]["runs"] = "elsewhere"
@@ -387,6 +399,7 @@ def test_an_export_warns_of_data_that_it_leaves_behind_and_leaves_out_a_remote_b
     assert "ICICI has data in" in source.result.stderr
 
 
+@pytest.mark.slow
 def test_compose_gives_a_supervised_database_a_server_that_only_its_node_can_reach(tmp_path):
     source = Source(tmp_path)
     source.config["postgres"] = {"address": "localhost:5433"}
@@ -417,6 +430,7 @@ def test_compose_gives_a_supervised_database_a_server_that_only_its_node_can_rea
 # The targets' own checks
 
 
+@pytest.mark.slow
 def test_systemd_accepts_the_units_and_rates_them_as_hardened(exported, tmp_path):
     require_programs("systemd-analyze")
     verify = ("systemd-analyze", "verify", "--recursive-errors=no")
@@ -431,6 +445,7 @@ def test_systemd_accepts_the_units_and_rates_them_as_hardened(exported, tmp_path
     assert run(*security, broken_copy(unit, tmp_path, "\nSystemCallFilter", "\n#")).returncode
 
 
+@pytest.mark.slow
 def test_compose_accepts_the_project(exported, tmp_path):
     require_programs("docker-compose")
     path, check = exported / "compose/compose.yaml", ("config", "--quiet")
@@ -468,6 +483,7 @@ def kubectl(exported, tmp_path):
         yield call
 
 
+@pytest.mark.slow
 def test_a_kubernetes_api_server_accepts_the_manifests_as_restricted(exported, kubectl, tmp_path):
     folder = exported / "kubernetes"
     apply = ("apply", "--server-side", "--validate=strict", "--warnings-as-errors")
@@ -485,6 +501,7 @@ def test_a_kubernetes_api_server_accepts_the_manifests_as_restricted(exported, k
 
 
 @pytest.mark.parametrize("target", TARGETS)
+@pytest.mark.slow
 def test_prometheus_accepts_the_configuration_and_finds_its_rules(exported, target, tmp_path):
     require_programs("promtool")
     path = exported / target / "prometheus.yaml"
@@ -492,6 +509,7 @@ def test_prometheus_accepts_the_configuration_and_finds_its_rules(exported, targ
     assert run("promtool", "check", "config", shutil.copy(path, tmp_path)).returncode, "alerts.yaml is not there"
 
 
+@pytest.mark.slow
 def test_what_the_dockerfile_copies_is_a_complete_program_for_the_user_of_the_manifests(exported, tmp_path):
     dockerfile = (ROOT / "Dockerfile").read_text()
     allowed = re.findall("^!(.*)", (ROOT / ".dockerignore").read_text(), re.MULTILINE)

@@ -21,6 +21,8 @@ from tests.support.running_cluster import ROOT
 from tests.support.timing import wait_until
 from tests.support.tools import skip_for_lack_of
 
+pytestmark = pytest.mark.slow
+
 LIBRARY = ROOT / "client"
 VENDOR = "nodes/_vendor/"
 PIP = sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"

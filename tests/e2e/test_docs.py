@@ -41,10 +41,11 @@ def code_blocks(page):
     return re.findall(r"^```(\w+)\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)
 
 
-def pages_with(*languages, but=()):
+def pages_with(*languages, but=(), guide_marks=()):
     pages = [page for page in PAGES if any(language in languages for language, _ in code_blocks(page))]
     pages = [page for page in pages if page.name not in but]
-    return pytest.mark.parametrize("page", pages, ids=lambda page: str(page.relative_to(ROOT)))
+    cases = [pytest.param(page, marks=() if page == ROOT / "README.md" else guide_marks) for page in pages]
+    return pytest.mark.parametrize("page", cases, ids=lambda page: str(page.relative_to(ROOT)))
 
 
 def normalize(line):
@@ -109,7 +110,8 @@ class Reader:
 
 @pytest.mark.cluster
 @pytest.mark.timeout(300)
-@pages_with("console", "session", "python", but=("shop.md", "postgresql.md"))  # Those have tests of their own.
+# The two pages that are left out have tests of their own.
+@pages_with("console", "session", "python", but=("shop.md", "postgresql.md"), guide_marks=pytest.mark.slow)
 def test_the_examples_of_a_page_work_as_shown(page, tmp_path):
     commands = "".join(block for language, block in code_blocks(page) if language == "console")
     require_programs(*(name for name in ("grpcurl", "jq") if re.search(rf"\b{name} ", commands)))

@@ -444,6 +444,7 @@ def test_a_file_is_paid_once_by_shell_http_and_library_and_its_name_is_kept(clus
     assert balance(bob, "ICICI") == before + 300
 
 
+@pytest.mark.slow
 def test_a_second_export_of_the_same_payments_is_refused_unless_forced(cluster, alice, bob):
     def export(name):
         (cluster.folder / "twice.xml").write_bytes(content := pain001_file(name, "alice@SBI", payments))
@@ -475,6 +476,7 @@ def test_a_creditor_reference_reaches_the_payee(alice, bob):
     assert counts(post_file(alice, content).json()) == (0, 1, 0, 0)
 
 
+@pytest.mark.slow
 def test_a_file_with_a_mistake_on_its_last_line_or_no_place_for_its_report_pays_nothing(cluster, alice):
     cursor, good = feed_end(alice), csv_file("alice@SBI", [("bob@HDFC", "0.01")] * 1100)
     for row, reason in [
@@ -501,6 +503,7 @@ def test_a_file_with_a_mistake_on_its_last_line_or_no_place_for_its_report_pays_
     assert (feed_end(alice), post_file(alice, good, "refused", "?dry_run=true").status_code) == (cursor, 200)
 
 
+@pytest.mark.slow
 def test_a_file_with_a_decline_is_no_success_and_never_advises_a_new_key(cluster, alice):
     content = csv_file("alice@SBI", [("bob@HDFC", "1"), ("bob@HDFC", "900000")])
     response = post_file(alice, content, "part")
@@ -554,6 +557,7 @@ def test_an_upload_that_outlasts_its_session_pays_nothing(cluster, connect, alic
         assert (status, connection.recv(12), feed_end(alice)) == (100, b"HTTP/1.1 401", before)
 
 
+@pytest.mark.slow
 def test_a_file_whose_run_was_killed_continues(cluster, alice, bob):
     (cluster.folder / "killed.csv").write_bytes(csv_file("alice@SBI", [("bob@HDFC", "0.01")] * 2200))
     before = balance(alice, "SBI"), balance(bob, "HDFC")
@@ -568,6 +572,7 @@ client.pay_file("killed.csv", "killed", progress=lambda *_: os.kill(os.getpid(),
     assert (balance(alice, "SBI"), balance(bob, "HDFC")) == (before[0] - 2200, before[1] + 2200)
 
 
+@pytest.mark.slow
 def test_a_file_stops_at_an_outage_and_continues_after_it(cluster, alice):
     content = csv_file("alice@SBI", [("bob@HDFC", "0.01")] * 1100)
     (cluster.folder / "outage.csv").write_bytes(content)
@@ -580,6 +585,7 @@ def test_a_file_stops_at_an_outage_and_continues_after_it(cluster, alice):
     assert counts(post_file(alice, content, "outage").json()) == (1100, 0, 0, 0)
 
 
+@pytest.mark.slow
 def test_a_restart_ends_open_streams_cleanly_and_keeps_sessions(cluster, alice):
     with alice.stream("GET", "/v1/events/stream"):
         cluster.run("restart", "api")
@@ -615,6 +621,7 @@ def test_the_documents_describe_every_operation_with_its_real_errors(alice):
     assert alice.put("/v1/payments").headers["Allow"] == "GET, POST"
 
 
+@pytest.mark.slow
 def test_without_the_gateway_the_outcome_is_unknown_and_the_same_key_pays_later(cluster, alice):
     cluster.run("chaos", "kill", "gateway")
     assert problem(pay(alice, "outage")) == (503, "unavailable", "same_key")

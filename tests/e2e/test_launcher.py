@@ -11,6 +11,8 @@ import pytest
 
 from tests.support.processes import DROP_CAPABILITIES
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 PYTHON = Path(sys.base_prefix) / "bin" / "python3"
 PRINT_PATHS = "import sys, nodes, interbank\nprint(nodes.__file__, interbank.__file__, *sys.argv[1:])\n"

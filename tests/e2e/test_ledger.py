@@ -11,7 +11,7 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.shell.session import connect
 from tests.support.databases import alter
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 UNKNOWN_ID = "01890a5d-ac96-774b-bcce-b302099a8057"
 SETTLEMENT = """\

@@ -19,7 +19,7 @@ from tests.support.processes import is_alive
 from tests.support.running_cluster import DEADLINE_S, ROOT, RunningCluster, environment
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 NOT_LINUX = {
     "INTERBANK_PORTABLE": "1",

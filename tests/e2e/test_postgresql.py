@@ -21,7 +21,7 @@ from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
 from tests.support.tools import require_programs
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
 
 
 def audited_decisions(cluster, *options):

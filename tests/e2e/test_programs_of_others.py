@@ -16,7 +16,7 @@ from tests.support.running_cluster import environment
 from tests.support.running_nodes import ROOT
 from tests.support.tools import require_programs, skip_for_lack_of
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 def run(folder, *command, password=""):

@@ -14,6 +14,8 @@ from interbank import AsyncClient, Client
 from tests.support.replicated import ReplicatedCluster
 from tests.support.timing import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):

@@ -22,7 +22,7 @@ from orchestrator.config.ports import reserve_port
 from tests.support.running_cluster import ROOT, environment
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 SERVERS = {"sync": "", "preload": "--preload", "gevent": "-k gevent", "gevent-preload": "-k gevent --preload"}
 COMMITTED = 200, "committed"

@@ -11,6 +11,8 @@ from tests.support.processes import command_line, is_alive, processes_of
 from tests.support.running_cluster import DEADLINE_S, begin
 from tests.support.timing import wait_until
 
+pytestmark = pytest.mark.slow
+
 GENERATOR = "--multiprocessing-fork"
 
 

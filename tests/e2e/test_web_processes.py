@@ -19,7 +19,7 @@ from orchestrator.pki.authority import load_authority
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
 
 PUBLIC_URL = "https://pay.example.org"
 

@@ -278,6 +278,7 @@ def test_a_revocation_suspends_what_that_client_registered_or_changed(cluster, b
 
 
 @pytest.mark.parametrize(("by", "is_of_1_0_0"), [("user", False), ("operator", True)])
+@pytest.mark.slow
 def test_a_new_password_stops_a_queued_retry_until_the_user_confirms(cluster, receiver, by, is_of_1_0_0):
     user, old, new, changed = f"changed-by-{by}", "correct horse 1", "battery staple 2", threading.Event()
     cluster.run("user", "add", user, stdin=old)
@@ -306,6 +307,7 @@ def test_a_new_password_stops_a_queued_retry_until_the_user_confirms(cluster, re
         assert customer.attempts(endpoint, 2)[1]["error"] is None
 
 
+@pytest.mark.slow
 def test_disabling_a_user_suspends_an_endpoint_although_the_api_never_saw_it(cluster, bob, receiver):
     endpoint = bob.register(receiver.url)
     cluster.run("user", "disable", "bob")
@@ -315,6 +317,7 @@ def test_disabling_a_user_suspends_an_endpoint_although_the_api_never_saw_it(clu
     assert bob.call("GET", endpoint["path"])["disabled_reason"] == "suspended"
 
 
+@pytest.mark.slow
 def test_no_event_is_lost_when_the_receiver_the_sender_and_the_gateway_are_killed(cluster, bob, pay, tmp_path):
     @contextmanager
     def receiver_until_killed(file, *options):

@@ -15,6 +15,8 @@ from orchestrator.config.cluster_yaml import load_config
 from tests.failover.faults import KINDS, make_schedule
 from tests.failover.judge import judge, measure_gaps
 
+pytestmark = pytest.mark.slow
+
 
 def request(payee="alice@ICICI"):
     return new_request("alice@HDFC", payee, 100)

@@ -15,6 +15,8 @@ from tests.integration.fuzz.__main__ import fuzz
 from tests.integration.fuzz.cluster import SERVICES
 from tests.integration.fuzz.targets import BankResponses, Finding, RpcTarget, all_targets
 
+pytestmark = pytest.mark.slow
+
 REQUESTS = 300
 
 

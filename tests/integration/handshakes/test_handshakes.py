@@ -4,6 +4,8 @@ import pytest
 
 from tests.integration.handshakes.stress import run_stress
 
+pytestmark = pytest.mark.slow
+
 HANDSHAKES = 300
 
 

@@ -19,7 +19,7 @@ from tests.support.load import ROUTES
 from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 class Streams:

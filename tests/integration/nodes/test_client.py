@@ -13,7 +13,7 @@ import pytest
 
 from interbank import AsyncClient, Client, NotStarted, PaymentRequest, Unavailable
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 def connect(nodes, kind=Client, **options):

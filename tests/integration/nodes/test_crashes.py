@@ -101,6 +101,7 @@ def any_in_doubt(nodes: RunningNodes) -> bool:
     return any(nodes.status(bank).bank.in_doubt for bank in BANKS)
 
 
+@pytest.mark.slow
 def test_concurrent_audits_under_load_raise_no_false_alarm(nodes):
     """Each audit must be clean by itself, and some must see payments in flight."""
     with Payers(nodes) as payers:
@@ -114,6 +115,7 @@ def test_concurrent_audits_under_load_raise_no_false_alarm(nodes):
 
 
 @pytest.mark.parametrize("victim", ["gateway", "HDFC"])
+@pytest.mark.slow
 def test_kills_under_load_neither_lose_nor_create_money(nodes, victim):
     with Payers(nodes) as payers:
         committed = 0
@@ -136,6 +138,7 @@ def test_after_a_kill_of_all_nodes_at_once_every_acknowledged_outcome_holds(node
 
 
 @pytest.mark.parametrize("victim", ["gateway", "ICICI"])
+@pytest.mark.slow
 async def test_after_a_kill_at_full_speed_every_acknowledged_outcome_holds(nodes, victim):
     """4,000 payments are sent at once on one stream. Those without an outcome are retried."""
     before_minor = read_balances(nodes)

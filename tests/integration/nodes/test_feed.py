@@ -16,7 +16,7 @@ from tests.integration.nodes.test_client import connect
 from tests.support.running_nodes import BANKS, DEADLINE_S, UserClient
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from tests.integration.nodes.test_client import connect
 from tests.support.running_nodes import DEADLINE_S, read_lines
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 def token_of(nodes, user):

@@ -16,7 +16,7 @@ from interbank.v1 import payment_pb2 as pb
 from tests.support.running_nodes import DEADLINE_S
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 Code = grpc.StatusCode
 
 

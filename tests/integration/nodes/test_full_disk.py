@@ -8,7 +8,7 @@ from nodes.common.failpoints import Trigger, arm_failpoint
 from nodes.common.process import EXIT_TEMPFAIL
 from tests.support.running_nodes import DEADLINE_S, RunningNodes
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 @pytest.fixture

@@ -126,6 +126,7 @@ def test_a_follower_serves_calls_streams_and_errors_as_the_leader_does(nodes):
         assert {each.payment_id for each in (*paid, *streamed)} <= {line["payment_id"] for line in read_lines(log)}
 
 
+@pytest.mark.slow
 def test_a_logout_and_the_login_throttle_hold_at_the_other_replica(nodes):
     leader, follower = nodes.roles("gateway")
     with nodes.client(at=leader) as direct, nodes.client(at=follower) as forwarded:
@@ -218,6 +219,7 @@ def test_a_payment_at_the_follower_outlives_the_leader(nodes, number):
         assert alice.balance("ICICI").posted_minor == before - 7
 
 
+@pytest.mark.slow
 def test_a_frozen_leader_wakes_as_a_follower_and_reports_what_its_successor_decided(nodes):
     leader, follower = nodes.roles("gateway")
     with ExitStack() as stack:
@@ -234,6 +236,7 @@ def test_a_frozen_leader_wakes_as_a_follower_and_reports_what_its_successor_deci
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
+@pytest.mark.slow
 def test_the_gateway_moves_to_a_banks_new_leader(nodes, number):
     leader, follower = nodes.roles("HDFC")
     with nodes.client() as alice:
@@ -250,6 +253,7 @@ def test_leader_and_follower_report_the_users_file_in_force(nodes):
         wait_until(lambda name=name: nodes.status(name).users_digest != before, f"the reload at {name}")
 
 
+@pytest.mark.slow
 def test_a_window_is_closed_once_and_settled_once_across_a_failover(nodes):
     leader, follower = nodes.roles("gateway")
     with nodes.client(at=follower) as alice, nodes.admin(follower) as admin, ThreadPoolExecutor(1) as pool:
@@ -269,6 +273,7 @@ def test_a_window_is_closed_once_and_settled_once_across_a_failover(nodes):
         assert not any(any(bank.totals[0].due_to_minor.values()) for bank in admin.take_snapshot().banks)
 
 
+@pytest.mark.slow
 def test_a_feed_and_a_statement_pass_through_a_follower_and_the_feed_through_a_failover(nodes):
     leader, follower = nodes.roles("gateway")
     ca, certificate, key, _ = nodes.client_files
@@ -288,6 +293,7 @@ def test_a_feed_and_a_statement_pass_through_a_follower_and_the_feed_through_a_f
         events.close()
 
 
+@pytest.mark.slow
 def test_a_new_leader_starts_with_the_last_valid_limits_and_with_their_use(nodes):
     def digests(name):
         status = nodes.status(name)

@@ -36,6 +36,7 @@ from tests.support.running_nodes import BANKS, RunningNodes
 
 SAMPLE_DATA = os.environ.get("SAMPLE_DATA")
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.skipif(not SAMPLE_DATA, reason="needs SAMPLE_DATA, a folder with amlsim/20K_fanin200cycle200.tgz"),
     pytest.mark.cluster,
     pytest.mark.timeout(1800),

@@ -15,7 +15,7 @@ from tests.support.prepares import acknowledge
 from tests.support.running_nodes import read_lines
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 BANK = "AXIS"
 
 

@@ -8,6 +8,8 @@ from tests.simulation.model.space import Bounds, small_cluster
 from tests.simulation.simulator.mutants import MUTANTS
 from tests.simulation.simulator.mutation import applied
 
+pytestmark = pytest.mark.slow
+
 _STATES = 40_000
 _MUTANTS = {mutant.name: mutant for mutant in MUTANTS}
 

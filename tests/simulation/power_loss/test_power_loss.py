@@ -12,6 +12,8 @@ from tests.simulation.power_loss.image import lose_power
 from tests.simulation.power_loss.recording import Recording, record
 from tests.simulation.power_loss.subjects import BankSubject, GatewaySubject, OutboxSubject
 
+pytestmark = pytest.mark.slow
+
 _IMAGES = 450
 
 

@@ -26,6 +26,8 @@ from tests.simulation.simulator.world import OPENING_MINOR, World
 from tests.support.in_process_cluster import InProcessCluster, complete
 from tests.support.recovery import rebuild_bank, rebuild_gateway
 
+pytestmark = pytest.mark.slow
+
 _SCHEDULES = 40
 _LONG_PROFILE = Profile(steps=200, nodes=1, shells=0.5, users=3)
 """Much is paid after the copies of the disks are made."""

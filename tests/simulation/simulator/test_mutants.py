@@ -14,7 +14,11 @@ from tests.simulation.simulator.schedule import run_schedule
 pytestmark = pytest.mark.timeout(600)
 
 
-@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
+@pytest.mark.parametrize(
+    "mutant",
+    [pytest.param(each, marks=pytest.mark.slow if index % 10 else ()) for index, each in enumerate(MUTANTS)],
+    ids=lambda mutant: mutant.name,
+)
 def test_each_mutant_is_caught(mutant):
     result = catch(mutant)
     assert result is not None, f"not within {SCHEDULES_MAX} schedules"

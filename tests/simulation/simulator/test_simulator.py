@@ -11,7 +11,8 @@ import pytest
 from tests.simulation.simulator.coverage import ROWS
 from tests.simulation.simulator.schedule import PLAIN_EVERY, run_schedule
 
-pytestmark = pytest.mark.timeout(600)  # seconds of work, on a core that others may need as well
+# Seconds of work, on a core that others may need as well.
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 _SEEDS = [seed for seed in range(6000) if seed < 750 or seed % PLAIN_EVERY == 0]
 """The rare rows of the state tables need many plain schedules."""

@@ -150,6 +150,7 @@ CALLS = {
 
 
 @pytest.mark.parametrize("kind", CALLS)
+@pytest.mark.slow
 async def test_a_call_caught_on_a_frozen_replica_is_repeated_at_the_other(pair, connect, kind):
     client = await connect()
     await pair.spread(client, "ab")

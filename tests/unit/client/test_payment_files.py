@@ -223,6 +223,7 @@ def test_supplementary_data_is_ignored_unless_it_is_nested_without_end():
 
 
 @pytest.mark.parametrize("defect", [">10.50<", "<PmtMtd>TRF</PmtMtd>", "</Document>"])
+@pytest.mark.slow
 def test_a_schema_error_at_the_edge_of_a_chunk_is_found(defect):
     text = pain001().replace(defect, {">10.50<": ">x<"}.get(defect, ""), 1)
     for shift in range(-30, 30, 3):
@@ -411,6 +412,7 @@ def test_a_pain002_has_the_status_of_the_group_each_batch_and_each_payment(outco
 
 @needs_samples
 @pytest.mark.parametrize(("version", "answer"), [("03", "03"), ("09", "10")])
+@pytest.mark.slow
 def test_a_pain002_is_valid_by_its_schema(version, answer):
     path = Path(SAMPLE_DATA, f"xsd/pain.002.001.{answer}.xsd")
     first, second = etree.XMLSchema(file=str(path)), xmlschema.XMLSchema(path)

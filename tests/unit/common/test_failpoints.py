@@ -167,6 +167,7 @@ connection.close()
         ("store.checkpoint.after-fsync", (1,)),
     ],
 )
+@pytest.mark.slow
 def test_a_database_is_intact_after_a_kill_inside_a_commit(tmp_path, point, kept):
     database = tmp_path / "database.db"
     command = [sys.executable, "-c", COMMITTER, str(tmp_path / "HDFC.trigger"), str(database), point]

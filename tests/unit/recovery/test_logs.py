@@ -22,6 +22,8 @@ from tests.support.every_kind import authorization, close, new_id, payment, sett
 from tests.support.in_process_cluster import InProcessCluster, complete
 from tests.support.recovery import open_store, rebuild_gateway
 
+pytestmark = pytest.mark.slow
+
 CALLER = SimpleNamespace(audit_fields={})
 
 

@@ -16,6 +16,8 @@ from nodes.storage.interface import Counters
 from tests.support.in_process_cluster import complete
 from tests.support.recovery import open_store
 
+pytestmark = pytest.mark.slow
+
 PAYMENTS = 12_000
 BANKS = ("HDFC", "ICICI", "SBI")
 OPENING = 1_000_000

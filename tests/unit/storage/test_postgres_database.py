@@ -37,6 +37,8 @@ from tests.support.stored_records import (
 )
 from tests.support.timing import until
 
+pytestmark = pytest.mark.slow
+
 SCHEMAS = "SELECT nspname FROM pg_namespace WHERE nspname LIKE 'interbank%'"
 
 

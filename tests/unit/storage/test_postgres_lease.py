@@ -33,6 +33,8 @@ from tests.support.stored_records import (
 )
 from tests.support.timing import until
 
+pytestmark = pytest.mark.slow
+
 WAITS = "SELECT pid FROM pg_stat_activity WHERE application_name = 'lease:gateway' AND wait_event = '{}'"
 
 

@@ -164,6 +164,7 @@ async def test_the_store_of_another_cluster_is_refused(location):
 
 
 @pytest.mark.parametrize("location", ["postgres"], indirect=True)
+@pytest.mark.slow
 async def test_the_store_is_unavailable_while_postgres_is_down_and_then_reconnects(store, postgres):
     postgres.stop()
     try:

@@ -29,6 +29,7 @@ def configure(tmp_path):
         *(f"export {to}" for to in ("systemd", "compose", "kubernetes", "envoy", "SBI")),
     ],
 )
+@pytest.mark.slow
 def test_a_refusal_says_what_to_do_and_writes_nothing(run, configure, tmp_path, command):
     configure("" if "export" in command else PUBLIC, "demo: true", "profile: test")
     code, _, stderr = run(*command.split())
@@ -49,6 +50,7 @@ def test_a_refusal_says_what_to_do_and_writes_nothing(run, configure, tmp_path, 
         "envoy: {address: 'pay.example.org:443'}",
     ],
 )
+@pytest.mark.slow
 def test_every_way_in_from_another_host_counts(run, configure, setting):
     configure(setting)
     assert REFUSAL in run("up", "--dry-run")[2]
@@ -79,6 +81,7 @@ def test_the_advice_works_on_a_stopped_cluster_and_enabling_does_not_undo_it(run
     assert run("up", "--dry-run")[0] == run("export", "compose")[0] == 0
 
 
+@pytest.mark.slow
 def test_a_demo_password_is_found_late_in_the_file_and_under_another_name(tmp_path):
     config, users = init_folder(tmp_path)
     demo, strong = json.loads(users.read_text())["users"], hash_password("correct horse battery")

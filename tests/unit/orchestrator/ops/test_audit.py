@@ -65,6 +65,7 @@ def test_a_forged_currency_cannot_control_the_terminal():
     assert summary.isprintable()
 
 
+@pytest.mark.slow
 def test_a_read_only_folder_of_killed_nodes_can_be_audited_and_backed_up(config, tmp_path):
     """The only payment is in the WAL files, and another one waits in the outbox."""
     live, state = tmp_path / "live", config.folder.state

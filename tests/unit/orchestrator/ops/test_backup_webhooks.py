@@ -11,6 +11,8 @@ from orchestrator.ops import backup as backup_module
 from tests.unit.orchestrator.ops.test_migrate import CONFIG, database, folder, migrate  # noqa: F401 - fixtures
 from tests.unit.storage.test_webhooks import OTHER, SHOP, attempt, delivery
 
+pytestmark = pytest.mark.slow
+
 # ruff: noqa: F811 - the imported fixtures
 
 API = "api:\n  address: localhost:9004\n"

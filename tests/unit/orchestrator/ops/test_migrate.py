@@ -137,6 +137,7 @@ def test_a_password_in_the_url_is_refused_and_not_shown(folder, run):
         ("  HDFC:\n", "  HDFC:\n    require_standby: true\n", "", "synchronous_standby_names is empty"),
     ],
 )
+@pytest.mark.slow
 def test_up_and_doctor_name_what_is_wrong_with_a_database(
     folder, postgres, database, migrate, run, old, new, sql, error
 ):
@@ -151,6 +152,7 @@ def test_up_and_doctor_name_what_is_wrong_with_a_database(
     assert error in run("doctor").stdout
 
 
+@pytest.mark.slow
 def test_a_restore_in_a_new_folder_leaves_the_original_database_alone(folder, migrate, run):
     migrate("HDFC")
     assert run("backup", "saved").code == 0

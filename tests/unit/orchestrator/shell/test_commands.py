@@ -263,6 +263,7 @@ def test_json_output_is_one_object_per_command_errors_included(open_shell, capsy
 
 @pytest.mark.parametrize("padding", [".", " ", "\u00a0", "\u754c"])
 @pytest.mark.parametrize("columns", [1, 80, 132, 160])
+@pytest.mark.slow
 def test_a_long_memo_cannot_wrap_into_a_forged_payment(shell, capsys, monkeypatch, columns, padding):
     forged = "2026-12-19 23:04:11  01a2090b-a7e9-72e2-957f-38c243214b85  in to HDFC  bob@SBI  ₹5,000.00  paid"
     monkeypatch.setenv("COLUMNS", str(columns))

@@ -162,6 +162,7 @@ def test_the_error_for_an_invalid_line_shows_the_correct_form(line, message):
     st.text()
     | st.lists(st.sampled_from([*COMMAND_WORDS, "-n", "--for", "²", "bob@HDFC", '"', "from"])).map(" ".join)
 )
+@pytest.mark.slow
 def test_any_line_is_either_a_command_or_a_parse_error(line):
     try:
         parse(line)

@@ -116,6 +116,7 @@ def test_a_cancelled_payment_keeps_its_key_and_holds_back_no_other(machine):
 
 @pytest.mark.parametrize("stop", [Machine.leave_queued, Machine.lose_output, Machine.interrupt])
 @pytest.mark.parametrize("meanwhile", [None, "balance", "outbox send", "history", "pay bob@HDFC 99999 from HDFC"])
+@pytest.mark.slow
 def test_an_outcome_that_was_never_shown_is_reported_instead_of_paying(machine, stop, meanwhile):
     stop(machine, PAY)
     if meanwhile:
@@ -268,6 +269,7 @@ def test_answers_to_the_menu_and_lines_after_quit_are_not_checked_as_commands(ma
 
 @pytest.mark.parametrize("end", [TOO_MUCH, "payment unknown", "pya", KeyboardInterrupt, SystemExit, "outage"])
 @pytest.mark.parametrize("keep_going", [False, True])
+@pytest.mark.slow
 def test_paid_lines_are_not_paid_again_after_any_early_end(machine, end, keep_going):
     def script():
         yield from (PAY, PAY)

@@ -12,7 +12,7 @@ from interbank.tls import TlsFiles
 from interbank.v1 import operator_pb2 as pb
 from tests.support.credentials import Authority, swap_in
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 TIMEOUT_S = 30.0
 VALID = pb.GetStatusResponse(instance="i1", is_ready=True, version="0.1.0")

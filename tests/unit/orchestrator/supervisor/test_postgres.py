@@ -14,6 +14,8 @@ from orchestrator.supervisor.postmaster import read_state
 from tests.support.replicated import ReplicatedCluster
 from tests.support.timing import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def config(tmp_path_factory):

@@ -20,6 +20,8 @@ from orchestrator.output.errors import CommandError
 from tests.support.databases import alter
 from tests.support.in_process_cluster import BANKS, InProcessCluster
 
+pytestmark = pytest.mark.slow
+
 NO_FUNDS = "insufficient_funds"
 
 

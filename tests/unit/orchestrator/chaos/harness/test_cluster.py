@@ -9,6 +9,8 @@ from orchestrator.chaos.harness.cluster import ClusterSpec, TempCluster, poll
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import split_address
 
+pytestmark = pytest.mark.slow
+
 SPEC = ClusterSpec(["HDFC"], {"payer": "1.00"}, "profile: test", "shop.test")
 
 
