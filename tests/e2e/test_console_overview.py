@@ -75,14 +75,24 @@ def test_a_click_kills_a_bank_in_the_middle_of_a_payment_and_the_load_outlives_f
     expect(switch).to_be_checked()
     wait_for_payments(page)
 
-    page.locator("#node-ICICI").click()
+    # The button covers the node. It is absent while the supervisor is slow to report, and a click would be lost.
+    page.locator("#node-ICICI", has=button(page, "Kill ICICI")).click()
     expect(page.locator("#toast")).to_contain_text("./cluster chaos kill ICICI")
     expect(page.locator("#node-ICICI")).to_contain_text("Recovered after")
     expect(page.locator(".chart").first).to_have_attribute("data-chart", re.compile("ICICI down"))
-    hit = page.locator("#affected li", has_text="ICICI down").get_by_role("link").first
-    payment = open_page(cluster, "dave", hit.get_attribute("href"))
-    expect(payment.locator("main")).to_contain_text("Demo load")
-    expect(payment.locator("main svg .outage").first).to_be_attached()
+    hits = page.locator("#affected li", has_text="ICICI down").get_by_role("link")
+    payment = open_page(cluster, "dave", hits.first.get_attribute("href"))
+
+    def shows_outage(url):
+        payment.goto(url)
+        expect(payment.locator("main")).to_contain_text("Demo load")
+        return payment.locator("main svg .outage").count() > 0
+
+    # The list may begin with a payment that ICICI had posted, and whose answer was still on its way.
+    wait_until(
+        lambda: any(map(shows_outage, hits.evaluate_all("links => links.map(link => link.href)"))),
+        "a payment that the kill has interrupted",
+    )
     payment.close()
 
     cluster.shell("alice", "logout everywhere")
