@@ -22,6 +22,7 @@ from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Entry
 from nodes.core.models import Decision, Outcome, Payment, Reason
 from nodes.core.records import Recovery
+from nodes.core.settlement import Flow, Window
 
 ID, EARLIER = bytes(range(16)), (b"e" * 16, "bob")
 PAYMENT = Payment(ID, "alice", "HDFC", "bob", "ICICI", 300, "INR", "März")
@@ -334,6 +335,32 @@ def test_encoding_version_1_never_changes(content, encoded, golden):
     by_hand = sha256(message_pack([1, sha256(b"HDFC").digest(), 1, covered, *encoded]))
     assert by_hand.hexdigest() == golden
     assert extend_chain(START, content) == ChainHead(1, covered, by_hand.digest(), version=1)
+
+
+HASHED_NAMES = {
+    Payment: (
+        "payment_id payer payer_bank payee payee_bank amount_minor currency memo kind reference initiator "
+        "expires_at_us released_minor is_remainder duration_s actor end_to_end_id creditor_reference"
+    ),
+    Decision: (
+        "sequence epoch payment outcome reason created_at_us decided_at_us payer_voted_at_us payee_voted_at_us"
+    ),
+    Entry: (
+        "payment_id payer epoch sequence outcome reason at_us debit_account credit_account amount_minor "
+        "currency held_at_us kind reference expires_at_us released_minor"
+    ),
+    Window: (
+        "number after until flows opened_at_us closed_at_us closed_by settled_at_us settled_by reference "
+        "is_recovered entry"
+    ),
+    Flow: ("currency count gross_minor"),
+}
+
+
+@pytest.mark.parametrize("hashed", HASHED_NAMES)
+def test_hashed_fields_keep_their_encoded_names_and_their_order(hashed):
+    names = HASHED_NAMES[hashed].split()
+    assert [field.encode_name for field in fields(hashed)][: len(names)] == names
 
 
 def test_an_unknown_encoding_version_is_reported():
