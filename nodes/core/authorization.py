@@ -12,11 +12,12 @@ The token must be valid when the payment is accepted, not when the bank votes, s
 in between does not decline a payment in flight.
 """
 
+from typing import assert_never
 from zlib import crc32
 
 from msgspec import msgpack
 
-from nodes.core.models import BY_GATEWAY, BY_OPERATOR, ORDERED_BY_PAYER, Kind, PayerAuthorization, Payment, Record
+from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Kind, PayerAuthorization, Payment, Record
 
 _encode = msgpack.Encoder().encode
 
@@ -57,14 +58,16 @@ def is_authorized(payment: Payment, authorization: PayerAuthorization, claims: T
 
 def _may_order(payment: Payment) -> bool:
     initiator = payment.initiator
-    if payment.kind in ORDERED_BY_PAYER:
-        return not initiator
     match payment.kind:
+        case Kind.PAYMENT | Kind.REFUND | Kind.AUTHORIZATION:
+            return not initiator
         case Kind.CAPTURE:
             return initiator == payment.payee
         case Kind.VOID:
             return initiator in (payment.payee, BY_OPERATOR)
         case Kind.EXPIRY:
             return initiator == BY_GATEWAY
-        case _:
+        case Kind.DEPOSIT | Kind.WITHDRAWAL | Kind.SETTLEMENT | Kind.FREEZE | Kind.UNFREEZE | Kind.CLOSE:
             return initiator == BY_OPERATOR
+        case _:
+            assert_never(payment.kind)

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.core.authorization import TokenClaims, fingerprint, is_authorized
-from nodes.core.models import Kind, PayerAuthorization, Payment
+from nodes.core.models import BY_OPERATOR, Kind, PayerAuthorization, Payment
 
 PAYMENT = Payment(
     bytes(range(16)), "alice", "ICICI", "bob", "HDFC", 100, "INR", "rent", reference=(bytes(16), "bob")
@@ -78,3 +78,30 @@ def test_each_kind_needs_the_token_of_somebody_who_may_order_it(kind, initiator,
     has_token = user == (initiator or "alice") or initiator == "@gateway"
     expected = has_token and initiator in MAY_ORDER.get(kind, {"@operator"})
     assert is_authorized(payment, evidence, replace(CLAIMS, user=user)) is expected
+
+
+def test_the_fingerprint_never_changes():
+    """A gateway and a bank of different releases must agree on it."""
+    capture = Payment(
+        bytes(range(16)),
+        "alice",
+        "ICICI",
+        "bob",
+        "HDFC",
+        100,
+        "INR",
+        "",
+        Kind.CAPTURE,
+        (bytes(16), "alice"),
+        "bob",
+        7,
+    )
+    assert fingerprint(capture) == 1832686968
+    assert FINGERPRINT == 4286492437
+
+
+def test_a_kind_without_a_rule_is_not_given_to_the_operator():
+    unknown = replace(PAYMENT, kind=max(Kind) + 1, initiator=BY_OPERATOR)
+    evidence = PayerAuthorization("token", fingerprint(unknown), 1_500)
+    with pytest.raises(AssertionError):
+        is_authorized(unknown, evidence, replace(CLAIMS, user=BY_OPERATOR))
