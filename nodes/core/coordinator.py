@@ -136,7 +136,8 @@ class Overloaded(Record, frozen=True):
 class RecordConflict(Record, frozen=True):
     """The record that ``bank`` has of this payment contradicts the gateway's. An operator must resolve it."""
 
-    bank: str
+    bank: str | None
+    """None if a recovery found the payment in doubt at all of its banks."""
 
 
 Answer = Decided | IdempotencyConflict | BankUnavailable | BankUnknown | Overloaded | RecordConflict
@@ -239,8 +240,8 @@ class Coordinator:
         """Heuristic decisions: whether each transaction commits."""
         self.unresolved: set[TransactionKey] = set()
         """In doubt when the gateway's database was recovered. The lost records may have committed them."""
-        self.contradicted: dict[PaymentKey, str] = {}
-        """Payments whose outcome must not be reported, each with the bank whose record conflicts."""
+        self.contradicted: dict[PaymentKey, str | None] = {}
+        """Payments whose outcome must not be reported, each with its `RecordConflict.bank`."""
         self.may_lack_records = False
         """Whether the database may be stale, so that a transaction without a decision may have committed."""
         self._timeout_ms = timeout_ms
@@ -260,13 +261,10 @@ class Coordinator:
         self._now_us = 0
 
     def restore_unresolved(self, contradictions: Iterable[Contradiction]) -> None:
-        """Load the transactions that a recovery left to an operator. Their payments are not started again.
-
-        The ``received`` text of each contradiction starts with the name of the bank that has the hold.
-        """
+        """Load the transactions that a recovery left to an operator. Their payments are not started again."""
         for contradiction in contradictions:
             self.unresolved.add(contradiction.transaction)
-            self.contradicted[contradiction.key] = contradiction.received.partition(" ")[0]
+            self.contradicted[contradiction.key] = None
 
     def set_clock(self, monotonic_ms: int, wall_us: int) -> None:
         """Set the time of this batch: ``monotonic_ms`` for deadlines, ``wall_us`` for records."""
@@ -497,6 +495,7 @@ class Coordinator:
 
     def _start(self, pending: PendingPayment) -> None:
         """Send the prepares, or decline the payment if it exceeds a limit."""
+        assert not pending.is_started, "a payment counts towards the limits once"
         if reason := self.limiter.admit(pending.payment):
             self._decide(pending, Outcome.DECLINED, reason)
             return
@@ -548,7 +547,10 @@ class Coordinator:
         self._remove(pending)
         self.last_sequence += 1
         effects, payment = self._effects, pending.payment
+        assert pending.key not in effects.decisions, "a payment is decided once"
         if outcome is _COMMITTED:
+            assert not pending.votes_due, "a commit needs the vote of every bank"
+            assert not reason, "only a decline has a reason"
             self._count_committed(payment)
         decision = effects.decisions[pending.key] = Decision(
             self.last_sequence,
@@ -577,6 +579,7 @@ class Coordinator:
         original.waiting.pop(pending.key, None)
         if pending.is_started:
             original.started_minor -= pending.payment.amount_minor
+            assert original.started_minor >= 0, "a follow-up ends with the amount that it started with"
             self._start_followups(original)
 
     def _abandon(self, pending: PendingPayment, bank: str) -> None:

@@ -206,8 +206,21 @@ class Ledger:
             paid_in = self.accounts.get(name) or Account(name, currency)
             paid_in.posted -= opening_minor
             self.accounts[name] = self._changed[name] = paid_in
-            committed = self.last_sequence + 1, Outcome.COMMITTED, Reason.NONE, now_us
-            self.record(Entry(b"", user, 0, *committed, name, user, opening_minor, currency))
+            self.record(
+                Entry(
+                    payment_id=b"",
+                    payer=user,
+                    epoch=0,
+                    sequence=self.last_sequence + 1,
+                    outcome=Outcome.COMMITTED,
+                    reason=Reason.NONE,
+                    at_us=now_us,
+                    debit_account=name,
+                    credit_account=user,
+                    amount_minor=opening_minor,
+                    currency=currency,
+                )
+            )
 
     def place_hold(self, hold: Hold, debit: Account, credit: Account) -> None:
         """Reserve the amount. The caller has checked the limits of both accounts."""
@@ -221,6 +234,7 @@ class Ledger:
         if credit.name not in self.accounts:
             self.accounts[credit.name] = self._changed[credit.name] = credit
         key = hold.payment_id, hold.payer
+        assert key not in self.holds, "a payment has at most one hold"
         self.holds[key] = self._placed[key] = hold
 
     def release(self, hold: Hold) -> None:
@@ -234,6 +248,7 @@ class Ledger:
 
     def record(self, entry: Entry) -> None:
         """Append the entry with the next sequence to the journal."""
+        assert entry.sequence == self.last_sequence + 1, "the journal has no gaps"
         self.last_sequence = entry.sequence
         self._entries.append(entry)
 
@@ -261,6 +276,7 @@ class Ledger:
         else:
             debit.held -= hold.held_minor
             self._index(hold, -1)
+        assert debit.held >= 0, "no more is released than was held"
         if still_incoming := self.incoming.pop(credit.name, 0) - hold.amount_minor:
             self.incoming[credit.name] = still_incoming
         self._changed[debit.name] = debit

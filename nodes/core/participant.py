@@ -222,18 +222,18 @@ class Participant:
         debit = payment.payer if payment.payer_bank == bank else clearing_account(payment.payer_bank, currency)
         credit = payment.payee if payment.payee_bank == bank else clearing_account(payment.payee_bank, currency)
         return Hold(
-            payment.payment_id,
-            payment.initiator or payment.payer,
-            prepare.epoch,
-            debit or paid_in_account(currency),
-            credit or paid_in_account(currency),
-            payment.amount_minor,
-            currency,
-            self._now_us,
-            payment.kind,
-            payment.reference,
-            payment.expires_at_us,
-            payment.released_minor,
+            payment_id=payment.payment_id,
+            payer=payment.initiator or payment.payer,
+            epoch=prepare.epoch,
+            debit_account=debit or paid_in_account(currency),
+            credit_account=credit or paid_in_account(currency),
+            amount_minor=payment.amount_minor,
+            currency=currency,
+            at_us=self._now_us,
+            kind=payment.kind,
+            reference=payment.reference,
+            expires_at_us=payment.expires_at_us,
+            released_minor=payment.released_minor,
         )
 
     # -- phase two --------------------------------------------------------------
@@ -271,10 +271,25 @@ class Participant:
 
     def _record_decline(self, about: TransactionRecord, reason: Reason) -> None:
         sequence = self.ledger.last_sequence + 1
-        self._record(Entry(*about.key, about.epoch, sequence, Outcome.DECLINED, reason, self._now_us))
+        self._record(
+            Entry(
+                payment_id=about.payment_id,
+                payer=about.payer,
+                epoch=about.epoch,
+                sequence=sequence,
+                outcome=Outcome.DECLINED,
+                reason=reason,
+                at_us=self._now_us,
+            )
+        )
 
     def _record(self, entry: Entry) -> None:
-        self._recorded[entry.payment_id, entry.payer] = entry
+        key = entry.payment_id, entry.payer
+        assert key not in self.ledger.holds, "a hold ends before its outcome is recorded"
+        if (earlier := self._recorded.get(key)) is not None:
+            assert earlier.outcome is not _COMMITTED, "a commit is final"
+            assert earlier.epoch < entry.epoch, "only a later epoch supersedes a decline"
+        self._recorded[key] = entry
         self.ledger.record(entry)
 
 
@@ -296,23 +311,24 @@ def _check_funds(hold: Hold, debit: Account, credit: Account, incoming_minor: in
 
 
 def _posted_entry(hold: Hold, sequence: int, now_us: int) -> Entry:
+    # The key is positional because CPython passes 16 keywords through a dict, which is several times slower.
     return Entry(
         hold.payment_id,
         hold.payer,
         hold.epoch,
-        sequence,
-        _COMMITTED,
-        _NO_REASON,
-        now_us,
-        hold.debit_account,
-        hold.credit_account,
-        hold.amount_minor,
-        hold.currency,
-        hold.at_us,
-        hold.kind,
-        hold.reference,
-        hold.expires_at_us,
-        hold.released_minor,
+        sequence=sequence,
+        outcome=_COMMITTED,
+        reason=_NO_REASON,
+        at_us=now_us,
+        debit_account=hold.debit_account,
+        credit_account=hold.credit_account,
+        amount_minor=hold.amount_minor,
+        currency=hold.currency,
+        held_at_us=hold.at_us,
+        kind=hold.kind,
+        reference=hold.reference,
+        expires_at_us=hold.expires_at_us,
+        released_minor=hold.released_minor,
     )
 
 

@@ -116,6 +116,7 @@ def rejection_error(answer: Answer) -> RpcError:
             message = "too many payments are in flight; retry later with the same id"
             return ResourceExhausted(message, retry_after_s=RETRY_AFTER_S)
         case RecordConflict(bank):
-            return DataLoss(f"{bank}'s record of this payment contradicts the gateway's; contact the operator")
+            holder = bank or "a bank"
+            return DataLoss(f"{holder}'s record of this payment contradicts the gateway's; contact the operator")
         case _:
             raise AssertionError(f"{answer} is not a rejection")

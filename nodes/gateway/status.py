@@ -49,8 +49,7 @@ class GatewayStatusReporter:
         coordinator, connections = self.engine.coordinator, self.engine.banks.connections.values()
         yield from sorted({each.divergence for each in connections if each.divergence})
         # Transactions that await a heuristic decision are reported by `cluster indoubt`.
-        unresolved = {transaction.key for transaction in coordinator.unresolved}
-        conflicts = Counter(bank for key, bank in coordinator.contradicted.items() if key not in unresolved)
+        conflicts = Counter(bank for bank in coordinator.contradicted.values() if bank is not None)
         for bank, count in sorted(conflicts.items()):
             yield (
                 f"{bank} reports committed payments on which the gateway has no decision ({count}), so their"

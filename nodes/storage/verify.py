@@ -50,7 +50,18 @@ def sum_journal(rows: Iterable[tuple[str, bool, int, int, int]]) -> JournalSums:
     journal, other, kinds = JournalSums(), Account("@", ""), {kind.value: kind for kind in Kind}
     for name, is_debit, kind, amount_minor, released_minor in rows:
         if kind in kinds:
-            total = Hold(b"", "", 0, "", "", amount_minor, "", 0, kinds[kind], released_minor=released_minor)
+            total = Hold(
+                payment_id=b"",
+                payer="",
+                epoch=0,
+                debit_account="",
+                credit_account="",
+                amount_minor=amount_minor,
+                currency="",
+                at_us=0,
+                kind=kinds[kind],
+                released_minor=released_minor,
+            )
             post_to(journal[name] if is_debit else other, other if is_debit else journal[name], total)
     return journal
 

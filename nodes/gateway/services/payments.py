@@ -358,8 +358,8 @@ async def _find_payment(state: GatewayState, payment_id: bytes, user: str, payer
     ):
         if decision.is_visible_to(user) and payer in ("", decision.payment.payer):
             return await describe_payment(state.store, decision, user)
-    if bank := coordinator.contradicted.get((payment_id, user)):
-        raise rejection_error(RecordConflict(bank))
+    if (payment_id, user) in coordinator.contradicted:
+        raise rejection_error(RecordConflict(coordinator.contradicted[payment_id, user]))
     if coordinator.may_lack_records:
         message = "the gateway's records may be incomplete until it has compared them with every bank's"
         raise Unavailable(message, retry_after_s=RETRY_AFTER_S)

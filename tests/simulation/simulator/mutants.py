@@ -207,7 +207,7 @@ MUTANTS = [
     Mutant(0, "reports a duplicate abort as a contradiction", Participant, "_decide_again", "    if message.commit:", "    if True:"),
     Mutant(12, "aborts a committed transaction", Participant, "_decide_again", "if entry.outcome is Outcome.COMMITTED:", "if False:"),
     Mutant(3885, "reports an abort two epochs old as a contradiction", Participant, "_decide_again", "message.epoch < entry.epoch", "message.epoch == entry.epoch - 1"),
-    Mutant(12, "forgets the entries of this batch", Participant, "_record", "self._recorded[entry.payment_id, entry.payer] = entry", "pass"),
+    Mutant(12, "forgets the entries of this batch", Participant, "_record", "self._recorded[key] = entry", "pass"),
     Mutant(3, "does not record a no vote", Participant, "_vote_no", "self._record_decline(vote, reason)", "pass"),
     Mutant(54, "does not check the funds", participant, "_check_funds", "else debit.available)", "else 10**6)"),
     Mutant(108, "ignores holds when checking the funds", participant, "_check_funds", "else debit.available)", "else debit.posted)"),

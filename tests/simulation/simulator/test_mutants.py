@@ -48,7 +48,7 @@ def test_a_mutant_that_no_longer_fits_the_source_is_reported():
 
 
 def test_a_named_mutant_is_shown_with_the_schedule_that_catches_it(monkeypatch, capsys):
-    monkeypatch.setattr(sys, "argv", ["mutation", "commits at the deadline"])
+    monkeypatch.setattr(sys, "argv", ["mutation", "counts a no as a yes"])
     with pytest.raises(SystemExit, match=r"^0$"):
         main()
     *_, last_event, violation, _ = capsys.readouterr().out.splitlines()

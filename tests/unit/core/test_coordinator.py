@@ -481,7 +481,7 @@ def test_a_payment_with_lost_records_waits_for_an_operator():
     gateway.coordinator.restore_unresolved([Contradiction(*KEY, 3, "HDFC holds it for epoch 3", "nothing")])
     assert gateway.inquire("HDFC", epoch=3) == []
     assert gateway.inquire("HDFC", epoch=2) == [DecisionMessage(*KEY, 2, commit=False)]
-    assert answers(gateway.begin()) == [("caller", RecordConflict("HDFC"))]
+    assert answers(gateway.begin()) == [("caller", RecordConflict(None))]
     assert gateway.resolve(False, 3)[0] == ""
     assert "contradicts" in gateway.resolve(True, 3)[0]
     assert "nothing to resolve" in gateway.resolve(False, 3)[0]

@@ -129,8 +129,9 @@ async def test_a_queued_payment_is_shown_as_pending(service, gateway):
     assert (await get_payment(service, 7)).outcome == pb.OUTCOME_PENDING
 
 
-async def test_a_contradicted_payment_is_not_reported_as_missing(service, gateway):
-    gateway.coordinator.contradicted[payment(7, "alice", "bob").key] = "HDFC"
+@pytest.mark.parametrize("bank", ["HDFC", None])
+async def test_a_contradicted_payment_is_not_reported_as_missing(service, gateway, bank):
+    gateway.coordinator.contradicted[payment(7, "alice", "bob").key] = bank
     with pytest.raises(DataLoss):
         await get_payment(service, 7)
 
