@@ -66,7 +66,7 @@ from nodes.gateway.window_schedule import DAY_S, close_windows, parse_times
 from nodes.replica.node import Node, Term
 from nodes.rpc.context import Principal
 from nodes.rpc.errors import RETRY_AFTER_S, Unauthenticated, Unavailable
-from nodes.rpc.interceptors.authorization import AccessRule
+from nodes.rpc.interceptors.access_control import AccessRule
 from nodes.rpc.interceptors.base import Call, current_call
 from nodes.rpc.interceptors.limits import Limits
 from nodes.rpc.server import NodeServer

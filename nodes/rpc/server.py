@@ -23,8 +23,8 @@ from nodes.common.failpoints import failpoint
 from nodes.common.file_watch import POLL_INTERVAL_S, FileWatch
 from nodes.rpc.context import Context
 from nodes.rpc.health_service import HealthService
+from nodes.rpc.interceptors.access_control import AccessControlInterceptor, AccessRule, load_access_rules
 from nodes.rpc.interceptors.authentication import Authenticate, AuthenticationInterceptor
-from nodes.rpc.interceptors.authorization import AccessRule, AuthorizationInterceptor, load_access_rules
 from nodes.rpc.interceptors.base import Call, Interceptor
 from nodes.rpc.interceptors.errors import ErrorInterceptor
 from nodes.rpc.interceptors.limits import Limits, LimitsInterceptor
@@ -48,8 +48,8 @@ class NodeServer:
     """The server of one node. `add` its services, then `start` it.
 
     ``authenticate`` verifies bearer tokens, and is required if any method needs a session. ``denied`` is called
-    for each call that fails authentication or authorization, and ``on_console_call`` as
-    `AuthorizationInterceptor` describes. A request larger than ``max_message_bytes`` fails with
+    for each call that fails authentication or access control, and ``on_console_call`` as
+    `AccessControlInterceptor` describes. A request larger than ``max_message_bytes`` fails with
     RESOURCE_EXHAUSTED.
     """
 
@@ -109,7 +109,7 @@ class NodeServer:
             ErrorInterceptor(self._log, self._denied),
             *filter(None, [router]),
             self._authentication,
-            AuthorizationInterceptor(rules, self._on_console_call),
+            AccessControlInterceptor(rules, self._on_console_call),
             self._limits,
         ]
         server = grpc.aio.server(

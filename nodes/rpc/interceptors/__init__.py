@@ -4,7 +4,7 @@
     `logging`         writes one line for each call, with its request and response
     `errors`          turns exceptions into statuses, and reports denials to the audit log
     `authentication`  establishes who is calling: the certificate, and the user behind a bearer token
-    `authorization`   enforces the access rules in the .proto files; denies by default
+    `access_control`  enforces the access rules in the .proto files; denies by default
     `limits`          enforces each client's concurrency limit and rate limit
     ================  ==================================================================================
 

@@ -22,7 +22,7 @@ from interbank.names import Identity, PeerKind
 from interbank.tls import Tls
 from nodes.rpc.context import FORWARDED_FOR_KEY, Caller, Metadata, Principal, forwarded_host
 from nodes.rpc.errors import PermissionDenied, Unauthenticated, Unavailable
-from nodes.rpc.interceptors.authorization import DENY_ALL, AccessRule
+from nodes.rpc.interceptors.access_control import DENY_ALL, AccessRule
 from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
 from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, Peer, read_forwarded_peer
 

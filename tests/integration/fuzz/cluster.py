@@ -68,8 +68,8 @@ from nodes.gateway.services.webhooks import WebhookService
 from nodes.gateway.status import GatewayStatusReporter
 from nodes.rpc.context import Caller, Principal
 from nodes.rpc.health_service import HealthService
+from nodes.rpc.interceptors.access_control import AccessControlInterceptor, load_access_rules
 from nodes.rpc.interceptors.authentication import AuthenticationInterceptor
-from nodes.rpc.interceptors.authorization import AuthorizationInterceptor, load_access_rules
 from nodes.rpc.interceptors.errors import ErrorInterceptor
 from nodes.rpc.interceptors.limits import Limits, LimitsInterceptor
 from nodes.rpc.interceptors.logging import LoggingInterceptor
@@ -505,7 +505,7 @@ class FuzzCluster:
             LoggingInterceptor(_LOG),
             ErrorInterceptor(_LOG, lambda _: None),
             AuthenticationInterceptor(tls, rules, self._authenticate),
-            AuthorizationInterceptor(rules),
+            AccessControlInterceptor(rules),
             LimitsInterceptor(Limits()),
         ]
 

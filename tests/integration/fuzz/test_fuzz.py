@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from nodes.bank import engine as bank_engine
 from nodes.core.models import Decision
-from nodes.rpc.interceptors.authorization import load_access_rules
+from nodes.rpc.interceptors.access_control import load_access_rules
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from tests.integration.fuzz.__main__ import fuzz

@@ -11,7 +11,7 @@ from interbank.v1 import access_pb2
 from nodes.common.errors import ConfigError
 from nodes.rpc.context import Caller
 from nodes.rpc.errors import PermissionDenied
-from nodes.rpc.interceptors.authorization import AuthorizationInterceptor
+from nodes.rpc.interceptors.access_control import AccessControlInterceptor
 from tests.support.credentials import CLUSTER
 from tests.support.stub_gateway import BEARER, CODE, StubGateway, fails, pay
 
@@ -39,7 +39,7 @@ async def test_a_method_without_a_rule_admits_nobody(kind):
         method="/Service/Method", authenticated_caller=Caller(Identity(CLUSTER, kind), "", None)
     )
     with pytest.raises(PermissionDenied):
-        await AuthorizationInterceptor({}).intercept(call, None)
+        await AccessControlInterceptor({}).intercept(call, None)
 
 
 async def test_a_server_with_a_method_that_has_no_rule_does_not_start(tmp_path):

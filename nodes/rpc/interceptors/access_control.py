@@ -1,4 +1,4 @@
-"""Authorization: the access rules that the .proto files declare, enforced on every call.
+"""Access control: the access rules that the .proto files declare, enforced on every call.
 
 A rule names the kinds of certificate that may call a method and, if the method requires a session, the roles of
 the user. A call is denied unless a rule allows it, and a server that has a method without a rule does not start.
@@ -44,7 +44,7 @@ DENY_ALL = AccessRule(frozenset(), frozenset())
 _ANY_CERTIFICATE = AccessRule(frozenset(PeerKind), frozenset())
 
 
-class AuthorizationInterceptor(Interceptor):
+class AccessControlInterceptor(Interceptor):
     """Denies the calls that ``rules``, keyed by ``/package.Service/Method``, do not allow.
 
     ``on_console_call`` is called before each call that a console rule allows to a user, with that rule.
