@@ -18,7 +18,9 @@ WHAT FAILS. Each schedule picks its own rate for each of these faults:
 - limits and caps change at any time; the clock reaches midnight, or the deadline of an authorization
 - a limit in the real code is tiny (`World._vary`)
 
-In one schedule out of four, streams deliver in order, as TCP does. Those schedules also take snapshots.
+In one schedule out of four, streams deliver in order, as TCP does. Those schedules also take snapshots. The mixed
+ones among them run the *real streams*, from the gateway's `BankConnection` to the bank's `Transact`. All other
+schedules send each batch as a *bare* message, to show that the safety of money does not depend on the streams.
 
 In one out of four, each node has two replicas over a shared database, with these faults as well:
 
@@ -27,7 +29,7 @@ In one out of four, each node has two replicas over a shared database, with thes
 - a write is lost, arrives late, or is visible without being acknowledged; that includes taking the lease
 - a failover takes back unacknowledged writes, and the old primary may keep answering reads
 
-WHAT IS CHECKED. Invariants I1 to I14 and I17 to I22, listed in invariants.py. Each batch of a node is checked
+WHAT IS CHECKED. Invariants I1 to I14 and I17 to I23, listed in invariants.py. Each batch of a node is checked
 before its messages are sent, each reader against the disk, and the disks after each phase. At the end no client
 may be waiting, and no money may be held.
 
@@ -46,16 +48,19 @@ WHERE TO READ. nodes/core/__init__.py explains the protocol. Then, in this order
     events.py                           the ordinary events
     node_faults.py, shell_faults.py     the faults, with a table of weights at the top of each
     replica_faults.py                   the same for schedules with replicas
+    stream_faults.py                    the same for schedules with real streams
     kinds.py                            the events of mixed schedules
     world.py, network.py, disk.py       the state of a schedule: processes, messages in transit, disks
     process.py                          a node's queue, its step in progress, and the store that suspends
     replicas.py, database.py            the competition for a lease, and the shared database with its failovers
     gateway.py, bank.py                 the simulated nodes: receive, process a batch, send
+    streams.py, loop.py                 the connections between them, and the event loop of the real streams
     shell.py, callers.py                the clients; the schedule continues while a shell waits
     invariants.py, oracle.py            the invariants, and the independent readers of the disks
     observer.py                         watches each batch and message, and keeps the evidence
     gateway_checks.py, bank_checks.py   what a node may do in a batch, and what it must not omit
     rules.py, rule_checks.py            the rules of each kind stated again, and each batch checked against them
+    stream_checks.py                    what the gateway's engine must send, and what it must withhold
     snapshot_checks.py                  what a consistent snapshot must contain
     told_checks.py                      what a deposed leader or a follower may still say
     store_checks.py                     the stores' query results, and the detection of stale copies
@@ -64,10 +69,12 @@ WHERE TO READ. nodes/core/__init__.py explains the protocol. Then, in this order
     test_lost_disks.py                  `cluster recover` after a node has lost its disk
 
 WHAT IS NOT REAL. The rules, batches, stores, hash chains, snapshot barrier, outbox and outbox sender are the
-product's own code. The rest has a stand-in, and is tested in tests/unit and tests/integration:
+product's own code. So are each step of the gateway's engine, and both ends of the real streams with their codecs.
+The rest has a stand-in, and is tested in tests/unit and tests/integration:
 
-    the engines, asyncio        process.py
-    streams and TLS             network.py; `BankChannel` replaces `BankConnection`
+    the engines' queues         process.py; `Gateway._transmit` delivers the answers to clients
+    gRPC and TLS                network.py and `TransactCall`; a stream never overtakes the one that it replaces
+    dialing, stream timeouts    the schedule opens and breaks streams, and does not wait for the handshake
     authentication              `Gateway.pay` builds the authorization that the payment service would
     payment lookup              `Gateway._find` replaces GetPayment
     requests of other kinds     kinds.py builds them with `nodes.core.followups`; validation does not run
@@ -89,6 +96,7 @@ HOW TO READ THE LOG. Each line of ``--log`` has the time in ms, the event and it
     arm crash NAME NUMBER          NAME will crash at this statement of its next transaction, if it has as many
     crash NAME WHERE; down NAME    it crashes while it waits or sends; it is down, and only its disk is left
     start, break                   a node starts; a bank's stream breaks
+    flush                          the gateway flushes its streams, as for a query of the banks
     partition or heal BANK         BANK's messages are blocked in both directions, or flow again
     pause or resume NODE           NODE stops as by SIGSTOP, or continues
     kill, break call USER          a shell is killed; its current call fails

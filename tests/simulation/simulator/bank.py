@@ -1,12 +1,18 @@
 """A bank as a simulated process."""
 
+import asyncio
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, NamedTuple
+from contextvars import ContextVar
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+
+from msgspec.structs import replace
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank import batch as bank_batch
-from nodes.bank.batch import BankState, Query, Received, Response, StreamOpened
-from nodes.bank.engine import snapshot_to_proto
+from nodes.bank.batch import BankState, Query, Received, Response, StreamOpened, StreamWriter
+from nodes.bank.engine import BankEngine, snapshot_to_proto
+from nodes.bank.service import BankService
 from nodes.core import authorization
 from nodes.core.ledger import Account
 from nodes.core.models import Prepare, TransactionKey
@@ -16,20 +22,25 @@ from nodes.wire.codec import head_to_proto, key_to_proto
 from tests.simulation.simulator.network import GATEWAY, USERS, Message
 from tests.simulation.simulator.oracle import require
 from tests.simulation.simulator.process import Process, Result, finish
+from tests.simulation.simulator.streams import TransactCall
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
 
 TOKEN_EXPIRES_US = 2**62
+_CALL = ContextVar[TransactCall]("call")
+"""The call that a task of the bank's service works for."""
 
 
 class Stream(NamedTuple):
-    """Stands in for a `StreamWriter`: the gateway's epoch, and how many streams the bank had lost before."""
+    """Where a message came from: the gateway's epoch, and how many streams the bank had lost before."""
 
     epoch: int
     lost_before: int
     journal_length: int
     """How much of the journal any replica had reported when the message arrived."""
+    write: StreamWriter | None = None
+    """The writer of a real stream."""
 
 
 async def compare(state: BankState, asked: Challenge) -> pb.CompareHeadsResponse:
@@ -58,21 +69,51 @@ class Bank(Process):
         self.ledger = self.state.participant.ledger
         self.ledger._CACHED_ACCOUNTS_MAX = world.cached_accounts
         self._lost_streams = 0
-        self._newest_epoch = 0
+        self._tasks: list[asyncio.Task[None]] = []
+        self._open_calls: list[TransactCall] = []
+        if world.has_streams:
+            self._engine = BankEngine(state, cast(Any, SimpleNamespace(authorize=_is_authorized)), lambda _: None)
+            self._engine._queue = cast(Any, self)
+            self._service = BankService(self.name, self._engine, cast(Any, None))
 
-    # -- what arrives -----------------------------------------------------------
+    # -- real streams -----------------------------------------------------------
+
+    def accept(self, call: TransactCall) -> None:
+        """Serve a call with the real `BankService.Transact`."""
+        self._tasks.append(self._world.loop.create_task(self._serve(call)))
+
+    async def _serve(self, call: TransactCall) -> None:
+        _CALL.set(call)
+        self._open_calls.append(call)
+        kind = "receive_opening"
+        try:
+            async for response in self._service.Transact(call, cast(Any, call)):
+                epochs = {each.epoch for each in self._open_calls}
+                require(len(epochs) == 1, f"I23 {self.name} ends the streams of a deposed gateway", epochs)
+                call.send(kind, response)
+                kind = "receive_response"
+        finally:
+            self._open_calls.remove(call)
+            call.send(kind)
+
+    def put(self, event: Any) -> None:
+        """Queue what the real service and engine have accepted."""
+        epoch = _CALL.get().epoch
+        if isinstance(event, StreamOpened) or event.prepares:
+            is_newest = all(each.epoch <= epoch for each in self._open_calls)
+            require(is_newest, f"I23 {self.name} refuses a gateway whose successor is connected", epoch)
+        event.stream = self._stream(epoch)._replace(write=event.stream)
+        super().put(event)
+
+    # -- bare messages, and the loss of a stream ---------------------------------
 
     def open(self, message: Message) -> None:
         """Accept a stream from the gateway."""
-        self._newest_epoch = max(self._newest_epoch, message.body)
         self.inbox.append(StreamOpened(self._stream(message.body)))
 
     def receive(self, message: Message) -> None:
         """Receive a message on the gateway's stream, and authorize its prepares."""
         epoch, batch = message.body
-        if epoch < self._newest_epoch:
-            late = {(each.payment.reference, self._newest_epoch) for each in batch.prepares}
-            self._world.observer.late_references |= late
         authorized = list(map(_is_authorized, batch.prepares))
         event = Received(batch.prepares, authorized, batch.decisions, self._stream(epoch), 1, head=batch.head)
         if batch.barrier is not None:
@@ -87,6 +128,8 @@ class Bank(Process):
         """Record that the stream is gone. Responses to earlier messages on it go nowhere."""
         self._lost_streams += 1
         self.keeps_stream = False
+        while self._tasks:
+            self._tasks.pop().cancel()
 
     def owns_stream_of(self, _: Message) -> bool:
         """Return whether a message on a stream reaches this deposed leader."""
@@ -170,7 +213,9 @@ class Bank(Process):
         if not isinstance(stream, Stream) or stream.lost_before != self._lost_streams:
             return
         world.maybe_crash(self.name, "before answering")
-        if response.number == 0:
+        if stream.write is not None:
+            self._engine._send(replace(response, stream=stream.write))
+        elif response.number == 0:
             world.network.send(self.name, GATEWAY, "receive_opening", (stream.epoch, response.in_doubt))
         else:
             snapshot = None if response.snapshot is None else snapshot_to_proto(response.snapshot, self.name)

@@ -1,8 +1,11 @@
 """The gateway as a simulated process. It loses its memory when it crashes."""
 
+from collections import defaultdict
 from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
+from itertools import groupby, zip_longest
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from msgspec.structs import replace
@@ -26,16 +29,19 @@ from nodes.core.settlement import Debt, Window
 from nodes.core.validation import format_payment_id
 from nodes.gateway import batch as gateway_batch
 from nodes.gateway import expiry
-from nodes.gateway.banks.handshake import Challenge, DivergenceCheck
+from nodes.gateway.banks.handshake import Challenge
 from nodes.gateway.banks.stream import Batch
-from nodes.gateway.barrier import SnapshotBarrier
 from nodes.gateway.batch import GatewayState
+from nodes.gateway.engine import PaymentEngine
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
+from nodes.wire.codec import head_from_proto
 from tests.simulation.simulator.bank import compare
 from tests.simulation.simulator.network import BANKS, CALLERS, GATEWAY, Message
 from tests.simulation.simulator.oracle import require
 from tests.simulation.simulator.process import Process
 from tests.simulation.simulator.rule_checks import GatewayRuleChecks
+from tests.simulation.simulator.stream_checks import StreamChecks
+from tests.simulation.simulator.streams import BareConnection, StreamConnection
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
@@ -68,38 +74,47 @@ class StateBefore(NamedTuple):
     callers_before: int
     now_ms: int
     """The time at which the batch began."""
+    may_lack_records: bool
+    """Whether the handshakes had yet to rule out that the gateway's database is stale."""
 
 
-class BankChannel:
-    """Stands in for `BankConnection`, as far as batches and snapshots need it."""
+class Engine(PaymentEngine):
+    """The real engine. The process holds its queue, and the schedule decides when it takes a step."""
 
-    def __init__(self, bank: str, world: "World", epoch: int) -> None:
-        self.is_connected = False
-        self._bank = bank
-        self._world = world
-        self._epoch = epoch
-        self._waiting: list[DecisionMessage] = []
-        """Decisions that wait to be sent together with prepares."""
+    def __init__(self, gateway: "Gateway", world: "World") -> None:
+        counters: Any = SimpleNamespace(committed=0, declined=0)
+        super().__init__(gateway.state, counters, record=_record_nothing, report=lambda _: None)
+        self._queue = cast(Any, gateway)
+        self._gateway, self._world = gateway, world
+        self.on_result: Callable[[gateway_batch.BatchResult], None]
+        """Receives the result of a step, and passes it to `dispatch`."""
 
-    def send(self, batch: Batch) -> None:
-        """Send the messages of one batch, unless the stream is broken."""
-        if batch.barrier is not None:
-            self._world.observer.snapshots.record_barrier((self._epoch, batch.barrier.snapshot_number), batch.head)
-        if not self.is_connected and self._world.network.is_fifo:
-            return
-        decisions = self._waiting + batch.decisions
-        if not (batch.prepares or batch.barrier) and self._world.happens(0.3):
-            self._waiting = decisions
-            return
-        self._waiting = []
-        self._world.network.send(
-            GATEWAY, self._bank, "receive", (self._epoch, replace(batch, decisions=decisions))
-        )
+    def bank_responded(self, bank: str, response: pb.TransactResponse) -> None:
+        """Handle a response on a real stream, and tell the observer of its chain head."""
+        if not self._gateway.is_deposed:
+            self._world.observer.head_received(GATEWAY, bank, head_from_proto(response.head))
+        super().bank_responded(bank, response)
 
-    def disconnect(self) -> None:
-        """Record that the stream is gone, with everything that waited for it."""
-        self.is_connected = False
-        self._waiting = []
+    def dispatch(self, events: list[gateway_batch.Event], result: gateway_batch.BatchResult) -> None:
+        """Send all of a result that is meant for banks."""
+        super()._send(events, replace(result, effects=replace(result.effects, answers=defaultdict(list))))
+
+    def _send(self, events: list[gateway_batch.Event], result: gateway_batch.BatchResult) -> None:
+        self.on_result(result)
+
+    def _schedule_deadline(self) -> None:
+        """Set no timer: the gateway takes a step whenever the world's clock advances."""
+
+
+async def _record_nothing(*_: object) -> None:
+    pass
+
+
+class _Output(NamedTuple):
+    """What the engine has sent in one step, and has not yet left the process. Each item names its bank."""
+
+    batches: list[tuple[str, Batch]]
+    inquiry_answers: list[tuple[str, list[DecisionMessage]]]
 
 
 class Gateway(Process):
@@ -114,9 +129,18 @@ class Gateway(Process):
         self.coordinator.connected.update(dict.fromkeys(BANKS, False))
         self.coordinator.limiter.users, self.coordinator.limiter.caps = world.limits
         self.rule_checks = GatewayRuleChecks(self.coordinator, world)
-        self.divergence = DivergenceCheck()
-        self.channels = {bank: BankChannel(bank, world, self.coordinator.epoch) for bank in BANKS}
-        self.barrier = SnapshotBarrier(self.coordinator, self.state.chain, self.channels)  # type: ignore[arg-type]
+        self._stream_checks = StreamChecks(self)
+        self._engine = engine = Engine(self, world)
+        self.divergence, self.barrier = engine.divergence, engine.snapshots
+        self.connections: dict[str, StreamConnection | BareConnection] = {}
+        for bank in BANKS:
+            self.connections[bank] = (StreamConnection if world.has_streams else BareConnection)(
+                bank, engine, world
+            )
+            # Only a deposed leader finds its database stale and disconnects, and then its fence fails anyway.
+            port: Any = SimpleNamespace(name=bank, send=partial(self._send_batch, bank), disconnect=lambda _: None)
+            engine.banks.add(port)
+        self._output: _Output | None = None
         self._requests_received = self._requests_processed = 0
         self.is_snapshotting = False
         self.inquiring = 0
@@ -206,12 +230,15 @@ class Gateway(Process):
             self.connect(message.sender, in_doubt)
 
     def connect(self, bank: str, in_doubt: list[TransactionKey]) -> None:
-        """Use a bank's new stream from now on."""
-        self.channels[bank].is_connected = True
-        self.inbox.append(gateway_batch.Connected(bank, in_doubt))
+        """Connect to a bank at once. A real stream can only begin to open."""
+        connection = self.connections[bank]
+        if isinstance(connection, BareConnection):
+            connection.connect(in_doubt)
+        else:
+            connection.open()
 
     def receive_response(self, message: Message) -> None:
-        """Receive a bank's response on the stream, with the head of its chain."""
+        """Receive a bank's response to a bare message, with the head of its chain."""
         epoch, snapshot, head, votes, contradictions = message.body
         self.state.chain.add_checkpoint(message.sender, head)
         if not self.is_deposed:
@@ -225,13 +252,13 @@ class Gateway(Process):
 
     def inquire(self, message: Message) -> None:
         """Receive a bank's inquiry."""
-        self.inbox.append(gateway_batch.Inquiry(message.sender, message.body, lambda _: None))
+        self.inbox.append(
+            gateway_batch.Inquiry(message.sender, message.body, partial(self._answer_inquiry, message.sender))
+        )
 
     def lose_stream(self, bank: str) -> None:
         """Notice that a bank's stream is gone."""
-        self.channels[bank].disconnect()
-        self.barrier.bank_disconnected(bank)
-        self.inbox.append(gateway_batch.Disconnected(bank))
+        self.connections[bank].lose()
 
     # -- its own tasks, and the operator's --------------------------------------
 
@@ -312,46 +339,66 @@ class Gateway(Process):
         return sum(len(pending.waiters) for pending in self.coordinator.in_flight.values())
 
     def list_changed_streams(self) -> list[str]:
-        """Return the banks whose stream has opened or closed since the batch began. A barrier waits for them."""
+        """Return the banks whose stream has opened or closed since the batch began."""
         changes = gateway_batch.Connected, gateway_batch.Disconnected
         return [event.bank for event in self.inbox if isinstance(event, changes)]
 
     async def _process_batch(self, events: list[gateway_batch.Event]) -> None:
         world, coordinator = self._world, self.coordinator
-        now = gateway_batch.Now(BOOTED_MS + world.now_ms, world.now_ms * 1000)
         if not self.is_deposed:
-            world.coverage.count_gateway_batch(coordinator, self.store, events, now.monotonic_ms)
+            world.coverage.count_gateway_batch(coordinator, self.store, events, BOOTED_MS + world.now_ms)
         requests = sum([isinstance(event, gateway_batch.Begin) for event in events])
         unavailable = {bank for bank, is_connected in coordinator.connected.items() if not is_connected}
-        before = StateBefore({*coordinator.in_flight}, unavailable, self.count_waiting() + requests, world.now_ms)
+        inquiries = sum([isinstance(event, gateway_batch.Inquiry) for event in events])
+        callers, may_lack_records = self.count_waiting() + requests, self.divergence.may_lack_records(BANKS)
+        before = StateBefore({*coordinator.in_flight}, unavailable, callers, world.now_ms, may_lack_records)
 
         def send(result: gateway_batch.BatchResult) -> None:
             world.observer.gateway_processed(self, before, events, result)
+            self._stream_checks.check_result(events, result, may_lack_records=may_lack_records)
             self._requests_processed += requests
-            self._send(result)
+            self.inquiring += inquiries
+            output = self._output = _Output([], [])
+            self._engine.dispatch(events, result)
+            self._output = None
+            self._stream_checks.check_all_sent()
+            self._transmit(output, result)
 
-        await gateway_batch.process_batch(self.state, events, now, send)
+        self._engine.on_result = send
+        await self._engine._step(events)
 
-    def _send(self, result: gateway_batch.BatchResult) -> None:
-        """Send the results of a batch, unless the process crashes first."""
-        world, effects = self._world, result.effects
-        for bank in sorted({*effects.prepares, *effects.decision_messages}):
-            world.maybe_crash(GATEWAY, "before sending to a bank")
-            messages = effects.prepares.get(bank, []), effects.decision_messages.get(bank, [])
-            if bank in self.list_changed_streams():
-                world.observer.early_prepares |= {(each.payment.key, each.epoch) for each in messages[0]}
-            self.channels[bank].send(Batch(*messages, self.state.chain.head))
-        if not self.list_changed_streams():
-            self.barrier.send_barrier()
-        for inquiry, decisions in result.inquiries:
-            world.maybe_crash(GATEWAY, "before answering an inquiry")
-            self.inquiring += 1
-            self.barrier.answer_inquiry(partial(self._answer_inquiry, inquiry.bank, decisions))
+    def _transmit(self, output: _Output, result: gateway_batch.BatchResult) -> None:
+        """Let the output of a step leave the process, unless that crashes first."""
+        world = self._world
+        # The engine visits the banks in the order of a set, which differs from one run to the next.
+        for is_barrier, batches in groupby(output.batches, lambda each: each[1].barrier is not None):
+            for bank, batch in sorted(batches, key=lambda each: each[0]):
+                if not is_barrier:
+                    world.maybe_crash(GATEWAY, "before sending to a bank")
+                self.connections[bank].transmit(batch)
+        for inquiry, inquiry_answer in zip_longest(result.inquiries, output.inquiry_answers):
+            if inquiry:
+                world.maybe_crash(GATEWAY, "before answering an inquiry")
+            if inquiry_answer:
+                self._answer_inquiry(*inquiry_answer)
         for call, answer in list_answers(result):
             world.maybe_crash(GATEWAY, "before answering a client")
             world.network.send(GATEWAY, call.client, "answer", (call, answer))
 
+    def _send_batch(self, bank: str, batch: Batch) -> None:
+        self._stream_checks.check_batch(bank, batch)
+        if batch.barrier is not None:
+            number = self.coordinator.epoch, batch.barrier.snapshot_number
+            self._world.observer.snapshots.record_barrier(number, batch.head)
+        if self._output is None:
+            self.connections[bank].transmit(batch)
+        else:
+            self._output.batches.append((bank, batch))
+
     def _answer_inquiry(self, bank: str, decisions: list[DecisionMessage]) -> None:
+        if self._output is not None:
+            self._output.inquiry_answers.append((bank, decisions))
+            return
         self.inquiring -= 1
         self._world.network.send(GATEWAY, bank, "receive_decisions", decisions)
 

@@ -98,11 +98,11 @@ class GatewayBatchChecks(NamedTuple):
     def _check_connections(self) -> None:
         """Check which banks the gateway considers connected, since payments and snapshots depend on that."""
         gateway, known = self.gateway, self.gateway.coordinator.connected
-        for bank, channel in gateway.channels.items():
-            is_known = known.get(bank) is channel.is_connected or bank in gateway.list_changed_streams()
+        for bank, connection in gateway.connections.items():
+            is_known = known.get(bank) is connection.is_connected or bank in gateway.list_changed_streams()
             require(is_known, "I10 the gateway knows which banks are unavailable", bank)
         awaited = gateway.barrier.pending_banks if gateway.is_snapshotting else []
-        lost = [bank for bank in awaited if not gateway.channels[bank].is_connected]
+        lost = [bank for bank in awaited if not gateway.connections[bank].is_connected]
         require(not lost, "I10 no snapshot waits for an unavailable bank", lost)
         is_answered = gateway.is_snapshotting or not gateway.inquiring
         require(is_answered, "I10 an inquiry is answered, at the latest when a snapshot ends", gateway.inquiring)
@@ -186,6 +186,8 @@ class GatewayBatchChecks(NamedTuple):
         coordinator = self.gateway.coordinator
         in_flight = self.before.in_flight | coordinator.in_flight.keys() | self.result.effects.decisions.keys()
         for transaction in {*in_doubt}.difference(message.transaction for message in decisions):
+            if self.before.may_lack_records and transaction.key not in self.world.observer.decided:
+                continue
             is_in_flight = transaction.key in in_flight and transaction.epoch == coordinator.epoch
             require(
                 is_in_flight, "I10 an inquiry is answered for every transaction that is not in flight", transaction
@@ -224,6 +226,8 @@ class GatewayBatchChecks(NamedTuple):
     def _check_decision_messages(self, bank: str, decisions: list[DecisionMessage]) -> None:
         for message in decisions:
             decision = self.world.observer.decided.get((message.payment_id, message.payer))
+            is_presumed_early = decision is None and self.before.may_lack_records
+            require(not is_presumed_early, "I9 no abort is presumed while the database may be stale", message)
             is_commit = decision is not None and decision.is_committed and decision.epoch == message.epoch
             require(is_commit == message.commit, f"I2 {bank} is sent the recorded decision", (message, decision))
             is_party = decision is None or decision.epoch != message.epoch or bank in decision.payment.banks

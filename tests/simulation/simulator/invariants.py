@@ -29,6 +29,8 @@ checks of I4.
     I21  nothing starts that exceeds a user's limit or a bank's cap, counting what is in flight; no order of
          closing, settling and capturing takes a bank over its cap
     I22  totals and windows follow from the log; a closed window never changes, and each debt is settled once
+    I23  a stream starts with the decisions that its bank lacks, and loses no decision or barrier unless it breaks;
+         a query of a bank sees every earlier commit; a bank refuses a gateway whose successor is connected
 
 The checks in `SAFETY` hold at every moment, and those in `LIVENESS` once faults have stopped and everything is
 delivered. test_invariants.py shows that each of them can fail.

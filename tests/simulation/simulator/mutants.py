@@ -1,7 +1,7 @@
 """The mutants: deliberate bugs, one per line. In ``owner.function``, the text ``right`` becomes ``wrong``.
 
 A test names any mutant whose text is no longer there. Move it to where the rule is now, with an equivalent bug.
-Give a new mutant the seed 0, or 1 if payments alone cannot reveal it, and run
+Give a new mutant the seed 0, or 1 if payments alone cannot reveal it or it needs real streams, and run
 `make mutants OPTIONS="--update-seeds NAME"`.
 
 Some reproduce bugs of other systems: Seata#152 and #3220 (no tombstone), #4073 (an abort of an unknown
@@ -18,6 +18,8 @@ from typing import Any, NamedTuple
 
 from interbank import Outbox, OutboxSender, PaymentView, outbox_sender
 from nodes.bank import batch as bank_batch
+from nodes.bank import service as bank_service
+from nodes.bank.service import BankService
 from nodes.bank.snapshot import AccountsSnapshot
 from nodes.core import (
     authorization,
@@ -39,8 +41,11 @@ from nodes.core.settlement import Debt, Window, Windows
 from nodes.core.totals import Totals
 from nodes.gateway import batch as gateway_batch
 from nodes.gateway import expiry
-from nodes.gateway.banks import handshake
+from nodes.gateway.banks import handshake, stream
+from nodes.gateway.banks.connection import BankConnection
+from nodes.gateway.banks.stream import BankStream
 from nodes.gateway.barrier import SnapshotBarrier
+from nodes.gateway.engine import PaymentEngine
 from nodes.storage.sqlite import gateway as gateway_store
 from nodes.storage.sqlite import history_index, tables
 from nodes.storage.sqlite.bank import SqliteBankStore
@@ -76,7 +81,7 @@ MUTANTS = [
     Mutant(0, "records the decision time as the request time", Coordinator, "_decide", "pending.created_at_us", "self._now_us"),
     Mutant(0, "sends the decision to the payer's bank only", Coordinator, "_decide", "if bank != declined_by", "if bank == payment.payer_bank and bank != declined_by"),
     Mutant(3, "sends no abort after a no vote", Coordinator, "_decide", "if bank != declined_by", "if not declined_by"),
-    Mutant(99, "sends no decision while any participant is unavailable", Coordinator, "_decide", "self.connected.get(bank):", "all(map(self.connected.get, pending.banks)):"),
+    Mutant(39, "sends no decision while any participant is unavailable", Coordinator, "_decide", "self.connected.get(bank):", "all(map(self.connected.get, pending.banks)):"),
     Mutant(57, "sends every answer to the first waiter", Coordinator, "_decide", "self._answer(request, answer)", "self._answer(pending.waiters[0], answer)"),
     Mutant(0, "sends a decline to every bank", Coordinator, "_decide", "pending.banks if pending.is_started else ():", "pending.banks if outcome is _COMMITTED else [*self.connected]:"),
     Mutant(0, "marks a new decision as replayed", Coordinator, "_decide", "replayed=False", "replayed=True"),
@@ -87,7 +92,7 @@ MUTANTS = [
     Mutant(48, "counts votes of an older epoch", Coordinator, "count_vote", "if vote.epoch != self.epoch:", "if False:"),
     Mutant(3, "commits after a no vote", Coordinator, "count_vote", "self._decide(pending, Outcome.DECLINED, vote", "self._decide(pending, Outcome.COMMITTED, vote"),
     Mutant(3, "does not free a bank's capacity after its vote", Coordinator, "count_vote", "self._awaited[bank].pop(vote.key, None)", "self._awaited[bank].get(vote.key)"),
-    Mutant(48, "counts a no of an older epoch", Coordinator, "count_vote", "if vote.epoch != self.epoch:", "if vote.epoch != self.epoch and vote.kind is VoteKind.YES:"),
+    Mutant(60, "counts a no of an older epoch", Coordinator, "count_vote", "if vote.epoch != self.epoch:", "if vote.epoch != self.epoch and vote.kind is VoteKind.YES:"),
     Mutant(3, "loses the reason of a no vote", Coordinator, "count_vote", "vote.reason or Reason.ABORTED_BY_BANK", "Reason.ABORTED_BY_BANK"),
     Mutant(3, "dates a vote by its batch", Coordinator, "count_vote", "pending.payer_voted_at_us = arrived_at_us", "pending.payer_voted_at_us = self._now_us"),
     Mutant(3, "does not date a no vote", Coordinator, "count_vote", "if bank == pending.payment.payer_bank:", "if bank == pending.payment.payer_bank and vote.kind is _YES:"),
@@ -172,7 +177,7 @@ MUTANTS = [
     Mutant(87, "keeps the old epoch's hold beside the new", Participant, "prepare", "self.ledger.release(hold)", "pass"),
     Mutant(87, "answers a newer epoch with the older hold", Participant, "prepare", "if hold.epoch == prepare.epoch:", "if True:"),
     Mutant(0, "answers a duplicate prepare with yes", Participant, "prepare", "VoteKind.NO if entry.reason else VoteKind.ABORTED", "VoteKind.YES"),
-    Mutant(48, "keeps declining after an older epoch's no", Participant, "prepare", "if entry.epoch >= prepare.epoch:", "if entry.epoch >= prepare.epoch or entry.reason:"),
+    Mutant(60, "keeps declining after an older epoch's no", Participant, "prepare", "if entry.epoch >= prepare.epoch:", "if entry.epoch >= prepare.epoch or entry.reason:"),
     Mutant(15, "does not repeat a yes vote", Participant, "prepare", "return self._vote_again(prepare, hold)", "return None"),
     Mutant(447, "votes under the wrong epoch", Participant, "prepare", "return _vote(prepare, VoteKind.NO if", "return _vote(replace(prepare, epoch=entry.epoch), VoteKind.NO if"),
     Mutant(105, "votes yes on a posted payment", Participant, "prepare", "_vote(prepare, VoteKind.COMMITTED)", "_vote(prepare, VoteKind.YES)"),
@@ -297,7 +302,7 @@ MUTANTS = [
     Mutant(12, "reports the chain head of an earlier snapshot", SnapshotBarrier, "send_barrier", "self.head = self._chain.head", "pass"),
     Mutant(9, "fails every snapshot", SnapshotBarrier, "send_barrier", "if missing or not self._connections:", "if True:"),
     Mutant(96, "lets a snapshot wait for a disconnected bank", SnapshotBarrier, "bank_disconnected", "if bank in self.pending_banks:", "if False:"),
-    Mutant(117, "drops deferred inquiries when a snapshot fails", SnapshotBarrier, "_finish", "for send_answer in deferred:", "for send_answer in deferred if not error else ():"),
+    Mutant(423, "drops deferred inquiries when a snapshot fails", SnapshotBarrier, "_finish", "for send_answer in deferred:", "for send_answer in deferred if not error else ():"),
     Mutant(9, "never asks the banks to retain their state", SnapshotBarrier, "start", "= retain_state", "= False"),
     Mutant(15, "overwrites a preserved account", AccountsSnapshot, "preserve", "[name for name in names if name not in self._preserved]", "list(names)"),
     Mutant(15, "expires a snapshot at once", AccountsSnapshot, "__init__", "clock() + _IDLE_TIMEOUT_S", "clock()"),
@@ -317,9 +322,9 @@ MUTANTS = [
     Mutant(24, "keeps a bank's old address", SqliteGatewayStore, "save_bank", "UPDATE SET address = excluded.address", "NOTHING"),
     Mutant(0, "loses the buffered history at startup", HistoryIndex, "__init__", "WHERE sequence > ? ORDER", "WHERE sequence > ? AND false ORDER"),
     Mutant(36, "shows declined payments to the payee", HistoryIndex, "_add_to_buffer", "decision.outcome is committed and ", ""),
-    Mutant(48, "marks a partial history merge as complete", HistoryIndex, "_merge", "if not self._merging:", "if True:"),
-    Mutant(48, "cannot resume a partial history merge", HistoryIndex, "_merge", "INSERT OR REPLACE", "INSERT"),
-    Mutant(48, "marks rows buffered during a merge as stored", HistoryIndex, "_merge", 'SET sequence = ?", (self._buffered_after,)', 'SET sequence = (SELECT max(sequence) FROM decision)"'),
+    Mutant(312, "marks a partial history merge as complete", HistoryIndex, "_merge", "if not self._merging:", "if True:"),
+    Mutant(312, "cannot resume a partial history merge", HistoryIndex, "_merge", "INSERT OR REPLACE", "INSERT"),
+    Mutant(312, "marks rows buffered during a merge as stored", HistoryIndex, "_merge", 'SET sequence = ?", (self._buffered_after,)', 'SET sequence = (SELECT max(sequence) FROM decision)"'),
     Mutant(189, "repeats a history row on the next page", HistoryIndex, "_find", "_decode(sequences), bound,", "_decode(sequences), bound + 1,"),
     Mutant(6, "returns the oldest history rows on each page", history_index, "_last_below", "sequences[max(0, end - limit) : end]", "sequences[:end][:limit]"),
     Mutant(144, "drops the rest of a long history in a merge", HistoryIndex, "_merge", "self._merging[user], sequences =", "_, sequences ="),
@@ -400,7 +405,7 @@ MUTANTS = [
     Mutant(441, "assumes that an overdue call is lost", OutboxSender, "_check_prior_attempt", "may_be_in_flight(earlier)", "may_be_in_flight(earlier) and not self._outbox.is_overdue(item)"),
     Mutant(0, "continues past an unknown outcome", OutboxSender, "deliver_all", "break", "continue"),
     Mutant(1293, "continues past an unknown outcome after a final one", OutboxSender, "deliver_all", "if settled is None:", "if settled is None and ended:\n                continue\n            if settled is None:"),
-    Mutant(873, "reports a cancelled payment as expired", OutboxSender, "_settle", "if earlier is not None and earlier.state.is_final:", "if False:"),
+    Mutant(27, "reports a cancelled payment as expired", OutboxSender, "_settle", "if earlier is not None and earlier.state.is_final:", "if False:"),
     Mutant(0, "treats an unknown outcome as declined", outbox_sender, "classify", "Disposition(None, _describe(answer))", "Disposition(OutboxState.DECLINED, _describe(answer))"),
     Mutant(0, "treats an unknown outcome as rejected", outbox_sender, "classify", "Disposition(None, _describe(answer))", "Disposition(OutboxState.REJECTED, _describe(answer))"),
     Mutant(0, "treats every outcome as committed", outbox_sender, "classify", 'PaymentResult(outcome="committed")', "PaymentResult(outcome=\"committed\" | \"declined\")"),
@@ -416,7 +421,7 @@ MUTANTS = [
     Mutant(678, "replays a decision without a fence", gateway_batch, "process_batch", "elif effects.answers or ", "elif not all(hasattr(answer, 'decision') for each in effects.answers.values() for _, answer in each) or "),
     Mutant(1638, "does not fence answers to inquiries", gateway_batch, "process_batch", " or result.inquiries", ""),
     Mutant(222, "does not fence decisions on reconnect", gateway_batch, "process_batch", " or effects.decision_messages", ""),
-    Mutant(774, "fences a step before its read", gateway_batch, "process_batch", "recorded, followups = await _load(state.store, events)\n    result = _apply(state.coordinator, events, recorded, followups, now)\n    effects = result.effects\n    if totals.day_ends_at_us < day_ended_at_us:  # No decision would tell the next epoch of the corrected clock.\n        await _commit(state, effects, now, with_totals=True)\n    elif effects.decisions or effects.contradictions or effects.resolutions:\n        await _commit(state, effects, now)\n", "await state.store.fence()\n    recorded, followups = await _load(state.store, events)\n    result = _apply(state.coordinator, events, recorded, followups, now)\n    effects = result.effects\n    if totals.day_ends_at_us < day_ended_at_us:  # No decision would tell the next epoch of the corrected clock.\n        await _commit(state, effects, now, with_totals=True)\n    elif effects.decisions or effects.contradictions or effects.resolutions:\n        await _commit(state, effects, now)\n    elif True: pass\n"),
+    Mutant(150, "fences a step before its read", gateway_batch, "process_batch", "recorded, followups = await _load(state.store, events)\n    result = _apply(state.coordinator, events, recorded, followups, now)\n    effects = result.effects\n    if totals.day_ends_at_us < day_ended_at_us:  # No decision would tell the next epoch of the corrected clock.\n        await _commit(state, effects, now, with_totals=True)\n    elif effects.decisions or effects.contradictions or effects.resolutions:\n        await _commit(state, effects, now)\n", "await state.store.fence()\n    recorded, followups = await _load(state.store, events)\n    result = _apply(state.coordinator, events, recorded, followups, now)\n    effects = result.effects\n    if totals.day_ends_at_us < day_ended_at_us:  # No decision would tell the next epoch of the corrected clock.\n        await _commit(state, effects, now, with_totals=True)\n    elif effects.decisions or effects.contradictions or effects.resolutions:\n        await _commit(state, effects, now)\n    elif True: pass\n"),
     Mutant(210, "reports a newer epoch without a fence", gateway_batch, "process_batch", "effects = result.effects", "effects = result.effects; effects.contradictions and send(result)"),
     Mutant(222, "does not fence lookups", gateway_batch, "process_batch", "await state.store.fence()\n        for query in queries:", "for query in queries:"),
     Mutant(174, "fences lookups before their read", gateway_batch, "process_batch", "for query in queries:\n            await query.run(state)\n        await state.store.fence()", "await state.store.fence()\n        for query in queries:\n            await query.run(state)"),
@@ -463,53 +468,53 @@ MUTANTS = [
     Mutant(4, "takes the retry of an authorization for another request", coordinator, "_check_idempotency", "if retry.expires_at_us or retry.actor:", "if False:"),
     Mutant(83, "refunds a refund", coordinator, "check_followup", "(Kind.PAYMENT, Kind.CAPTURE)", "(Kind.PAYMENT, Kind.CAPTURE, Kind.REFUND)"),
     Mutant(121, "refunds no capture", coordinator, "check_followup", "(Kind.PAYMENT, Kind.CAPTURE)", "(Kind.PAYMENT,)"),
-    Mutant(1085, "refunds up to the authorized amount", followups, "refundable_minor", "original.amount_minor -", "original.amount_minor + original.released_minor -"),
-    Mutant(1414, "ends an authorization by a capture that timed out", Coordinator, "_end_followup", "original.waiting.pop(pending.key, None)", "original.waiting.pop(pending.key, None)\n    if pending.payment.kind.name == 'CAPTURE' and self._effects.decisions[pending.key].reason is Reason.BANK_UNAVAILABLE: original.committed = add_followup(original.committed, pending.payment.kind, pending.payment.amount_minor)"),
+    Mutant(1127, "refunds up to the authorized amount", followups, "refundable_minor", "original.amount_minor -", "original.amount_minor + original.released_minor -"),
+    Mutant(2128, "ends an authorization by a capture that timed out", Coordinator, "_end_followup", "original.waiting.pop(pending.key, None)", "original.waiting.pop(pending.key, None)\n    if pending.payment.kind.name == 'CAPTURE' and self._effects.decisions[pending.key].reason is Reason.BANK_UNAVAILABLE: original.committed = add_followup(original.committed, pending.payment.kind, pending.payment.amount_minor)"),
     Mutant(68, "captures a payment", coordinator, "check_followup", " or original.kind is not Kind.AUTHORIZATION", ""),
-    Mutant(224, "captures more than was authorized", coordinator, "check_followup", "== original.amount_minor", ">= original.amount_minor"),
+    Mutant(248, "captures more than was authorized", coordinator, "check_followup", "== original.amount_minor", ">= original.amount_minor"),
     Mutant(7, "captures after a void", coordinator, "check_followup", "if earlier:", "if earlier and earlier.kind is not Kind.VOID:"),
-    Mutant(358, "captures at the deadline", coordinator, "check_deadline", "now_us >= original.expires_at_us", "now_us >= original.expires_at_us + (kind is Kind.CAPTURE)"),
+    Mutant(424, "captures at the deadline", coordinator, "check_deadline", "now_us >= original.expires_at_us", "now_us >= original.expires_at_us + (kind is Kind.CAPTURE)"),
     Mutant(659, "checks the deadline of a capture before it waits", Coordinator, "_start_followups", "original.payment, self._now_us", "original.payment, pending.created_at_us"),
     Mutant(50, "settles a debt twice", coordinator, "check_followup", "Reason.ALREADY_SETTLED if earlier else ", ""),
     Mutant(58, "expires an authorization early", expiry, "due_expiries", "due_authorizations(now_us,", "due_authorizations(now_us + 10**6,"),
-    Mutant(1, "never expires an authorization between two banks", expiry, "due_expiries", "for decision in due]", "for decision in due if len(decision.payment.banks) == 1]"),
+    Mutant(8, "never expires an authorization between two banks", expiry, "due_expiries", "for decision in due]", "for decision in due if len(decision.payment.banks) == 1]"),
     Mutant(424, "repeats the id of a declined expiry", expiry, "expiry_of", "(now_us // 1000)", "(1)"),
     # -- follow-ups and accounts at a bank
     Mutant(70, "trusts the gateway's check of a follow-up", Participant, "_check_reference", "if reason := check_followup(payment, original, earlier):", "if reason := Reason.NONE:"),
     Mutant(38, "ignores the follow-ups in doubt", Participant, "_check_reference", "if held_minor and", "if False and"),
-    Mutant(790, "forgets the follow-ups in doubt at startup", Ledger, "__init__", "self._index(hold, 1)", "self._index(hold, hold.reference is None)"),
+    Mutant(848, "forgets the follow-ups in doubt at startup", Ledger, "__init__", "self._index(hold, 1)", "self._index(hold, hold.reference is None)"),
     Mutant(743, "lets a follow-up name other accounts", Participant, "_check_reference", " or accounts != [original.debit_account, original.credit_account]", ""),
-    Mutant(107, "accepts an early expiry", Participant, "_check_reference", "if hold.kind is Kind.EXPIRY and", "if False and"),
+    Mutant(338, "accepts an early expiry", Participant, "_check_reference", "if hold.kind is Kind.EXPIRY and", "if False and"),
     Mutant(1133, "does not load the follow-ups of a journal", bank_batch, "_load", "await state.store.load_followups(references)", "{}"),
-    Mutant(412, "lets a refund overdraw", participant, "_check_funds", "if not debit.is_customer:", "if not debit.is_customer or hold.kind is Kind.REFUND:"),
+    Mutant(536, "lets a refund overdraw", participant, "_check_funds", "if not debit.is_customer:", "if not debit.is_customer or hold.kind is Kind.REFUND:"),
     Mutant(11, "lets a withdrawal overdraw", participant, "_check_funds", "if not debit.is_customer:", "if not debit.is_customer or hold.kind is Kind.WITHDRAWAL:"),
     Mutant(7, "lets reserved money be spent", participant, "_check_funds", "else debit.available", "else debit.posted - debit.held"),
     Mutant(7, "pays a capture from the available balance", participant, "_check_funds", "debit.reserved if hold.kind in ENDINGS else ", ""),
     Mutant(61, "keeps the rest of a partial capture reserved", ledger, "post_to", " + record.released_minor", ""),
-    Mutant(1, "keeps an expired authorization reserved", ledger, "post_to", "elif kind in ENDINGS:", "elif kind in (Kind.CAPTURE, Kind.VOID):"),
-    Mutant(1, "moves the money of an authorization", ledger, "post_to", "if kind in TRANSFERS:", "if kind in TRANSFERS or kind is Kind.AUTHORIZATION:"),
+    Mutant(8, "keeps an expired authorization reserved", ledger, "post_to", "elif kind in ENDINGS:", "elif kind in (Kind.CAPTURE, Kind.VOID):"),
+    Mutant(4, "moves the money of an authorization", ledger, "post_to", "if kind in TRANSFERS:", "if kind in TRANSFERS or kind is Kind.AUTHORIZATION:"),
     Mutant(7, "does not post a deposit", ledger, "post_to", "if kind in TRANSFERS:", "if kind in TRANSFERS - {Kind.DEPOSIT}:"),
     Mutant(50, "does not post a settlement", ledger, "post_to", "if kind in TRANSFERS:", "if kind in TRANSFERS - {Kind.SETTLEMENT}:"),
-    Mutant(71, "lets a frozen account pay", Participant, "_vote_first", "debit.status is credit.status is _ACTIVE", "credit.status is _ACTIVE"),
-    Mutant(71, "lets a frozen account be paid", Participant, "_check_status", "credit.status is not AccountStatus.ACTIVE", "credit.status is AccountStatus.CLOSED"),
-    Mutant(71, "tells a payer that the payee is frozen", Participant, "_check_status", "return Reason.PAYEE_CANNOT_RECEIVE", "return Reason.ACCOUNT_FROZEN"),
-    Mutant(103, "declines a void for a frozen account", Participant, "_check_status", "if kind in RELEASES:", "if kind is Kind.EXPIRY:"),
-    Mutant(1, "declines an expiry for a frozen account", Participant, "_check_status", "if kind in RELEASES:", "if kind is Kind.VOID:"),
+    Mutant(319, "lets a frozen account pay", Participant, "_vote_first", "debit.status is credit.status is _ACTIVE", "credit.status is _ACTIVE"),
+    Mutant(152, "lets a frozen account be paid", Participant, "_check_status", "credit.status is not AccountStatus.ACTIVE", "credit.status is AccountStatus.CLOSED"),
+    Mutant(77, "tells a payer that the payee is frozen", Participant, "_check_status", "return Reason.PAYEE_CANNOT_RECEIVE", "return Reason.ACCOUNT_FROZEN"),
+    Mutant(446, "declines a void for a frozen account", Participant, "_check_status", "if kind in RELEASES:", "if kind is Kind.EXPIRY:"),
+    Mutant(61, "declines an expiry for a frozen account", Participant, "_check_status", "if kind in RELEASES:", "if kind is Kind.VOID:"),
     Mutant(319, "cannot unfreeze an account", Participant, "_check_status", "(Kind.FREEZE, Kind.UNFREEZE)", "(Kind.FREEZE,)"),
     Mutant(43, "lets a freeze stop the commit of a yes vote", Participant, "_decide_held", "if message.commit:", "if message.commit and (hold.kind is not _PAYMENT or self.ledger.accounts[hold.debit_account].status is _ACTIVE):"),
-    Mutant(44, "closes an account with a balance", Participant, "_check_status", "debit.posted or ", ""),
+    Mutant(50, "closes an account with a balance", Participant, "_check_status", "debit.posted or ", ""),
     Mutant(50, "closes an account with a reservation", Participant, "_check_status", "debit.posted or ", "debit.available or "),
     Mutant(605, "closes an account with incoming money", Participant, "_check_status", " or debit.name in ledger.incoming", ""),
-    Mutant(233, "pays an account that is closing", Participant, "_vote_first", " and not ledger.closing", ""),
+    Mutant(829, "pays an account that is closing", Participant, "_vote_first", " and not ledger.closing", ""),
     Mutant(1699, "reopens a closed account", ledger, "post_to", "elif debit.status is not AccountStatus.CLOSED:", "else:"),
     # -- limits
     Mutant(179, "ignores the limit for one payment", Limiter, "admit", "if per_payment is not None and", "if False and"),
-    Mutant(34, "declines a payment at its limit", Limiter, "admit", "amount_minor > per_payment", "amount_minor >= per_payment"),
+    Mutant(64, "declines a payment at its limit", Limiter, "admit", "amount_minor > per_payment", "amount_minor >= per_payment"),
     Mutant(5, "ignores the daily limit", Limiter, "admit", "if per_day is not None and", "if False and"),
     Mutant(140, "limits a user's refunds", Limiter, "admit", "if is_spending and (limits", "if (limits"),
-    Mutant(5, "omits payments in flight from the daily limit", Limiter, "admit", "self.used_today_minor(payer) +", "self.used_today_minor(payer) - self._paying.get(payer, 0) +"),
-    Mutant(1, "omits open authorizations from the daily limit", Limiter, "used_today_minor", " + totals.reserved.get(user, 0)", ""),
-    Mutant(5, "counts a declined payment towards the limits", Coordinator, "_decide", "self._remove(pending)", "self._remove(pending); outcome is _COMMITTED or not pending.is_started or self.limiter.admit(pending.payment)"),
+    Mutant(80, "omits payments in flight from the daily limit", Limiter, "admit", "self.used_today_minor(payer) +", "self.used_today_minor(payer) - self._paying.get(payer, 0) +"),
+    Mutant(4, "omits open authorizations from the daily limit", Limiter, "used_today_minor", " + totals.reserved.get(user, 0)", ""),
+    Mutant(7, "counts a declined payment towards the limits", Coordinator, "_decide", "self._remove(pending)", "self._remove(pending); outcome is _COMMITTED or not pending.is_started or self.limiter.admit(pending.payment)"),
     Mutant(1, "counts a replay towards the limits", Coordinator, "begin", "if decision is not None:", "if decision is not None and (self.limiter.admit(decision.payment) or True):"),
     Mutant(163, "applies a lowered cap to a capture", Coordinator, "_start", "self.limiter.admit(pending.payment)", "self.limiter.admit(pending.payment) or (pending.payment.kind.name == 'CAPTURE' and self.limiter.net_debit_minor(pending.payment.payer_bank) > self.limiter.caps.get(pending.payment.payer_bank, 10**9) and Reason.BANK_LIMIT_EXCEEDED)"),
     Mutant(2, "counts a refund as spending", Totals, "add", "if kind is _PAYMENT or kind is Kind.CAPTURE:", "if kind is not Kind.SETTLEMENT:"),
@@ -517,20 +522,20 @@ MUTANTS = [
     Mutant(8, "starts the day in UTC", Coordinator, "set_clock", "self.time_zone", "UTC"),
     Mutant(8, "ignores the cap", Limiter, "admit", "if bank in self.caps and", "if False and"),
     Mutant(8, "declines a payment that reaches the cap", Limiter, "admit", "> self.caps[bank]", ">= self.caps[bank]"),
-    Mutant(59, "omits payments in flight from the cap", Limiter, "admit", "self.net_debit_minor(bank) +", "self._totals.net_debit.get(bank, 0) +"),
+    Mutant(236, "omits payments in flight from the cap", Limiter, "admit", "self.net_debit_minor(bank) +", "self._totals.net_debit.get(bank, 0) +"),
     Mutant(140, "exempts refunds from the cap", Limiter, "admit", "if bank in self.caps and", "if is_spending and bank in self.caps and"),
     Mutant(19, "caps payments within one bank", Limiter, "admit", "    if is_outgoing:\n", "    if amount_minor > self.caps.get(bank, amount_minor) and not is_outgoing: return Reason.BANK_LIMIT_EXCEEDED\n    if is_outgoing:\n"),
     Mutant(1, "counts incoming money before it commits", Limiter, "net_debit_minor", " + self._sending.get(bank, 0)", " + 2 * self._sending.get(bank, 0) - sum(self._sending.values())"),
-    Mutant(1, "omits open authorizations from the cap", Totals, "_reserve", "if payment.payer_bank != payment.payee_bank:", "if False:"),
+    Mutant(4, "omits open authorizations from the cap", Totals, "_reserve", "if payment.payer_bank != payment.payee_bank:", "if False:"),
     Mutant(50, "frees no cap by a settlement", Totals, "add", "(Kind.CAPTURE, Kind.REFUND, Kind.SETTLEMENT)", "(Kind.CAPTURE, Kind.REFUND)"),
     Mutant(1043, "counts a closed window's credit towards the cap", Limiter, "net_debit_minor", " + closed_credit_minor", ""),
-    Mutant(232, "covers an authorization with the open window's credit", Limiter, "_needed_minor", " + max(0, credit_minor)", ""),
-    Mutant(34, "keeps the credit of a cancelled debt", Windows, "cancel", "if debt.window in self._positions:", "if False:"),
+    Mutant(30418, "covers an authorization with the open window's credit", Limiter, "_needed_minor", " + max(0, credit_minor)", ""),
+    Mutant(50, "keeps the credit of a cancelled debt", Windows, "cancel", "if debt.window in self._positions:", "if False:"),
     Mutant(50, "forgets the cancelled debts at startup", gateway_batch, "begin_epoch", "windows.cancel(debt)", "pass"),
-    Mutant(2443, "commits on the credit of a window that has closed", Coordinator, "count_vote", "if is_same_window or", "if True or"),
+    Mutant(10409, "commits on the credit of a window that has closed", Coordinator, "count_vote", "if is_same_window or", "if True or"),
     # -- totals, windows and the feed
     Mutant(10, "replays nothing after the stored totals", gateway_batch, "begin_epoch", "range(stored_at, head.last_sequence, RECORDS_PAGE)", "()"),
-    Mutant(14, "replays what the stored totals include", gateway_batch, "begin_epoch", "range(stored_at,", "range(0,"),
+    Mutant(32, "replays what the stored totals include", gateway_batch, "begin_epoch", "range(stored_at,", "range(0,"),
     Mutant(16, "replays declines", Totals, "replay", "if decision.is_committed:", "if True:"),
     Mutant(26, "replays without days", Totals, "replay", "self.set_clock(decision.decided_at_us, time_zone)", "pass"),
     Mutant(50, "counts a settlement in the next window", Totals, "add", "elif kind is Kind.SETTLEMENT:", "elif False:"),
@@ -543,7 +548,41 @@ MUTANTS = [
     Mutant(139, "settles gross amounts", Window, "debts", " - (back.gross_minor if back else 0)", ""),
     Mutant(50, "settles in the wrong direction", Debt, "settlement", "self.creditor, THE_BANK, self.debtor", "self.debtor, THE_BANK, self.creditor"),
     Mutant(8, "omits a capture from its payer's history", HistoryIndex, "_add_to_buffer", "payment.initiator, payment.payer, ", "payment.initiator, "),
-    Mutant(1, "shows a declined capture to its payer", HistoryIndex, "_add_to_buffer", "filter(decision.is_visible_to,", "filter(None,"),
+    Mutant(35, "shows a declined capture to its payer", HistoryIndex, "_add_to_buffer", "filter(decision.is_visible_to,", "filter(None,"),
     Mutant(2, "repeats the event at a cursor", history_index, "_first_above", "bisect_right", "bisect_left"),
+    # -- the engine's handling of streams
+    Mutant(5, "sends on a new stream before its first decisions", PaymentEngine, "_send_to_bank", "if bank in self._stream_changes:", "if False:"),
+    Mutant(5, "overlooks that a stream has opened", PaymentEngine, "bank_connected", "self._stream_changes[bank] += 1", "pass"),
+    Mutant(44, "overlooks that a stream has closed", PaymentEngine, "bank_disconnected", "self._stream_changes[bank] += 1", "pass"),
+    Mutant(5, "forgets a stream change that came during the commit", PaymentEngine, "_send", "self._stream_changes -= Counter(", "self._stream_changes -= self._stream_changes + Counter("),
+    Mutant(1, "never ends a stream change", PaymentEngine, "_send", "if self._stream_changes:", "if False:"),
+    Mutant(44, "drops the decisions that it should withhold", PaymentEngine, "_send_to_bank", "self._withheld[bank] = decisions", "pass"),
+    Mutant(44, "never sends the withheld decisions", PaymentEngine, "_send_to_bank", "if bank in self._withheld:", "if False:"),
+    Mutant(44, "sends withheld decisions only with other messages", PaymentEngine, "_send", ", *self._withheld}", "}"),
+    Mutant(14, "sends the barrier while a stream changes", PaymentEngine, "_send", "if not self._stream_changes:", "if True:"),
+    Mutant(287, "lets the answer to an inquiry overtake the barrier", PaymentEngine, "_send", "self.snapshots.answer_inquiry(partial(inquiry.reply, decisions))", "inquiry.reply(decisions)"),
+    Mutant(107, "hides a lost stream from the snapshot", PaymentEngine, "bank_disconnected", "self.snapshots.bank_disconnected(bank)", "pass"),
+    Mutant(48, "presumes abort before the banks are checked", PaymentEngine, "_step", "self._defer_inquiries_while_stale(events)", "pass"),
+    Mutant(48, "never repeats the deferred inquiries", PaymentEngine, "_defer_inquiries_while_stale", "elif self._deferred_inquiries:", "elif False:"),
+    Mutant(48, "defers the inquiries of one batch only", PaymentEngine, "_defer_inquiries_while_stale", "_inquiries |= ", "_inquiries = "),
+    Mutant(114, "drops the answers to the deferred inquiries", PaymentEngine, "_defer_inquiries_while_stale", "partial(self._send_to_bank, bank, [])", "lambda _: None"),
+    # -- the gateway's end of a stream
+    Mutant(1, "sends queued batches in reverse order", BankStream, "send", "self._queue.append(batch)", "self._queue.insert(0, batch)"),
+    Mutant(497, "packs later decisions in front of a barrier", stream, "coalesce", "_pack(batches[start:end])", "_pack(batches[start:])"),
+    Mutant(20, "merges a barrier away", stream, "coalesce", "batch.barrier is None and end", "end"),
+    Mutant(29, "flushes without the lingering decisions", BankStream, "flush", "self._queue or not dequeue_count", "not dequeue_count"),
+    Mutant(775, "flushes a new stream before its first batch", BankStream, "flush", "self._queue or not dequeue_count", "self._queue"),
+    Mutant(20, "flushes without waiting for the acknowledgement", BankStream, "flush", "self._window.acked_number >= number", "True"),
+    Mutant(5, "states no epoch for its stream", BankStream, "__init__", "str(epoch)", "'0'"),
+    Mutant(14, "keeps sending on a replaced stream", BankConnection, "_activate", "= stream,", "= self._stream or stream,"),
+    Mutant(2, "hides a lost stream from the engine", BankConnection, "_serve", "self._engine.bank_disconnected(self.name)", "pass"),
+    Mutant(37, "closes a replaced stream without draining it", BankConnection, "_serve", "stream.drain()", "stream.abort('replaced')"),
+    # -- a bank's end of a stream
+    Mutant(14, "opens a stream for a deposed gateway", BankService, "Transact", "(context)\n    self._refuse_deposed(epoch)", "(context)"),
+    Mutant(5, "keeps the stream of a deposed gateway", BankService, "Transact", "batches():\n            self._refuse_deposed(epoch)", "batches():"),
+    Mutant(5, "keeps an idle stream of a deposed gateway", BankService, "Transact", "other.put(None)", "pass"),
+    Mutant(22, "reads the prepares of a deposed gateway", BankService, "_read_requests", "self._refuse_deposed(request.epoch)", "pass"),
+    Mutant(1, "refuses a second stream of the same gateway", BankService, "_refuse_deposed", "epoch < newest", "epoch <= newest"),
+    Mutant(973, "merges the totals of two snapshots", bank_service, "merge_responses", "if response.HasField(", "if False and response.HasField("),
 ]
 # fmt: on

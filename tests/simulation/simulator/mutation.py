@@ -39,14 +39,16 @@ def applied(mutant: Mutant) -> Iterator[None]:
         setattr(mutant.owner, mutant.function, original)
 
 
-def catch(mutant: Mutant, *, use_known_seed: bool = True) -> Result | None:
-    """Return the result of a schedule that fails with the bug, or None if none of `SCHEDULES_MAX` does.
+def catch(mutant: Mutant, *, search: bool = False) -> Result | None:
+    """Return the result of the mutant's known schedule if that fails with the bug, and otherwise None.
 
-    It tries only plain schedules if the known seed is that of a plain one, and otherwise only mixed ones.
+    With ``search``, it goes on to the seeds below `SCHEDULES_MAX`, which can take minutes. It tries only plain
+    schedules if the known seed is that of a plain one, and otherwise only mixed ones.
     """
-    seeds = [seed for seed in range(SCHEDULES_MAX) if bool(seed % PLAIN_EVERY) == bool(mutant.seed % PLAIN_EVERY)]
+    others = range(SCHEDULES_MAX if search else 0)
+    seeds = [seed for seed in others if bool(seed % PLAIN_EVERY) == bool(mutant.seed % PLAIN_EVERY)]
     with applied(mutant):
-        for seed in (*([mutant.seed] if use_known_seed else []), *seeds):
+        for seed in (mutant.seed, *seeds):
             result = run_schedule(seed)
             if result.violation:
                 return result
@@ -55,7 +57,7 @@ def catch(mutant: Mutant, *, use_known_seed: bool = True) -> Result | None:
 
 @click.command()
 @click.argument("words", nargs=-1, metavar="[NAME]")
-@click.option("--update-seeds", is_flag=True, help="Search for each first failing seed again, and save it.")
+@click.option("--update-seeds", is_flag=True, help="Replace each seed that no longer catches its mutant.")
 def main(words: tuple[str, ...], update_seeds: bool) -> None:
     """Print how each mutant, or the named one, is caught. Exit with 1 if one survives."""
     name = " ".join(words)
@@ -63,7 +65,7 @@ def main(words: tuple[str, ...], update_seeds: bool) -> None:
     print(f"{'SEED':>5}  {'MUTANT':<58}  CAUGHT BY")
     seeds: dict[str, int] = {}
     for mutant in mutants:
-        result = catch(mutant, use_known_seed=not update_seeds)
+        result = catch(mutant, search=update_seeds)
         _print_result(mutant, result, with_events=bool(name))
         if result:
             seeds[mutant.name] = result.seed

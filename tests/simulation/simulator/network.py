@@ -14,6 +14,8 @@ The kind of a message is the name of the receiver's method that handles it (`Wor
   outside the stream:
     inquire             a bank     gateway    in-doubt transactions
     receive_decisions   gateway    a bank     their decisions
+
+Where the streams are real, their messages have the same kinds, and the body is a `Frame` (streams.py).
 """
 
 from random import Random

@@ -76,10 +76,6 @@ class Observer:
         """Transactions that a bank was asked for although no payer ordered them."""
         self.forged_references: set[PaymentKey | None] = set()
         """Transactions of which a bank was sent a follow-up that the coordinator does not know."""
-        self.late_references: set[tuple[PaymentKey | None, int]] = set()
-        """Originals whose follow-up came on a stream older than this epoch's. A bank's service refuses those."""
-        self.early_prepares: set[tuple[PaymentKey, int]] = set()
-        """Prepares, with their epoch, that preceded the decisions on a new stream. The engine withholds those."""
         self.windows: list[Window] = []
         """The windows that an operator has seen closed."""
         self.last_checkpoint: dict[tuple[str, str], tuple[int, bytes]] = {}

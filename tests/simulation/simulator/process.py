@@ -1,7 +1,7 @@
 """What the simulated nodes share: a queue of events, a store that suspends, and one step in progress at a time.
 
-There is no event loop. A step is a coroutine that the schedule resumes by hand, so a seed decides everything
-that happens while the step waits for its store.
+A step does not run on an event loop. It is a coroutine that the schedule resumes by hand, so a seed
+decides everything that happens while the step waits for its store.
 """
 
 from abc import ABC, abstractmethod
@@ -94,6 +94,10 @@ class Process(ABC):
     def is_deposed(self) -> bool:
         """Whether it has lost the lease. Only the schedule and the checks know that."""
         return self._world.process(self.name) is not self
+
+    def put(self, event: object) -> None:
+        """Queue an event, in place of the real engine's `BatchQueue`."""
+        self.inbox.append(event)
 
     def query(self, run: Callable[[Any], Awaitable[Result]], reply: Callable[[Result], None]) -> None:
         """Queue a function that runs between two batches. ``reply`` gets its result after the fence."""

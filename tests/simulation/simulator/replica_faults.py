@@ -251,7 +251,7 @@ class ReplicaFaults:
             if self._world.process(node) is None:
                 self._world.start(node)
         for bank in BANKS:
-            if (gateway := self._world.gateway) and not gateway.channels[bank].is_connected:
+            if (gateway := self._world.gateway) and not gateway.connections[bank].is_connected:
                 self._world.open_stream(bank)
         for _ in range(2):
             self._base.deliver_in_order("open", "receive_opening")

@@ -145,11 +145,7 @@ class GatewayRuleChecks:
         if not self._world.network.is_fifo or reference is None or reference in observer.forged_references:
             return
         vetoes = {Reason.NOT_AUTHORIZED, Reason.EXCEEDS_REFUNDABLE, Reason.ABORTED_BY_BANK}
-        if (reference, decision.epoch) in observer.late_references:
-            vetoes.discard(Reason.ABORTED_BY_BANK)  # A hold that the bank's opening message could not list.
-        is_right = (
-            decision.reason not in vetoes or (decision.payment.key, decision.epoch) in observer.early_prepares
-        )
+        is_right = decision.reason not in vetoes
         require(is_right, "I10 no bank rejects a follow-up that the gateway has rightly started", decision)
 
     def _check_totals(self) -> None:

@@ -26,6 +26,7 @@ from tests.simulation.simulator.replica_faults import ReplicaFaults
 from tests.simulation.simulator.rules import list_open
 from tests.simulation.simulator.shell_faults import ShellFaults
 from tests.simulation.simulator.store_checks import check_stores
+from tests.simulation.simulator.stream_faults import StreamFaults
 from tests.simulation.simulator.world import World, make_readable
 
 PLAIN_EVERY = 3
@@ -73,7 +74,8 @@ def run_schedule(seed: int, log: list[str] | None = None, *, is_observed: bool =
         world.coverage.count_outcomes(world.observer.decided.values())
     except Exception as error:  # any exception from the real code is a finding
         violation = make_readable(f"{type(error).__name__}: {error}")
-    world.end()
+    finally:
+        world.end()
     return Result(
         seed,
         world.events,
@@ -142,7 +144,7 @@ class SafetyPhase:
         world.crash_rate = rng.choice([0, 0.01, 0.05])
         world.suspension_rate = rng.choice([0, 0.1, 0.5])
         world.phase = self
-        base = BaseEvents(world)
+        base = self._base = BaseEvents(world)
         nodes, shells = (
             NodeFaults(world, base),
             ShellFaults(world, base, USERS[: profile.users], self._schedule_next),
@@ -155,6 +157,7 @@ class SafetyPhase:
             (profile.shells, shells.weighted_events()),
             (1, ReplicaFaults(world, base).weighted_events() if world.replicas else []),
             (1, kinds.weighted_events() if kinds else []),
+            (world.has_streams, StreamFaults(world, base).weighted_events()),
         )
         weighted = [
             (event, share * weight * rng.choice(factors))
@@ -175,6 +178,8 @@ class SafetyPhase:
                 world.gateway.connect(bank, in_doubt=[])
             else:
                 world.open_stream(bank)
+        if is_connected and world.has_streams:
+            self._base.deliver_in_order("open", "receive_opening")
         self._first()
         while self._upcoming:
             self.step()
@@ -258,7 +263,7 @@ class LivenessPhase:
         for bank in BANKS:
             if world.process(bank) is None:
                 world.start(bank)
-            elif gateway is not None and (opens_all or not gateway.channels[bank].is_connected):
+            elif gateway is not None and (opens_all or not gateway.connections[bank].is_connected):
                 world.open_stream(bank)
         if gateway is None:
             world.start(GATEWAY)
@@ -267,6 +272,9 @@ class LivenessPhase:
         gateway = self._world.gateway
         if gateway is None or not self._world.network.is_fifo:
             return
+        if self._world.has_streams and gateway.is_snapshotting:
+            pending = gateway.barrier.pending_banks
+            require(not pending, "I23 a barrier is answered unless its stream breaks", pending)
         snapshots = self._world.observer.snapshots
         taken = snapshots.taken
         gateway.start_snapshot(retain_state=True)

@@ -41,11 +41,13 @@ def _run_and_crash(seed: int, folder: Path, *, is_mixed: bool = False) -> tuple[
     """
     world = World(seed, is_mixed=is_mixed)
     world.is_copied = True
-    SafetyPhase(world, _MIXED_PROFILE if is_mixed else _LONG_PROFILE).run()
-    for node in NODES:
-        world.kill(node)
-        (folder / f"{node}.db").write_bytes(world.disks[node].connection.serialize("main"))
-    world.end()
+    try:
+        SafetyPhase(world, _MIXED_PROFILE if is_mixed else _LONG_PROFILE).run()
+        for node in NODES:
+            world.kill(node)
+            (folder / f"{node}.db").write_bytes(world.disks[node].connection.serialize("main"))
+    finally:
+        world.end()
     return world.observer, world.copies
 
 

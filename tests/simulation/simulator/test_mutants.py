@@ -6,12 +6,9 @@ import sys
 import pytest
 
 from tests.simulation.simulator.mutants import MUTANTS
-from tests.simulation.simulator.mutation import SCHEDULES_MAX, applied, catch, main
+from tests.simulation.simulator.mutation import applied, catch, main
 from tests.simulation.simulator.rule_checks import GatewayRuleChecks
 from tests.simulation.simulator.schedule import run_schedule
-
-# A mutant takes milliseconds with its known seed, and up to minutes if that seed is out of date.
-pytestmark = pytest.mark.timeout(600)
 
 
 @pytest.mark.parametrize(
@@ -21,7 +18,7 @@ pytestmark = pytest.mark.timeout(600)
 )
 def test_each_mutant_is_caught(mutant):
     result = catch(mutant)
-    assert result is not None, f"not within {SCHEDULES_MAX} schedules"
+    assert result is not None, "find a new seed with `make mutants OPTIONS=--update-seeds`"
     is_stale = re.match("NameError|TypeError|AttributeError: (?!'NoneType')", result.violation)
     assert not is_stale, "the mutant uses a name or a signature that has changed"
     assert not run_schedule(result.seed).violation, "the same schedule passes without the bug"

@@ -6,7 +6,7 @@ from ast import literal_eval
 from datetime import timedelta, timezone
 from math import inf
 from random import Random
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any, Protocol
 
 import apsw
@@ -17,6 +17,8 @@ from nodes.bank import snapshot as accounts_snapshot
 from nodes.core import ledger, participant
 from nodes.core.limits import UserLimits
 from nodes.gateway import batch as gateway_batch
+from nodes.gateway import engine
+from nodes.gateway.banks import handshake, stream
 from nodes.storage.interface import LeaseLost
 from nodes.storage.sqlite import bank as bank_store
 from nodes.storage.sqlite import history_index, migrate
@@ -25,18 +27,25 @@ from tests.simulation.simulator.bank import Bank
 from tests.simulation.simulator.callers import Callers
 from tests.simulation.simulator.coverage import Coverage
 from tests.simulation.simulator.disk import Disk, Killed, make_image
-from tests.simulation.simulator.gateway import TIMEOUT_MS, Gateway
+from tests.simulation.simulator.gateway import BOOTED_MS, TIMEOUT_MS, Gateway
+from tests.simulation.simulator.loop import Loop
 from tests.simulation.simulator.network import BANKS, CALLERS, CURRENCIES, GATEWAY, NODES, USERS, Message, Network
 from tests.simulation.simulator.observer import Observer
 from tests.simulation.simulator.oracle import require
 from tests.simulation.simulator.process import Process, SuspendingStore, finish, open_store
 from tests.simulation.simulator.replicas import ReplicaSet
 from tests.simulation.simulator.shell import OUTBOX, OUTBOX_IMAGE, Shell
+from tests.simulation.simulator.streams import Frame
 
 OPENING_MINOR = 300
 _OPENING_MINOR = dict.fromkeys(USERS, OPENING_MINOR)
 _LOW_BALANCE_MAX = 350
 """The maximum balance in some worlds: one of the smaller payments fits, two do not."""
+_GRACE_EVERY = 11
+"""In one plain world of this many, a new gateway suspends presumed abort until it has checked all banks.
+
+No mixed world does: a hold of the previous epoch would remain, and its bank then declines a competing follow-up.
+"""
 
 
 def _make_bank_image(name: str) -> bytes:
@@ -102,26 +111,18 @@ class World:
         self.bank_capacity = self.rng.choice(capacities)
         self.cached_accounts = self.rng.choice([100_000, 100_000, 1])
         """How many accounts a bank caches between batches."""
-        self._constants: list[tuple[ModuleType, str, float]] = []
+        self._constants: list[tuple[ModuleType, str, object]] = []
         """The original values of changed constants, to restore at the end."""
         self._vary_constants()
 
         self.limits: tuple[dict[str, UserLimits], dict[str, int]] = {}, {}
         """The users' limits and the banks' caps."""
-        self.crash_rate = 0.0
-        """The probability that a process crashes, in each batch, while it waits, and before each send."""
-        self.suspension_rate = 0.0
-        """The probability that a store suspends before a commit, and again after it."""
-        self.write_failure_rate = 0.0
-        """The probability that a write to a shared database is not acknowledged."""
-        self.stray_rate = 0.0
-        """The probability that a message reaches a deposed leader."""
-        self.paused: set[str] = set()
-        """Nodes that receive messages but do nothing."""
-        self.suspended: set[str] = set()
-        """Users who may not pay."""
+        self._clear_faults()
         self.network = Network(self.rng)
         self.network.is_fifo |= is_replicated and self.rng.random() < 0.3
+        self.has_streams = is_mixed and self.network.is_fifo
+        """Whether the gateway and the banks talk through their real streams."""
+        self.loop = Loop()  # type: ignore[abstract]
 
         self.digest = hashlib.blake2b(digest_size=16)
         self.events = 0
@@ -136,10 +137,29 @@ class World:
         self.is_copied = False
         self.copies: dict[str, bytes] = {}
         """The nodes' disks in the middle of the safety phase, if ``is_copied``."""
-        self._start_nodes(is_replicated)
+        try:
+            self._adapt_engine(has_grace=not is_mixed and seed % _GRACE_EVERY == 5)
+            self._start_nodes(is_replicated)
+        except BaseException:
+            self.end()
+            raise
         self.shells = {user: Shell(user, self) for user in USERS}
         self.callers = Callers(self)
         self._clients = {CALLERS: self.callers, **self.shells}
+
+    def _clear_faults(self) -> None:
+        self.crash_rate = 0.0
+        """The probability that a process crashes, in each batch, while it waits, and before each send."""
+        self.suspension_rate = 0.0
+        """The probability that a store suspends before a commit, and again after it."""
+        self.write_failure_rate = 0.0
+        """The probability that a write to a shared database is not acknowledged."""
+        self.stray_rate = 0.0
+        """The probability that a message reaches a deposed leader."""
+        self.paused: set[str] = set()
+        """Nodes that receive messages but do nothing."""
+        self.suspended: set[str] = set()
+        """Users who may not pay."""
 
     def _vary_constants(self) -> None:
         self.midnight_s = self.rng.choice([1, 3, 40_000]) if self.is_mixed else 0
@@ -158,6 +178,20 @@ class World:
             self.set_constant(gateway_batch, "TOTALS_INTERVAL", self.rng.choice([-2, 1, 3]))
             self._vary(gateway_batch, "RECORDS_PAGE", 2)
 
+    def _adapt_engine(self, *, has_grace: bool) -> None:
+        clock = SimpleNamespace(
+            time_ns=lambda: self.now_ms * 1_000_000,
+            monotonic_ns=lambda: (BOOTED_MS + self.now_ms) * 1_000_000,
+            monotonic=lambda: (BOOTED_MS + self.now_ms) / 1000,
+        )
+        self.set_constant(engine, "time", clock)
+        self.set_constant(handshake, "time", clock)
+        self.set_constant(engine, "process_batch", gateway_batch.process_batch)  # which may be a mutant
+        if not has_grace:
+            self.set_constant(handshake, "_STARTUP_GRACE_S", 0)
+        if self.has_streams and self.rng.random() < 0.7:
+            self.set_constant(stream, "_LARGE_MESSAGE_ITEMS", 0)  # so that requests are pipelined
+
     def _start_nodes(self, is_replicated: bool) -> None:
         self.replicas = {node: ReplicaSet(node, self) for node in NODES if is_replicated}
         self.gateway: Gateway | None = None
@@ -168,9 +202,10 @@ class World:
         self._is_new = False
 
     def end(self) -> None:
-        """Release the disks. Nothing in this world may be used afterwards."""
+        """Restore the constants and release the disks. Nothing in this world may be used afterwards."""
         for module, name, value in reversed(self._constants):
             setattr(module, name, value)
+        self.loop.close()
         for name, image in _IMAGES.items():
             self.disks[name].restore(image)
         _unused.append(self.disks)
@@ -182,7 +217,7 @@ class World:
         self.set_constant(module, name, chosen)
         return chosen
 
-    def set_constant(self, module: ModuleType, name: str, value: float) -> None:
+    def set_constant(self, module: ModuleType, name: str, value: object) -> None:
         """Change a constant of the real code until this world ends."""
         self._constants.append((module, name, getattr(module, name)))
         setattr(module, name, value)
@@ -256,6 +291,10 @@ class World:
             self.disks[node].disarm()
         except (Killed, LeaseLost):
             self.end_process(process)
+        if self.has_streams:
+            self.loop.run_ready()
+            if node == GATEWAY and not self.happens(0.3):
+                self.loop.fire_timers()
 
     def end_process(self, process: Gateway | Bank) -> None:
         """End the term of a process, which may be deposed."""
@@ -280,6 +319,9 @@ class World:
     def _discard(self, process: Process) -> None:
         if process.step:
             process.step.close()
+        if isinstance(process, Gateway):
+            for connection in process.connections.values():
+                connection.cut()
         if self.replicas:
             self.replicas[process.name].end_term(process)
 
@@ -303,12 +345,13 @@ class World:
     def break_stream(self, bank: str) -> None:
         """Lose everything in transit on a bank's stream. The gateway notices."""
         self.network.drop(GATEWAY, bank)
-        for process in (self.banks[bank], *self.list_deposed(bank)):
-            if process is not None and self.network.is_fifo:
-                process.lose_stream()
         for gateway in (self.gateway, *self.list_deposed(GATEWAY)):
             if gateway is not None:
                 gateway.lose_stream(bank)
+        for process in (self.banks[bank], *self.list_deposed(bank)):
+            if process is not None and self.network.is_fifo:
+                process.lose_stream()
+        self.loop.run_ready()
 
     def start(self, node: str) -> None:
         """Start a process from its disk, or have a follower take over. It may crash before it serves."""
@@ -358,11 +401,15 @@ class World:
             if any(process.keeps_stream for process in self.list_deposed(bank)):
                 self.break_stream(bank)
             gateway.start_handshake(bank)
-            self.network.send(GATEWAY, bank, "open", gateway.coordinator.epoch)
+            gateway.connections[bank].open()
 
     def deliver(self, message: Message) -> None:
         """Hand a message to its receiver. If that is a node that is down, the message is lost."""
         self.trace("deliver", *message)
+        if isinstance(message.body, Frame):
+            message.body.call.arrive(message)
+            self.loop.run_ready()
+            return
         if message.to in self.replicas and not self.replicas[message.to].route(message):
             return
         receiver = self._clients.get(message.to) or self.process(message.to)
