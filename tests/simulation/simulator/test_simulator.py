@@ -31,6 +31,10 @@ def test_no_schedule_violates_an_invariant(results):
         )
 
 
+def test_a_deposed_bank_survives_reading_its_successors_entry_for_one_of_its_holds():
+    assert not run_schedule(7030).violation
+
+
 def test_every_row_of_the_state_tables_is_reached(results):
     """What is never reached is not tested: a fault that never happens proves nothing."""
     reached: Counter[str] = Counter()
