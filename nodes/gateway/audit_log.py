@@ -60,7 +60,7 @@ class PaymentAuditLog(AuditLog):
         """
         caller, request = call.authenticated_caller, describe(require_decoded(call.request))
         if is_read:
-            read = caller, call.method, str(request)
+            read = caller.audit_fields["session"], call.method, str(request)
             if read in self._recent_reads:
                 return
             self._recent_reads[read] = None
@@ -68,7 +68,7 @@ class PaymentAuditLog(AuditLog):
         self.record(caller, "read" if is_read else "request", rpc=rpc, request=request, host=host)
 
     @cached_property
-    def _recent_reads(self) -> TTLCache[tuple[Caller, str, str], None]:
+    def _recent_reads(self) -> TTLCache[tuple[str, str, str], None]:
         return TTLCache(_READS_TRACKED, _REPEATED_READ_S)
 
     def record_closing(self, caller: Actor, window: Window) -> None:
