@@ -23,7 +23,8 @@ from orchestrator.config.users import read_users
 _PAYMENTS_PER_S = 30
 _RETRY_INTERVAL_S = 0.25
 _DELAYED_AFTER_S = 0.25
-_DELAYED_MAX = 300
+_DELAYED_MAX = 100 * _PAYMENTS_PER_S
+"""Lasts 100 s on a machine so busy that every payment is delayed."""
 
 
 @dataclass(eq=False, slots=True)

@@ -81,7 +81,9 @@ def _describe(console: Console) -> dict[str, Any]:
 
 def _list_affected(console: Console, now: float) -> list[tuple[DemoPayment, Fault]]:
     """Pair each delayed payment with the first fault in its way. The latest fault's first victims come first."""
-    faults, affected = list(console.monitor.faults)[-_AFFECTED_MAX:], []
+    # A busy machine misses many health checks, which would displace a kill. A node that hangs is soon down.
+    faults = [each for each in console.monitor.faults if not each.label.endswith("unresponsive")][-_AFFECTED_MAX:]
+    affected = []
     for payment in (*console.load.delayed, *console.load.waiting):
         for fault in faults:
             overlaps = payment.started_at < (fault.ended_at or now) and fault.started_at < (

@@ -1,0 +1,21 @@
+"""Which payments the Overview lists as affected by faults."""
+
+from types import SimpleNamespace
+
+from interbank.v1.payment_pb2 import PayRequest
+from orchestrator.console.demo_load import DemoPayment
+from orchestrator.console.monitor import Fault
+from orchestrator.console.overview import _list_affected
+
+
+def test_missed_health_checks_do_not_displace_the_payments_that_a_kill_has_delayed():
+    request = PayRequest(payer_account="alice@ICICI", payee_account="bob@HDFC")
+    kill = Fault("ICICI down", {"ICICI"}, 0, 1)
+    faults = [kill, *(Fault("gateway unresponsive", {"gateway"}, at, at + 1) for at in range(2, 20, 2))]
+    delayed = [DemoPayment(request, each.started_at, each.ended_at) for each in faults]
+    console = SimpleNamespace(
+        monitor=SimpleNamespace(faults=faults),
+        load=SimpleNamespace(delayed=delayed, waiting=[]),
+        config=SimpleNamespace(banks=["HDFC", "ICICI"]),
+    )
+    assert (delayed[0], kill) in _list_affected(console, 30)
