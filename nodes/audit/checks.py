@@ -82,12 +82,12 @@ def audit(
             reconciliation.check_bank(bank)
         findings += log.check_reservations(bank, reconciliation)
     reconciliation.check_receipts(receipt_of)
-    resolved = {each.transaction for each in gateway.resolutions}
+    resolved = {each.attempt for each in gateway.resolutions}
     resolved_payments = {each.key for each in gateway.resolutions}
     warnings = [
         Finding("warning", GATEWAY, f"{each.received}; on record: {each.recorded}", each.key)
         for each in gateway.contradictions
-        if each.transaction not in resolved
+        if each.attempt not in resolved
     ]
     for finding in reconciliation.findings:
         # A heuristic decision is irreversible. As a finding, the overruled receipt would block all later backups.
@@ -149,7 +149,7 @@ class _JournalChecker:
 
     def _check_opening(self, entry: Entry) -> Iterator[Finding]:
         """Require that an entry without a payment is the one opening balance of an account."""
-        user = entry.payer
+        user = entry.initiator
         if (entry.debit_account, entry.credit_account) != (paid_in_account(entry.currency), user):
             yield self._finding(f"entry {entry.sequence} belongs to no payment and opens no account")
         elif user in self._opened:

@@ -9,7 +9,7 @@ from interbank.money import format_money
 from nodes.audit.reconcile import Finding, Reconciliation
 from nodes.core.followups import Followups, add_followup, check_followup
 from nodes.core.ledger import Entry
-from nodes.core.models import ENDINGS, Decision, Kind, Outcome, Payment, PaymentKey
+from nodes.core.models import ENDINGS, Decision, IdempotencyKey, Kind, Outcome, Transaction
 from nodes.core.records import GATEWAY, BankRecords, GatewayRecords
 from nodes.core.settlement import Debt, Window, Windows, window_number
 from nodes.core.totals import Totals
@@ -23,8 +23,8 @@ class DecisionLogChecker:
         first_records = {each.number: each for each in reversed(gateway.windows)}
         self._unchecked = deque(sorted(first_records.values(), key=lambda window: window.entry))
         self._windows, self._totals = Windows(), Totals()
-        self._references: set[PaymentKey] = set()
-        self._settlements: list[Payment] = []
+        self._references: set[IdempotencyKey] = set()
+        self._settlements: list[Transaction] = []
         self._reserved = Counter[tuple[str, str]]()
         """The open authorizations, by (bank, user)."""
 
@@ -34,17 +34,17 @@ class DecisionLogChecker:
         for decision in page:
             while unchecked and unchecked[0].until < decision.sequence:
                 yield from self._check_range(unchecked.popleft())
-            self._totals.sequence, payment = decision.sequence, decision.payment
+            self._totals.sequence, transaction = decision.sequence, decision.transaction
             if decision.outcome != committed:
                 continue
             if unchecked:
-                self._totals.add(payment)
-            if payment.kind is not plain:
-                self._reserved[payment.payer_bank, payment.payer] += _reserved_by(payment)
-                if payment.reference:
-                    self._references.add(payment.reference)
-                if payment.kind is Kind.SETTLEMENT:
-                    self._settlements.append(payment)
+                self._totals.add(transaction)
+            if transaction.kind is not plain:
+                self._reserved[transaction.payer_bank, transaction.payer] += _reserved_by(transaction)
+                if transaction.reference:
+                    self._references.add(transaction.reference)
+                if transaction.kind is Kind.SETTLEMENT:
+                    self._settlements.append(transaction)
 
     def finish(self) -> Iterator[Finding]:
         """Check the remaining windows, the settlements and the follow-ups."""
@@ -57,8 +57,8 @@ class DecisionLogChecker:
     def check_reservations(self, bank: BankRecords, reconciliation: Reconciliation) -> Iterator[Finding]:
         """Compare a bank's reservations with the open authorizations, as far as their decisions have arrived."""
         expected = Counter({user: minor for (name, user), minor in self._reserved.items() if name == bank.name})
-        for payment in reconciliation.unposted[bank.name]:
-            expected[payment.payer] -= _reserved_by(payment) * (payment.payer_bank == bank.name)
+        for transaction in reconciliation.unposted[bank.name]:
+            expected[transaction.payer] -= _reserved_by(transaction) * (transaction.payer_bank == bank.name)
         for entry in reconciliation.undecided[bank.name]:
             expected[entry.debit_account] += _reserved_by(entry)
         for account in bank.accounts:
@@ -80,40 +80,42 @@ class DecisionLogChecker:
 
     def _check_followups(self) -> Iterator[Finding]:
         """Read the decisions again, keeping only those that others refer to, and apply the rules once more."""
-        originals: dict[PaymentKey, Payment] = {}
-        followups: dict[PaymentKey, Followups] = {}
+        originals: dict[IdempotencyKey, Transaction] = {}
+        followups: dict[IdempotencyKey, Followups] = {}
         for page in self._gateway.decisions():
-            for payment in [each.payment for each in page if each.outcome == Outcome.COMMITTED]:
-                if reference := payment.reference:
+            for transaction in [each.transaction for each in page if each.outcome == Outcome.COMMITTED]:
+                if reference := transaction.reference:
                     earlier = followups.get(reference)
-                    if error := _check_followup(payment, originals.get(reference), earlier):
-                        yield Finding("follow-up", GATEWAY, f"committed, although {error}", payment.key)
+                    if error := _check_followup(transaction, originals.get(reference), earlier):
+                        yield Finding("follow-up", GATEWAY, f"committed, although {error}", transaction.key)
                     else:
-                        followups[reference] = add_followup(earlier, payment.kind, payment.amount_minor)
-                if payment.key in self._references:
-                    originals[payment.key] = payment
+                        followups[reference] = add_followup(earlier, transaction.kind, transaction.amount_minor)
+                if transaction.key in self._references:
+                    originals[transaction.key] = transaction
 
 
-def _reserved_by(record: Payment | Entry) -> int:
+def _reserved_by(record: Transaction | Entry) -> int:
     if record.kind in ENDINGS:
         return -record.amount_minor - record.released_minor
     return record.amount_minor if record.kind is Kind.AUTHORIZATION else 0
 
 
-def _check_followup(payment: Payment, original: Payment | None, earlier: Followups | None) -> str | None:
-    if payment.kind not in (Kind.REFUND, Kind.SETTLEMENT, *ENDINGS):
+def _check_followup(
+    transaction: Transaction, original: Transaction | None, earlier: Followups | None
+) -> str | None:
+    if transaction.kind not in (Kind.REFUND, Kind.SETTLEMENT, *ENDINGS):
         return "its kind refers to no other transaction"
-    if reason := check_followup(payment, original, earlier):
+    if reason := check_followup(transaction, original, earlier):
         return f"it had to be declined: {reason.name.lower().replace('_', ' ')}"
-    accounts = [(payment.payer, payment.payer_bank), (payment.payee, payment.payee_bank)]
-    if payment.kind is Kind.REFUND:
+    accounts = [(transaction.payer, transaction.payer_bank), (transaction.payee, transaction.payee_bank)]
+    if transaction.kind is Kind.REFUND:
         accounts.reverse()
     if original and accounts != [(original.payer, original.payer_bank), (original.payee, original.payee_bank)]:
         return "its accounts are not those of its original"
     return None
 
 
-def _check_settlements(records: Iterable[Window], settlements: Iterable[Payment]) -> Iterator[Finding]:
+def _check_settlements(records: Iterable[Window], settlements: Iterable[Transaction]) -> Iterator[Finding]:
     """Require that settling changes no report, and that it cancels exactly the window's debts."""
     windows: dict[int, Window] = {}
     for window in records:
@@ -122,14 +124,14 @@ def _check_settlements(records: Iterable[Window], settlements: Iterable[Payment]
             yield _window_finding(window, "was changed after it had closed")
         windows[window.number] = window
     paid = {number: Counter[tuple[str, str]]() for number in sorted(windows)}
-    for payment in settlements:
-        number, pair = window_number(payment), (payment.payee_bank, payment.payer_bank)
+    for transaction in settlements:
+        number, pair = window_number(transaction), (transaction.payee_bank, transaction.payer_bank)
         # A recovered window also stands for the lost ones before it.
         covering = number if number in paid else next((each for each in paid if each > number), None)
-        if covering is None or payment.reference != Debt(number, *pair, 0, "").reference:
-            yield Finding("window", GATEWAY, "it settles no debt of a closed window", payment.key)
+        if covering is None or transaction.reference != Debt(number, *pair, 0, "").reference:
+            yield Finding("window", GATEWAY, "it settles no debt of a closed window", transaction.key)
         else:
-            paid[covering][pair] += payment.amount_minor
+            paid[covering][pair] += transaction.amount_minor
     for number, window in windows.items():
         owed = Counter({(debt.debtor, debt.creditor): debt.amount_minor for debt in window.debts()})
         if window.is_recovered:

@@ -11,7 +11,7 @@ from operator import attrgetter
 from typing import TypeVar
 
 from nodes.core.ledger import Entry, Hold, clearing_account, paid_in_account
-from nodes.core.models import Decision, Kind, Outcome, Payment, PaymentKey
+from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Transaction
 from nodes.core.records import Pages
 
 _Item = TypeVar("_Item", bound=Hashable)
@@ -19,7 +19,7 @@ _Item = TypeVar("_Item", bound=Hashable)
 _PARTITIONS = 64
 """Bounds the memory of the search for duplicate decisions."""
 
-Posting = tuple[str, str, int, str, Kind, PaymentKey | None, int, int]
+Posting = tuple[str, str, int, str, Kind, IdempotencyKey | None, int, int]
 """What a payment does within one bank: (debit account, credit account, *`_TERMS`)."""
 
 _TERMS = "amount_minor", "currency", "kind", "reference", "expires_at_us", "released_minor"
@@ -28,20 +28,24 @@ actual_posting: Callable[[Entry | Hold], Posting] = attrgetter("debit_account", 
 """Returns what a bank has posted or holds."""
 
 
-def expected_posting(bank: str, payment: Payment) -> Posting:
+def expected_posting(bank: str, transaction: Transaction) -> Posting:
     """Return what one of a payment's banks must post if it commits."""
-    currency = payment.currency
-    debit = payment.payer if payment.payer_bank == bank else clearing_account(payment.payer_bank, currency)
-    credit = payment.payee if payment.payee_bank == bank else clearing_account(payment.payee_bank, currency)
+    currency = transaction.currency
+    debit = (
+        transaction.payer if transaction.payer_bank == bank else clearing_account(transaction.payer_bank, currency)
+    )
+    credit = (
+        transaction.payee if transaction.payee_bank == bank else clearing_account(transaction.payee_bank, currency)
+    )
     return (
         debit or paid_in_account(currency),
         credit or paid_in_account(currency),
-        payment.amount_minor,
+        transaction.amount_minor,
         currency,
-        payment.kind,
-        payment.reference,
-        payment.expires_at_us,
-        payment.released_minor,
+        transaction.kind,
+        transaction.reference,
+        transaction.expires_at_us,
+        transaction.released_minor,
     )
 
 
@@ -62,12 +66,12 @@ class Matcher:
         """Expect the postings or aborts that these decisions imply."""
         counts, committed = self._counts, Outcome.COMMITTED
         for decision in page:
-            payment = decision.payment
-            payment_id, payer = key = payment.key
+            transaction = decision.transaction
+            payment_id, payer = key = transaction.key
             hashed = hash(key)
             self._hashes[hashed % _PARTITIONS].append(hashed)
-            for bank in payment.banks:
-                posting = expected_posting(bank, payment) if decision.outcome == committed else None
+            for bank in transaction.banks:
+                posting = expected_posting(bank, transaction) if decision.outcome == committed else None
                 _add(counts, (payment_id, payer, decision.epoch, bank, posting), -1)
 
     def add_entries(self, bank: str, page: Sequence[Entry]) -> None:
@@ -76,9 +80,9 @@ class Matcher:
         for entry in page:
             if entry.payment_id:
                 posting = actual_posting(entry) if entry.outcome == committed else None
-                _add(counts, (entry.payment_id, entry.payer, entry.epoch, bank, posting), 1)
+                _add(counts, (entry.payment_id, entry.initiator, entry.epoch, bank, posting), 1)
 
-    def unmatched(self) -> set[PaymentKey]:
+    def unmatched(self) -> set[IdempotencyKey]:
         """Return the payments that have an unmatched item."""
         # An expected abort may be missing: a bank that was unavailable never saw the declined payment.
         return {
@@ -87,12 +91,12 @@ class Matcher:
             if posting or count > 0
         }
 
-    def duplicates(self, decisions: Pages[Decision]) -> set[PaymentKey]:
+    def duplicates(self, decisions: Pages[Decision]) -> set[IdempotencyKey]:
         """Return the payments that were decided twice. ``decisions`` are read again only if two hashes collide."""
         collisions = {each for part in self._hashes if len(set(part)) < len(part) for each in _duplicates(part)}
         if not collisions:
             return set()
-        keys = (decision.payment.key for page in decisions() for decision in page)
+        keys = (decision.transaction.key for page in decisions() for decision in page)
         return _duplicates(key for key in keys if hash(key) in collisions)
 
 

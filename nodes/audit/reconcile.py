@@ -1,4 +1,4 @@
-"""Reconciles individual payments: the gateway's decision against journal entries, holds and client receipts."""
+"""Reconciles each transaction: the gateway's decision against journal entries, holds and client receipts."""
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
@@ -9,7 +9,16 @@ from interbank.money import format_money
 from interbank.sanitize import escape_unprintable
 from nodes.audit.matching import Posting, actual_posting, expected_posting
 from nodes.core.ledger import Entry, Hold, counterparty_bank
-from nodes.core.models import TRANSFERS, UNKNOWN_USER, Decision, Kind, Outcome, Payment, PaymentKey, TransactionKey
+from nodes.core.models import (
+    TRANSFERS,
+    UNKNOWN_USER,
+    AttemptKey,
+    Decision,
+    IdempotencyKey,
+    Kind,
+    Outcome,
+    Transaction,
+)
 from nodes.core.records import GATEWAY, BankRecords, ClientReceipt, GatewayRecords, last_gateway_recovery
 from nodes.core.validation import format_payment_id
 
@@ -17,16 +26,17 @@ _FINDINGS_SHOWN = 5
 
 
 class Finding(NamedTuple):
-    """One discrepancy: the check that found it (see `nodes.audit`), the node, and the payment, if any."""
+    """One discrepancy: the check that found it (see `nodes.audit`), the node, and the transaction, if any."""
 
     check: str
     node: str
     message: str
-    key: PaymentKey | None = None
+    key: IdempotencyKey | None = None
 
     def __str__(self) -> str:
         """Format it as one printable line."""
-        payment = f"payment {format_payment_id(self.key[0])} of {self.key[1]}: " if self.key else ""
+        payment_id, initiator = self.key or (b"", "")
+        payment = f"payment {format_payment_id(payment_id)} of {initiator}: " if self.key else ""
         # Control characters in a faulty bank's account names could erase earlier findings from the terminal.
         return escape_unprintable(f"{self.check}: {self.node}: {payment}{self.message}")
 
@@ -38,25 +48,25 @@ def summarize_findings(findings: Sequence[Finding]) -> str:
 
 
 class Reconciliation:
-    """Reconciles the payments in ``keys``. Call `check_bank` for every bank, and `check_receipts`.
+    """Reconciles the transactions in ``keys``. Call `check_bank` for every bank, and `check_receipts`.
 
     ``findings`` and ``in_transit`` (minor units by currency) then hold the result. By bank, ``unposted`` has the
     commits that it still holds, and ``undecided`` the heuristic commits that it posted without a decision.
     """
 
-    def __init__(self, gateway: GatewayRecords, keys: Collection[PaymentKey]) -> None:
+    def __init__(self, gateway: GatewayRecords, keys: Collection[IdempotencyKey]) -> None:
         self.findings: list[Finding] = []
         self.in_transit = Counter[str]()
-        self.unposted = defaultdict[str, list[Payment]](list)
+        self.unposted = defaultdict[str, list[Transaction]](list)
         self.undecided = defaultdict[str, list[Entry]](list)
         self._keys = keys
         self._epoch = gateway.epoch
         self._was_recovered = last_gateway_recovery(gateway.recoveries) is not None
-        self._heuristic_commit = {each.transaction: each.commit for each in gateway.resolutions}
-        self._decisions: dict[PaymentKey, Decision] = {}
+        self._heuristic_commit = {each.attempt: each.commit for each in gateway.resolutions}
+        self._decisions: dict[IdempotencyKey, Decision] = {}
         for page in gateway.decisions() if keys else ():
-            for decision in [each for each in page if each.payment.key in keys]:
-                key = decision.payment.key
+            for decision in [each for each in page if each.transaction.key in keys]:
+                key = decision.transaction.key
                 if key in self._decisions:
                     self._report(
                         "exactly once", GATEWAY, key, f"decided twice, again as number {decision.sequence}"
@@ -65,11 +75,11 @@ class Reconciliation:
 
     def check_bank(self, bank: BankRecords) -> None:
         """Compare a bank's journal and holds with the decisions."""
-        posted: set[PaymentKey] = set()
-        ended: set[TransactionKey] = set()
+        posted: set[IdempotencyKey] = set()
+        ended: set[AttemptKey] = set()
         for entry in (each for page in bank.entries() for each in page if each.key in self._keys):
             key = entry.key
-            ended.add(entry.transaction)
+            ended.add(entry.attempt)
             if entry.outcome == Outcome.COMMITTED:
                 if key in posted:
                     self._report("exactly once", bank.name, key, "posted more than once")
@@ -83,31 +93,35 @@ class Reconciliation:
             if key in posted:
                 self._report("holds", bank.name, key, "held here, although it is posted")
                 continue
-            if hold.transaction in ended:
+            if hold.attempt in ended:
                 self._report("holds", bank.name, key, "held here, although it was aborted")
             self._check_hold(bank.name, hold)
         for key, decision in self._decisions.items():
-            if decision.outcome == Outcome.COMMITTED and bank.name in decision.payment.banks and key not in posted:
+            if (
+                decision.outcome == Outcome.COMMITTED
+                and bank.name in decision.transaction.banks
+                and key not in posted
+            ):
                 self._check_unposted(bank.name, decision, holds.get(key))
 
-    def check_receipts(self, receipts: Mapping[PaymentKey, ClientReceipt]) -> None:
+    def check_receipts(self, receipts: Mapping[IdempotencyKey, ClientReceipt]) -> None:
         """Compare the outcomes that clients received with the decisions."""
         for key, receipt in receipts.items():
             if message := self._check_receipt(receipt, self._decisions.get(key)):
                 self._report("receipt", "client", key, message)
 
-    def _commit_of(self, key: PaymentKey, epoch: int) -> Decision | None:
-        """Return the decision that committed exactly this transaction, if any."""
+    def _commit_of(self, key: IdempotencyKey, epoch: int) -> Decision | None:
+        """Return the decision that committed exactly this attempt, if any."""
         decision = self._decisions.get(key)
         return decision if decision and (decision.outcome, decision.epoch) == (Outcome.COMMITTED, epoch) else None
 
-    def _check_posted(self, bank: str, key: PaymentKey, entry: Entry) -> None:
+    def _check_posted(self, bank: str, key: IdempotencyKey, entry: Entry) -> None:
         if commit := self._commit_of(key, entry.epoch):
-            actual, expected = actual_posting(entry), expected_posting(bank, commit.payment)
+            actual, expected = actual_posting(entry), expected_posting(bank, commit.transaction)
             if actual != expected:
                 message = f"posted as {_describe(actual)}; the decision was {_describe(expected)}"
                 self._report("atomicity", bank, key, message)
-        elif self._heuristic_commit.get(entry.transaction):
+        elif self._heuristic_commit.get(entry.attempt):
             # There is no decision to compare with. The money is in transit until the other bank posts it too.
             sign = bool(counterparty_bank(entry.credit_account)) - bool(counterparty_bank(entry.debit_account))
             self.in_transit[entry.currency] += sign * entry.amount_minor * (entry.kind in TRANSFERS)
@@ -120,27 +134,33 @@ class Reconciliation:
             self._report("atomicity", bank, key, "posted here, but the gateway has no decision on it")
 
     def _check_hold(self, bank: str, hold: Hold) -> None:
-        if hold.epoch > self._epoch and hold.transaction not in self._heuristic_commit:
+        if hold.epoch > self._epoch and hold.attempt not in self._heuristic_commit:
             self._report("holds", bank, hold.key, f"held here for epoch {hold.epoch}, which has not started")
         elif commit := self._commit_of(hold.key, hold.epoch):
-            actual, expected = actual_posting(hold), expected_posting(bank, commit.payment)
+            actual, expected = actual_posting(hold), expected_posting(bank, commit.transaction)
             if actual != expected:
                 message = f"held as {_describe(actual)}; the decision was {_describe(expected)}"
                 self._report("holds", bank, hold.key, message)
 
     def _check_unposted(self, bank: str, commit: Decision, hold: Hold | None) -> None:
-        payment = commit.payment
+        transaction = commit.transaction
         if hold is None or hold.epoch != commit.epoch:
             message = f"committed by the gateway in epoch {commit.epoch}; neither posted nor held here"
-            self._report("atomicity", bank, payment.key, message)
+            self._report("atomicity", bank, transaction.key, message)
         else:
-            sign = (bank == payment.payee_bank) - (bank == payment.payer_bank)
-            self.in_transit[payment.currency] += sign * payment.amount_minor * (payment.kind in TRANSFERS)
-            self.unposted[bank].append(payment)
+            sign = (bank == transaction.payee_bank) - (bank == transaction.payer_bank)
+            self.in_transit[transaction.currency] += (
+                sign * transaction.amount_minor * (transaction.kind in TRANSFERS)
+            )
+            self.unposted[bank].append(transaction)
 
     def _check_receipt(self, receipt: ClientReceipt, decision: Decision | None) -> str | None:
         if receipt.outcome is None:
-            if decision and decision.outcome == Outcome.COMMITTED and _is_same_payment(decision.payment, receipt):
+            if (
+                decision
+                and decision.outcome == Outcome.COMMITTED
+                and _is_same_payment(decision.transaction, receipt)
+            ):
                 return "the client has it as never started; on record: committed"
             return None
         received = f"the client received {receipt.outcome.name.lower()}"
@@ -151,11 +171,11 @@ class Reconciliation:
         mismatch = f"{received}; on record: {_name(Outcome, decision.outcome)}"
         if decision.outcome != receipt.outcome:
             return mismatch
-        if not _is_same_payment(decision.payment, receipt):
+        if not _is_same_payment(decision.transaction, receipt):
             return f"{mismatch}, with different parties or amount"
         return None
 
-    def _report(self, check: str, node: str, key: PaymentKey, message: str) -> None:
+    def _report(self, check: str, node: str, key: IdempotencyKey, message: str) -> None:
         self.findings.append(Finding(check, node, message, key))
 
 
@@ -164,12 +184,12 @@ def _name(enum: type[IntEnum], value: int) -> str:
     return enum(value).name.lower() if value in list(enum) else f"{enum.__name__.lower()} {value}"
 
 
-def _is_same_payment(payment: Payment, receipt: ClientReceipt) -> bool:
-    """Return whether a payment has the fields that its client sent. A recovery may have kept only its id."""
-    return payment.payee == UNKNOWN_USER or (
-        f"{payment.payer}@{payment.payer_bank}" == receipt.payer_account
-        and f"{payment.payee}@{payment.payee_bank}" == receipt.payee_account
-        and (payment.amount_minor, payment.currency) == (receipt.amount_minor, receipt.currency)
+def _is_same_payment(transaction: Transaction, receipt: ClientReceipt) -> bool:
+    """Return whether a transaction has the fields that its client sent. A recovery may have kept only its id."""
+    return transaction.payee == UNKNOWN_USER or (
+        f"{transaction.payer}@{transaction.payer_bank}" == receipt.payer_account
+        and f"{transaction.payee}@{transaction.payee_bank}" == receipt.payee_account
+        and (transaction.amount_minor, transaction.currency) == (receipt.amount_minor, receipt.currency)
     )
 
 

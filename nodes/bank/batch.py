@@ -18,7 +18,7 @@ from nodes.bank.snapshot import AccountsSnapshot
 from nodes.common.failpoints import failpoint
 from nodes.core.hash_chain import ChainHead, HashChain
 from nodes.core.ledger import Hold, Ledger
-from nodes.core.models import Contradiction, DecisionMessage, Outcome, Prepare, TransactionKey, Vote
+from nodes.core.models import AttemptKey, Contradiction, DecisionMessage, Outcome, Prepare, Vote
 from nodes.core.participant import Participant
 from nodes.core.records import GATEWAY
 from nodes.core.settlement import Clearing, clearing_of
@@ -39,7 +39,7 @@ class BankState(Struct):
 
 
 class StreamOpened(Struct):
-    """The gateway opened a stream. The response lists the in-doubt transactions."""
+    """The gateway opened a stream. The response lists the in-doubt attempts."""
 
     stream: StreamWriter
 
@@ -48,8 +48,9 @@ class Received(Struct):
     """Message ``number`` of the gateway's stream, or the answer to an inquiry if ``stream`` is None."""
 
     prepares: list[Prepare]
-    authorized: list[bool]
-    """For each prepare, the result of `nodes.bank.authorization`."""
+    consented: list[bool]
+    """For each prepare, whether it has the consent of its initiator."""
+    """For each prepare, the result of `nodes.bank.consent`."""
     decisions: list[DecisionMessage]
     stream: StreamWriter | None
     number: int = 0
@@ -88,7 +89,7 @@ class Response(Struct):
     number: int
     votes: list[Vote]
     contradictions: list[Contradiction]
-    in_doubt: list[TransactionKey]
+    in_doubt: list[AttemptKey]
     snapshot: LedgerSnapshot | None = None
 
 
@@ -159,12 +160,12 @@ async def open_accounts(state: BankState, opening_minor: Mapping[str, int], curr
     return len(missing)
 
 
-async def knows_committed(state: BankState, transaction: TransactionKey) -> bool:
-    """Return whether a transaction that the gateway committed is posted or held here, as it must be."""
-    hold = state.participant.ledger.holds.get(transaction.key)
+async def knows_committed(state: BankState, attempt: AttemptKey) -> bool:
+    """Return whether an attempt that the gateway committed is posted or held here, as it must be."""
+    hold = state.participant.ledger.holds.get(attempt.key)
     if hold is not None:
-        return hold.epoch == transaction.epoch
-    entry = (await state.store.load_entries([transaction.key])).get(transaction.key)
+        return hold.epoch == attempt.epoch
+    entry = (await state.store.load_entries([attempt.key])).get(attempt.key)
     return entry is not None and entry.outcome is Outcome.COMMITTED
 
 
@@ -182,22 +183,22 @@ def _split_at_barriers(events: list[Event]) -> Iterator[list[Event]]:
 async def _load(state: BankState, messages: list[Received], now_us: int) -> None:
     """Start a batch with the accounts, journal entries and follow-ups that the messages need.
 
-    A decision on a held payment needs none of them.
+    A decision on a held transaction needs none of them.
     """
     ledger = state.participant.ledger
-    payments = [prepare.payment for message in messages for prepare in message.prepares]
-    if missing := state.participant.missing_accounts(payments):
+    transactions = [prepare.transaction for message in messages for prepare in message.prepares]
+    if missing := state.participant.missing_accounts(transactions):
         ledger.cache(await state.store.load_accounts(missing))
-    decided = [(each.payment_id, each.payer) for message in messages for each in message.decisions]
+    decided = [(each.payment_id, each.initiator) for message in messages for each in message.decisions]
     not_held = [key for key in decided if key not in ledger.holds]
     if not_held:
         failpoint("bank.decision.without-hold")
-    keys = [each.key for each in payments] + not_held
+    keys = [each.key for each in transactions] + not_held
     recorded = await state.store.load_entries(keys) if keys else {}
     if recorded:
         failpoint("bank.message.duplicate")
     followups = {}
-    if references := {each.reference for each in payments if each.reference}:
+    if references := {each.reference for each in transactions if each.reference}:
         recorded |= await state.store.load_entries(references)
         followups = await state.store.load_followups(references)
     state.participant.start_batch(recorded, now_us, followups)
@@ -209,8 +210,8 @@ def _apply(participant: Participant, event: StreamOpened | Received) -> Response
     # Decisions first, so that a prepare in the same message can spend the money that they bring.
     contradictions = [found for found in map(participant.decide, event.decisions) if found is not None]
     votes: list[Vote] = []
-    for prepare, is_authorized in zip(event.prepares, event.authorized, strict=True):
-        result = participant.prepare(prepare, is_authorized=is_authorized)
+    for prepare, has_consent in zip(event.prepares, event.consented, strict=True):
+        result = participant.prepare(prepare, has_consent=has_consent)
         if isinstance(result, Vote):
             votes.append(result)
         elif result is not None:

@@ -1,6 +1,6 @@
 """The bank's engine: the single task that uses the ledger and its store, one batch at a time.
 
-The gateway's messages are validated, authorized and queued. Each step takes everything that has arrived and
+The gateway's messages are validated, checked and queued. Each step takes everything that has arrived and
 runs four stages: load, apply, commit and send (`nodes.bank.batch.process_batch`). All messages of a step share
 one fsync (group commit). Other tasks see only what is durable, through `BankEngine.query` or `BankEngine.status`.
 """
@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.audit.service import SnapshotCache, SnapshotState
-from nodes.bank.authorization import TokenVerifier
 from nodes.bank.batch import (
     BankState,
     Event,
@@ -23,6 +22,7 @@ from nodes.bank.batch import (
     StreamWriter,
     process_batch,
 )
+from nodes.bank.consent import TokenVerifier
 from nodes.common.batch_queue import BatchQueue, PendingQuery, Result
 from nodes.common.failpoints import failpoint
 from nodes.core.ledger import Hold, LedgerChanges
@@ -102,7 +102,7 @@ class BankEngine:
         return await self.query(read)
 
     def open_stream(self, stream: StreamWriter) -> None:
-        """Queue the first response of a new stream, which lists the in-doubt transactions."""
+        """Queue the first response of a new stream, which lists the in-doubt attempts."""
         self._queue.put(StreamOpened(stream))
 
     def receive(self, request: pb.TransactRequest, stream: StreamWriter) -> None:
@@ -121,7 +121,7 @@ class BankEngine:
             failpoint("bank.decision.received")
         event = Received(
             prepares=prepares,
-            authorized=list(map(self._verifier.authorize, prepares)),
+            consented=list(map(self._verifier.has_consent, prepares)),
             decisions=decisions,
             stream=stream,
             number=request.number,

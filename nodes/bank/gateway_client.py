@@ -1,7 +1,7 @@
-"""A bank's calls to the gateway: registration, and inquiries about in-doubt transactions.
+"""A bank's calls to the gateway: registration, and inquiries about in-doubt attempts.
 
 While the gateway has no stream open, the bank keeps registering, which makes a restarted gateway connect at once.
-While transactions stay in doubt, the bank keeps requesting their decisions; it never decides one itself. Retries
+While attempts stay in doubt, the bank keeps requesting their decisions; it never decides one itself. Retries
 use exponential backoff with jitter, so that many banks do not call at the same time.
 """
 
@@ -51,7 +51,7 @@ class GatewayClient:
         self._inquiry_offset = 0
 
     async def run(self, name: str, address: str, is_connected: Callable[[], bool]) -> None:
-        """Keep the bank ``name`` registered at ``address``, and resolve in-doubt transactions, until cancelled.
+        """Keep the bank ``name`` registered at ``address``, and resolve in-doubt attempts, until cancelled.
 
         ``is_connected`` returns whether the gateway has a stream open.
         """
@@ -69,9 +69,9 @@ class GatewayClient:
                 await self._channel.close()
 
     async def inquire(self, min_age_s: float = 0.0) -> tuple[int, int]:
-        """Request the decisions on in-doubt transactions; return how many were requested, and how many decided.
+        """Request the decisions on in-doubt attempts; return how many were requested, and how many decided.
 
-        Each call continues after the previous one's transactions, because the oldest may be waiting for an
+        Each call continues after the previous one's attempts, because the oldest may be waiting for an
         operator. Raises ConnectionError.
         """
         in_doubt = await self._engine.holds()

@@ -14,8 +14,8 @@ import click
 from interbank.names import BANK_NAME_RULE, PeerKind, is_bank_name
 from interbank.v1 import audit_pb2_grpc, bank_pb2_grpc, operator_pb2
 from nodes.audit.service import BankAuditService
-from nodes.bank.authorization import TokenVerifier
 from nodes.bank.batch import load_state
+from nodes.bank.consent import TokenVerifier
 from nodes.bank.engine import BankEngine
 from nodes.bank.gateway_client import GatewayClient
 from nodes.bank.provisioning import (

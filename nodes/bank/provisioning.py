@@ -95,9 +95,9 @@ async def verify_openings(engine: BankEngine, accounts: OpeningAccounts) -> Asyn
 
     while openings := await engine.query(read_page):
         for opening in openings:
-            if unmatched.pop(opening.payer, 0) != opening.amount_minor:
-                raise _changed_opening(accounts, opening.payer, opening.amount_minor)
-        last_user = openings[-1].payer
+            if unmatched.pop(opening.initiator, 0) != opening.amount_minor:
+                raise _changed_opening(accounts, opening.initiator, opening.amount_minor)
+        last_user = openings[-1].initiator
         yield
     for user, listed_minor in unmatched.items():
         if listed_minor:

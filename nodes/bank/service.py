@@ -20,7 +20,7 @@ from nodes.core.settlement import clearing_of
 from nodes.core.validation import EPOCH_MAX, ProtocolError
 from nodes.rpc.context import Context
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable, invalid_fields
-from nodes.wire.codec import EPOCH_KEY, head_to_proto, key_from_proto, key_to_proto, transaction_to_proto
+from nodes.wire.codec import EPOCH_KEY, attempt_to_proto, head_to_proto, key_from_proto, key_to_proto
 
 _BALANCES_MAX = 1000
 _LAST_DECISIONS_S = 0.05
@@ -132,7 +132,7 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
                 return pb.GetBalancesResponse()
             # No name sorts between this text and the user's. An account that was opened empty has no entry.
             openings = await state.store.read_openings(f"{user[:-1]}{chr(ord(user[-1]) - 1)}~", 1)
-            opening_minor = sum(entry.amount_minor for entry in openings if entry.payer == user)
+            opening_minor = sum(entry.amount_minor for entry in openings if entry.initiator == user)
             return pb.GetBalancesResponse(balances=[self._balance(accounts[0])], opening_minor=opening_minor)
 
         return await self._engine.query(read)
@@ -173,7 +173,7 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
             ]
             return [*await state.store.entries_of(request.payment_id), *holds]
 
-        return pb.GetTransactionsResponse(transactions=map(transaction_to_proto, await self._engine.query(read)))
+        return pb.GetTransactionsResponse(transactions=map(attempt_to_proto, await self._engine.query(read)))
 
     async def GetTotals(self, request: pb.GetTotalsRequest, context: Context) -> pb.GetTotalsResponse:
         """Return the totals of the accounts at a snapshot, and verify the balances against the journal."""
@@ -192,7 +192,7 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
 
     async def ListInDoubt(self, request: pb.ListInDoubtRequest, context: Context) -> pb.ListInDoubtResponse:
         """Return all holds, oldest first."""
-        return pb.ListInDoubtResponse(holds=map(transaction_to_proto, await self._engine.holds()))
+        return pb.ListInDoubtResponse(holds=map(attempt_to_proto, await self._engine.holds()))
 
     async def SendInquiry(self, request: pb.SendInquiryRequest, context: Context) -> pb.SendInquiryResponse:
         """Request the decisions on the in-doubt transactions from the gateway now."""

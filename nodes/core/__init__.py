@@ -1,6 +1,6 @@
 """The rules of the payment protocol: two-phase commit with presumed abort, in Python that does no I/O.
 
-In reading order:
+The glossary in docs/architecture.md defines the terms. In reading order:
 
     models          the messages and records that the gateway and the banks exchange
     coordinator     the gateway's side: idempotency, vote counting, timeouts, decisions
@@ -9,9 +9,9 @@ In reading order:
     followups       refunds, and the capture, void and expiry of an authorization
     totals          running totals of the decision log
     limits          users' limits and banks' net debit caps
-    authorization   the evidence that a payer ordered a payment
+    consent         the evidence that the initiator ordered a transaction
     validation      checks on client requests and on messages between nodes
-    heuristic       operator decisions on transactions that are stuck in doubt
+    heuristic       operator decisions on attempts that are stuck in doubt
     hash_chain      tamper evidence for each node's records
     settlement      settlement windows, and net positions between banks
     records         a node's records as audit and recovery read them

@@ -1,6 +1,6 @@
 """The gateway's side of two-phase commit: presumed abort, fenced by epochs, with idempotent requests.
 
-The states of one payment:
+The states of one transaction:
 
     ==========  =========================  =====================================================
     state       event                      result
@@ -25,15 +25,15 @@ The states of one payment:
     any         same id, different fields  idempotency conflict, naming the field that differs
     ==========  =========================  =====================================================
 
-A payment commits at the moment its `Decision` becomes durable. Nothing is written before the prepares are
-sent: an undecided transaction ends with its epoch, because the gateway increments the epoch on disk before
-it serves. The answer to an inquiry about (payment, epoch) is therefore the decision recorded *for exactly
-that epoch*, otherwise none while the payment is in flight in this epoch, otherwise abort. That answer never
+A transaction commits at the moment its `Decision` becomes durable. Nothing is written before the prepares are
+sent: an undecided attempt ends with its epoch, because the gateway increments the epoch on disk before
+it serves. The answer to an inquiry about an attempt is therefore the decision recorded *for exactly
+its epoch*, otherwise none while the transaction is in flight in this epoch, otherwise abort. That answer never
 changes. After a loss of records it also depends on heuristic decisions (`nodes.core.heuristic`), and
 nothing is presumed aborted while records may be missing.
 
-`_decide` makes every decision on a payment in flight, and removes the payment from `in_flight` first.
-`resolve` adds a decision only for a payment that is neither in flight nor decided. Together with the unique
+`_decide` makes every decision on a transaction in flight, and removes the transaction from `in_flight` first.
+`resolve` adds a decision only for a transaction that is neither in flight nor decided. Together with the unique
 index of the decision table, they form the compare-and-set that writes each decision once.
 
 Sources: Mohan and Lindsay 1983, section 3 (presumed abort); Gray and Lamport 2006, section 3.
@@ -52,9 +52,9 @@ from msgspec.structs import replace
 from nodes.core.followups import Followups, add_followup, check_deadline, check_followup, refundable_minor
 from nodes.core.heuristic import (
     RESOLVE_HINT,
+    AttemptState,
     InDoubtStatus,
     Resolution,
-    TransactionState,
     as_inferred,
     check_resolution,
     in_doubt_status,
@@ -63,18 +63,18 @@ from nodes.core.limits import Limiter
 from nodes.core.models import (
     LOST_MEMO,
     UNKNOWN_USER,
+    AttemptKey,
+    Consent,
     Contradiction,
     Decision,
     DecisionMessage,
+    IdempotencyKey,
     Kind,
     Outcome,
-    PayerAuthorization,
-    Payment,
-    PaymentKey,
     Prepare,
     Reason,
     Record,
-    TransactionKey,
+    Transaction,
     Vote,
     VoteKind,
 )
@@ -85,7 +85,7 @@ _CONTRADICTIONS_MAX = 100
 """Contradictions reported per bank and epoch. A faulty bank could produce any number."""
 
 _ABANDONED_MAX = 20_000
-"""Abandoned payments per bank after which no more are started with it. Each one stays in memory."""
+"""Abandoned transactions per bank after which no more are started with it. Each one stays in memory."""
 
 _REQUEST_FIELDS = {
     "payer": "payer_account",
@@ -95,8 +95,9 @@ _REQUEST_FIELDS = {
     "is_remainder": "amount_minor",
     "duration_s": "duration",
     "reference": "original_id",
+    "other_initiator": "initiator",
 }
-"""The fields of `Payment` that have another name in a client's request."""
+"""The fields of `Transaction` that have another name in a client's request."""
 
 # In Python 3.11 looking up an enum member costs as much as a function call, and every payment needs these.
 _YES, _COMMITTED, _NO_REASON = VoteKind.YES, Outcome.COMMITTED, Reason.NONE
@@ -104,58 +105,58 @@ _SETTLEMENT = Kind.SETTLEMENT
 
 
 class Decided(Record, frozen=True):
-    """The payment has a final decision. ``replayed`` means that it was made before this request arrived."""
+    """The transaction has a final decision. ``replayed`` means that it was made before this request arrived."""
 
     decision: Decision
     replayed: bool
 
 
 class IdempotencyConflict(Record, frozen=True):
-    """The payment id was used for a different payment. ``field`` is the first field that differs."""
+    """The payment id was used for a different transaction. ``field`` is the first field that differs."""
 
     field: str
 
 
 class BankUnavailable(Record, frozen=True):
-    """The payment was not started, because ``bank`` is not connected."""
+    """The transaction was not started, because ``bank`` is not connected."""
 
     bank: str
 
 
 class BankUnknown(Record, frozen=True):
-    """The payment was not started, because ``bank`` has never registered. ``field`` names the account."""
+    """The transaction was not started, because ``bank`` has never registered. ``field`` names the account."""
 
     bank: str
     field: str
 
 
 class Overloaded(Record, frozen=True):
-    """The payment was not started, because too many are in flight, in total or at one of its banks."""
+    """The transaction was not started, because too many are in flight, in total or at one of its banks."""
 
 
 class RecordConflict(Record, frozen=True):
-    """The record that ``bank`` has of this payment contradicts the gateway's. An operator must resolve it."""
+    """The record that ``bank`` has of this transaction contradicts the gateway's. An operator must resolve it."""
 
     bank: str | None
-    """None if a recovery found the payment in doubt at all of its banks."""
+    """None if a recovery found the transaction in doubt at all of its banks."""
 
 
 Answer = Decided | IdempotencyConflict | BankUnavailable | BankUnknown | Overloaded | RecordConflict
-"""The result of a payment request."""
+"""The result of a transaction request."""
 
 Reply = Callable[[list[tuple["Request", Answer]]], None]
 """Delivers the answers of one batch to a waiting caller. Only the engine calls it, after the commit."""
 
 
 class Request(Struct):
-    """A client's request for a payment. Banks vote no without ``authorization``.
+    """A client's request for a transaction. Banks vote no without ``consent``.
 
     All requests of one call share its ``reply``. ``label`` is for the caller to recognize the request by.
     """
 
-    payment: Payment
+    transaction: Transaction
     reply: Reply
-    authorization: PayerAuthorization | None = None
+    consent: Consent | None = None
     label: str = ""
 
 
@@ -167,18 +168,18 @@ class Effects(Struct):
     """
 
     prepares: defaultdict[str, list[Prepare]] = field(default_factory=partial(defaultdict, list))
-    decisions: dict[PaymentKey, Decision] = field(default_factory=dict)
+    decisions: dict[IdempotencyKey, Decision] = field(default_factory=dict)
     decision_messages: defaultdict[str, list[DecisionMessage]] = field(default_factory=partial(defaultdict, list))
     answers: defaultdict[Reply, list[tuple[Request, Answer]]] = field(default_factory=partial(defaultdict, list))
     contradictions: list[Contradiction] = field(default_factory=list)
     resolutions: list[Resolution] = field(default_factory=list)
 
 
-class PendingPayment(Struct):
-    """A payment whose votes are being collected. ``waiters`` grows when a retry joins it."""
+class PendingAttempt(Struct):
+    """An attempt whose votes are being collected. ``waiters`` grows when a retry joins it."""
 
-    key: PaymentKey
-    payment: Payment
+    key: IdempotencyKey
+    transaction: Transaction
     prepare: Prepare
     banks: tuple[str, ...]
     votes_due: int
@@ -194,23 +195,23 @@ class PendingPayment(Struct):
 
 
 class _Original(Struct):
-    """A transaction whose follow-ups are in flight. ``payment`` is None unless it committed."""
+    """A transaction whose follow-ups are in flight. ``transaction`` is None unless it committed."""
 
-    payment: Payment | None
+    transaction: Transaction | None
     committed: Followups | None
     started_minor: int = 0
-    waiting: dict[PaymentKey, PendingPayment] = {}
-    """In order of arrival. One waits only while another is started."""
+    waiting: dict[IdempotencyKey, PendingAttempt] = {}
+    """The follow-ups that wait for the outcome of those that have started, in order of arrival."""
 
 
 class Coordinator:
-    """The payments in flight in one epoch, and the connection state of each bank.
+    """The transactions in flight in one epoch, and the connection state of each bank.
 
     For each batch, call `set_clock`, then the event methods in any order, then `take_effects`. Handle the
     effects as `nodes.core` describes.
 
-    ``capacity`` limits the payments in flight, and ``bank_capacity`` those that await one bank's vote, so
-    an unresponsive bank cannot block payments between the others. The gateway can decide the default
+    ``capacity`` limits the transactions in flight, and ``bank_capacity`` those that await one bank's vote, so
+    an unresponsive bank cannot block transactions between the others. The gateway can decide the default
     numbers well within the timeout. ``totals`` are as of ``last_sequence``, with days in ``time_zone``.
     """
 
@@ -232,38 +233,38 @@ class Coordinator:
         self.windows = windows or Windows()
         self.limiter = Limiter(self.totals, self.windows)
         self.time_zone = time_zone
-        self.in_flight: dict[PaymentKey, PendingPayment] = {}
+        self.in_flight: dict[IdempotencyKey, PendingAttempt] = {}
         """Oldest first, which is also the order of their deadlines."""
         self.connected: dict[str, bool] = {}
         """Whether each known bank has a stream."""
-        self.resolved: dict[TransactionKey, bool] = {}
-        """Heuristic decisions: whether each transaction commits."""
-        self.unresolved: set[TransactionKey] = set()
+        self.resolved: dict[AttemptKey, bool] = {}
+        """Heuristic decisions: whether each attempt commits."""
+        self.unresolved: set[AttemptKey] = set()
         """In doubt when the gateway's database was recovered. The lost records may have committed them."""
-        self.contradicted: dict[PaymentKey, str | None] = {}
-        """Payments whose outcome must not be reported, each with its `RecordConflict.bank`."""
+        self.contradicted: dict[IdempotencyKey, str | None] = {}
+        """Transactions whose outcome must not be reported, each with its `RecordConflict.bank`."""
         self.may_lack_records = False
-        """Whether the database may be stale, so that a transaction without a decision may have committed."""
+        """Whether the database may be stale, so that an attempt without a decision may have committed."""
         self._timeout_ms = timeout_ms
         self._capacity = capacity
         self._bank_capacity = bank_capacity
-        self._awaited: defaultdict[str, dict[PaymentKey, PendingPayment]] = defaultdict(dict)
-        """The payments that await each bank's vote."""
-        self._originals: dict[PaymentKey, _Original] = {}
-        self._touched: set[PaymentKey] = set()
+        self._awaited: defaultdict[str, dict[IdempotencyKey, PendingAttempt]] = defaultdict(dict)
+        """The transactions that await each bank's vote."""
+        self._originals: dict[IdempotencyKey, _Original] = {}
+        self._touched: set[IdempotencyKey] = set()
         """The originals to forget at the end of this batch, if they have no follow-up in flight."""
         self._abandoned: defaultdict[str, int] = defaultdict(int)
-        """The number of payments abandoned because of each bank."""
-        self._reported: dict[str, set[tuple[TransactionKey, str]]] = {}
+        """The number of transactions abandoned because of each bank."""
+        self._reported: dict[str, set[tuple[AttemptKey, str]]] = {}
         """The contradictions already reported for each bank, which keeps repeating unanswered inquiries."""
         self._effects = Effects()
         self._now_ms = 0
         self._now_us = 0
 
     def restore_unresolved(self, contradictions: Iterable[Contradiction]) -> None:
-        """Load the transactions that a recovery left to an operator. Their payments are not started again."""
+        """Load the attempts that a recovery left to an operator. Their transactions are not started again."""
         for contradiction in contradictions:
-            self.unresolved.add(contradiction.transaction)
+            self.unresolved.add(contradiction.attempt)
             self.contradicted[contradiction.key] = None
 
     def set_clock(self, monotonic_ms: int, wall_us: int) -> None:
@@ -286,42 +287,44 @@ class Coordinator:
     def begin(
         self,
         request: Request,
-        recorded: Mapping[PaymentKey, Decision],
-        followups: Mapping[PaymentKey, Followups] = MappingProxyType({}),
+        recorded: Mapping[IdempotencyKey, Decision],
+        followups: Mapping[IdempotencyKey, Followups] = MappingProxyType({}),
     ) -> None:
         """Handle a client's request: replay its outcome, join it in flight, reject it, or start it.
 
-        ``recorded`` holds the stored decisions under the payment's idempotency key and under its reference, and
-        ``followups`` the stored follow-ups of that reference.
+        ``recorded`` holds the stored decisions under the transaction's idempotency key and under its reference,
+        and ``followups`` the stored follow-ups of that reference.
         """
-        payment = request.payment
-        key = payment.key
+        transaction = request.transaction
+        key = transaction.key
         decision = recorded.get(key) or self._effects.decisions.get(key)
         if decision is not None:
             self._answer(
-                request, _check_idempotency(decision.payment, payment) or Decided(decision, replayed=True)
+                request, _check_idempotency(decision.transaction, transaction) or Decided(decision, replayed=True)
             )
             return
         pending = self.in_flight.get(key)
         if pending is not None:
-            conflict = _check_idempotency(pending.payment, payment)
+            conflict = _check_idempotency(pending.transaction, transaction)
             if conflict is None:
                 pending.waiters.append(request)
             else:
                 self._answer(request, conflict)
             return
-        rejection = self._check_admission(payment, key)
+        rejection = self._check_admission(transaction, key)
         if rejection is not None:
             self._answer(request, rejection)
             return
         deadline_ms = self._now_ms + self._timeout_ms
-        prepare, banks = Prepare(payment, self.epoch, request.authorization), payment.banks
-        pending = PendingPayment(key, payment, prepare, banks, len(banks), [request], self._now_us, deadline_ms)
+        prepare, banks = Prepare(transaction, self.epoch, request.consent), transaction.banks
+        pending = PendingAttempt(
+            key, transaction, prepare, banks, len(banks), [request], self._now_us, deadline_ms
+        )
         self.in_flight[key] = pending
-        if payment.reference is None:
+        if transaction.reference is None:
             self._start(pending)
         else:
-            original = self._original(payment.reference, recorded, followups)
+            original = self._original(transaction.reference, recorded, followups)
             original.waiting[key] = pending
             self._start_followups(original)
 
@@ -333,14 +336,14 @@ class Coordinator:
         if pending is None:
             return
         pending.votes_due -= 1
-        if bank == pending.payment.payer_bank:
+        if bank == pending.transaction.payer_bank:
             pending.payer_voted_at_us = arrived_at_us
-        if bank == pending.payment.payee_bank:
+        if bank == pending.transaction.payee_bank:
             pending.payee_voted_at_us = arrived_at_us
         if vote.kind is _YES:
             if not pending.votes_due:
                 is_same_window = pending.closed_windows == len(self.windows.closed)
-                if is_same_window or self.limiter.is_still_covered(pending.payment):
+                if is_same_window or self.limiter.is_still_covered(pending.transaction):
                     self._decide(pending, _COMMITTED, _NO_REASON)
                 else:
                     self._decide(pending, Outcome.DECLINED, Reason.BANK_LIMIT_EXCEEDED)
@@ -357,24 +360,24 @@ class Coordinator:
                 self._decide(late, Outcome.DECLINED, Reason.BANK_UNAVAILABLE)
 
     def answer_inquiry(
-        self, bank: str, transactions: Iterable[TransactionKey], recorded: Mapping[PaymentKey, Decision]
+        self, bank: str, attempts: Iterable[AttemptKey], recorded: Mapping[IdempotencyKey, Decision]
     ) -> list[DecisionMessage]:
-        """Return the decisions on the transactions that ``bank`` has in doubt, omitting the undecided ones.
+        """Return the decisions on the attempts that ``bank`` has in doubt, omitting the undecided ones.
 
         ``recorded`` holds the stored decisions under their keys. The result can include decisions of this
         batch, so send it only after the commit.
         """
         answers = []
-        for transaction in transactions:
-            key, epoch = transaction.key, transaction.epoch
+        for attempt in attempts:
+            key, epoch = attempt.key, attempt.epoch
             decision = recorded.get(key) or self._effects.decisions.get(key)
             if decision is not None and decision.epoch == epoch:
-                if not decision.payment.may_involve(bank):
+                if not decision.transaction.may_involve(bank):
                     continue
                 answers.append(DecisionMessage(*key, epoch, decision.is_committed))
-            elif transaction in self.resolved:
-                answers.append(DecisionMessage(*key, epoch, self.resolved[transaction]))
-            elif transaction in self.unresolved:
+            elif attempt in self.resolved:
+                answers.append(DecisionMessage(*key, epoch, self.resolved[attempt]))
+            elif attempt in self.unresolved:
                 continue
             elif epoch > self.epoch:
                 received = f"{bank} holds a transaction of epoch {epoch}"
@@ -386,9 +389,9 @@ class Coordinator:
         return answers
 
     def connect(
-        self, bank: str, in_doubt: Iterable[TransactionKey], recorded: Mapping[PaymentKey, Decision]
+        self, bank: str, in_doubt: Iterable[AttemptKey], recorded: Mapping[IdempotencyKey, Decision]
     ) -> None:
-        """Handle a new stream to ``bank``, which has listed the transactions that it has in doubt.
+        """Handle a new stream to ``bank``, which has listed the attempts that it has in doubt.
 
         The bank receives their decisions, and again the prepares that it has not voted on: both may have been
         lost with the previous stream. Commits therefore need no acknowledgements, because a bank that missed
@@ -400,13 +403,13 @@ class Coordinator:
         self._effects.prepares[bank] = [pending.prepare for pending in self._awaited[bank].values()]
 
     def disconnect(self, bank: str) -> None:
-        """Handle the loss of the stream to ``bank``. No payment that needs it starts until it reconnects."""
+        """Handle the loss of the stream to ``bank``. No transaction that needs it starts until it reconnects."""
         self.connected[bank] = False
 
     def report_contradiction(self, bank: str, contradiction: Contradiction) -> None:
         """Report a contradiction with a record of ``bank``, unless it has been reported before."""
         reported = self._reported.setdefault(bank, set())
-        identity = contradiction.transaction, contradiction.received
+        identity = contradiction.attempt, contradiction.received
         if identity not in reported and len(reported) < _CONTRADICTIONS_MAX:
             reported.add(identity)
             self._effects.contradictions.append(contradiction)
@@ -415,33 +418,33 @@ class Coordinator:
         self,
         resolution: Resolution,
         decision: Decision,
-        banks: Mapping[str, TransactionState | None],
+        banks: Mapping[str, AttemptState | None],
         recorded: Decision | None,
     ) -> None:
         """Apply an operator's heuristic decision. Raises `nodes.core.heuristic.ResolutionError`.
 
-        ``banks`` holds the transaction's state at each participant. ``decision`` becomes the outcome of the
-        payment, unless one is already ``recorded``.
+        ``banks`` holds the attempt's state at each participant. ``decision`` becomes the outcome of the
+        transaction, unless one is already ``recorded``.
         """
-        transaction, key, epoch = resolution.transaction, resolution.key, resolution.epoch
+        attempt, key, epoch = resolution.attempt, resolution.key, resolution.epoch
         commit, effects = resolution.commit, self._effects
         recorded = recorded or effects.decisions.get(key)
-        check_resolution(commit, self.in_doubt_status(transaction, recorded), banks, recorded)
-        self.resolved[transaction] = commit
+        check_resolution(commit, self.in_doubt_status(attempt, recorded), banks, recorded)
+        self.resolved[attempt] = commit
         effects.resolutions.append(resolution)
         if recorded is None:
             self.last_sequence += 1
             effects.decisions[key] = replace(decision, sequence=self.last_sequence)
             if commit:
-                self._count_committed(decision.payment)
+                self._count_committed(decision.transaction)
         for bank, state in banks.items():
-            if state is TransactionState.PREPARED and self.connected.get(bank):
+            if state is AttemptState.PREPARED and self.connected.get(bank):
                 effects.decision_messages[bank].append(DecisionMessage(*key, epoch, commit))
 
     # -- queries ----------------------------------------------------------------
 
-    def awaits(self, bank: str, key: PaymentKey) -> bool:
-        """Return whether ``bank`` has yet to vote on a payment."""
+    def awaits(self, bank: str, key: IdempotencyKey) -> bool:
+        """Return whether ``bank`` has yet to vote on a transaction."""
         return key in self._awaited[bank]
 
     def count_awaited_banks(self) -> int:
@@ -453,11 +456,11 @@ class Coordinator:
         oldest = next(iter(self.in_flight.values()), None)
         return None if oldest is None else oldest.deadline_ms
 
-    def in_doubt_status(self, transaction: TransactionKey, recorded: Decision | None) -> InDoubtStatus:
-        """Return what the gateway knows about a transaction that a bank has in doubt."""
-        key, epoch = transaction.key, transaction.epoch
-        resolved = self.resolved.get(transaction)
-        if transaction in self.unresolved and resolved is None:
+    def in_doubt_status(self, attempt: AttemptKey, recorded: Decision | None) -> InDoubtStatus:
+        """Return what the gateway knows about an attempt that a bank has in doubt."""
+        key, epoch = attempt.key, attempt.epoch
+        resolved = self.resolved.get(attempt)
+        if attempt in self.unresolved and resolved is None:
             return InDoubtStatus(None, False, f"the gateway's records of epoch {epoch} were lost; {RESOLVE_HINT}")
         status = in_doubt_status(
             epoch, recorded, resolved, is_in_flight=key in self.in_flight, gateway_epoch=self.epoch
@@ -469,34 +472,37 @@ class Coordinator:
 
     # -- rules ------------------------------------------------------------------
 
-    def _check_admission(self, payment: Payment, key: PaymentKey) -> Answer | None:
-        """Return why a new payment cannot be started, or None if it can."""
+    def _check_admission(self, transaction: Transaction, key: IdempotencyKey) -> Answer | None:
+        """Return why a new transaction cannot be started, or None if it can."""
         if self.contradicted and key in self.contradicted:
             return RecordConflict(self.contradicted[key])
-        payer_bank, payee_bank = payment.payer_bank, payment.payee_bank
+        payer_bank, payee_bank = transaction.payer_bank, transaction.payee_bank
         if not (self.connected.get(payer_bank) and self.connected.get(payee_bank)):
-            return self._missing_bank(payment)
+            return self._missing_bank(transaction)
         is_full = (
             len(self.in_flight) >= self._capacity
             or len(self._awaited[payer_bank]) >= self._bank_capacity
             or len(self._awaited[payee_bank]) >= self._bank_capacity
         )
         if self._abandoned:
-            is_full |= any(self._abandoned[bank] >= _ABANDONED_MAX for bank in payment.banks)
+            is_full |= any(self._abandoned[bank] >= _ABANDONED_MAX for bank in transaction.banks)
         return Overloaded() if is_full else None
 
-    def _missing_bank(self, payment: Payment) -> Answer:
-        for bank, account in ((payment.payer_bank, "payer_account"), (payment.payee_bank, "payee_account")):
+    def _missing_bank(self, transaction: Transaction) -> Answer:
+        for bank, account in (
+            (transaction.payer_bank, "payer_account"),
+            (transaction.payee_bank, "payee_account"),
+        ):
             if bank not in self.connected:
                 return BankUnknown(bank, account)
             if not self.connected[bank]:
                 return BankUnavailable(bank)
         raise AssertionError("both banks are connected")
 
-    def _start(self, pending: PendingPayment) -> None:
-        """Send the prepares, or decline the payment if it exceeds a limit."""
-        assert not pending.is_started, "a payment counts towards the limits once"
-        if reason := self.limiter.admit(pending.payment):
+    def _start(self, pending: PendingAttempt) -> None:
+        """Send the prepares, or decline the transaction if it exceeds a limit."""
+        assert not pending.is_started, "a transaction counts towards the limits once"
+        if reason := self.limiter.admit(pending.transaction):
             self._decide(pending, Outcome.DECLINED, reason)
             return
         pending.is_started = True
@@ -506,56 +512,60 @@ class Coordinator:
             self._effects.prepares[bank].append(pending.prepare)
 
     def _original(
-        self, key: PaymentKey, recorded: Mapping[PaymentKey, Decision], followups: Mapping[PaymentKey, Followups]
+        self,
+        key: IdempotencyKey,
+        recorded: Mapping[IdempotencyKey, Decision],
+        followups: Mapping[IdempotencyKey, Followups],
     ) -> _Original:
         """Return the state of a reference. What is in memory includes this batch, and the store does not."""
         self._touched.add(key)
         if key not in self._originals:
             decision = recorded.get(key)
-            payment = decision.payment if decision and decision.is_committed else None
-            self._originals[key] = _Original(payment, followups.get(key))
+            transaction = decision.transaction if decision and decision.is_committed else None
+            self._originals[key] = _Original(transaction, followups.get(key))
         return self._originals[key]
 
     def _start_followups(self, original: _Original) -> None:
         """Start or decline the waiting follow-ups in order, up to one whose outcome depends on those in flight."""
         while original.waiting:
             pending = next(iter(original.waiting.values()))
-            payment = pending.payment
-            if payment.is_remainder and original.payment:
-                payment = replace(payment, amount_minor=refundable_minor(original.payment, original.committed))
-            reason = check_followup(payment, original.payment, original.committed)
+            transaction = pending.transaction
+            if transaction.is_remainder and original.transaction:
+                rest_minor = refundable_minor(original.transaction, original.committed)
+                transaction = replace(transaction, amount_minor=rest_minor)
+            reason = check_followup(transaction, original.transaction, original.committed)
             if not reason and original.started_minor:
-                at_most = add_followup(original.committed, payment.kind, original.started_minor)
-                if check_followup(payment, original.payment, at_most):
+                at_most = add_followup(original.committed, transaction.kind, original.started_minor)
+                if check_followup(transaction, original.transaction, at_most):
                     return
             del original.waiting[pending.key]
-            pending.payment, pending.prepare = payment, replace(pending.prepare, payment=payment)
-            if reason := reason or check_deadline(payment.kind, original.payment, self._now_us):
+            pending.transaction, pending.prepare = transaction, replace(pending.prepare, transaction=transaction)
+            if reason := reason or check_deadline(transaction.kind, original.transaction, self._now_us):
                 self._decide(pending, Outcome.DECLINED, reason)
             else:
                 self._start(pending)
-                original.started_minor += payment.amount_minor if pending.is_started else 0
+                original.started_minor += transaction.amount_minor if pending.is_started else 0
 
-    def _count_committed(self, payment: Payment) -> None:
-        self.totals.add(payment)
-        if payment.kind is _SETTLEMENT:
-            self.windows.cancel(debt_of(payment))
-        if payment.reference and (original := self._originals.get(payment.reference)):
-            original.committed = add_followup(original.committed, payment.kind, payment.amount_minor)
+    def _count_committed(self, transaction: Transaction) -> None:
+        self.totals.add(transaction)
+        if transaction.kind is _SETTLEMENT:
+            self.windows.cancel(debt_of(transaction))
+        if transaction.reference and (original := self._originals.get(transaction.reference)):
+            original.committed = add_followup(original.committed, transaction.kind, transaction.amount_minor)
 
-    def _decide(self, pending: PendingPayment, outcome: Outcome, reason: Reason, *, declined_by: str = "") -> None:
+    def _decide(self, pending: PendingAttempt, outcome: Outcome, reason: Reason, *, declined_by: str = "") -> None:
         self._remove(pending)
         self.last_sequence += 1
-        effects, payment = self._effects, pending.payment
-        assert pending.key not in effects.decisions, "a payment is decided once"
+        effects, transaction = self._effects, pending.transaction
+        assert pending.key not in effects.decisions, "a transaction is decided once"
         if outcome is _COMMITTED:
             assert not pending.votes_due, "a commit needs the vote of every bank"
             assert not reason, "only a decline has a reason"
-            self._count_committed(payment)
+            self._count_committed(transaction)
         decision = effects.decisions[pending.key] = Decision(
             self.last_sequence,
             self.epoch,
-            payment,
+            transaction,
             outcome,
             reason,
             pending.created_at_us,
@@ -563,30 +573,30 @@ class Coordinator:
             pending.payer_voted_at_us,
             pending.payee_voted_at_us,
         )
-        message = DecisionMessage(payment.payment_id, pending.key[1], self.epoch, outcome is _COMMITTED)
+        message = DecisionMessage(*pending.key, self.epoch, outcome is _COMMITTED)
         for bank in pending.banks if pending.is_started else ():
             if bank != declined_by and self.connected.get(bank):
                 effects.decision_messages[bank].append(message)
         answer = Decided(decision, replayed=False)
         for request in pending.waiters:
             self._answer(request, answer)
-        if payment.reference:
-            self._end_followup(pending, payment.reference)
+        if transaction.reference:
+            self._end_followup(pending, transaction.reference)
 
-    def _end_followup(self, pending: PendingPayment, reference: PaymentKey) -> None:
+    def _end_followup(self, pending: PendingAttempt, reference: IdempotencyKey) -> None:
         original = self._originals[reference]
         self._touched.add(reference)
         original.waiting.pop(pending.key, None)
         if pending.is_started:
-            original.started_minor -= pending.payment.amount_minor
+            original.started_minor -= pending.transaction.amount_minor
             assert original.started_minor >= 0, "a follow-up ends with the amount that it started with"
             self._start_followups(original)
 
-    def _abandon(self, pending: PendingPayment, bank: str) -> None:
-        """End a transaction whose payment ``bank`` has already committed: the gateway's database is stale.
+    def _abandon(self, pending: PendingAttempt, bank: str) -> None:
+        """End an attempt whose transaction ``bank`` has already committed: the gateway's database is stale.
 
-        Neither outcome may be reported to the caller. The transaction ends without a decision, so the other
-        bank releases its hold when it inquires. The payment is not started again in this epoch.
+        Neither outcome may be reported to the caller. The attempt ends without a decision, so the other
+        bank releases its hold when it inquires. The transaction is not started again in this epoch.
         """
         self._remove(pending)
         self.contradicted[pending.key] = bank
@@ -595,13 +605,13 @@ class Coordinator:
         self.report_contradiction(bank, Contradiction(*pending.key, self.epoch, received, "no decision"))
         for request in pending.waiters:
             self._answer(request, RecordConflict(bank))
-        if pending.payment.reference:
-            self._end_followup(pending, pending.payment.reference)
+        if pending.transaction.reference:
+            self._end_followup(pending, pending.transaction.reference)
 
-    def _remove(self, pending: PendingPayment) -> None:
+    def _remove(self, pending: PendingAttempt) -> None:
         del self.in_flight[pending.key]
         if pending.is_started:
-            self.limiter.release(pending.payment)
+            self.limiter.release(pending.transaction)
         if pending.votes_due:
             for bank in pending.banks:
                 self._awaited[bank].pop(pending.key, None)
@@ -610,7 +620,7 @@ class Coordinator:
         self._effects.answers[request.reply].append((request, answer))
 
 
-def _check_idempotency(original: Payment, retry: Payment) -> IdempotencyConflict | None:
+def _check_idempotency(original: Transaction, retry: Transaction) -> IdempotencyConflict | None:
     """Compare two requests with the same idempotency key, ignoring what a recovery could not restore."""
     # The gateway determines these fields, and another person may repeat an operator's request.
     if retry.is_remainder:
@@ -623,5 +633,5 @@ def _check_idempotency(original: Payment, retry: Payment) -> IdempotencyConflict
         return None
     if original == retry:
         return None
-    name = next(name for name in Payment.__struct_fields__ if getattr(original, name) != getattr(retry, name))
+    name = next(name for name in Transaction.__struct_fields__ if getattr(original, name) != getattr(retry, name))
     return IdempotencyConflict(_REQUEST_FIELDS.get(name, name))

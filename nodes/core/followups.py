@@ -8,11 +8,12 @@ The accounts of a follow-up come from the original, never from the caller.
 """
 
 from hashlib import sha256
+from typing import assert_never
 
 from msgspec.structs import replace
 
 from nodes.core.ledger import Entry
-from nodes.core.models import BY_GATEWAY, PAYMENT_ID_BYTES, Kind, Payment, Reason, Record
+from nodes.core.models import BY_GATEWAY, PAYMENT_ID_BYTES, Kind, Reason, Record, Transaction
 
 AUTHORIZATION_DEFAULT_S = 7 * 86_400
 AUTHORIZATION_MAX_S = 30 * 86_400
@@ -36,24 +37,44 @@ def add_followup(earlier: Followups | None, kind: Kind, amount_minor: int) -> Fo
     return Followups(kind, amount_minor + (earlier.amount_minor if earlier else 0))
 
 
-def check_followup(payment: Payment, original: Payment | Entry | None, earlier: Followups | None) -> Reason:
-    """Return any reason why ``payment`` cannot follow a committed ``original`` and ``earlier`` follow-ups."""
-    if payment.kind is Kind.SETTLEMENT:
-        return Reason.ALREADY_SETTLED if earlier else Reason.NONE
-    if payment.kind is Kind.REFUND:
-        if original is None or original.kind not in (Kind.PAYMENT, Kind.CAPTURE):
-            return Reason.NOT_REFUNDABLE
-        fits = 0 < payment.amount_minor <= refundable_minor(original, earlier)
-        return Reason.NONE if fits else Reason.EXCEEDS_REFUNDABLE
+def check_followup(
+    transaction: Transaction, original: Transaction | Entry | None, earlier: Followups | None
+) -> Reason:
+    """Return any reason why ``transaction`` cannot follow a committed ``original`` and ``earlier`` follow-ups."""
+    match transaction.kind:
+        case Kind.SETTLEMENT:
+            return Reason.ALREADY_SETTLED if earlier else Reason.NONE
+        case Kind.REFUND:
+            if original is None or original.kind not in (Kind.PAYMENT, Kind.CAPTURE):
+                return Reason.NOT_REFUNDABLE
+            fits = 0 < transaction.amount_minor <= refundable_minor(original, earlier)
+            return Reason.NONE if fits else Reason.EXCEEDS_REFUNDABLE
+        case Kind.CAPTURE | Kind.VOID | Kind.EXPIRY:
+            return _check_ending(transaction, original, earlier)
+        case (
+            Kind.PAYMENT
+            | Kind.AUTHORIZATION
+            | Kind.DEPOSIT
+            | Kind.WITHDRAWAL
+            | Kind.FREEZE
+            | Kind.UNFREEZE
+            | Kind.CLOSE
+        ):
+            return Reason.NOT_AUTHORIZED  # These kinds follow nothing.
+        case _:
+            assert_never(transaction.kind)
+
+
+def _check_ending(ending: Transaction, original: Transaction | Entry | None, earlier: Followups | None) -> Reason:
     if original is None or original.kind is not Kind.AUTHORIZATION:
         return Reason.NOT_AN_AUTHORIZATION
     if earlier:
         return _ALREADY[earlier.kind]
-    is_whole = payment.amount_minor + payment.released_minor == original.amount_minor
+    is_whole = ending.amount_minor + ending.released_minor == original.amount_minor
     return Reason.NONE if is_whole else Reason.EXCEEDS_AUTHORIZED
 
 
-def check_deadline(kind: Kind, original: Payment | Entry | None, now_us: int) -> Reason:
+def check_deadline(kind: Kind, original: Transaction | Entry | None, now_us: int) -> Reason:
     """Return why ``kind`` cannot end an authorization at ``now_us``, by the gateway's clock, if it cannot."""
     if original is None or original.kind is not Kind.AUTHORIZATION:
         return Reason.NONE
@@ -62,7 +83,7 @@ def check_deadline(kind: Kind, original: Payment | Entry | None, now_us: int) ->
     return Reason.NOT_AUTHORIZED if kind is Kind.EXPIRY else Reason.NONE
 
 
-def refundable_minor(original: Payment | Entry, earlier: Followups | None) -> int:
+def refundable_minor(original: Transaction | Entry, earlier: Followups | None) -> int:
     """Return the part of a payment or capture that has not been refunded."""
     return original.amount_minor - (earlier.amount_minor if earlier else 0)
 
@@ -70,16 +91,18 @@ def refundable_minor(original: Payment | Entry, earlier: Followups | None) -> in
 # -- requests -------------------------------------------------------------------
 
 
-def refund_of(original: Payment, payment_id: bytes, amount_minor: int | None, memo: str = "") -> Payment:
+def refund_of(original: Transaction, payment_id: bytes, amount_minor: int | None, memo: str = "") -> Transaction:
     """Return the payee's request to refund ``amount_minor`` of ``original``, or all that remains if it is None."""
     accounts = original.payee, original.payee_bank, original.payer, original.payer_bank
     amount = amount_minor or 0, original.currency
-    return Payment(
+    return Transaction(
         payment_id, *accounts, *amount, memo, Kind.REFUND, original.key, is_remainder=amount_minor is None
     )
 
 
-def capture_of(authorization: Payment, payment_id: bytes, amount_minor: int | None, memo: str = "") -> Payment:
+def capture_of(
+    authorization: Transaction, payment_id: bytes, amount_minor: int | None, memo: str = ""
+) -> Transaction:
     """Return the payee's request to capture ``amount_minor`` of ``authorization``, or all if it is None."""
     capture = _ending(Kind.CAPTURE, authorization, payment_id, authorization.payee, memo)
     if amount_minor is None:
@@ -88,19 +111,19 @@ def capture_of(authorization: Payment, payment_id: bytes, amount_minor: int | No
     return replace(capture, amount_minor=amount_minor, released_minor=released_minor)
 
 
-def void_of(authorization: Payment, payment_id: bytes, initiator: str, memo: str = "") -> Payment:
+def void_of(authorization: Transaction, payment_id: bytes, initiator: str, memo: str = "") -> Transaction:
     """Return the request of the payee, or of `nodes.core.models.BY_OPERATOR`, to void ``authorization``."""
     return _ending(Kind.VOID, authorization, payment_id, initiator, memo)
 
 
-def expiry_of(authorization: Payment, now_us: int) -> Payment:
+def expiry_of(authorization: Transaction, now_us: int) -> Transaction:
     """Return the gateway's request to release ``authorization``. Each attempt has a new id: a decline is final."""
     digest = sha256(authorization.payment_id + authorization.payer.encode()).digest()
     payment_id = ((now_us // 1000).to_bytes(6) + digest)[:PAYMENT_ID_BYTES]  # ordered by time, like UUIDv7
     return _ending(Kind.EXPIRY, authorization, payment_id, BY_GATEWAY, "")
 
 
-def _ending(kind: Kind, original: Payment, payment_id: bytes, initiator: str, memo: str) -> Payment:
+def _ending(kind: Kind, original: Transaction, payment_id: bytes, initiator: str, memo: str) -> Transaction:
     accounts = original.payer, original.payer_bank, original.payee, original.payee_bank
     amount = original.amount_minor, original.currency
-    return Payment(payment_id, *accounts, *amount, memo, kind, original.key, initiator)
+    return Transaction(payment_id, *accounts, *amount, memo, kind, original.key, initiator)

@@ -1,10 +1,10 @@
-"""Heuristic decisions: an operator resolves an in-doubt transaction, without contradicting any record.
+"""Heuristic decisions: an operator resolves an in-doubt attempt, without contradicting any record.
 
 A bank that voted yes waits for the gateway. The gateway can always answer, unless its database is older
 than the bank's because it was restored from a backup or lost (`nodes.recovery`). Then only an operator can
 decide. The gateway records the *resolution* once in its hash chain, with its author and justification,
-together with the decision that it implies for the payment. Banks and the payer are then answered as for any
-other payment. If the payment already has a decision from another epoch, none is added, and the bank is
+together with the decision that it implies for the transaction. Banks and the initiator are then answered as
+usual. If the transaction already has a decision from another epoch, none is added, and the bank is
 answered from the resolution itself.
 
 Source: X/Open, The XA Specification (1991), for the term.
@@ -23,13 +23,13 @@ from nodes.core.models import (
     ORDERED_BY_PAYER,
     THE_BANK,
     UNKNOWN_USER,
+    AttemptRecord,
     Decision,
+    IdempotencyKey,
     Outcome,
-    Payment,
-    PaymentKey,
     Reason,
     Record,
-    TransactionRecord,
+    Transaction,
 )
 
 JUSTIFICATION_MAX = 200
@@ -39,11 +39,11 @@ RESOLVE_HINT = "resolve it with `cluster indoubt resolve`"
 
 
 class ResolutionError(Exception):
-    """The transaction cannot be resolved as requested. The message gives the reason."""
+    """The attempt cannot be resolved as requested. The message gives the reason."""
 
 
-class Resolution(TransactionRecord, frozen=True):
-    """An operator's heuristic decision on a transaction, with the ``actor`` who made it and the ``reason``."""
+class Resolution(AttemptRecord, frozen=True):
+    """An operator's heuristic decision on an attempt, with the ``actor`` who made it and the ``reason``."""
 
     commit: bool
     actor: str
@@ -55,12 +55,12 @@ class Resolution(TransactionRecord, frozen=True):
     @property
     def action(self) -> str:
         """The operator action that the gateway's hash chain covers, as one line of JSON."""
-        transaction = self.payment_id.hex(), self.payer, self.epoch
-        return json.dumps(["resolve", *transaction, bool(self.commit), self.actor, self.reason, self.at_us])
+        attempt = self.payment_id.hex(), self.initiator, self.epoch
+        return json.dumps(["resolve", *attempt, bool(self.commit), self.actor, self.reason, self.at_us])
 
 
-class TransactionState(IntEnum):
-    """The state of a transaction at a bank. The values are those of interbank.v1.TransactionState."""
+class AttemptState(IntEnum):
+    """The state of an attempt at a bank. The values are those of interbank.v1.TransactionState."""
 
     PREPARED = 1
     COMMITTED = 2
@@ -68,7 +68,7 @@ class TransactionState(IntEnum):
 
 
 class InDoubtStatus(Record, frozen=True):
-    """What the gateway knows about an in-doubt transaction. ``commit`` is None if it has no decision to give."""
+    """What the gateway knows about an in-doubt attempt. ``commit`` is None if it has no decision to give."""
 
     commit: bool | None
     is_in_flight: bool
@@ -83,7 +83,7 @@ def is_valid_justification(reason: str) -> bool:
 def in_doubt_status(
     epoch: int, recorded: Decision | None, resolved: bool | None, *, is_in_flight: bool, gateway_epoch: int
 ) -> InDoubtStatus:
-    """Return the status of a transaction of ``epoch``, given its payment's decision and its own resolution."""
+    """Return the status of an attempt of ``epoch``, given its transaction's decision and its own resolution."""
     if recorded is not None and recorded.epoch == epoch:
         explanation = f"the gateway's decision: {recorded.outcome.name.lower()}"
         return InDoubtStatus(recorded.is_committed, False, explanation)
@@ -100,13 +100,13 @@ def in_doubt_status(
 def check_resolution(
     commit: bool,
     status: InDoubtStatus,
-    banks: Mapping[str, TransactionState | None],
+    banks: Mapping[str, AttemptState | None],
     recorded: Decision | None = None,
 ) -> None:
-    """Raise `ResolutionError` unless the transaction may be committed, or aborted, by an operator.
+    """Raise `ResolutionError` unless the attempt may be committed, or aborted, by an operator.
 
-    ``banks`` holds the state of exactly this transaction at each participant. A decision ``recorded`` in
-    another epoch was reported to the payer, so it forbids a commit unless money has already moved.
+    ``banks`` holds the state of exactly this attempt at each participant. A decision ``recorded`` in
+    another epoch was reported to the initiator, so it forbids a commit unless money has already moved.
     """
     if status.is_in_flight:
         raise ResolutionError("it is in flight: the gateway will decide it")
@@ -117,11 +117,11 @@ def check_resolution(
             f"there is nothing to resolve ({status.explanation}); `cluster indoubt retry` makes the bank ask again"
         )
     for bank, state in banks.items():
-        if state is (TransactionState.ABORTED if commit else TransactionState.COMMITTED):
+        if state is (AttemptState.ABORTED if commit else AttemptState.COMMITTED):
             raise ResolutionError(f"that contradicts the record: {bank} has {state.name.lower()} it")
         if commit and state is None:
             raise ResolutionError(f"{bank} has not voted yes: it cannot be committed there")
-    if commit and recorded is not None and TransactionState.COMMITTED not in banks.values():
+    if commit and recorded is not None and AttemptState.COMMITTED not in banks.values():
         outcome = recorded.outcome.name.lower()
         raise ResolutionError(f"that contradicts the record: the payment was {outcome} in epoch {recorded.epoch}")
 
@@ -129,34 +129,38 @@ def check_resolution(
 def heuristic_decision(resolution: Resolution, holds: Mapping[str, Hold]) -> Decision:
     """Return the decision that a resolution implies. The coordinator assigns its sequence.
 
-    ``holds`` has what one or both banks have held or posted for exactly that transaction, by bank.
+    ``holds`` has what one or both banks have held or posted for exactly that attempt, by bank.
     """
-    payment = infer_payment(resolution.key, holds)
+    transaction = infer_transaction(resolution.key, holds)
     outcome = (Outcome.COMMITTED, Reason.NONE) if resolution.commit else (Outcome.DECLINED, Reason.ABORTED_BY_BANK)
     created_at_us = min(resolution.at_us, *(hold.at_us for hold in holds.values()))
-    return Decision(0, resolution.epoch, payment, *outcome, created_at_us, resolution.at_us)
+    return Decision(0, resolution.epoch, transaction, *outcome, created_at_us, resolution.at_us)
 
 
-def infer_payment(key: PaymentKey, records: Mapping[str, Entry | Hold]) -> Payment:
-    """Reconstruct a payment from its banks' records, by bank.
+def infer_transaction(key: IdempotencyKey, records: Mapping[str, Entry | Hold]) -> Transaction:
+    """Reconstruct a transaction from its banks' records, by bank.
 
     The memo is `LOST_MEMO`, and other fields that banks do not store have their defaults. The payee
     is `UNKNOWN_USER` if a party cannot be named for lack of its bank's record.
     """
     bank, first = next(iter(records.items()))
-    payment_id, payer = key
+    payment_id, initiator = key
     payer_bank = counterparty_bank(first.debit_account) or bank
     payee_bank = counterparty_bank(first.credit_account) or bank
     payee = _party(records[payee_bank].credit_account) if payee_bank in records else UNKNOWN_USER
-    initiator = "" if first.kind in ORDERED_BY_PAYER else payer
-    if initiator and payer_bank in records:
+    other_initiator = "" if first.kind in ORDERED_BY_PAYER else initiator
+    if not other_initiator:
+        payer = initiator
+    elif payer_bank in records:
         payer = _party(records[payer_bank].debit_account)
-    elif initiator:
+    else:
         payer = payee = UNKNOWN_USER
     amount = first.amount_minor, first.currency
     return replace(
-        Payment(payment_id, payer, payer_bank, payee, payee_bank, *amount, LOST_MEMO, first.kind, first.reference),
-        initiator=initiator,
+        Transaction(
+            payment_id, payer, payer_bank, payee, payee_bank, *amount, LOST_MEMO, first.kind, first.reference
+        ),
+        other_initiator=other_initiator,
         expires_at_us=first.expires_at_us,
         released_minor=first.released_minor,
     )
@@ -166,13 +170,15 @@ def _party(account: str) -> str:
     return THE_BANK if account.startswith("@") else account
 
 
-def as_inferred(payment: Payment) -> Payment:
-    """Return what `infer_payment` restores of a payment: the fields that its banks store."""
-    amount = payment.amount_minor, payment.currency
-    accounts = payment.payer, payment.payer_bank, payment.payee, payment.payee_bank
+def as_inferred(transaction: Transaction) -> Transaction:
+    """Return what `infer_transaction` restores of a transaction: the fields that its banks store."""
+    amount = transaction.amount_minor, transaction.currency
+    accounts = transaction.payer, transaction.payer_bank, transaction.payee, transaction.payee_bank
     return replace(
-        Payment(payment.payment_id, *accounts, *amount, LOST_MEMO, payment.kind, payment.reference),
-        initiator=payment.initiator,
-        expires_at_us=payment.expires_at_us,
-        released_minor=payment.released_minor,
+        Transaction(
+            transaction.payment_id, *accounts, *amount, LOST_MEMO, transaction.kind, transaction.reference
+        ),
+        other_initiator=transaction.other_initiator,
+        expires_at_us=transaction.expires_at_us,
+        released_minor=transaction.released_minor,
     )

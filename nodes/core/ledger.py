@@ -9,7 +9,7 @@ to zero. There are three kinds of account:
 
 Across all banks, the clearing accounts sum to zero when nothing is in flight.
 
-A balance is credits minus debits. A *hold* reserves an amount for a transaction, and neither account can
+A balance is credits minus debits. A *hold* reserves an amount for an attempt, and neither account can
 spend it until the decision. Placing a hold checks two limits, so posting it cannot fail:
 
     posted - held - reserved   at least zero for a customer, and at least -`BALANCE_MAX` otherwise
@@ -18,9 +18,9 @@ spend it until the decision. Placing a hold checks two limits, so posting it can
 *reserved* is the sum of a customer's open authorizations. Unlike a hold, it results from committed entries and
 lasts for days. The money stays in the account until it is captured.
 
-Holds are sums, not locks: any number of transactions can hold money of one account at the same time. *held* is
+Holds are sums, not locks: any number of attempts can hold money of one account at the same time. *held* is
 stored with the account, so that the database can reject an overdraft too. *incoming* is derived from the holds,
-so that a payment writes the payee's account only once.
+so that a transaction writes the payee's account only once.
 
 Sources: O'Neil 1986 (escrow); TigerBeetle, two-phase transfers.
 """
@@ -38,12 +38,12 @@ from nodes.core.models import (
     ENDINGS,
     RELEASES,
     TRANSFERS,
+    AttemptRecord,
+    IdempotencyKey,
     Kind,
     Outcome,
-    PaymentKey,
     Reason,
     Record,
-    TransactionRecord,
 )
 
 BALANCE_MAX = 2**63 - 1
@@ -88,8 +88,8 @@ class Account(Struct, gc=False):
         return self.posted - self.held - self.reserved
 
 
-class Hold(TransactionRecord, frozen=True):
-    """An amount reserved for a transfer between two accounts until the transaction is decided."""
+class Hold(AttemptRecord, frozen=True):
+    """An amount reserved for a transfer between two accounts until the attempt is decided."""
 
     debit_account: str
     credit_account: str
@@ -97,7 +97,7 @@ class Hold(TransactionRecord, frozen=True):
     currency: str
     at_us: int
     kind: Kind = Kind.PAYMENT
-    reference: PaymentKey | None = None
+    reference: IdempotencyKey | None = None
     expires_at_us: int = 0
     released_minor: int = 0
 
@@ -109,11 +109,11 @@ class Hold(TransactionRecord, frozen=True):
         return self.amount_minor
 
 
-class Entry(TransactionRecord, frozen=True):
-    """A journal entry: the outcome of a transaction at this bank, written once.
+class Entry(AttemptRecord, frozen=True):
+    """A journal entry: the outcome of an attempt at this bank, written once.
 
     `post_to` gives the effect of a committed entry. A declined one has none, and has a ``reason`` if this bank
-    voted no. An opening balance has an empty payment id, the account's owner as its payer, and epoch 0.
+    voted no. An opening balance has an empty payment id, the account's owner as its initiator, and epoch 0.
     ``sequence`` increases without gaps. Times are in microseconds since 1970, by the bank's clock.
     """
 
@@ -128,7 +128,7 @@ class Entry(TransactionRecord, frozen=True):
     held_at_us: int = 0
     """When the hold that it posts was placed."""
     kind: Kind = Kind.PAYMENT
-    reference: PaymentKey | None = None
+    reference: IdempotencyKey | None = None
     expires_at_us: int = 0
     released_minor: int = 0
 
@@ -154,8 +154,8 @@ class LedgerChanges(Record, frozen=True):
 
     accounts: Collection[Account] = ()
     holds: Collection[Hold] = ()
-    released: Collection[PaymentKey] = ()
-    """The stored holds that have ended. A new hold of the same payment may be among ``holds``."""
+    released: Collection[IdempotencyKey] = ()
+    """The stored holds that have ended. A new hold of the same transaction may be among ``holds``."""
     entries: Sequence[Entry] = ()
 
     def __bool__(self) -> bool:
@@ -178,10 +178,10 @@ class Ledger:
         self.accounts = {account.name: account for account in accounts}
         self.own_accounts = {name: each for name, each in self.accounts.items() if not each.is_customer}
         """The clearing and paid-in accounts, as of the last `take_changes`."""
-        self.holds: dict[PaymentKey, Hold] = {hold.key: hold for hold in holds}
+        self.holds: dict[IdempotencyKey, Hold] = {hold.key: hold for hold in holds}
         self.incoming: dict[str, int] = {}
         """The sum of the holds that credit an account, for each account that has any."""
-        self.referring: dict[PaymentKey, int] = {}
+        self.referring: dict[IdempotencyKey, int] = {}
         """The sum of the holds that refer to a transaction, for each transaction that has any."""
         self.closing: set[str] = set()
         """The accounts whose closing is prepared. They accept nothing else."""
@@ -190,8 +190,8 @@ class Ledger:
             self._index(hold, 1)
         self.last_sequence = last_sequence
         self._changed: dict[str, Account] = {}
-        self._placed: dict[PaymentKey, Hold] = {}
-        self._released: list[PaymentKey] = []
+        self._placed: dict[IdempotencyKey, Hold] = {}
+        self._released: list[IdempotencyKey] = []
         self._entries: list[Entry] = []
 
     def cache(self, accounts: Iterable[Account]) -> None:
@@ -209,7 +209,7 @@ class Ledger:
             self.record(
                 Entry(
                     payment_id=b"",
-                    payer=user,
+                    initiator=user,
                     epoch=0,
                     sequence=self.last_sequence + 1,
                     outcome=Outcome.COMMITTED,
@@ -233,8 +233,8 @@ class Ledger:
         self.accounts[debit.name] = self._changed[debit.name] = debit
         if credit.name not in self.accounts:
             self.accounts[credit.name] = self._changed[credit.name] = credit
-        key = hold.payment_id, hold.payer
-        assert key not in self.holds, "a payment has at most one hold"
+        key = hold.payment_id, hold.initiator
+        assert key not in self.holds, "a transaction has at most one hold"
         self.holds[key] = self._placed[key] = hold
 
     def release(self, hold: Hold) -> None:
@@ -281,7 +281,7 @@ class Ledger:
             self.incoming[credit.name] = still_incoming
         self._changed[debit.name] = debit
         self._changed[credit.name] = credit
-        key = hold.payment_id, hold.payer
+        key = hold.payment_id, hold.initiator
         del self.holds[key]
         # A hold that was placed in this batch never reaches the database.
         if self._placed.pop(key, None) is None:

@@ -1,4 +1,4 @@
-"""Limits on what a user pays, and the net debit cap of a bank. The gateway checks them when a payment starts.
+"""Limits on what a user pays, and the net debit cap of a bank. The gateway checks them when a transaction starts.
 
     per payment     the amount of a payment or an authorization
     per day         the user's payments and captures of the calendar day + open authorizations + those in flight
@@ -17,7 +17,7 @@ Source: Principles for Financial Market Infrastructures (2012), principle 4; Moj
 
 from collections.abc import Mapping
 
-from nodes.core.models import ORDERED_BY_PAYER, Kind, Payment, Reason, Record
+from nodes.core.models import ORDERED_BY_PAYER, Kind, Reason, Record, Transaction
 from nodes.core.settlement import Windows
 from nodes.core.totals import Totals
 
@@ -58,18 +58,20 @@ class Limiter:
         closed_credit_minor = self._windows.credit_minor.get(bank, 0)
         return self._totals.net_debit.get(bank, 0) + closed_credit_minor + self._sending.get(bank, 0)
 
-    def is_still_covered(self, payment: Payment) -> bool:
-        """Return whether an admitted payment may commit, although the window in which it started has closed."""
-        bank = payment.payer_bank
-        is_capped = bank in self.caps and bank != payment.payee_bank and payment.kind in (Kind.PAYMENT, _REFUND)
+    def is_still_covered(self, transaction: Transaction) -> bool:
+        """Return whether an admitted transaction may commit, although the window of its start has closed."""
+        bank = transaction.payer_bank
+        is_capped = (
+            bank in self.caps and bank != transaction.payee_bank and transaction.kind in (Kind.PAYMENT, _REFUND)
+        )
         return not is_capped or self.net_debit_minor(bank) <= self.caps[bank]
 
-    def admit(self, payment: Payment) -> Reason:
-        """Return the limit that a payment exceeds. Otherwise count it as in flight until `release`."""
-        if payment.kind not in ORDERED_BY_PAYER:
+    def admit(self, transaction: Transaction) -> Reason:
+        """Return the limit that a transaction exceeds. Otherwise count it as in flight until `release`."""
+        if transaction.kind not in ORDERED_BY_PAYER:
             return _NO_REASON
-        amount_minor, payer, bank = payment.amount_minor, payment.payer, payment.payer_bank
-        is_spending, is_outgoing = payment.kind is not _REFUND, bank != payment.payee_bank
+        amount_minor, payer, bank = transaction.amount_minor, transaction.payer, transaction.payer_bank
+        is_spending, is_outgoing = transaction.kind is not _REFUND, bank != transaction.payee_bank
         if is_spending and (limits := self.users.get(payer)):
             per_payment, per_day = limits.per_payment_minor, limits.per_day_minor
             if per_payment is not None and amount_minor > per_payment:
@@ -77,30 +79,31 @@ class Limiter:
             if per_day is not None and self.used_today_minor(payer) + amount_minor > per_day:
                 return Reason.USER_LIMIT_EXCEEDED
         if is_outgoing:
-            if bank in self.caps and self.net_debit_minor(bank) + self._needed_minor(payment) > self.caps[bank]:
+            cap = self.caps.get(bank)
+            if cap is not None and self.net_debit_minor(bank) + self._needed_minor(transaction) > cap:
                 return Reason.BANK_LIMIT_EXCEEDED
-            if payment.kind is _AUTHORIZATION:
+            if transaction.kind is _AUTHORIZATION:
                 self._authorizing[bank] = self._authorizing.get(bank, 0) + amount_minor
             self._sending[bank] = self._sending.get(bank, 0) + amount_minor
         if is_spending:
             self._paying[payer] = self._paying.get(payer, 0) + amount_minor
         return _NO_REASON
 
-    def release(self, payment: Payment) -> None:
-        """Stop counting an admitted payment as in flight."""
-        if payment.kind in ORDERED_BY_PAYER:
-            if payment.payer_bank != payment.payee_bank:
-                self._sending[payment.payer_bank] -= payment.amount_minor
-                if payment.kind is _AUTHORIZATION:
-                    self._authorizing[payment.payer_bank] -= payment.amount_minor
-            if payment.kind is not _REFUND:
-                self._paying[payment.payer] -= payment.amount_minor
+    def release(self, transaction: Transaction) -> None:
+        """Stop counting an admitted transaction as in flight."""
+        if transaction.kind in ORDERED_BY_PAYER:
+            if transaction.payer_bank != transaction.payee_bank:
+                self._sending[transaction.payer_bank] -= transaction.amount_minor
+                if transaction.kind is _AUTHORIZATION:
+                    self._authorizing[transaction.payer_bank] -= transaction.amount_minor
+            if transaction.kind is not _REFUND:
+                self._paying[transaction.payer] -= transaction.amount_minor
 
-    def _needed_minor(self, payment: Payment) -> int:
-        """Return how much of the cap must be free: the amount, plus any credit that the payment may not use."""
-        if payment.kind is not _AUTHORIZATION:
-            return payment.amount_minor
-        bank = payment.payer_bank
+    def _needed_minor(self, transaction: Transaction) -> int:
+        """Return how much of the cap must be free: the amount, plus any credit that may not cover it."""
+        if transaction.kind is not _AUTHORIZATION:
+            return transaction.amount_minor
+        bank = transaction.payer_bank
         transferring_minor = self._sending.get(bank, 0) - self._authorizing.get(bank, 0)
         credit_minor = self._windows.open_position_minor(bank, self._totals) - transferring_minor
-        return payment.amount_minor + max(0, credit_minor)
+        return transaction.amount_minor + max(0, credit_minor)

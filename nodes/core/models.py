@@ -1,21 +1,25 @@
 """The messages and records that the gateway and the banks exchange.
 
-A *payment* is what a client requested. A *transaction* is one attempt of the gateway to execute it,
-identified by (payment id, payer, epoch). The payment id is the client's idempotency key. It is unique
-only per user, so the payer is part of every key. A `Kind` that the payer does not order has its initiator in that
-place, also in the ``payer`` field of every `TransactionRecord`.
+A *transaction* is what somebody requested: a payment, a refund, a freeze or any other `Kind`. Whoever requested it
+is its *initiator*. An *attempt* is one try of the gateway to execute a transaction, in one epoch. The glossary in
+docs/architecture.md has all terms.
+
+A field that is declared with ``field(name=...)`` has that name in the hash chains, the databases and the files.
 
 To add a field to a payment, follow docs/adding-a-field.md.
 """
 
 from enum import IntEnum
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 PAYMENT_ID_BYTES = 16
 
-PaymentKey = tuple[bytes, str]
-"""(payment id, the payer or other initiator)."""
+IdempotencyKey = tuple[bytes, str]
+"""(payment id, initiator), which identifies a transaction. A payment id is unique only for its initiator.
+
+Unpack it to read its parts. It is a plain tuple because every payment builds about twenty of them.
+"""
 
 BY_OPERATOR = "@operator"
 BY_GATEWAY = "@gateway"
@@ -43,7 +47,7 @@ class Kind(IntEnum):
     """What a transaction is for. The values are those of interbank.v1.TransactionKind.
 
     =============  ===============  ================  ====================================================
-    kind           ordered by       refers to         effect
+    kind           initiator        refers to         effect
     =============  ===============  ================  ====================================================
     PAYMENT        payer                              moves the amount
     REFUND         payer            payment, capture  moves it back: its payer is the original's payee
@@ -78,12 +82,13 @@ RELEASES = frozenset({Kind.VOID, Kind.EXPIRY})
 ENDINGS = RELEASES | {Kind.CAPTURE}
 """The kinds that end an authorization."""
 STATUS_CHANGES = frozenset({Kind.FREEZE, Kind.UNFREEZE, Kind.CLOSE})
-TRANSFERS = frozenset(Kind) - RELEASES - STATUS_CHANGES - {Kind.AUTHORIZATION}
+TRANSFERS = frozenset({Kind.PAYMENT, Kind.REFUND, Kind.CAPTURE, Kind.DEPOSIT, Kind.WITHDRAWAL, Kind.SETTLEMENT})
 """The kinds that move their amount from the payer to the payee."""
+assert sorted([*TRANSFERS, *RELEASES, *STATUS_CHANGES, Kind.AUTHORIZATION]) == [*Kind], "each kind has one effect"
 
 
 class Outcome(IntEnum):
-    """The state of a payment. The values are those of interbank.v1.Outcome."""
+    """The state of a transaction. The values are those of interbank.v1.Outcome."""
 
     PENDING = 1
     COMMITTED = 2
@@ -91,7 +96,7 @@ class Outcome(IntEnum):
 
 
 class Reason(IntEnum):
-    """Why a payment was declined. The values are those of interbank.v1.DeclineReason."""
+    """Why a transaction was declined. The values are those of interbank.v1.DeclineReason."""
 
     NONE = 0
     INSUFFICIENT_FUNDS = 1
@@ -127,8 +132,8 @@ class VoteKind(IntEnum):
     ABORTED = 4
 
 
-class Payment(Record, frozen=True):
-    """A validated request of any `Kind`. A retry is the same payment only if all requested fields are equal."""
+class Transaction(Record, frozen=True):
+    """A validated request of any `Kind`. A retry must repeat every field that was requested."""
 
     payment_id: bytes
     payer: str
@@ -139,10 +144,10 @@ class Payment(Record, frozen=True):
     currency: str
     memo: str
     kind: Kind = Kind.PAYMENT
-    reference: PaymentKey | None = None
+    reference: IdempotencyKey | None = None
     """The earlier transaction that this one refers to."""
-    initiator: str = ""
-    """Who ordered it, unless the kind is `ORDERED_BY_PAYER`: the payee, `BY_OPERATOR` or `BY_GATEWAY`."""
+    other_initiator: str = field(default="", name="initiator")
+    """The `initiator` if that is the payee, `BY_OPERATOR` or `BY_GATEWAY`. Empty if it is the payer."""
     expires_at_us: int = 0
     """The deadline of an authorization: ``duration_s`` after the gateway accepted it."""
     released_minor: int = 0
@@ -158,9 +163,20 @@ class Payment(Record, frozen=True):
     """The payee's reference for a payment."""
 
     @property
-    def key(self) -> PaymentKey:
-        """The idempotency key, scoped to whoever ordered the payment."""
-        return self.payment_id, self.initiator or self.payer
+    def initiator(self) -> str:
+        """Who ordered it: a user, `BY_OPERATOR` or `BY_GATEWAY`."""
+        return self.other_initiator or self.payer
+
+    @property
+    def key(self) -> IdempotencyKey:
+        """Its payment id and its initiator."""
+        return self.payment_id, self.other_initiator or self.payer
+
+    @property
+    def original_id(self) -> bytes:
+        """The payment id in its ``reference``. It is empty if there is no reference."""
+        payment_id, _ = self.reference or (b"", "")
+        return payment_id
 
     @property
     def banks(self) -> tuple[str, ...]:
@@ -170,19 +186,19 @@ class Payment(Record, frozen=True):
         return self.payer_bank, self.payee_bank
 
     def may_involve(self, bank: str) -> bool:
-        """Return whether ``bank`` may have a hold for this payment. A recovered decline may omit a bank."""
+        """Return whether ``bank`` may have a hold for it. A recovered decline may omit a bank."""
         return bank in self.banks or self.payee == UNKNOWN_USER
 
 
 class Decision(Record, frozen=True):
-    """The gateway's record of a payment's outcome, written once.
+    """The gateway's record of a transaction's outcome, written once.
 
     ``sequence`` increases without gaps. Times are in microseconds since 1970, by the gateway's clock.
     """
 
     sequence: int
     epoch: int
-    payment: Payment
+    transaction: Transaction = field(name="payment")
     outcome: Outcome
     reason: Reason
     created_at_us: int
@@ -194,17 +210,19 @@ class Decision(Record, frozen=True):
 
     @property
     def is_committed(self) -> bool:
-        """Whether the money moves."""
+        """Whether the transaction takes effect."""
         return self.outcome is Outcome.COMMITTED
 
     def is_visible_to(self, user: str) -> bool:
         """Return whether it is in the history of ``user``, who ordered it or is a party to it if it committed."""
-        payment = self.payment
-        return user == payment.key[1] or (self.is_committed and user in (payment.payer, payment.payee))
+        transaction = self.transaction
+        return user == transaction.initiator or (
+            self.is_committed and user in (transaction.payer, transaction.payee)
+        )
 
 
-class PayerAuthorization(Record, frozen=True):
-    """The evidence for a prepare (`nodes.core.authorization`). The time is in microseconds since 1970."""
+class Consent(Record, frozen=True):
+    """The evidence that the initiator ordered a transaction (`nodes.core.consent`). The time is Unix time."""
 
     token: str
     fingerprint: int
@@ -212,52 +230,52 @@ class PayerAuthorization(Record, frozen=True):
 
 
 class Prepare(Record, frozen=True):
-    """Phase one, gateway to bank: place a hold and vote. A bank votes no if ``authorization`` is missing.
+    """Phase one, gateway to bank: place a hold and vote. A bank votes no if ``consent`` is missing.
 
     The memo, end-to-end id, creditor reference, actor and duration are not sent, so at a bank they are empty.
     """
 
-    payment: Payment
+    transaction: Transaction
     epoch: int
-    authorization: PayerAuthorization | None = None
+    consent: Consent | None = None
 
 
-class TransactionRecord(Record, frozen=True):
-    """The base of the records about one transaction."""
+class AttemptRecord(Record, frozen=True):
+    """The base of the records about one attempt."""
 
     payment_id: bytes
-    payer: str
+    initiator: str = field(name="payer")
     epoch: int
 
     @property
-    def key(self) -> PaymentKey:
-        """The payment that the transaction attempts."""
-        return self.payment_id, self.payer
+    def key(self) -> IdempotencyKey:
+        """The transaction that is attempted."""
+        return self.payment_id, self.initiator
 
     @property
-    def transaction(self) -> "TransactionKey":
-        """The transaction that this record is about."""
-        return TransactionKey(self.payment_id, self.payer, self.epoch)
+    def attempt(self) -> "AttemptKey":
+        """The attempt that this record is about."""
+        return AttemptKey(self.payment_id, self.initiator, self.epoch)
 
 
-class TransactionKey(TransactionRecord, frozen=True, order=True):
-    """Identifies a transaction: the attempt of the gateway, in ``epoch``, to execute a payment."""
+class AttemptKey(AttemptRecord, frozen=True, order=True):
+    """Identifies the attempt of the gateway, in ``epoch``, to execute a transaction."""
 
 
-class Vote(TransactionRecord, frozen=True):
+class Vote(AttemptRecord, frozen=True):
     """Bank to gateway: the durable response to a prepare."""
 
     kind: VoteKind
     reason: Reason
 
 
-class DecisionMessage(TransactionRecord, frozen=True):
-    """Phase two, gateway to bank: commit or abort the transaction."""
+class DecisionMessage(AttemptRecord, frozen=True):
+    """Phase two, gateway to bank: commit or abort the attempt."""
 
     commit: bool
 
 
-class Contradiction(TransactionRecord, frozen=True):
+class Contradiction(AttemptRecord, frozen=True):
     """A warning for the operator: what was ``received`` from a peer conflicts with what is ``recorded``."""
 
     received: str

@@ -1,6 +1,6 @@
 """A bank's side of two-phase commit.
 
-The table shows how a bank handles each message, by the state of the payment. ``e`` is the epoch of that
+The table shows how a bank handles each message, by the state of the transaction. ``e`` is the epoch of that
 state, and ``m`` the epoch of the message.
 
     ================  =====================  ====================================================
@@ -20,8 +20,8 @@ state, and ``m`` the epoch of the message.
     committed, m < e  COMMITTED              abort: ignored; commit: a contradiction
     ================  =====================  ====================================================
 
-Once its YES is durable, a bank never ends the transaction unilaterally. It keeps asking the gateway about
-it (`in_doubt`). Every check that could decline a payment precedes YES, so a commit cannot fail. A
+Once its YES is durable, a bank never ends the attempt unilaterally. It keeps asking the gateway about
+it (`in_doubt`). Every check that could decline a transaction precedes YES, so a commit cannot fail. A
 contradiction changes nothing and is reported.
 
 A bank checks a follow-up (`nodes.core.followups`) against its own journal, although the gateway has checked it.
@@ -49,16 +49,16 @@ from nodes.core.models import (
     ENDINGS,
     RELEASES,
     THE_BANK,
+    AttemptKey,
+    AttemptRecord,
     Contradiction,
     DecisionMessage,
+    IdempotencyKey,
     Kind,
     Outcome,
-    Payment,
-    PaymentKey,
     Prepare,
     Reason,
-    TransactionKey,
-    TransactionRecord,
+    Transaction,
     Vote,
     VoteKind,
 )
@@ -78,41 +78,41 @@ class Participant:
     def __init__(self, bank: str, ledger: Ledger) -> None:
         self.bank = bank
         self.ledger = ledger
-        self._recorded: dict[PaymentKey, Entry] = {}
-        self._followups: dict[PaymentKey, Followups] = {}
+        self._recorded: dict[IdempotencyKey, Entry] = {}
+        self._followups: dict[IdempotencyKey, Followups] = {}
         self._now_us = 0
 
-    def missing_accounts(self, payments: Collection[Payment]) -> set[str]:
-        """Return the names of this bank's accounts that the payments need and the ledger has not cached."""
+    def missing_accounts(self, transactions: Collection[Transaction]) -> set[str]:
+        """Return the names of this bank's accounts that the transactions need and the ledger has not cached."""
         bank = self.bank
-        names = {payment.payer for payment in payments if payment.payer_bank == bank}
-        names |= {payment.payee for payment in payments if payment.payee_bank == bank}
+        names = {transaction.payer for transaction in transactions if transaction.payer_bank == bank}
+        names |= {transaction.payee for transaction in transactions if transaction.payee_bank == bank}
         return names.difference(self.ledger.accounts, [THE_BANK])
 
     def start_batch(
         self,
-        recorded: Mapping[PaymentKey, Entry],
+        recorded: Mapping[IdempotencyKey, Entry],
         now_us: int,
-        followups: Mapping[PaymentKey, Followups] = MappingProxyType({}),
+        followups: Mapping[IdempotencyKey, Followups] = MappingProxyType({}),
     ) -> None:
         """Set the newest stored entry of each key and reference in the batch, the time, and their follow-ups."""
         self._recorded, self._followups = dict(recorded), dict(followups)
         self._now_us = now_us
 
-    def in_doubt(self) -> list[TransactionKey]:
-        """Return the prepared transactions whose decision has not arrived, oldest first."""
-        return [hold.transaction for hold in self.ledger.holds.values()]
+    def in_doubt(self) -> list[AttemptKey]:
+        """Return the prepared attempts whose decision has not arrived, oldest first."""
+        return [hold.attempt for hold in self.ledger.holds.values()]
 
     def prepare(
-        self, prepare: Prepare, *, is_authorized: bool, is_replay: bool = False
+        self, prepare: Prepare, *, has_consent: bool, is_replay: bool = False
     ) -> Vote | Contradiction | None:
-        """Vote on a prepare. Return None if a newer epoch already has a hold for the payment.
+        """Vote on a prepare. Return None if a newer epoch already has a hold for the transaction.
 
-        ``is_authorized`` is the result of `nodes.bank.authorization`. Without it, no hold is placed.
+        ``has_consent`` is the result of `nodes.bank.consent`. Without it, no hold is placed.
         ``is_replay`` is for `nodes.recovery`, which repeats a committed transaction. Only its funds are checked,
         because an account may have been frozen between its vote and its decision.
         """
-        key = prepare.payment.key
+        key = prepare.transaction.key
         hold = self.ledger.holds.get(key)
         if hold is not None:
             if hold.epoch > prepare.epoch:
@@ -126,11 +126,11 @@ class Participant:
                 return _vote(prepare, VoteKind.COMMITTED)
             if entry.epoch >= prepare.epoch:
                 return _vote(prepare, VoteKind.NO if entry.reason else VoteKind.ABORTED, entry.reason)
-        return self._vote_first(prepare, is_authorized, is_replay)
+        return self._vote_first(prepare, has_consent, is_replay)
 
     def decide(self, message: DecisionMessage) -> Contradiction | None:
         """Apply a decision, or return the contradiction that prevents it. A duplicate is ignored."""
-        key = message.payment_id, message.payer
+        key = message.payment_id, message.initiator
         hold = self.ledger.holds.get(key)
         if hold is not None:
             return self._decide_held(message, hold)
@@ -149,11 +149,11 @@ class Participant:
             return Contradiction(*hold.key, hold.epoch, "prepare with different fields", "held")
         return _vote(prepare, VoteKind.YES)
 
-    def _vote_first(self, prepare: Prepare, is_authorized: bool, is_replay: bool) -> Vote:
-        # Check this first, so that an unauthorized caller learns nothing about the accounts.
-        if not is_authorized:
+    def _vote_first(self, prepare: Prepare, has_consent: bool, is_replay: bool) -> Vote:
+        # Check this first, so that a caller without consent learns nothing about the accounts.
+        if not has_consent:
             return self._vote_no(prepare, Reason.NOT_AUTHORIZED)
-        payment, hold, ledger = prepare.payment, self._hold_for(prepare), self.ledger
+        transaction, hold, ledger = prepare.transaction, self._hold_for(prepare), self.ledger
         debit, credit = ledger.accounts.get(hold.debit_account), ledger.accounts.get(hold.credit_account)
         # The bank's own accounts are created by their first hold.
         if debit is None:
@@ -164,17 +164,17 @@ class Participant:
             if hold.credit_account[:1] != "@":
                 return self._vote_no(prepare, Reason.PAYEE_ACCOUNT_NOT_FOUND)
             credit = Account(hold.credit_account, hold.currency)
-        is_plain = payment.kind is _PAYMENT and debit.status is credit.status is _ACTIVE and not ledger.closing
+        is_plain = transaction.kind is _PAYMENT and debit.status is credit.status is _ACTIVE and not ledger.closing
         reason = _NO_REASON
         if not (is_plain or is_replay):
             reason = self._check_reference(prepare, hold) or self._check_status(hold.kind, debit, credit)
         if reason := reason or _check_funds(hold, debit, credit, ledger.incoming.get(hold.credit_account, 0)):
             return self._vote_no(prepare, reason)
         ledger.place_hold(hold, debit, credit)
-        return Vote(hold.payment_id, hold.payer, hold.epoch, _YES, _NO_REASON)
+        return Vote(hold.payment_id, hold.initiator, hold.epoch, _YES, _NO_REASON)
 
     def _check_reference(self, prepare: Prepare, hold: Hold) -> Reason:
-        payment, reference = prepare.payment, hold.reference
+        transaction, reference = prepare.transaction, hold.reference
         if reference is None:
             return Reason.NONE
         original, earlier = self._recorded.get(reference), self._followups.get(reference)
@@ -182,17 +182,17 @@ class Participant:
             accounts = [hold.debit_account, hold.credit_account]
             if hold.kind is Kind.REFUND:
                 accounts.reverse()
-            # The entry of a declined transaction has no accounts.
+            # The entry of a declined attempt has no accounts.
             if original is None or accounts != [original.debit_account, original.credit_account]:
                 return Reason.NOT_AUTHORIZED
-        accepted_at_us = prepare.authorization.accepted_at_us if prepare.authorization else 0
+        accepted_at_us = prepare.consent.accepted_at_us if prepare.consent else 0
         if hold.kind is Kind.EXPIRY and check_deadline(hold.kind, original, accepted_at_us):
             return Reason.NOT_AUTHORIZED
-        if reason := check_followup(payment, original, earlier):
+        if reason := check_followup(transaction, original, earlier):
             return reason
         # The gateway waits for the follow-ups in flight, so these holds are in doubt from an earlier epoch.
         held_minor = self.ledger.referring.get(reference)
-        if held_minor and check_followup(payment, original, add_followup(earlier, hold.kind, held_minor)):
+        if held_minor and check_followup(transaction, original, add_followup(earlier, hold.kind, held_minor)):
             return Reason.ABORTED_BY_BANK
         return Reason.NONE
 
@@ -217,23 +217,31 @@ class Participant:
         return vote
 
     def _hold_for(self, prepare: Prepare) -> Hold:
-        payment, bank = prepare.payment, self.bank
-        currency = payment.currency
-        debit = payment.payer if payment.payer_bank == bank else clearing_account(payment.payer_bank, currency)
-        credit = payment.payee if payment.payee_bank == bank else clearing_account(payment.payee_bank, currency)
+        transaction, bank = prepare.transaction, self.bank
+        currency = transaction.currency
+        debit = (
+            transaction.payer
+            if transaction.payer_bank == bank
+            else clearing_account(transaction.payer_bank, currency)
+        )
+        credit = (
+            transaction.payee
+            if transaction.payee_bank == bank
+            else clearing_account(transaction.payee_bank, currency)
+        )
         return Hold(
-            payment_id=payment.payment_id,
-            payer=payment.initiator or payment.payer,
+            payment_id=transaction.payment_id,
+            initiator=transaction.other_initiator or transaction.payer,
             epoch=prepare.epoch,
             debit_account=debit or paid_in_account(currency),
             credit_account=credit or paid_in_account(currency),
-            amount_minor=payment.amount_minor,
+            amount_minor=transaction.amount_minor,
             currency=currency,
             at_us=self._now_us,
-            kind=payment.kind,
-            reference=payment.reference,
-            expires_at_us=payment.expires_at_us,
-            released_minor=payment.released_minor,
+            kind=transaction.kind,
+            reference=transaction.reference,
+            expires_at_us=transaction.expires_at_us,
+            released_minor=transaction.released_minor,
         )
 
     # -- phase two --------------------------------------------------------------
@@ -269,12 +277,12 @@ class Participant:
         """Write a tombstone, so that a late prepare is answered with the abort."""
         self._record_decline(message, Reason.NONE)
 
-    def _record_decline(self, about: TransactionRecord, reason: Reason) -> None:
+    def _record_decline(self, about: AttemptRecord, reason: Reason) -> None:
         sequence = self.ledger.last_sequence + 1
         self._record(
             Entry(
                 payment_id=about.payment_id,
-                payer=about.payer,
+                initiator=about.initiator,
                 epoch=about.epoch,
                 sequence=sequence,
                 outcome=Outcome.DECLINED,
@@ -284,7 +292,7 @@ class Participant:
         )
 
     def _record(self, entry: Entry) -> None:
-        key = entry.payment_id, entry.payer
+        key = entry.payment_id, entry.initiator
         assert key not in self.ledger.holds, "a hold ends before its outcome is recorded"
         # An earlier entry proves no bug: a deposed leader reads its successor's entries until its commit fails.
         self._recorded[key] = entry
@@ -294,7 +302,7 @@ class Participant:
 def _check_funds(hold: Hold, debit: Account, credit: Account, incoming_minor: int) -> Reason:
     """Return why the hold cannot be placed, or `Reason.NONE` if it can.
 
-    A payment that once committed must pass again: `nodes.recovery` replays it to rebuild a lost ledger.
+    A transaction that once committed must pass again: `nodes.recovery` replays it to rebuild a lost ledger.
     """
     if debit.currency != hold.currency or credit.currency != hold.currency:
         return Reason.CURRENCY_MISMATCH
@@ -312,7 +320,7 @@ def _posted_entry(hold: Hold, sequence: int, now_us: int) -> Entry:
     # The key is positional because CPython passes 16 keywords through a dict, which is several times slower.
     return Entry(
         hold.payment_id,
-        hold.payer,
+        hold.initiator,
         hold.epoch,
         sequence=sequence,
         outcome=_COMMITTED,
@@ -331,9 +339,9 @@ def _posted_entry(hold: Hold, sequence: int, now_us: int) -> Entry:
 
 
 def _vote(prepare: Prepare, kind: VoteKind, reason: Reason = Reason.NONE) -> Vote:
-    return Vote(*prepare.payment.key, prepare.epoch, kind, reason)
+    return Vote(*prepare.transaction.key, prepare.epoch, kind, reason)
 
 
 def _contradiction(message: DecisionMessage, recorded: str) -> Contradiction:
     received = "commit" if message.commit else "abort"
-    return Contradiction(message.payment_id, message.payer, message.epoch, received, recorded)
+    return Contradiction(message.payment_id, message.initiator, message.epoch, received, recorded)

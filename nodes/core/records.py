@@ -15,14 +15,14 @@ from msgspec.structs import replace
 from nodes.core.hash_chain import ChainHead, PeerCheckpoint
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Entry, Hold
-from nodes.core.models import Contradiction, Decision, Outcome, PaymentKey, Record
+from nodes.core.models import Contradiction, Decision, IdempotencyKey, Outcome, Record
 from nodes.core.settlement import Window
 
 GATEWAY = "gateway"
 """The node name of the gateway. It is not a valid bank name."""
 
 RECORDS_LOST = "nothing: the gateway's records of it were lost"
-"""The ``recorded`` text of a `Contradiction` that marks a transaction as needing a heuristic decision."""
+"""The ``recorded`` text of a `Contradiction` that marks an attempt as needing a heuristic decision."""
 
 RECORDS_PAGE = 4000
 """The number of records that an auditor requests, and a node returns, at a time."""
@@ -174,7 +174,7 @@ class BankRecords(Struct, frozen=True):
 class ClientReceipt(Record, frozen=True):
     """The outcome that a client received. It is None if the payment was never sent or never accepted."""
 
-    key: PaymentKey
+    key: IdempotencyKey
     payer_account: str
     payee_account: str
     amount_minor: int

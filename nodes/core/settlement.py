@@ -18,7 +18,7 @@ from msgspec import json
 from msgspec.structs import replace
 
 from nodes.core.ledger import Account, counterparty_bank, paid_in_account
-from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Payment, PaymentKey, Record
+from nodes.core.models import BY_OPERATOR, THE_BANK, IdempotencyKey, Kind, Record, Transaction
 from nodes.core.totals import Flow, Flows, Totals
 
 # -- windows --------------------------------------------------------------------
@@ -34,27 +34,26 @@ class Debt(Record, frozen=True):
     currency: str
 
     @property
-    def reference(self) -> PaymentKey:
+    def reference(self) -> IdempotencyKey:
         """What its settlement refers to: the window's number in eight bytes, then a hash of the pair."""
-        return self.window.to_bytes(8) + sha256(f"{self.debtor}/{self.creditor}".encode()).digest()[
-            :8
-        ], BY_OPERATOR
+        pair = sha256(f"{self.debtor}/{self.creditor}".encode()).digest()
+        return self.window.to_bytes(8) + pair[:8], BY_OPERATOR
 
-    def settlement(self, payment_id: bytes, actor: str, memo: str) -> Payment:
+    def settlement(self, payment_id: bytes, actor: str, memo: str) -> Transaction:
         """Return a request to cancel it. At most one commits, under whatever ids they are requested."""
         accounts = THE_BANK, self.creditor, THE_BANK, self.debtor
         amount = self.amount_minor, self.currency
-        return Payment(
+        return Transaction(
             payment_id, *accounts, *amount, memo, Kind.SETTLEMENT, self.reference, BY_OPERATOR, actor=actor
         )
 
 
-def window_number(settlement: Payment) -> int:
+def window_number(settlement: Transaction) -> int:
     """Return the number of the window whose debt a settlement cancels."""
-    return int.from_bytes(settlement.reference[0][:8]) if settlement.reference else 0
+    return int.from_bytes(settlement.original_id[:8])
 
 
-def debt_of(settlement: Payment) -> Debt:
+def debt_of(settlement: Transaction) -> Debt:
     """Return the debt that a settlement cancels."""
     banks = settlement.payee_bank, settlement.payer_bank
     return Debt(window_number(settlement), *banks, settlement.amount_minor, settlement.currency)

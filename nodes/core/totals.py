@@ -7,10 +7,11 @@ decisions that came after, so neither a restart nor the closing of a window read
 from collections import Counter
 from collections.abc import Iterable
 from datetime import datetime, time, timedelta, tzinfo
+from typing import assert_never
 
 from msgspec import Struct
 
-from nodes.core.models import ENDINGS, Decision, Kind, Payment
+from nodes.core.models import ENDINGS, Decision, Kind, Transaction
 
 _PAYMENT = Kind.PAYMENT
 _DAY_MAX_US = 30 * 3600 * 1_000_000
@@ -67,35 +68,48 @@ class Totals(Struct):
             self.sequence = decision.sequence
             if decision.is_committed:
                 self.set_clock(decision.decided_at_us, time_zone)
-                self.add(decision.payment)
+                self.add(decision.transaction)
 
-    def add(self, payment: Payment) -> None:
-        """Add a payment that has committed."""
-        kind, amount_minor = payment.kind, payment.amount_minor
+    def add(self, transaction: Transaction) -> None:
+        """Add a transaction that has committed."""
+        kind, amount_minor = transaction.kind, transaction.amount_minor
         if kind is not _PAYMENT:
             if kind is Kind.AUTHORIZATION:
-                self._reserve(payment, amount_minor)
+                self._reserve(transaction, amount_minor)
             elif kind in ENDINGS:
-                self._reserve(payment, -amount_minor - payment.released_minor)
-            if kind not in (Kind.CAPTURE, Kind.REFUND, Kind.SETTLEMENT):
+                self._reserve(transaction, -amount_minor - transaction.released_minor)
+            if not _is_cleared(kind):
                 return
-        payer_bank, payee_bank, net_debit = payment.payer_bank, payment.payee_bank, self.net_debit
+        payer_bank, payee_bank, net_debit = transaction.payer_bank, transaction.payee_bank, self.net_debit
         if payer_bank != payee_bank:
             net_debit[payer_bank] = net_debit.get(payer_bank, 0) + amount_minor
             net_debit[payee_bank] = net_debit.get(payee_bank, 0) - amount_minor
         if kind is _PAYMENT or kind is Kind.CAPTURE:
-            self.spent[payment.payer] = self.spent.get(payment.payer, 0) + amount_minor
+            self.spent[transaction.payer] = self.spent.get(transaction.payer, 0) + amount_minor
         elif kind is Kind.SETTLEMENT:
             return
         try:
             flow = self.flows[payer_bank][payee_bank]
         except KeyError:
-            flow = self.flows.setdefault(payer_bank, {})[payee_bank] = Flow(payment.currency)
+            flow = self.flows.setdefault(payer_bank, {})[payee_bank] = Flow(transaction.currency)
         flow.count += 1
         flow.gross_minor += amount_minor
 
-    def _reserve(self, payment: Payment, change_minor: int) -> None:
-        if reserved_minor := self.reserved.pop(payment.payer, 0) + change_minor:
-            self.reserved[payment.payer] = reserved_minor
-        if payment.payer_bank != payment.payee_bank:
-            self.net_debit[payment.payer_bank] = self.net_debit.get(payment.payer_bank, 0) + change_minor
+    def _reserve(self, transaction: Transaction, change_minor: int) -> None:
+        if reserved_minor := self.reserved.pop(transaction.payer, 0) + change_minor:
+            self.reserved[transaction.payer] = reserved_minor
+        if transaction.payer_bank != transaction.payee_bank:
+            self.net_debit[transaction.payer_bank] = self.net_debit.get(transaction.payer_bank, 0) + change_minor
+
+
+def _is_cleared(kind: Kind) -> bool:
+    """Return whether a kind changes what the payer's bank owes the payee's, if those are two banks."""
+    match kind:
+        case Kind.PAYMENT | Kind.REFUND | Kind.CAPTURE | Kind.SETTLEMENT:
+            return True
+        case Kind.AUTHORIZATION | Kind.VOID | Kind.EXPIRY | Kind.DEPOSIT | Kind.WITHDRAWAL:
+            return False
+        case Kind.FREEZE | Kind.UNFREEZE | Kind.CLOSE:
+            return False
+        case _:
+            assert_never(kind)

@@ -28,11 +28,11 @@ from nodes.core.models import (
     PAYMENT_ID_BYTES,
     STATUS_CHANGES,
     THE_BANK,
+    AttemptRecord,
+    IdempotencyKey,
     Kind,
-    Payment,
-    PaymentKey,
     Prepare,
-    TransactionRecord,
+    Transaction,
 )
 
 EPOCH_MAX = 2**63 - 1
@@ -48,7 +48,7 @@ FieldViolation = tuple[str, str]
 """(the field's name in the request, what it must be), as in google.rpc.BadRequest."""
 
 _REFERENCE_MAX = 35
-_TERMS = attrgetter("reference", "initiator", "expires_at_us", "released_minor", "is_remainder")
+_TERMS = attrgetter("reference", "other_initiator", "expires_at_us", "released_minor", "is_remainder")
 _NO_TERMS = None, "", 0, 0, False
 _NOT_USERS = frozenset({BY_OPERATOR, BY_GATEWAY})
 _CACHED_USERS_MAX = 100_000
@@ -78,7 +78,7 @@ def parse_payment(
     currency: str,
     memo: str,
     end_to_end_id: str = "",
-) -> Payment:
+) -> Transaction:
     """Return the payment that a request describes. ``accounts`` are the payer's and the payee's, as user@BANK.
 
     Raises `ValidationError`.
@@ -101,11 +101,11 @@ def parse_payment(
         raise ValidationError(violations + _check_reference("end_to_end_id", end_to_end_id))
     (payer_name, payer_bank), (payee_name, payee_bank) = payer, payee
     packed_id = unhexlify(payment_id.replace("-", ""))
-    payment = Payment(packed_id, payer_name, payer_bank, payee_name, payee_bank, amount_minor, currency, memo)
+    payment = Transaction(packed_id, payer_name, payer_bank, payee_name, payee_bank, amount_minor, currency, memo)
     return replace(payment, end_to_end_id=end_to_end_id) if end_to_end_id else payment
 
 
-def add_creditor_reference(payment: Payment, reference: str) -> Payment:
+def add_creditor_reference(payment: Transaction, reference: str) -> Transaction:
     """Return the payment with the payee's reference. Raises `ValidationError`."""
     if violations := _check_reference("creditor_reference", reference):
         raise ValidationError(violations)
@@ -175,65 +175,66 @@ def validate_prepares(bank: str, prepares: Sequence[Prepare]) -> None:
     """Raise `ProtocolError` unless every prepare is well-formed and involves ``bank``."""
     if not prepares:
         return
-    payments = [prepare.payment for prepare in prepares]
-    ids, payers = [each.payment_id for each in payments], [each.initiator or each.payer for each in payments]
-    _validate_key_columns(ids, payers, [prepare.epoch for prepare in prepares])
-    _validate_banks(bank, {(each.payer_bank, each.payee_bank) for each in payments})
-    plain, kind = payments, Kind.PAYMENT
-    if others := [each for each in payments if each.kind is not kind or _TERMS(each) != _NO_TERMS]:
-        plain = [each for each in payments if each.kind is kind]
-        for payment in others:
-            _validate_terms(payment)
+    transactions = [prepare.transaction for prepare in prepares]
+    ids = [each.payment_id for each in transactions]
+    initiators = [each.other_initiator or each.payer for each in transactions]
+    _validate_key_columns(ids, initiators, [prepare.epoch for prepare in prepares])
+    _validate_banks(bank, {(each.payer_bank, each.payee_bank) for each in transactions})
+    plain, kind = transactions, Kind.PAYMENT
+    if others := [each for each in transactions if each.kind is not kind or _TERMS(each) != _NO_TERMS]:
+        plain = [each for each in transactions if each.kind is kind]
+        for transaction in others:
+            _validate_terms(transaction)
     _validate_users("payer", [each.payer for each in plain])
     _validate_users("payee", [each.payee for each in plain])
     amounts_minor = [each.amount_minor for each in plain] or [1]
     if min(amounts_minor) <= 0 or max(amounts_minor) > AMOUNT_MAX:
         raise ProtocolError(f"amount_minor: must be more than 0 and at most {AMOUNT_MAX}")
-    if not EXPONENTS.keys() >= {each.currency for each in payments}:
+    if not EXPONENTS.keys() >= {each.currency for each in transactions}:
         raise ProtocolError("currency: must be an ISO 4217 code in upper case")
-    if [each for each in payments if each.payer == each.payee and each.payer_bank == each.payee_bank]:
+    if [each for each in transactions if each.payer == each.payee and each.payer_bank == each.payee_bank]:
         raise ProtocolError("payee: must not be the payer's account")
 
 
-def _validate_terms(payment: Payment) -> None:
-    """Require the fields of the payment's kind, and no others."""
-    kind, amount_minor, released_minor = payment.kind, payment.amount_minor, payment.released_minor
+def _validate_terms(transaction: Transaction) -> None:
+    """Require the fields of the transaction's kind, and no others."""
+    kind, amount_minor, released_minor = transaction.kind, transaction.amount_minor, transaction.released_minor
     is_from_bank = kind in (Kind.DEPOSIT, Kind.SETTLEMENT)
     is_to_bank = kind in (Kind.WITHDRAWAL, Kind.SETTLEMENT) or kind in STATUS_CHANGES
     is_valid = (
-        (payment.payer == THE_BANK if is_from_bank else is_user_name(payment.payer))
-        and (payment.payee == THE_BANK if is_to_bank else is_user_name(payment.payee))
-        and (is_from_bank == is_to_bank or payment.payer_bank == payment.payee_bank)
+        (transaction.payer == THE_BANK if is_from_bank else is_user_name(transaction.payer))
+        and (transaction.payee == THE_BANK if is_to_bank else is_user_name(transaction.payee))
+        and (is_from_bank == is_to_bank or transaction.payer_bank == transaction.payee_bank)
         and (amount_minor == 0 if kind in STATUS_CHANGES else 0 < amount_minor <= AMOUNT_MAX)
         and 0 <= released_minor <= (AMOUNT_MAX if kind is Kind.CAPTURE else 0)
-        and (payment.expires_at_us > 0) == (kind is Kind.AUTHORIZATION)
-        and (payment.reference is not None) == (kind in ENDINGS or kind in (Kind.REFUND, Kind.SETTLEMENT))
-        and (kind is Kind.REFUND or not payment.is_remainder)
-        and (kind is not Kind.PAYMENT or not payment.initiator)
+        and (transaction.expires_at_us > 0) == (kind is Kind.AUTHORIZATION)
+        and (transaction.reference is not None) == (kind in ENDINGS or kind in (Kind.REFUND, Kind.SETTLEMENT))
+        and (kind is Kind.REFUND or not transaction.is_remainder)
+        and (kind is not Kind.PAYMENT or not transaction.other_initiator)
     )
     if not is_valid:
         raise ProtocolError(f"a transaction does not have the fields of its kind, {kind.name.lower()}")
-    validate_references(filter(None, [payment.reference]))
+    validate_references(filter(None, [transaction.reference]))
 
 
-def validate_references(references: Iterable[PaymentKey]) -> None:
-    """Raise `ProtocolError` unless every reference to an earlier transaction is a valid payment key."""
-    for payment_id, payer in references:
-        if len(payment_id) != PAYMENT_ID_BYTES or not (is_user_name(payer) or payer == BY_OPERATOR):
+def validate_references(references: Iterable[IdempotencyKey]) -> None:
+    """Raise `ProtocolError` unless every reference to an earlier transaction is a valid idempotency key."""
+    for payment_id, initiator in references:
+        if len(payment_id) != PAYMENT_ID_BYTES or not (is_user_name(initiator) or initiator == BY_OPERATOR):
             raise ProtocolError("references: must each have a valid payment id and payer")
 
 
-def validate_keys(records: Sequence[TransactionRecord]) -> None:
-    """Raise `ProtocolError` unless every record has a valid transaction key."""
+def validate_keys(records: Sequence[AttemptRecord]) -> None:
+    """Raise `ProtocolError` unless every record has a valid attempt key."""
     if records:
-        ids, payers = [each.payment_id for each in records], [each.payer for each in records]
-        _validate_key_columns(ids, payers, [each.epoch for each in records])
+        ids, initiators = [each.payment_id for each in records], [each.initiator for each in records]
+        _validate_key_columns(ids, initiators, [each.epoch for each in records])
 
 
-def _validate_key_columns(ids: Iterable[bytes], payers: Iterable[str], epochs: Iterable[int]) -> None:
+def _validate_key_columns(ids: Iterable[bytes], initiators: Iterable[str], epochs: Iterable[int]) -> None:
     if set(map(len, ids)) != {PAYMENT_ID_BYTES}:
         raise ProtocolError(f"payment_id: must have {PAYMENT_ID_BYTES} bytes")
-    _validate_users("payer", set(payers) - _NOT_USERS)
+    _validate_users("payer", set(initiators) - _NOT_USERS)
     distinct = set(epochs)
     if min(distinct) < 1 or max(distinct) > EPOCH_MAX:
         raise ProtocolError(f"epoch: must be 1 to {EPOCH_MAX}")

@@ -11,7 +11,7 @@ from cachetools import TTLCache
 from msgspec import to_builtins
 
 from nodes.common.failpoints import failpoint
-from nodes.core.models import Payment
+from nodes.core.models import Transaction
 from nodes.core.records import RegisteredFile
 from nodes.core.settlement import Window
 from nodes.core.validation import format_payment_id
@@ -27,7 +27,7 @@ _READS_TRACKED = 10_000
 class PaymentAuditLog(AuditLog):
     """An audit log with records for payments."""
 
-    def record_payments(self, caller: Caller, payments: Iterable[Payment]) -> None:
+    def record_payments(self, caller: Caller, payments: Iterable[Transaction]) -> None:
         """Record that ``caller`` requested payments. Call this before they are queued in the engine."""
         prefix = f'{{"at":"{self._now()}",{encode_actor(caller)},"action":"pay"'
         # Faster than json.dumps. Validated names and currencies need no escaping.
@@ -38,18 +38,18 @@ class PaymentAuditLog(AuditLog):
             for payment in payments
         )
 
-    def record_request(self, caller: Caller, payment: Payment) -> None:
+    def record_request(self, caller: Caller, transaction: Transaction) -> None:
         """Like `record_payments`, for one transaction of any other kind."""
-        about = {"original_id": format_payment_id(payment.reference[0])} if payment.reference else {}
-        about |= {"actor": payment.actor, "reason": payment.memo} if payment.actor else {}
+        about = {"original_id": format_payment_id(transaction.original_id)} if transaction.reference else {}
+        about |= {"actor": transaction.actor, "reason": transaction.memo} if transaction.actor else {}
         self.record(
             caller,
-            payment.kind.name.lower(),
-            payment_id=format_payment_id(payment.payment_id),
-            payer=f"{payment.payer}@{payment.payer_bank}",
-            payee=f"{payment.payee}@{payment.payee_bank}",
-            amount_minor=payment.amount_minor,
-            currency=payment.currency,
+            transaction.kind.name.lower(),
+            payment_id=format_payment_id(transaction.payment_id),
+            payer=f"{transaction.payer}@{transaction.payer_bank}",
+            payee=f"{transaction.payee}@{transaction.payee_bank}",
+            amount_minor=transaction.amount_minor,
+            currency=transaction.currency,
             **about,
         )
 

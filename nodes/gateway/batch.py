@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from nodes.core.coordinator import Coordinator, Effects, Request
 from nodes.core.followups import Followups
 from nodes.core.hash_chain import HashChain
-from nodes.core.heuristic import Resolution, ResolutionError, TransactionState
-from nodes.core.models import Contradiction, Decision, DecisionMessage, PaymentKey, TransactionKey, Vote
+from nodes.core.heuristic import AttemptState, Resolution, ResolutionError
+from nodes.core.models import AttemptKey, Contradiction, Decision, DecisionMessage, IdempotencyKey, Vote
 from nodes.core.records import RECORDS_LOST, RECORDS_PAGE
 from nodes.core.settlement import Debt, Window, Windows
 from nodes.storage.copy import pages
@@ -48,7 +48,7 @@ class GatewayState(Struct):
 
 
 class Begin(Struct):
-    """A client requests payments."""
+    """A client requests transactions."""
 
     requests: list[Request]
 
@@ -63,10 +63,10 @@ class Voted(Struct):
 
 
 class Connected(Struct):
-    """A stream to a bank opened, and the bank listed its in-doubt transactions."""
+    """A stream to a bank opened, and the bank listed its in-doubt attempts."""
 
     bank: str
-    in_doubt: list[TransactionKey]
+    in_doubt: list[AttemptKey]
 
 
 class Disconnected(Struct):
@@ -76,10 +76,10 @@ class Disconnected(Struct):
 
 
 class Inquiry(Struct):
-    """A bank asks for the decisions on its in-doubt transactions."""
+    """A bank asks for the decisions on its in-doubt attempts."""
 
     bank: str
-    transactions: list[TransactionKey]
+    attempts: list[AttemptKey]
     reply: Callable[[list[DecisionMessage]], None]
 
 
@@ -88,7 +88,7 @@ class Resolve(Struct):
 
     resolution: Resolution
     decision: Decision
-    banks: dict[str, TransactionState | None]
+    banks: dict[str, AttemptState | None]
     reply: Callable[[ResolutionError | None], None]
 
 
@@ -139,7 +139,7 @@ async def begin_epoch(store: GatewayStore, time_zone: tzinfo = UTC, **options: i
         time_zone=time_zone,
         **options,
     )
-    coordinator.resolved |= {each.transaction: each.commit for each in await store.resolutions()}
+    coordinator.resolved |= {each.attempt: each.commit for each in await store.resolutions()}
     coordinator.restore_unresolved(
         [each for each in await store.contradictions() if each.recorded == RECORDS_LOST]
     )
@@ -205,18 +205,20 @@ async def store_window(state: GatewayState, window: Window, now_us: int) -> Wind
 
 async def _load(
     store: GatewayStore, events: list[Event]
-) -> tuple[dict[PaymentKey, Decision], dict[PaymentKey, Followups]]:
-    """Return the stored decisions on the payments that the events name or refer to, and their follow-ups."""
-    keys: list[PaymentKey] = []
-    references: set[PaymentKey] = set()
+) -> tuple[dict[IdempotencyKey, Decision], dict[IdempotencyKey, Followups]]:
+    """Return the stored decisions on the transactions that the events name or refer to, and their follow-ups."""
+    keys: list[IdempotencyKey] = []
+    references: set[IdempotencyKey] = set()
     for event in events:
         if isinstance(event, Begin):
-            keys += [request.payment.key for request in event.requests]
-            references.update([each.payment.reference for each in event.requests if each.payment.reference])
+            keys += [request.transaction.key for request in event.requests]
+            references.update(
+                [each.transaction.reference for each in event.requests if each.transaction.reference]
+            )
         elif isinstance(event, Inquiry):
-            keys += [transaction.key for transaction in event.transactions]
+            keys += [attempt.key for attempt in event.attempts]
         elif isinstance(event, Connected):
-            keys += [transaction.key for transaction in event.in_doubt]
+            keys += [attempt.key for attempt in event.in_doubt]
         elif isinstance(event, Resolve):
             keys.append(event.resolution.key)
     keys += references
@@ -227,8 +229,8 @@ async def _load(
 def _apply(
     coordinator: Coordinator,
     events: list[Event],
-    recorded: Mapping[PaymentKey, Decision],
-    followups: Mapping[PaymentKey, Followups],
+    recorded: Mapping[IdempotencyKey, Decision],
+    followups: Mapping[IdempotencyKey, Followups],
     now: Now,
 ) -> BatchResult:
     coordinator.set_clock(now.monotonic_ms, now.wall_us)
@@ -244,7 +246,7 @@ def _apply(
             for vote in event.votes:
                 coordinator.count_vote(event.bank, vote, event.arrived_at_us)
         elif isinstance(event, Inquiry):
-            inquiries.append((event, coordinator.answer_inquiry(event.bank, event.transactions, recorded)))
+            inquiries.append((event, coordinator.answer_inquiry(event.bank, event.attempts, recorded)))
         elif isinstance(event, Connected):
             coordinator.connect(event.bank, event.in_doubt, recorded)
         elif isinstance(event, Disconnected):
@@ -263,7 +265,7 @@ def _apply(
 
 
 async def _commit(state: GatewayState, effects: Effects, now: Now, *, with_totals: bool = False) -> None:
-    """Write the records of the whole batch with one fsync. Its payments are committed when this returns."""
+    """Write the records of the whole batch with one fsync. Its transactions are committed when this returns."""
     chain, decisions, resolutions = state.chain, list(effects.decisions.values()), []
     for resolution in effects.resolutions:
         chain.append([], resolution.at_us, [resolution.action])

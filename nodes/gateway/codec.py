@@ -12,10 +12,10 @@ from nodes.core.coordinator import (
     BankUnknown,
     IdempotencyConflict,
     Overloaded,
-    PendingPayment,
+    PendingAttempt,
     RecordConflict,
 )
-from nodes.core.models import BY_OPERATOR, LOST_MEMO, Decision, Kind, Payment, TransactionKey
+from nodes.core.models import BY_OPERATOR, LOST_MEMO, AttemptKey, Decision, Kind, Transaction
 from nodes.core.validation import ProtocolError, ValidationError, format_payment_id, parse_payment_id
 from nodes.rpc.errors import (
     RETRY_AFTER_S,
@@ -39,8 +39,8 @@ def payment_id_from_request(text: str, field: str = "payment_id") -> bytes:
         raise invalid_fields(*[(field, description) for _, description in error.violations]) from error
 
 
-def keys_from_request(keys: Iterable[bank_pb2.TransactionKey]) -> list[TransactionKey]:
-    """Decode a request's transaction keys. Raises `InvalidArgument`."""
+def keys_from_request(keys: Iterable[bank_pb2.TransactionKey]) -> list[AttemptKey]:
+    """Decode a request's attempt keys. Raises `InvalidArgument`."""
     try:
         return keys_from_proto(keys)
     except ProtocolError as error:
@@ -52,27 +52,30 @@ def timestamp_to_proto(at_us: int) -> Timestamp:
     return Timestamp(seconds=at_us // 1_000_000, nanos=at_us % 1_000_000 * 1000)
 
 
-def payment_to_proto(record: Decision | PendingPayment, user: str) -> payment_pb2.Payment:
-    """Encode a decided or in-flight payment, as ``user`` sees it, who may be `BY_OPERATOR`."""
-    payment = record.payment
+def payment_to_proto(record: Decision | PendingAttempt, user: str) -> payment_pb2.Payment:
+    """Encode a decided or in-flight transaction, as ``user`` sees it, who may be `BY_OPERATOR`."""
+    transaction = record.transaction
     # Why an account was frozen is not for its owner to read.
-    is_secret = payment.initiator == BY_OPERATOR != user and payment.kind not in (Kind.DEPOSIT, Kind.WITHDRAWAL)
+    is_secret = transaction.other_initiator == BY_OPERATOR != user and transaction.kind not in (
+        Kind.DEPOSIT,
+        Kind.WITHDRAWAL,
+    )
     message = payment_pb2.Payment(
-        payment_id=format_payment_id(payment.payment_id),
-        payer_account=f"{payment.payer}@{payment.payer_bank}",
-        payee_account=f"{payment.payee}@{payment.payee_bank}",
-        amount_minor=payment.amount_minor,
-        currency=payment.currency,
-        memo="" if payment.memo == LOST_MEMO or is_secret else payment.memo,
-        end_to_end_id=payment.end_to_end_id,
-        creditor_reference=payment.creditor_reference,
+        payment_id=format_payment_id(transaction.payment_id),
+        payer_account=f"{transaction.payer}@{transaction.payer_bank}",
+        payee_account=f"{transaction.payee}@{transaction.payee_bank}",
+        amount_minor=transaction.amount_minor,
+        currency=transaction.currency,
+        memo="" if transaction.memo == LOST_MEMO or is_secret else transaction.memo,
+        end_to_end_id=transaction.end_to_end_id,
+        creditor_reference=transaction.creditor_reference,
         outcome=payment_pb2.OUTCOME_PENDING,
-        direction=_direction(payment, user),
+        direction=_direction(transaction, user),
         created_at=timestamp_to_proto(record.created_at_us),
-        kind=payment_pb2.TransactionKind.ValueType(payment.kind),
-        original_id=format_payment_id(payment.reference[0]) if payment.reference else "",
-        expires_at=timestamp_to_proto(payment.expires_at_us) if payment.expires_at_us else None,
-        released_minor=payment.released_minor,
+        kind=payment_pb2.TransactionKind.ValueType(transaction.kind),
+        original_id=format_payment_id(transaction.original_id) if transaction.reference else "",
+        expires_at=timestamp_to_proto(transaction.expires_at_us) if transaction.expires_at_us else None,
+        released_minor=transaction.released_minor,
     )
     if isinstance(record, Decision):
         message.outcome = payment_pb2.Outcome.ValueType(record.outcome)
@@ -81,10 +84,10 @@ def payment_to_proto(record: Decision | PendingPayment, user: str) -> payment_pb
     return message
 
 
-def _direction(payment: Payment, user: str) -> payment_pb2.Direction.ValueType:
-    if payment.payer == payment.payee:
+def _direction(transaction: Transaction, user: str) -> payment_pb2.Direction.ValueType:
+    if transaction.payer == transaction.payee:
         return payment_pb2.DIRECTION_BETWEEN_OWN_ACCOUNTS
-    return payment_pb2.DIRECTION_OUTGOING if user == payment.payer else payment_pb2.DIRECTION_INCOMING
+    return payment_pb2.DIRECTION_OUTGOING if user == transaction.payer else payment_pb2.DIRECTION_INCOMING
 
 
 def error_to_proto(error: RpcError) -> payment_pb2.PayError:
@@ -98,7 +101,7 @@ def error_to_proto(error: RpcError) -> payment_pb2.PayError:
 
 
 def rejection_error(answer: Answer) -> RpcError:
-    """Return the error for a payment that the coordinator did not start."""
+    """Return the error for a transaction that the coordinator did not start."""
     match answer:
         case IdempotencyConflict(field):
             message = (

@@ -21,15 +21,15 @@ from interbank.v1 import bank_pb2 as pb
 from nodes.common.batch_queue import BatchQueue, PendingQuery
 from nodes.common.failpoints import failpoint
 from nodes.core.coordinator import Answer, Request
-from nodes.core.heuristic import Resolution, ResolutionError, TransactionState
+from nodes.core.heuristic import AttemptState, Resolution, ResolutionError
 from nodes.core.models import (
+    AttemptKey,
+    Consent,
     Contradiction,
     Decision,
     DecisionMessage,
-    PayerAuthorization,
-    Payment,
     Prepare,
-    TransactionKey,
+    Transaction,
 )
 from nodes.gateway.banks.connection import BankConnection, BankListener
 from nodes.gateway.banks.handshake import DivergenceCheck
@@ -100,7 +100,7 @@ class PaymentEngine(BankListener):
         self._queries: deque[Query] = deque()
         """While any is waiting, the queue has a `Tick` for them."""
         self._commit_delay = CommitDelay(self._queue, state.coordinator.count_awaited_banks)
-        self._deferred_inquiries: dict[str, list[TransactionKey]] = {}
+        self._deferred_inquiries: dict[str, list[AttemptKey]] = {}
         """What each bank listed as in doubt while the gateway's database might have been stale."""
         self._stream_changes: Counter[str] = Counter()
         """The `Connected` and `Disconnected` events of each bank whose batch has not been sent."""
@@ -129,10 +129,10 @@ class PaymentEngine(BankListener):
 
     # -- requests ---------------------------------------------------------------
 
-    async def pay(self, payment: Payment, authorization: PayerAuthorization) -> Answer:
+    async def pay(self, transaction: Transaction, consent: Consent) -> Answer:
         """Queue one payment, and return its answer once that is durable."""
         future: asyncio.Future[list[tuple[Request, Answer]]] = asyncio.get_running_loop().create_future()
-        self.begin([Request(payment, partial(_set_result, future), authorization)])
+        self.begin([Request(transaction, partial(_set_result, future), consent)])
         self._commit_delay.call_started()
         try:
             [(_, answer)] = await future
@@ -161,15 +161,15 @@ class PaymentEngine(BankListener):
         """Return once it is certain that no other replica has taken over before this call."""
         await self.query(lambda _: asyncio.sleep(0))
 
-    async def inquire(self, bank: str, transactions: list[TransactionKey]) -> list[DecisionMessage]:
-        """Return the decisions on a bank's in-doubt transactions, omitting the undecided ones."""
+    async def inquire(self, bank: str, attempts: list[AttemptKey]) -> list[DecisionMessage]:
+        """Return the decisions on a bank's in-doubt attempts, omitting the undecided ones."""
         future: asyncio.Future[list[DecisionMessage]] = asyncio.get_running_loop().create_future()
         failpoint("gateway.inquiry.received")
-        self._queue.put(Inquiry(bank, transactions, partial(_set_result, future)))
+        self._queue.put(Inquiry(bank, attempts, partial(_set_result, future)))
         return await future
 
     async def resolve(
-        self, resolution: Resolution, decision: Decision, banks: dict[str, TransactionState | None]
+        self, resolution: Resolution, decision: Decision, banks: dict[str, AttemptState | None]
     ) -> None:
         """Apply a heuristic decision, and return once it is durable. Raises `ResolutionError`."""
         future: asyncio.Future[ResolutionError | None] = asyncio.get_running_loop().create_future()
@@ -180,7 +180,7 @@ class PaymentEngine(BankListener):
     # -- banks ------------------------------------------------------------------
 
     def bank_connected(self, bank: str, opening: pb.TransactResponse) -> None:
-        """Handle the first message of a stream, which lists the bank's in-doubt transactions."""
+        """Handle the first message of a stream, which lists the bank's in-doubt attempts."""
         self._queue.put(Connected(bank, keys_from_proto(opening.in_doubt)))
         self._stream_changes[bank] += 1
 
@@ -267,7 +267,7 @@ class PaymentEngine(BankListener):
     def _send_to_bank(self, bank: str, prepares: list[Prepare], decisions: list[DecisionMessage]) -> None:
         """Send a batch, unless the bank's stream has changed since the batch began.
 
-        A new stream must start with the decisions on the bank's in-doubt transactions (`BankStream.flush`). The
+        A new stream must start with the decisions on the bank's in-doubt attempts (`BankStream.flush`). The
         batch that sends those repeats the prepares, but it may not know that the bank needs these decisions.
         """
         if bank in self._withheld:

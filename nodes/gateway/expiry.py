@@ -3,10 +3,10 @@
 import asyncio
 import time
 
-from nodes.core.authorization import fingerprint
+from nodes.core.consent import fingerprint
 from nodes.core.coordinator import Answer, Decided, Request
 from nodes.core.followups import expiry_of
-from nodes.core.models import PayerAuthorization, Payment
+from nodes.core.models import Consent, Transaction
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 
@@ -15,12 +15,12 @@ _IN_FLIGHT_MAX = 256
 """Bounds the delay of the payments that share a batch with them."""
 
 
-async def due_expiries(state: GatewayState, now_us: int) -> list[tuple[Payment, PayerAuthorization]]:
+async def due_expiries(state: GatewayState, now_us: int) -> list[tuple[Transaction, Consent]]:
     """Return the next requests to release authorizations. Those of an unavailable bank wait for it."""
     banks = [bank for bank, is_connected in state.coordinator.connected.items() if is_connected]
     due = await state.store.due_authorizations(now_us, banks, _IN_FLIGHT_MAX)
-    expiries = [expiry_of(decision.payment, now_us) for decision in due]
-    return [(expiry, PayerAuthorization("", fingerprint(expiry), now_us)) for expiry in expiries]
+    expiries = [expiry_of(decision.transaction, now_us) for decision in due]
+    return [(expiry, Consent("", fingerprint(expiry), now_us)) for expiry in expiries]
 
 
 async def expire_authorizations(engine: PaymentEngine) -> None:
@@ -35,7 +35,7 @@ async def _expire_some(engine: PaymentEngine) -> bool:
     due = await engine.query(lambda state: due_expiries(state, time.time_ns() // 1000))
     batches: asyncio.Queue[list[tuple[Request, Answer]]] = asyncio.Queue()
     if due:
-        engine.begin([Request(expiry, batches.put_nowait, authorization) for expiry, authorization in due])
+        engine.begin([Request(expiry, batches.put_nowait, consent) for expiry, consent in due])
     answers: list[Answer] = []
     while len(answers) < len(due):
         answers += [answer for _, answer in await batches.get()]

@@ -58,7 +58,7 @@ from nodes.gateway.services.operator import OperatorService
 from nodes.gateway.services.payments import PaymentService
 from nodes.gateway.services.registry import RegistryService
 from nodes.gateway.services.settlement import SettlementService
-from nodes.gateway.services.transactions import Transactions
+from nodes.gateway.services.transactions import Submitter
 from nodes.gateway.services.webhooks import WebhookService
 from nodes.gateway.status import GatewayStatusReporter
 from nodes.gateway.transaction_log import TransactionLog
@@ -242,20 +242,20 @@ class Gateway(Node[GatewayStore]):
         )
         sessions = await self._load_access(store, engine)
         banks = BankRegistry(engine, self._server, log, self._issuer.public_keys, term)
-        transactions = Transactions(engine, audit, self._issuer)
-        payments = PaymentService(sessions, engine, audit, transactions)
+        submitter = Submitter(engine, audit, self._issuer)
+        payments = PaymentService(sessions, engine, audit, submitter)
         feed = FeedService(sessions, engine, audit, self._options.time_zone, self._directory)
         balance_monitor = BalanceMonitor(engine.snapshots, log)
         status = GatewayStatusReporter(engine, balance_monitor)
         term.describe = status.describe
         servicers = (
             payments,
-            AccountService(engine, transactions),
+            AccountService(engine, submitter),
             self._webhooks,
             feed,
             FileService(engine, audit, self._directory, self._options.currency, self._options.time_zone),
             RegistryService(engine, audit, banks),
-            SettlementService(engine, audit, transactions),
+            SettlementService(engine, audit, submitter),
             OperatorService(engine, audit),
             GatewayAuditService(engine.query, audit),
         )

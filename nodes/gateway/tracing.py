@@ -30,7 +30,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from interbank.v1 import bank_pb2 as pb
 from nodes.common.tasks import cancel_all
 from nodes.core.coordinator import Answer, Decided, Reply, Request
-from nodes.core.models import Decision, Reason, TransactionKey
+from nodes.core.models import AttemptKey, Decision, Reason
 from nodes.core.validation import format_payment_id
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.codec import rejection_error
@@ -71,8 +71,8 @@ class PaymentTracer:
             span = self._gateway.start_span(call.method[1:], parent, SpanKind.SERVER)
             if span.is_recording():
                 span.set_attribute("interbank.request_id", call.request_id)
-                span.set_attribute("interbank.payment_id", format_payment_id(request.payment.payment_id))
-                span.set_attribute("interbank.kind", request.payment.kind.name.lower())
+                span.set_attribute("interbank.payment_id", format_payment_id(request.transaction.payment_id))
+                span.set_attribute("interbank.kind", request.transaction.kind.name.lower())
                 answered = asyncio.get_running_loop().create_future()
                 request.reply = partial(_reply_and_note, request.reply, answered)
                 self._tasks.add(task := asyncio.create_task(self._finish(span, answered, banks)))
@@ -106,22 +106,22 @@ class PaymentTracer:
                 if isinstance(answer, Decided) and not answer.replayed:
                     decision = answer.decision
                     _add_span(self._gateway, span, "decide", decision.decided_at_us, answered_us)
-                    involved = (banks[name] for name in decision.payment.banks if name in banks)
+                    involved = (banks[name] for name in decision.transaction.banks if name in banks)
                     await asyncio.gather(*(self._trace_bank(span, decision, answered_us, b) for b in involved))
 
     async def _trace_bank(self, parent: Span, decision: Decision, answered_us: int, bank: BankConnection) -> None:
         add = partial(_add_span, self._tracer(bank.name), parent)
-        is_payers = bank.name == decision.payment.payer_bank
+        is_payers = bank.name == decision.transaction.payer_bank
         if voted_us := decision.payer_voted_at_us if is_payers else decision.payee_voted_at_us:
             add("prepare", decision.created_at_us, voted_us)
         elif decision.reason is Reason.BANK_UNAVAILABLE:
             add("prepare", decision.created_at_us, decision.decided_at_us, error="no vote before the decision")
-        record = await self._final_record(bank, TransactionKey(*decision.payment.key, decision.epoch))
+        record = await self._final_record(bank, AttemptKey(*decision.transaction.key, decision.epoch))
         if record and not record.reason:  # a bank that voted no had nothing left to do
             is_committed = record.state == pb.TRANSACTION_STATE_COMMITTED
             add("post" if is_committed else "abort", answered_us, record.at_us)
 
-    async def _final_record(self, bank: BankConnection, key: TransactionKey) -> pb.BankTransaction | None:
+    async def _final_record(self, bank: BankConnection, key: AttemptKey) -> pb.BankTransaction | None:
         """Wait until the bank has no hold for a transaction. Return its journal entry, if it has one."""
         while True:
             with suppress(ConnectionError):

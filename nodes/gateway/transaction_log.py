@@ -18,7 +18,7 @@ from typing import cast
 import msgspec
 
 from nodes.common.errors import ConfigError, print_error
-from nodes.core.models import Decision, Kind, Outcome, Payment, Reason
+from nodes.core.models import Decision, Kind, Outcome, Reason, Transaction
 from nodes.core.settlement import window_number
 from nodes.core.validation import ValidationError, format_payment_id, parse_payment_id
 from nodes.storage.interface import Follower, GatewayStore
@@ -144,38 +144,43 @@ def _parse_line(line: bytes) -> tuple[int, bytes] | None:
 
 
 def _to_line(decision: Decision) -> dict[str, object]:
-    payment = decision.payment
+    transaction = decision.transaction
     line: dict[str, object] = {
         "sequence": decision.sequence,
-        "payment_id": format_payment_id(payment.payment_id),
-        "kind": _KINDS[payment.kind],
-        "payer": f"{payment.payer}@{payment.payer_bank}",
-        "payee": f"{payment.payee}@{payment.payee_bank}",
-        "amount_minor": payment.amount_minor,
-        "currency": payment.currency,
+        "payment_id": format_payment_id(transaction.payment_id),
+        "kind": _KINDS[transaction.kind],
+        "payer": f"{transaction.payer}@{transaction.payer_bank}",
+        "payee": f"{transaction.payee}@{transaction.payee_bank}",
+        "amount_minor": transaction.amount_minor,
+        "currency": transaction.currency,
         "outcome": _OUTCOMES[decision.outcome],
         "reason": _REASONS[decision.reason],
         "epoch": decision.epoch,
         "created_at": format_time(decision.created_at_us),
         "decided_at": format_time(decision.decided_at_us),
     }
-    if payment.end_to_end_id:
-        line["end_to_end_id"] = payment.end_to_end_id
-    if payment.creditor_reference:
-        line["creditor_reference"] = payment.creditor_reference
-    return line if payment.kind is _PAYMENT else line | _terms(payment)
+    if transaction.end_to_end_id:
+        line["end_to_end_id"] = transaction.end_to_end_id
+    if transaction.creditor_reference:
+        line["creditor_reference"] = transaction.creditor_reference
+    return line if transaction.kind is _PAYMENT else line | _terms(transaction)
 
 
-def _terms(payment: Payment) -> dict[str, object]:
-    """Return those of the fields that a plain payment lacks which ``payment`` has."""
+def _terms(transaction: Transaction) -> dict[str, object]:
+    """Return those of the fields that a plain payment lacks which ``transaction`` has."""
     terms: dict[str, object] = {
-        "initiator": payment.initiator,
-        "actor": payment.actor,
-        "expires_at": payment.expires_at_us and format_time(payment.expires_at_us),
-        "released_minor": payment.released_minor,
+        "initiator": transaction.other_initiator,
+        "actor": transaction.actor,
+        "expires_at": transaction.expires_at_us and format_time(transaction.expires_at_us),
+        "released_minor": transaction.released_minor,
     }
-    if payment.kind is Kind.SETTLEMENT:
-        terms |= {"window": window_number(payment), "debtor": payment.payee_bank, "creditor": payment.payer_bank}
-    elif payment.reference:
-        terms["reference"] = {"payment_id": format_payment_id(payment.reference[0]), "payer": payment.reference[1]}
+    if transaction.kind is Kind.SETTLEMENT:
+        terms |= {
+            "window": window_number(transaction),
+            "debtor": transaction.payee_bank,
+            "creditor": transaction.payer_bank,
+        }
+    elif transaction.reference:
+        payment_id, initiator = transaction.reference
+        terms["reference"] = {"payment_id": format_payment_id(payment_id), "payer": initiator}
     return {name: value for name, value in terms.items() if value}

@@ -24,7 +24,7 @@ from nodes.bank.provisioning import OpeningAccounts
 from nodes.core.coordinator import Coordinator
 from nodes.core.hash_chain import PeerCheckpoint, check_checkpoint, genesis_head
 from nodes.core.ledger import LedgerChanges
-from nodes.core.models import Decision, Outcome, PaymentKey
+from nodes.core.models import Decision, IdempotencyKey, Outcome
 from nodes.core.records import (
     GATEWAY,
     RECORDS_LOST,
@@ -147,13 +147,13 @@ async def _rebuild(
     opened, paid_in_minor = await _check_openings(bank, store, confirmed_sequence)
     ended, lost = Counter({Outcome.DECLINED: await _abort_undecided(state, gateway, now_us)}), 0
     decisions = chain(chain.from_iterable(gateway.decisions()), _heuristic_commits(gateway))
-    for page in pages(decision for decision in decisions if bank.name in decision.payment.banks):
-        payments = [decision.payment for decision in page]
-        ledger.cache(await store.load_accounts(participant.missing_accounts(payments)))
-        recorded = await store.load_entries([payment.key for payment in payments])
+    for page in pages(decision for decision in decisions if bank.name in decision.transaction.banks):
+        transactions = [decision.transaction for decision in page]
+        ledger.cache(await store.load_accounts(participant.missing_accounts(transactions)))
+        recorded = await store.load_entries([transaction.key for transaction in transactions])
         for decision in page:
             last_sequence = ledger.last_sequence
-            lost += replay(participant, decision, recorded.get(decision.payment.key))
+            lost += replay(participant, decision, recorded.get(decision.transaction.key))
             ended[decision.outcome] += ledger.last_sequence - last_sequence
         await commit(state, now_us)
     if not is_stale and not lost:
@@ -199,7 +199,7 @@ async def _check_openings(bank: LostBank, store: BankStore, confirmed_sequence: 
     unconfirmed, total_minor, user = 0, 0, ""
     while openings := await store.read_openings(user, RECORDS_PAGE):
         for entry in openings:
-            user, total_minor = entry.payer, total_minor + entry.amount_minor
+            user, total_minor = entry.initiator, total_minor + entry.amount_minor
             if entry.sequence <= confirmed_sequence:
                 continue
             if entry.amount_minor != bank.accounts.opening_minor.get(user):
@@ -214,7 +214,7 @@ async def _check_openings(bank: LostBank, store: BankStore, confirmed_sequence: 
 async def _abort_undecided(state: BankState, gateway: GatewayRecords, now_us: int) -> int:
     """Abort the holds that the gateway would answer with an abort, and return their number."""
     coordinator = Coordinator(epoch=gateway.epoch, last_sequence=0, timeout_ms=0)
-    coordinator.resolved |= {each.transaction: each.commit for each in gateway.resolutions}
+    coordinator.resolved |= {each.attempt: each.commit for each in gateway.resolutions}
     coordinator.restore_unresolved(each for each in gateway.contradictions if each.recorded == RECORDS_LOST)
     participant = state.participant
     recorded = _find_decisions(gateway, participant.ledger.holds)
@@ -234,9 +234,9 @@ def _heuristic_commits(gateway: GatewayRecords) -> Iterator[Decision]:
             yield replace(decision, epoch=each.epoch, outcome=Outcome.COMMITTED, decided_at_us=each.at_us)
 
 
-def _find_decisions(gateway: GatewayRecords, keys: Collection[PaymentKey]) -> dict[PaymentKey, Decision]:
+def _find_decisions(gateway: GatewayRecords, keys: Collection[IdempotencyKey]) -> dict[IdempotencyKey, Decision]:
     decisions = chain.from_iterable(gateway.decisions() if keys else ())
-    return {each.payment.key: each for each in decisions if each.payment.key in keys}
+    return {each.transaction.key: each for each in decisions if each.transaction.key in keys}
 
 
 def _audit_result(bank: str, staged: Database, gateway: GatewayRecords) -> None:

@@ -110,7 +110,7 @@ async def recover_gateway(  # noqa: PLR0913
         committed=rebuilt.ended[Outcome.COMMITTED],
         declined=rebuilt.ended[Outcome.DECLINED],
         unknown=[
-            f"payment {format_payment_id(each.payment_id)} of {each.payer}: {each.received}"
+            f"payment {format_payment_id(each.payment_id)} of {each.initiator}: {each.received}"
             for each in rebuilt.unknown
         ],
         epoch=rebuilt.epoch,
@@ -189,7 +189,7 @@ async def _rebuild(  # noqa: PLR0913
     if old.file_errors:
         raise RecoveryError(f"the gateway's database is damaged: {old.file_errors[0]}; move it away and retry")
     head = old.chain.newest() or await store.chain_head()
-    known = (decision.payment.key for page in old.decisions() for decision in page)
+    known = (decision.transaction.key for page in old.decisions() for decision in page)
     rebuilt = rebuild_decisions(known, head.last_sequence, ledgers, sort, logs.decisions())
     checkpoints = [checkpoint for ledger in ledgers if (checkpoint := _newest_checkpoint(ledger))]
     for checkpoint in checkpoints:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from interbank.money import AMOUNT_MAX, EXPONENTS
 from nodes.core.hash_chain import HASH_BYTES
-from nodes.core.models import LOST_MEMO, Decision, Kind, Outcome, Payment, Reason
+from nodes.core.models import LOST_MEMO, Decision, Kind, Outcome, Reason, Transaction
 from nodes.core.records import RegisteredFile
 from nodes.core.settlement import Debt, Window
 
@@ -142,12 +142,12 @@ def _parse_decision(text: bytes) -> Decision:
     accounts, amount = (payer, payer_bank, payee, payee_bank), (line.amount_minor, line.currency)
     if kind is Kind.SETTLEMENT:
         reference = Debt(line.window, payee_bank, payer_bank, *amount).reference
-    payment = replace(
-        Payment(line.payment_id.bytes, *accounts, *amount, LOST_MEMO, kind, reference, line.initiator),
+    transaction = replace(
+        Transaction(line.payment_id.bytes, *accounts, *amount, LOST_MEMO, kind, reference, line.initiator),
         expires_at_us=_to_us(line.expires_at),
         released_minor=line.released_minor,
     )
-    return Decision(0, line.epoch, payment, outcome, reason, _to_us(line.created_at), _to_us(line.decided_at))
+    return Decision(0, line.epoch, transaction, outcome, reason, _to_us(line.created_at), _to_us(line.decided_at))
 
 
 def _to_us(moment: datetime) -> int:

@@ -19,7 +19,7 @@ from nodes.bank.provisioning import OpeningAccounts, load_accounts
 from nodes.common.errors import ConfigError
 from nodes.common.process import exit_with_parent
 from nodes.core.hash_chain import HashChain
-from nodes.core.models import Decision, Outcome, Payment, Reason
+from nodes.core.models import Decision, Outcome, Reason, Transaction
 from nodes.gateway.transaction_log import TransactionLog
 from nodes.recovery.bank import open_all_accounts
 from nodes.recovery.rules import replay
@@ -33,13 +33,13 @@ _PATH = click.Path(path_type=Path)
 
 def _generate_payments(
     times_us: range, payers: Sequence[str], payees: Sequence[str], banks: Sequence[str], currency: str
-) -> Iterator[tuple[Payment, int]]:
+) -> Iterator[tuple[Transaction, int]]:
     """Yield (payment, time) for each time: one minor unit between random users at two random banks."""
     choices = random.Random(0)  # noqa: S311 - synthetic data
     for number, at_us in enumerate(times_us):
         payer_bank, payee_bank = choices.sample(banks, 2)
         payer, payee = choices.choice(payers), choices.choice(payees)
-        yield Payment(_uuid7(at_us, number), payer, payer_bank, payee, payee_bank, 1, currency, ""), at_us
+        yield Transaction(_uuid7(at_us, number), payer, payer_bank, payee, payee_bank, 1, currency, ""), at_us
 
 
 def _uuid7(at_us: int, number: int) -> bytes:
@@ -48,7 +48,7 @@ def _uuid7(at_us: int, number: int) -> bytes:
 
 
 async def _write_history(
-    gateway: GatewayStore, log: Path, banks: Sequence[BankState], payments: Iterator[tuple[Payment, int]]
+    gateway: GatewayStore, log: Path, banks: Sequence[BankState], payments: Iterator[tuple[Transaction, int]]
 ) -> None:
     """Commit all payments. The transaction log gets only the last one, as if it had been rotated."""
     with closing(TransactionLog(log)) as transactions:
@@ -65,8 +65,8 @@ async def _write_history(
             await gateway.commit(GatewayChanges(decisions, chain=chain.take_changes()))
             for bank in banks:
                 participant = bank.participant
-                own = [decision for decision in decisions if participant.bank in decision.payment.banks]
-                missing = participant.missing_accounts([decision.payment for decision in own])
+                own = [decision for decision in decisions if participant.bank in decision.transaction.banks]
+                missing = participant.missing_accounts([decision.transaction for decision in own])
                 participant.ledger.cache(await bank.store.load_accounts(missing))
                 for decision in own:
                     replay(participant, decision, None)

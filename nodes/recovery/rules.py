@@ -43,22 +43,22 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from interbank.money import format_amount
-from nodes.core.heuristic import infer_payment
+from nodes.core.heuristic import infer_transaction
 from nodes.core.ledger import Entry, Hold, counterparty_bank
 from nodes.core.models import (
     LOST_MEMO,
     UNKNOWN_USER,
+    AttemptKey,
     Contradiction,
     Decision,
     DecisionMessage,
+    IdempotencyKey,
     Kind,
     Outcome,
-    Payment,
-    PaymentKey,
     Prepare,
     Reason,
     Record,
-    TransactionKey,
+    Transaction,
     Vote,
 )
 from nodes.core.participant import Participant
@@ -89,7 +89,7 @@ class RebuiltRecords(Struct, frozen=True):
     """The transactions that need a heuristic decision."""
     epoch: int
     """The newest epoch that any bank has seen, or that has a decision from the log."""
-    settlements: Sequence[tuple[Payment, bool]]
+    settlements: Sequence[tuple[Transaction, bool]]
     """The settlements that committed or may have, each with whether it did."""
     from_log: int
     """The number of decisions that the transaction log confirmed, and that no bank has posted."""
@@ -101,14 +101,14 @@ class _Trace(Record, frozen=True):
     The record is None if the gateway still has the decision, and a `Decision` if it is from the transaction log.
     """
 
-    key: PaymentKey
+    key: IdempotencyKey
     position: int = 0
     bank: str = ""
     record: Entry | Hold | Decision | None = None
 
 
 def rebuild_decisions(
-    known: Iterable[PaymentKey],
+    known: Iterable[IdempotencyKey],
     last_sequence: int,
     banks: Sequence[BankRecords],
     sort: Sort = sorted,
@@ -120,17 +120,17 @@ def rebuild_decisions(
     first. Raises `RecoveryError`.
     """
     held = {hold.key for bank in banks for hold in bank.holds}
-    useful = (("", each) for each in logged if not each.is_committed or each.payment.key in held)
+    useful = (("", each) for each in logged if not each.is_committed or each.transaction.key in held)
     records: Iterable[tuple[str, Entry | Hold | Decision]]
     records = merge(_merge_journals(banks), useful, key=lambda each: _time(each[1]))
     merged = (
-        _Trace(record.payment.key if isinstance(record, Decision) else record.key, at, bank, record)
+        _Trace(record.transaction.key if isinstance(record, Decision) else record.key, at, bank, record)
         for at, (bank, record) in enumerate(records)
     )
     traces = sort(chain(map(_Trace, known), merged), key=attrgetter("key"))
     currencies = _currencies(banks)
     ended, unknown, epochs = Counter[Outcome](), list[Contradiction](), {0}
-    settlements: list[tuple[Payment, bool]] = []
+    settlements: list[tuple[Transaction, bool]] = []
     from_log = 0
 
     def decide() -> Iterator[Decision]:
@@ -150,14 +150,14 @@ def rebuild_decisions(
                     Contradiction(*hold.key, hold.epoch, f"{bank} holds it for epoch {hold.epoch}", RECORDS_LOST)
                     for bank, hold in holds.items()
                 )
-                if (payment := infer_payment(key, holds)).kind is Kind.SETTLEMENT:
-                    settlements.append((payment, False))
+                if (transaction := infer_transaction(key, holds)).kind is Kind.SETTLEMENT:
+                    settlements.append((transaction, False))
                 continue
             else:
                 decision = history.decline(currencies)
             ended[decision.outcome] += 1
-            if decision.is_committed and decision.payment.kind is Kind.SETTLEMENT:
-                settlements.append((decision.payment, True))
+            if decision.is_committed and decision.transaction.kind is Kind.SETTLEMENT:
+                settlements.append((decision.transaction, True))
             yield decision
 
     decisions = sort(decide(), key=attrgetter("sequence"))
@@ -166,7 +166,7 @@ def rebuild_decisions(
 
 
 def recover_windows(
-    last: Window, settlements: Sequence[tuple[Payment, bool]], actor: str, now_us: int
+    last: Window, settlements: Sequence[tuple[Transaction, bool]], actor: str, now_us: int
 ) -> list[Window]:
     """Return the windows that stand for those after ``last`` to which `RebuiltRecords.settlements` refer.
 
@@ -178,10 +178,10 @@ def recover_windows(
     in_doubt = {window_number(each) for each, is_committed in settlements if not is_committed}
     highest = max(set(map(window_number, lost.values())) - in_doubt, default=0)
     flows: dict[int, Flows] = {}
-    for payment in lost.values():
-        number = window_number(payment) if window_number(payment) in in_doubt else highest
-        owed = flows.setdefault(number, {}).setdefault(payment.payee_bank, {})
-        owed.setdefault(payment.payer_bank, Flow(payment.currency)).gross_minor += payment.amount_minor
+    for transaction in lost.values():
+        number = window_number(transaction) if window_number(transaction) in in_doubt else highest
+        owed = flows.setdefault(number, {}).setdefault(transaction.payee_bank, {})
+        owed.setdefault(transaction.payer_bank, Flow(transaction.currency)).gross_minor += transaction.amount_minor
     closed = Window(0, last.until, last.until, {}, last.closed_at_us, now_us, actor, is_recovered=True)
     settled = replace(closed, settled_at_us=now_us, settled_by=actor)
     return [
@@ -195,7 +195,7 @@ class _PaymentHistory:
     The sequence of an inferred decision is the position of the record that shows how the payment ended.
     """
 
-    def __init__(self, key: PaymentKey, traces: Iterable[_Trace]) -> None:
+    def __init__(self, key: IdempotencyKey, traces: Iterable[_Trace]) -> None:
         self.is_known = False
         self.posted: dict[str, Entry] = {}
         self._aborted: dict[str, Entry] = {}
@@ -236,14 +236,16 @@ class _PaymentHistory:
         if self.posted or not self._logged:
             return None
         if holds := self.held_everywhere():
-            attempt = next(iter(holds.values())).epoch, infer_payment(self._key, holds)
-            fitting = [each for each in self._logged if (each.epoch, each.payment) == attempt]
+            attempt = next(iter(holds.values())).epoch, infer_transaction(self._key, holds)
+            fitting = [each for each in self._logged if (each.epoch, each.transaction) == attempt]
         else:
             epoch = max((each.epoch for each in self.records()), default=0)
             fitting = [
                 each
                 for each in self._logged
-                if not each.is_committed and each.epoch >= epoch and all(map(each.payment.may_involve, self._held))
+                if not each.is_committed
+                and each.epoch >= epoch
+                and all(map(each.transaction.may_involve, self._held))
             ]
         is_unanimous = len({each.outcome for each in fitting}) == 1
         return replace(fitting[-1], sequence=self._position) if is_unanimous else None
@@ -251,31 +253,33 @@ class _PaymentHistory:
     def commit(self) -> Decision:
         """Return the decision on a payment that a bank has posted."""
         bank, entry = next(iter(self.posted.items()))
-        payment = infer_payment(self._key, {**self.posted, **self._held})
-        if payment.payee == UNKNOWN_USER:
-            other = next(each for each in payment.banks if each != bank)
+        transaction = infer_transaction(self._key, {**self.posted, **self._held})
+        if transaction.payee == UNKNOWN_USER:
+            other = next(each for each in transaction.banks if each != bank)
             raise RecoveryError(
-                f"payment {format_payment_id(payment.payment_id)} of {entry.payer} is posted at {bank}, but"
-                f" {other} neither posted nor holds it: its database is an old copy; replace it with"
+                f"payment {format_payment_id(transaction.payment_id)} of {entry.initiator} is posted at {bank},"
+                f" but {other} neither posted nor holds it: its database is an old copy; replace it with"
                 " the newest or, if that is lost, restore all nodes from one backup"
             )
         at_us = min(each.at_us for each in self.posted.values())
-        return Decision(self._position, entry.epoch, payment, Outcome.COMMITTED, Reason.NONE, at_us, at_us)
+        return Decision(self._position, entry.epoch, transaction, Outcome.COMMITTED, Reason.NONE, at_us, at_us)
 
     def decline(self, currencies: dict[str, str]) -> Decision:
         """Return the decision on a payment that cannot have committed. ``currencies`` is by bank."""
         if self._held:
             # Two attempts under one id can be different payments, so holds of different epochs do not mix.
-            payment = infer_payment(self._key, self._holds_of(max(hold.epoch for hold in self._held.values())))
+            transaction = infer_transaction(
+                self._key, self._holds_of(max(hold.epoch for hold in self._held.values()))
+            )
         else:
             bank = next(iter(self._aborted))
-            payment = Payment(*self._key, bank, UNKNOWN_USER, bank, 0, currencies[bank], LOST_MEMO)
-            if payment.payer.startswith("@"):
-                payment = replace(payment, payer=UNKNOWN_USER, initiator=payment.payer)
+            transaction = Transaction(*self._key, bank, UNKNOWN_USER, bank, 0, currencies[bank], LOST_MEMO)
+            if transaction.payer.startswith("@"):
+                transaction = replace(transaction, payer=UNKNOWN_USER, other_initiator=transaction.payer)
         epoch = max(each.epoch for each in self.records())
         at_us = min(each.at_us for each in self.records())
         reason = next((entry.reason for entry in self._aborted.values() if entry.reason), Reason.ABORTED_BY_BANK)
-        return Decision(self._position, epoch, payment, Outcome.DECLINED, Reason(reason), at_us, at_us)
+        return Decision(self._position, epoch, transaction, Outcome.DECLINED, Reason(reason), at_us, at_us)
 
     def _holds_of(self, epoch: int) -> dict[str, Hold]:
         return {bank: hold for bank, hold in self._held.items() if hold.epoch == epoch}
@@ -307,8 +311,8 @@ def _merge_journals(banks: Sequence[BankRecords]) -> Iterator[tuple[str, Entry |
     """
     journals = {bank.name: _records_by_time(bank) for bank in banks}
     ready: list[_NextRecord] = []
-    waiting: dict[TransactionKey, _NextRecord] = {}
-    passed: set[TransactionKey] = set()  # by one of its two banks, which did not wait for the other
+    waiting: dict[AttemptKey, _NextRecord] = {}
+    passed: set[AttemptKey] = set()  # by one of its two banks, which did not wait for the other
 
     def advance(bank: str) -> None:
         record = next(journals[bank], None)
@@ -317,15 +321,15 @@ def _merge_journals(banks: Sequence[BankRecords]) -> Iterator[tuple[str, Entry |
         other = counterparty_bank(record.debit_account) or counterparty_bank(record.credit_account)
         if other and other not in journals:
             raise RecoveryError(f"{bank} has payments with {other}, whose database is needed as well")
-        transaction, current = record.transaction, _NextRecord(_time(record), bank, record)
-        if transaction in waiting:
-            heappush(ready, waiting.pop(transaction))
-        elif transaction in passed:
-            passed.remove(transaction)
+        attempt, current = record.attempt, _NextRecord(_time(record), bank, record)
+        if attempt in waiting:
+            heappush(ready, waiting.pop(attempt))
+        elif attempt in passed:
+            passed.remove(attempt)
         elif isinstance(record, Hold):
-            passed.add(transaction)
+            passed.add(attempt)
         elif other:
-            waiting[transaction] = current
+            waiting[attempt] = current
             return
         heappush(ready, current)
 
@@ -360,13 +364,13 @@ def replay(participant: Participant, decision: Decision, recorded: Entry | None)
     ``recorded`` is the bank's newest journal entry for the payment, whose accounts must be cached. Holds that have
     no decision must be aborted first, because their money may have been spent since. Raises `RecoveryError`.
     """
-    payment = decision.payment
-    key, epoch, commit = payment.key, decision.epoch, decision.is_committed
+    transaction = decision.transaction
+    key, epoch, commit = transaction.key, decision.epoch, decision.is_committed
     hold = participant.ledger.holds.get(key)
     was_known = hold.epoch == epoch if hold else recorded is not None and recorded.outcome is Outcome.COMMITTED
     participant.start_batch({key: recorded} if recorded else {}, decision.decided_at_us)
-    # The banks verified the payer's authorization when they voted.
-    vote = participant.prepare(Prepare(payment, epoch), is_authorized=True, is_replay=True) if commit else None
+    # The banks verified the initiator's consent when they voted.
+    vote = participant.prepare(Prepare(transaction, epoch), has_consent=True, is_replay=True) if commit else None
     conflict = (
         vote if isinstance(vote, Contradiction) else participant.decide(DecisionMessage(*key, epoch, commit))
     )
@@ -376,9 +380,10 @@ def replay(participant: Participant, decision: Decision, recorded: Entry | None)
     if isinstance(vote, Vote) and vote.reason and (recorded is None or recorded.epoch < epoch):
         reason = vote.reason.name.lower().replace("_", " ")
         cause = f"declines it now ({reason}): its accounts must start with their original opening balances"
-    amount = f"{format_amount(payment.amount_minor, payment.currency)} {payment.currency}"
+    amount = f"{format_amount(transaction.amount_minor, transaction.currency)} {transaction.currency}"
     raise RecoveryError(
-        f"payment {format_payment_id(payment.payment_id)}, {amount} from {payment.payer}@{payment.payer_bank} to"
-        f" {payment.payee}@{payment.payee_bank}, was {decision.outcome.name.lower()}, but"
+        f"payment {format_payment_id(transaction.payment_id)}, {amount}"
+        f" from {transaction.payer}@{transaction.payer_bank} to {transaction.payee}@{transaction.payee_bank},"
+        f" was {decision.outcome.name.lower()}, but"
         f" {participant.bank} {cause}"
     )

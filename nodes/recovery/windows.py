@@ -73,11 +73,11 @@ async def _close_again(
         while report := reports.get((current.number, current.opened_at_us)):
             missing += _count_transfers(report)
             while decision:
-                is_transfer = decision.is_committed and decision.payment.kind in _REPORTED
+                is_transfer = decision.is_committed and decision.transaction.kind in _REPORTED
                 if not missing and (is_transfer or decision.sequence > max(report.until, current.after)):
                     break
                 if is_transfer:
-                    totals.add(decision.payment)
+                    totals.add(decision.transaction)
                     missing -= 1
                 totals.sequence, decision = decision.sequence, await anext(decisions, None)
             window = replace(windows.current(totals), closed_at_us=report.closed_at_us, closed_by=report.closed_by)

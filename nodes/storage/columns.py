@@ -1,13 +1,13 @@
-"""How records become rows: each field of a record is stored in the column of the same name.
+"""How records become rows: each field of a record is stored in the column of its encoded name.
 
-The fields of a nested record, such as the payment of a decision, are columns of the same row. A field ``x`` that
-holds an optional `PaymentKey` has the columns ``x_id`` and ``x_payer``. An enum is stored as its number, and an
-unknown number is read back as a plain int, so that an audit can report it.
+The fields of a nested record, such as the transaction of a decision, are columns of the same row. A field ``x``
+that holds an optional `IdempotencyKey` has the columns ``x_id`` and ``x_payer``. An enum is stored as its number,
+and an unknown number is read back as a plain int, so that an audit can report it.
 
 A new field of a record therefore needs only a migration that adds its column, with the field's default.
 
-The last fields of a payment, an entry and an account are *rare*: plain payments leave them at their defaults, and
-a batch in which all records do so omits their columns.
+The last fields of a transaction, an entry and an account are *rare*: plain payments leave them at their defaults,
+and a batch in which all records do so omits their columns.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -17,11 +17,11 @@ from operator import attrgetter, countOf, itemgetter
 from typing import Any, Generic, TypeVar, get_args
 
 from msgspec import Struct
-from msgspec.structs import fields
+from msgspec.structs import FieldInfo, fields
 
 from nodes.core.hash_chain import PeerCheckpoint
 from nodes.core.ledger import Account, Entry
-from nodes.core.models import Payment, PaymentKey
+from nodes.core.models import IdempotencyKey, Transaction
 from nodes.core.records import PasswordOverride
 
 Stored = TypeVar("Stored", bound=Struct)
@@ -30,7 +30,7 @@ _ReadField = Callable[[Mapping[str, Sequence[Any]]], Iterable[Any]]
 """Takes the values of some rows by column, and returns the values of one field."""
 
 _NO_KEY = None, None
-_FIRST_RARE = {(Payment, "kind"), (Entry, "kind"), (Account, "reserved")}
+_FIRST_RARE = {(Transaction, "kind"), (Entry, "kind"), (Account, "reserved")}
 
 
 class Columns(Generic[Stored]):
@@ -40,10 +40,10 @@ class Columns(Generic[Stored]):
         self._name = name
         self._renamed = renamed
         self._attributes: dict[str, str] = {}
-        """For each column that holds a whole field, the path to that field, such as ``payment.payer``."""
+        """For each column that holds a whole field, the path to that field, such as ``transaction.payer``."""
         self._annotations: dict[str, Any] = {}
         """The type of the field in each of those columns."""
-        self._keys: dict[tuple[str, str], Callable[[Stored], PaymentKey | None]] = {}
+        self._keys: dict[tuple[str, str], Callable[[Stored], IdempotencyKey | None]] = {}
         self._rare: dict[str, Any] = {}
         """The default of each rare field, by its path."""
         self._read = self._map_record(record, "")
@@ -69,19 +69,20 @@ class Columns(Generic[Stored]):
     def _map_record(self, record: type[Struct], prefix: str) -> _ReadField:
         rare = dropwhile(lambda field: (record, field.name) not in _FIRST_RARE, fields(record))
         self._rare |= {prefix + field.name: field.default for field in rare}
-        readers = [self._map_field(field.name, field.type, prefix) for field in fields(record)]
+        readers = [self._map_field(field, prefix) for field in fields(record)]
         return lambda columns: map(record, *[read(columns) for read in readers])
 
-    def _map_field(self, name: str, annotation: Any, prefix: str) -> _ReadField:
+    def _map_field(self, field: FieldInfo, prefix: str) -> _ReadField:
+        name, annotation = field.name, field.type
         if isinstance(annotation, type) and issubclass(annotation, Struct):
             return self._map_record(annotation, f"{prefix}{name}.")
-        if annotation == PaymentKey | None:
-            id_, payer = f"{name}_id", f"{name}_payer"
-            self._keys[id_, payer] = attrgetter(prefix + name)
+        if annotation == IdempotencyKey | None:
+            id_, initiator = f"{name}_id", f"{name}_payer"
+            self._keys[id_, initiator] = attrgetter(prefix + name)
             return lambda columns: [
-                None if key == _NO_KEY else key for key in zip(columns[id_], columns[payer], strict=True)
+                None if key == _NO_KEY else key for key in zip(columns[id_], columns[initiator], strict=True)
             ]
-        column = self._renamed.get(name, name)
+        column = self._renamed.get(name, field.encode_name)
         assert column not in self._attributes, f"two fields of {self._name} have the column {column}"
         self._attributes[column], self._annotations[column] = prefix + name, annotation
         if members := _members(annotation):

@@ -5,7 +5,7 @@ from zlib import crc32
 
 from msgspec import DecodeError, Struct, json
 
-from nodes.core.models import ENDINGS, Decision, Kind, PaymentKey
+from nodes.core.models import ENDINGS, Decision, IdempotencyKey, Kind
 from nodes.core.settlement import Window
 from nodes.core.totals import Totals
 
@@ -40,18 +40,22 @@ class AuthorizationRow(Struct):
     payee_bank: str
 
 
-def authorization_changes(decisions: Sequence[Decision]) -> tuple[list[AuthorizationRow], set[PaymentKey]]:
+def authorization_changes(decisions: Sequence[Decision]) -> tuple[list[AuthorizationRow], set[IdempotencyKey]]:
     """Return the authorizations that ``decisions`` open and leave open, and the keys of those that they end."""
     others = [
-        (each.sequence, each.payment)
+        (each.sequence, each.transaction)
         for each in decisions
-        if each.payment.kind is not _PAYMENT and each.is_committed
+        if each.transaction.kind is not _PAYMENT and each.is_committed
     ]
-    ended = {payment.reference for _, payment in others if payment.kind in ENDINGS and payment.reference}
+    ended = {
+        transaction.reference for _, transaction in others if transaction.kind in ENDINGS and transaction.reference
+    }
     opened = [
-        AuthorizationRow(*payment.key, sequence, payment.expires_at_us, payment.payer_bank, payment.payee_bank)
-        for sequence, payment in others
-        if payment.kind is Kind.AUTHORIZATION and payment.key not in ended
+        AuthorizationRow(
+            *transaction.key, sequence, transaction.expires_at_us, transaction.payer_bank, transaction.payee_bank
+        )
+        for sequence, transaction in others
+        if transaction.kind is Kind.AUTHORIZATION and transaction.key not in ended
     ]
     return opened, ended
 

@@ -25,7 +25,7 @@ from nodes.core.hash_chain import ChainHead, ChainPage, PeerCheckpoint
 from nodes.core.heuristic import Resolution
 from nodes.core.lease import Lease
 from nodes.core.ledger import Account, Entry, Hold, LedgerChanges
-from nodes.core.models import Contradiction, Decision, PaymentKey, Record, TransactionKey
+from nodes.core.models import AttemptKey, Contradiction, Decision, IdempotencyKey, Record
 from nodes.core.records import BankRecords, GatewayRecords, PasswordOverride, Recovery, RegisteredFile
 from nodes.core.settlement import Window
 from nodes.core.totals import Totals
@@ -163,7 +163,7 @@ class Store(ABC):
         await asyncio.Event().wait()
 
     @abstractmethod
-    async def load_followups(self, references: Collection[PaymentKey]) -> dict[PaymentKey, Followups]:
+    async def load_followups(self, references: Collection[IdempotencyKey]) -> dict[IdempotencyKey, Followups]:
         """Return the sum of the committed records that refer to each transaction, for those that have any."""
 
     @abstractmethod
@@ -233,7 +233,7 @@ class GatewayStore(Store):
     # -- reads ------------------------------------------------------------------
 
     @abstractmethod
-    async def load_decisions(self, keys: Collection[PaymentKey]) -> dict[PaymentKey, Decision]:
+    async def load_decisions(self, keys: Collection[IdempotencyKey]) -> dict[IdempotencyKey, Decision]:
         """Return the decisions under those of the idempotency keys that have one."""
 
     @abstractmethod
@@ -263,7 +263,7 @@ class GatewayStore(Store):
         """Like `history`, but the first ``limit`` decisions above sequence ``after``, oldest first."""
 
     @abstractmethod
-    async def read_followups(self, reference: PaymentKey, limit: int) -> list[Decision]:
+    async def read_followups(self, reference: IdempotencyKey, limit: int) -> list[Decision]:
         """Return the first ``limit`` committed decisions that refer to a transaction, oldest first."""
 
     @abstractmethod
@@ -283,7 +283,7 @@ class GatewayStore(Store):
         """Return all records of settlement windows, in order of their chain entries."""
 
     @abstractmethod
-    async def newest_committed(self, bank: str) -> TransactionKey | None:
+    async def newest_committed(self, bank: str) -> AttemptKey | None:
         """Return a bank's newest committed transaction, or None if the last 10,000 decisions have none."""
 
     @abstractmethod
@@ -349,7 +349,7 @@ class BankStore(Store):
         """Return those of the accounts that exist, in any order."""
 
     @abstractmethod
-    async def load_entries(self, keys: Collection[PaymentKey]) -> dict[PaymentKey, Entry]:
+    async def load_entries(self, keys: Collection[IdempotencyKey]) -> dict[IdempotencyKey, Entry]:
         """Return the journal entry of the newest epoch for each key that has one."""
 
     @abstractmethod
@@ -381,7 +381,7 @@ class BankStore(Store):
         """Return the opening balances of up to ``limit`` users whose names follow ``after``, ordered by name."""
 
     @abstractmethod
-    async def newest_posted(self) -> TransactionKey | None:
+    async def newest_posted(self) -> AttemptKey | None:
         """Return the newest transaction that moved money, or None if the last 10,000 entries have none."""
 
 

@@ -52,7 +52,7 @@ def sum_journal(rows: Iterable[tuple[str, bool, int, int, int]]) -> JournalSums:
         if kind in kinds:
             total = Hold(
                 payment_id=b"",
-                payer="",
+                initiator="",
                 epoch=0,
                 debit_account="",
                 credit_account="",
@@ -69,7 +69,7 @@ def sum_journal(rows: Iterable[tuple[str, bool, int, int, int]]) -> JournalSums:
 def check_holds(holds: Sequence[Hold], entries: Sequence[Entry]) -> list[str]:
     """Return the errors among all of a bank's ``holds``. ``entries`` are those with the same payment ids."""
     errors = []
-    if ended := {hold.transaction for hold in holds} & {entry.transaction for entry in entries}:
+    if ended := {hold.attempt for hold in holds} & {entry.attempt for entry in entries}:
         errors.append(f"{len(ended)} transactions have both a hold and a journal entry")
     if repeated := len(holds) - len({hold.key for hold in holds}):
         errors.append(f"{repeated} holds are of a payment that has another")

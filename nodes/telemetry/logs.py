@@ -92,7 +92,7 @@ def log_contradiction(log: EventLog, found: Contradiction) -> None:
     log.critical(
         "contradiction",
         payment_id=format_payment_id(found.payment_id),
-        payer=found.payer,
+        payer=found.initiator,
         epoch=found.epoch,
         received=found.received,
         recorded=found.recorded,

@@ -1,6 +1,7 @@
 """Converts between the records of `nodes.core` and the protobuf messages that the gateway and a bank exchange.
 
 Prepares, votes and decisions travel in columns, which costs a fifth as much as one message for each.
+The wire keeps the names of 1.0: its ``TransactionKey`` is an `AttemptKey`, whose ``payer`` is the initiator.
 """
 
 from collections.abc import Iterable, Sequence
@@ -14,57 +15,59 @@ from interbank.v1 import payment_pb2
 from nodes.core.hash_chain import HASH_BYTES, ChainHead
 from nodes.core.ledger import Entry, Hold
 from nodes.core.models import (
+    AttemptKey,
+    AttemptRecord,
+    Consent,
     Contradiction,
     DecisionMessage,
+    IdempotencyKey,
     Kind,
     Outcome,
-    PayerAuthorization,
-    Payment,
-    PaymentKey,
     Prepare,
     Reason,
-    TransactionKey,
-    TransactionRecord,
+    Transaction,
     Vote,
     VoteKind,
 )
 from nodes.core.settlement import Clearing
 from nodes.core.validation import EPOCH_MAX, ProtocolError, validate_keys
 
-# A dict finds an enum member ten times as fast as a call of the enum.
 EPOCH_KEY = "x-epoch"
 """The metadata in which the gateway states its epoch when it opens a Transact stream."""
 
 _PAYMENT = Kind.PAYMENT
+# A dict finds an enum member ten times as fast as a call of the enum.
 _KINDS = {kind.value: kind for kind in Kind}
 _VOTE_KINDS = {kind.value: kind for kind in VoteKind}
 _REASONS = {reason.value: reason for reason in Reason}
-_NO_AUTHORIZATION = PayerAuthorization("", 0, 0)
+_NO_CONSENT = Consent("", 0, 0)
 
 
 # -- two-phase commit -----------------------------------------------------------
 
 
 def prepares_to_proto(prepares: Sequence[Prepare]) -> pb.Prepares:
-    """Encode prepares, without epoch and memo. A missing authorization becomes empty, and banks reject it."""
-    payments = [prepare.payment for prepare in prepares]
-    authorizations = [prepare.authorization or _NO_AUTHORIZATION for prepare in prepares]
-    token_indexes = {token: index for index, token in enumerate({each.token: None for each in authorizations})}
-    kinds: list[Any] = [each.kind for each in payments]
+    """Encode prepares, without epoch and memo. A missing consent becomes empty, and banks reject it."""
+    transactions = [prepare.transaction for prepare in prepares]
+    consents = [prepare.consent or _NO_CONSENT for prepare in prepares]
+    token_indexes = {token: index for index, token in enumerate({each.token: None for each in consents})}
+    kinds: list[Any] = [each.kind for each in transactions]
     return pb.Prepares(
-        payment_ids=[each.payment_id for each in payments],
-        payers=[each.payer for each in payments],
-        payer_banks=[each.payer_bank for each in payments],
-        payees=[each.payee for each in payments],
-        payee_banks=[each.payee_bank for each in payments],
-        amounts_minor=[each.amount_minor for each in payments],
-        currencies=[each.currency for each in payments],
+        payment_ids=[each.payment_id for each in transactions],
+        payers=[each.payer for each in transactions],
+        payer_banks=[each.payer_bank for each in transactions],
+        payees=[each.payee for each in transactions],
+        payee_banks=[each.payee_bank for each in transactions],
+        amounts_minor=[each.amount_minor for each in transactions],
+        currencies=[each.currency for each in transactions],
         kinds=kinds,
-        terms={index: _terms_to_proto(each) for index, each in enumerate(payments) if each.kind is not _PAYMENT},
+        terms={
+            index: _terms_to_proto(each) for index, each in enumerate(transactions) if each.kind is not _PAYMENT
+        },
         tokens=token_indexes.keys(),
-        token_indexes=[token_indexes[each.token] for each in authorizations],
-        fingerprints=[each.fingerprint for each in authorizations],
-        accepted_at_us=[each.accepted_at_us for each in authorizations],
+        token_indexes=[token_indexes[each.token] for each in consents],
+        fingerprints=[each.fingerprint for each in consents],
+        accepted_at_us=[each.accepted_at_us for each in consents],
     )
 
 
@@ -91,37 +94,39 @@ def prepares_from_proto(message: pb.Prepares, epoch: int) -> list[Prepare]:
     if not _KINDS.keys() >= set(kinds):
         raise ProtocolError("kinds: must each be a known kind of transaction")
     accounts = payers, payer_banks, payees, payee_banks
-    payments = list(map(Payment, ids, *accounts, amounts, currencies, repeat(""), map(_KINDS.__getitem__, kinds)))
+    transactions = list(
+        map(Transaction, ids, *accounts, amounts, currencies, repeat(""), map(_KINDS.__getitem__, kinds))
+    )
     for index, terms in message.terms.items():
-        if index >= len(payments):
+        if index >= len(transactions):
             raise ProtocolError("terms: must each belong to a request in the message")
-        payments[index] = _with_terms(payments[index], terms)
-    authorizations = map(PayerAuthorization, map(tokens.__getitem__, indexes), fingerprints, times)
-    return list(map(Prepare, payments, repeat(epoch), authorizations))
+        transactions[index] = _with_terms(transactions[index], terms)
+    consents = map(Consent, map(tokens.__getitem__, indexes), fingerprints, times)
+    return list(map(Prepare, transactions, repeat(epoch), consents))
 
 
-def _terms_to_proto(payment: Payment) -> pb.Terms:
+def _terms_to_proto(transaction: Transaction) -> pb.Terms:
     return pb.Terms(
-        reference=reference_to_proto(payment.reference) if payment.reference else None,
-        initiator=payment.initiator,
-        expires_at_us=payment.expires_at_us,
-        released_minor=payment.released_minor,
-        is_remainder=payment.is_remainder,
+        reference=reference_to_proto(transaction.reference) if transaction.reference else None,
+        initiator=transaction.other_initiator,
+        expires_at_us=transaction.expires_at_us,
+        released_minor=transaction.released_minor,
+        is_remainder=transaction.is_remainder,
     )
 
 
-def _with_terms(payment: Payment, terms: pb.Terms) -> Payment:
+def _with_terms(transaction: Transaction, terms: pb.Terms) -> Transaction:
     return replace(
-        payment,
+        transaction,
         reference=_reference_from_proto(terms),
-        initiator=terms.initiator,
+        other_initiator=terms.initiator,
         expires_at_us=terms.expires_at_us,
         released_minor=terms.released_minor,
         is_remainder=terms.is_remainder,
     )
 
 
-def _reference_from_proto(message: pb.Terms | pb.BankTransaction) -> PaymentKey | None:
+def _reference_from_proto(message: pb.Terms | pb.BankTransaction) -> IdempotencyKey | None:
     return (message.reference.payment_id, message.reference.payer) if message.HasField("reference") else None
 
 
@@ -131,7 +136,7 @@ def votes_to_proto(votes: Sequence[Vote]) -> pb.Votes:
     reasons: list[Any] = [vote.reason for vote in votes]
     return pb.Votes(
         payment_ids=[vote.payment_id for vote in votes],
-        payers=[vote.payer for vote in votes],
+        payers=[vote.initiator for vote in votes],
         epochs=[vote.epoch for vote in votes],
         kinds=kinds,
         reasons=reasons,
@@ -152,7 +157,7 @@ def decisions_to_proto(decisions: Sequence[DecisionMessage]) -> pb.Decisions:
     """Encode decisions."""
     return pb.Decisions(
         payment_ids=[decision.payment_id for decision in decisions],
-        payers=[decision.payer for decision in decisions],
+        payers=[decision.initiator for decision in decisions],
         epochs=[decision.epoch for decision in decisions],
         commits=[decision.commit for decision in decisions],
     )
@@ -189,25 +194,25 @@ def head_from_proto(head: pb.ChainHead) -> ChainHead:
     return ChainHead(head.number, head.last_sequence, head.hash, head.version)
 
 
-def key_to_proto(record: TransactionRecord) -> pb.TransactionKey:
-    """Encode the transaction key of a record."""
-    return pb.TransactionKey(payment_id=record.payment_id, payer=record.payer, epoch=record.epoch)
+def key_to_proto(record: AttemptRecord) -> pb.TransactionKey:
+    """Encode the attempt key of a record."""
+    return pb.TransactionKey(payment_id=record.payment_id, payer=record.initiator, epoch=record.epoch)
 
 
-def key_from_proto(key: pb.TransactionKey) -> TransactionKey:
-    """Decode a transaction key without validating it."""
-    return TransactionKey(key.payment_id, key.payer, key.epoch)
+def key_from_proto(key: pb.TransactionKey) -> AttemptKey:
+    """Decode an attempt key without validating it."""
+    return AttemptKey(key.payment_id, key.payer, key.epoch)
 
 
-def keys_from_proto(keys: Iterable[pb.TransactionKey]) -> list[TransactionKey]:
-    """Decode and validate transaction keys; raises `ProtocolError`."""
+def keys_from_proto(keys: Iterable[pb.TransactionKey]) -> list[AttemptKey]:
+    """Decode and validate attempt keys; raises `ProtocolError`."""
     decoded = list(map(key_from_proto, keys))
     validate_keys(decoded)
     return decoded
 
 
-def transaction_to_proto(record: Hold | Entry) -> pb.BankTransaction:
-    """Encode a hold as a prepared transaction, or a journal entry as a committed or aborted one."""
+def attempt_to_proto(record: Hold | Entry) -> pb.BankTransaction:
+    """Encode a hold as a prepared attempt, or a journal entry as a committed or aborted one."""
     message = pb.BankTransaction(
         key=key_to_proto(record),
         state=pb.TRANSACTION_STATE_PREPARED,
@@ -231,12 +236,12 @@ def transaction_to_proto(record: Hold | Entry) -> pb.BankTransaction:
 
 
 def hold_from_proto(message: pb.BankTransaction) -> Hold:
-    """Decode the hold of a prepared or committed transaction. Raises `ProtocolError` if its kind is unknown."""
+    """Decode the hold of a prepared or committed attempt. Raises `ProtocolError` if its kind is unknown."""
     if message.kind not in _KINDS:
         raise ProtocolError("kind: must be a known kind of transaction")
     return Hold(
         payment_id=message.key.payment_id,
-        payer=message.key.payer,
+        initiator=message.key.payer,
         epoch=message.key.epoch,
         debit_account=message.debit_account,
         credit_account=message.credit_account,
@@ -250,10 +255,10 @@ def hold_from_proto(message: pb.BankTransaction) -> Hold:
     )
 
 
-def reference_to_proto(reference: PaymentKey) -> pb.PaymentKey:
+def reference_to_proto(reference: IdempotencyKey) -> pb.PaymentKey:
     """Encode the key of the transaction that another one refers to."""
-    payment_id, payer = reference
-    return pb.PaymentKey(payment_id=payment_id, payer=payer)
+    payment_id, initiator = reference
+    return pb.PaymentKey(payment_id=payment_id, payer=initiator)
 
 
 def contradiction_to_proto(contradiction: Contradiction) -> pb.Contradiction:

@@ -69,8 +69,8 @@ def _validate_balances(balances: Sequence[payment_pb2.Balance]) -> None:
         raise ProtocolError("balances: must each have a known status")
 
 
-def validate_transactions(response: pb.GetTransactionsResponse) -> None:
-    """Require each transaction to be aborted, or else prepared or committed as its kind allows."""
+def validate_attempts(response: pb.GetTransactionsResponse) -> None:
+    """Require each attempt to be aborted, or else prepared or committed as its kind allows."""
     keys_from_proto(transaction.key for transaction in response.transactions)
     for transaction in response.transactions:
         _validate_time(transaction.at_us)
@@ -83,7 +83,7 @@ def validate_transactions(response: pb.GetTransactionsResponse) -> None:
 
 
 def validate_holds(response: pb.ListInDoubtResponse) -> None:
-    """Validate a bank's list of in-doubt transactions."""
+    """Validate a bank's list of in-doubt attempts."""
     keys_from_proto(hold.key for hold in response.holds)
     for hold in response.holds:
         _validate_time(hold.at_us)
@@ -129,7 +129,7 @@ def _validate_time(at_us: int) -> None:
 
 def _validate_transfer(record: Entry | Hold) -> None:
     _validate_currencies("transactions", [record.currency])
-    kind, payer = record.kind, record.payer
+    kind, payer = record.kind, record.initiator
     sides = (
         _account_type(record.debit_account, record.currency),
         _account_type(record.credit_account, record.currency),

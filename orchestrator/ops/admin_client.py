@@ -24,7 +24,7 @@ from interbank.v1 import (
     settlement_pb2_grpc,
 )
 from nodes.core.validation import INQUIRY_MAX, ProtocolError, parse_payment_id
-from nodes.wire.validation import validate_holds, validate_transactions
+from nodes.wire.validation import validate_attempts, validate_holds
 from orchestrator.config.cluster_yaml import ClusterConfig, Member
 from orchestrator.config.paths import ClusterFolder, require_certificates
 
@@ -177,7 +177,7 @@ class AdminClient(Connection):
         request = bank_pb2.GetTransactionsRequest(payment_id=parse_payment_id(payment_id))
         response = self._call(lambda: self._bank.GetTransactions, request)
         with self._validating():
-            validate_transactions(response)
+            validate_attempts(response)
         return list(response.transactions)
 
     def is_prepared(self, payment_id: str) -> bool:

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, fields
 
 from interbank import ClientError, Outbox, OutboxState, PaymentRequest
 from interbank.money import format_amount
@@ -17,6 +17,7 @@ from nodes.audit.checks import AuditReport, audit
 from nodes.audit.reconcile import Finding
 from nodes.audit.remote import read_snapshot
 from nodes.common.location import Location
+from nodes.core.heuristic import Resolution
 from nodes.core.models import Outcome
 from nodes.core.records import BankRecords, ClientReceipt, GatewayRecords
 from nodes.core.validation import format_payment_id, parse_payment_id
@@ -190,7 +191,7 @@ def describe_report(report: AuditReport) -> list[str]:
         lines.append(f"{recovery.summary} by {recovery.actor}, {at:%Y-%m-%d %H:%M}: {recovery.reason}")
     lines += (
         f"resolved by {each.actor} as {'committed' if each.commit else 'aborted'}: payment"
-        f" {format_payment_id(each.payment_id)} of {each.payer}, epoch {each.epoch}: {each.reason}"
+        f" {format_payment_id(each.payment_id)} of {each.initiator}, epoch {each.epoch}: {each.reason}"
         for each in report.resolutions
     )
     counts = f"{pluralize(report.decisions, 'decision')}, {pluralize(report.entries, 'entry', 'entries')}"
@@ -210,18 +211,22 @@ def report_to_json(report: AuditReport) -> dict[str, object]:
         "in_doubt": report.in_doubt,
         "findings": [_finding_to_json(each) for each in report.findings],
         "warnings": [_finding_to_json(each) for each in report.warnings],
-        "resolutions": [
-            {**asdict(each), "payment_id": format_payment_id(each.payment_id)} for each in report.resolutions
-        ],
+        "resolutions": list(map(_resolution_to_json, report.resolutions)),
         "recoveries": list(map(asdict, report.recoveries)),
     }
 
 
+def _resolution_to_json(resolution: Resolution) -> dict[str, object]:
+    values = {field.encode_name: getattr(resolution, field.name) for field in fields(resolution)}
+    return values | {"payment_id": format_payment_id(resolution.payment_id)}
+
+
 def _finding_to_json(finding: Finding) -> dict[str, str | None]:
+    payment_id, initiator = finding.key or (None, None)
     return {
         "check": finding.check,
         "node": finding.node,
-        "payment_id": format_payment_id(finding.key[0]) if finding.key else None,
-        "payer": finding.key[1] if finding.key else None,
+        "payment_id": None if payment_id is None else format_payment_id(payment_id),
+        "payer": initiator,
         "message": finding.message,
     }

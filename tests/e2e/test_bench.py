@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from nodes.bank.batch import commit, load_state
 from nodes.core.hash_chain import HashChain
-from nodes.core.models import Decision, DecisionMessage, Outcome, Payment, Prepare, Reason
+from nodes.core.models import Decision, DecisionMessage, Outcome, Prepare, Reason, Transaction
 from nodes.storage import database_at
 from nodes.storage.interface import GatewayChanges
 from tests.support.processes import processes_of
@@ -66,7 +66,7 @@ def test_a_ledger_that_disagrees_fails_the_bench(cluster):
 
 async def post_another_amount(state):
     """Have alice pay bob at HDFC, 2 by the gateway's records and 1 by the bank's."""
-    payment = Payment(uuid4().bytes, "alice", "HDFC", "bob", "HDFC", 2, "INR", "")
+    payment = Transaction(uuid4().bytes, "alice", "HDFC", "bob", "HDFC", 2, "INR", "")
     async with await database_at(state / "gateway.db").open_gateway() as gateway:
         chain = HashChain(await gateway.chain_head())
         decisions = [Decision(chain.head.last_sequence + 1, 1, payment, Outcome.COMMITTED, Reason.NONE, 0, 0)]
@@ -75,6 +75,6 @@ async def post_another_amount(state):
     async with await database_at(state / "HDFC.db").open_bank("HDFC") as store:
         bank = await load_state("HDFC", store)
         bank.participant.ledger.cache(await store.load_accounts(bank.participant.missing_accounts([payment])))
-        bank.participant.prepare(Prepare(replace(payment, amount_minor=1), 1), is_authorized=True)
+        bank.participant.prepare(Prepare(replace(payment, amount_minor=1), 1), has_consent=True)
         bank.participant.decide(DecisionMessage(*payment.key, 1, commit=True))
         await commit(bank, 0)

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from nodes.core.followups import capture_of, expiry_of, refund_of, void_of
 from nodes.core.ledger import AccountStatus
-from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Payment, Reason
+from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Reason, Transaction
 from nodes.gateway.batch import close_window, store_window
 from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
 
@@ -20,26 +20,28 @@ def new_id() -> bytes:
     return uuid4().bytes
 
 
-def payment(amount_minor: int, kind: Kind = Kind.PAYMENT, **terms) -> Payment:
-    return Payment(new_id(), "alice", "ICICI", "bob", "HDFC", amount_minor, "INR", "memo", kind, **terms)
+def payment(amount_minor: int, kind: Kind = Kind.PAYMENT, **terms) -> Transaction:
+    return Transaction(new_id(), "alice", "ICICI", "bob", "HDFC", amount_minor, "INR", "memo", kind, **terms)
 
 
-def authorization(amount_minor: int, expires_at_us: int = DEADLINE_US) -> Payment:
+def authorization(amount_minor: int, expires_at_us: int = DEADLINE_US) -> Transaction:
     return payment(amount_minor, Kind.AUTHORIZATION, expires_at_us=expires_at_us, duration_s=60)
 
 
-def order(kind: Kind, user: str, amount_minor: int = 0) -> Payment:
+def order(kind: Kind, user: str, amount_minor: int = 0) -> Transaction:
     """Return an operator's request about an account at SBI."""
     payer, payee = (THE_BANK, user) if kind is Kind.DEPOSIT else (user, THE_BANK)
     accounts = payer, "SBI", payee, "SBI"
-    return Payment(new_id(), *accounts, amount_minor, "INR", "why", kind, initiator=BY_OPERATOR, actor="eve")
+    return Transaction(
+        new_id(), *accounts, amount_minor, "INR", "why", kind, other_initiator=BY_OPERATOR, actor="eve"
+    )
 
 
 def close(cluster: InProcessCluster):
     return complete(close_window(cluster.gateway, "eve", cluster.now_us))
 
 
-def settle(cluster: InProcessCluster, window) -> list[Payment]:
+def settle(cluster: InProcessCluster, window) -> list[Transaction]:
     settlements = [debt.settlement(new_id(), "eve", "RTGS") for debt in window.debts()]
     assert {cluster.submit(each).decision.reason for each in settlements} <= {Reason.NONE, Reason.ALREADY_SETTLED}
     settled = replace(window, settled_at_us=cluster.now_us, settled_by="eve", reference="RTGS")
@@ -95,13 +97,13 @@ def assert_behaves_like(history: SimpleNamespace, folder: Path) -> None:
     assert complete(gateway.store.due_authorizations(DEADLINE_US - 1, BANKS, 9)) == []
     [due] = complete(gateway.store.due_authorizations(DEADLINE_US, BANKS, 9))
     cluster.now_us = DEADLINE_US
-    assert cluster.submit(expiry_of(due.payment, DEADLINE_US)).decision.is_committed
+    assert cluster.submit(expiry_of(due.transaction, DEADLINE_US)).decision.is_committed
 
     assert close(cluster).number > 2
     while window := gateway.windows.next_to_settle():
         settle(cluster, window)
     clearing = [each for name in ("HDFC", "ICICI") for each in _accounts(cluster)[name] if each.name[1].isupper()]
     assert [each.posted for each in clearing] == [0, 0]
-    assert cluster.submit(refund_of(history.paid, new_id(), None)).decision.payment.amount_minor == 200
+    assert cluster.submit(refund_of(history.paid, new_id(), None)).decision.transaction.amount_minor == 200
     cluster.stop()
     assert cluster.audit().findings == []

@@ -11,9 +11,9 @@ from uuid import UUID, uuid4
 from nodes.audit.checks import AuditReport, audit
 from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Answer, Request
-from nodes.core.heuristic import Resolution, TransactionState, heuristic_decision
+from nodes.core.heuristic import AttemptState, Resolution, heuristic_decision
 from nodes.core.ledger import LedgerChanges
-from nodes.core.models import PayerAuthorization, Payment
+from nodes.core.models import Consent, Transaction
 from nodes.core.records import ClientReceipt
 from nodes.gateway import batch as gateway_batch
 from nodes.storage import database_at
@@ -73,13 +73,13 @@ class InProcessCluster:
         """
         payment_id = uuid4()
         payee = "bob" if payer == "alice" else "alice"
-        payment = Payment(payment_id.bytes, payer, payer_bank, payee, payee_bank, amount_minor, "INR", "")
+        payment = Transaction(payment_id.bytes, payer, payer_bank, payee, payee_bank, amount_minor, "INR", "")
         self.submit(payment, missed_by=missed_by, unavailable=unavailable)
         return payment_id
 
-    def submit(self, payment: Payment, *, missed_by: str = "", unavailable: str = "") -> Answer:
+    def submit(self, payment: Transaction, *, missed_by: str = "", unavailable: str = "") -> Answer:
         """Run a transaction of any kind, with the options of `pay`."""
-        request = Request(payment, None, PayerAuthorization("", 0, self.now_us))
+        request = Request(payment, None, Consent("", 0, self.now_us))
         effects = self.process_batch([gateway_batch.Begin([request])])
         votes = [
             gateway_batch.Voted(bank, self.send(bank, prepares, []), [], self.now_us)
@@ -101,7 +101,7 @@ class InProcessCluster:
         holds = {name: ledger.holds[key] for name, ledger in ledgers.items() if key in ledger.holds}
         [epoch] = {hold.epoch for hold in holds.values()}
         resolution = Resolution(*key, epoch, commit, "eve", "the shop has delivered", self.now_us)
-        states = dict.fromkeys(holds, TransactionState.PREPARED)
+        states = dict.fromkeys(holds, AttemptState.PREPARED)
         result = self._run(
             [gateway_batch.Resolve(resolution, heuristic_decision(resolution, holds), states, None)]
         )

@@ -6,18 +6,20 @@ from uuid import uuid4
 from msgspec.structs import replace
 
 from interbank.v1 import bank_pb2
-from nodes.core.models import Payment, Prepare
+from nodes.core.models import Prepare, Transaction
 
 
 def make_prepare(**fields: Any) -> Prepare:
     """Return an unauthorized prepare of a new payment from alice@ICICI to bob@HDFC, except for ``fields``."""
-    return altered(Prepare(Payment(uuid4().bytes, "alice", "ICICI", "bob", "HDFC", 100, "INR", ""), 1), **fields)
+    return altered(
+        Prepare(Transaction(uuid4().bytes, "alice", "ICICI", "bob", "HDFC", 100, "INR", ""), 1), **fields
+    )
 
 
 def altered(prepare: Prepare, **fields: Any) -> Prepare:
-    """Return a copy with other values for fields of the prepare or of its payment."""
-    own = {name: fields.pop(name) for name in ("epoch", "authorization") if name in fields}
-    return replace(prepare, payment=replace(prepare.payment, **fields), **own)
+    """Return a copy with other values for fields of the prepare or of its transaction."""
+    own = {name: fields.pop(name) for name in ("epoch", "consent") if name in fields}
+    return replace(prepare, transaction=replace(prepare.transaction, **fields), **own)
 
 
 def acknowledge(request):

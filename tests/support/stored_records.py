@@ -11,7 +11,7 @@ from msgspec.structs import fields, replace
 from nodes.core.hash_chain import HashChain
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Entry, Hold, Ledger, LedgerChanges
-from nodes.core.models import Decision, Outcome, Payment, Reason
+from nodes.core.models import Decision, Outcome, Reason, Transaction
 from nodes.storage.interface import GatewayChanges
 
 ID = bytes(range(16))
@@ -23,7 +23,7 @@ RESOLVED = Resolution(b"x" * 16, "alice", 9, True, "eve", "restored", 5)
 
 
 def decision(sequence, outcome=Outcome.COMMITTED, **changed):
-    payment = Payment(bytes([sequence]) * 16, "alice", "HDFC", "bob", "ICICI", 100, "INR", "")
+    payment = Transaction(bytes([sequence]) * 16, "alice", "HDFC", "bob", "ICICI", 100, "INR", "")
     reason = Reason.NONE if outcome is Outcome.COMMITTED else Reason.INSUFFICIENT_FUNDS
     return Decision(sequence, 1, replace(payment, **changed), outcome, reason, 5, 6)
 

@@ -229,9 +229,9 @@ class Prepares(google.protobuf.message.Message):
     def currencies(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
     @property
     def tokens(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
-        """The payers' distinct bank tokens, which prove a login but which the gateway accepts from nobody.
-        With the next three fields they form the payer authorization;
-        a bank votes no on a payment that is not authorized.
+        """The initiators' distinct bank tokens, which prove a login but which the gateway accepts from nobody.
+        With the next three fields they form the initiator's consent;
+        a bank votes no on a transaction that lacks it.
         """
 
     @property

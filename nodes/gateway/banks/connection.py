@@ -27,7 +27,7 @@ from nodes.gateway.banks.handshake import DivergenceCheck, StaleDatabaseError
 from nodes.gateway.banks.stream import CALL_TIMEOUT_S, OPEN_TIMEOUT_S, BankStream, Batch
 from nodes.gateway.batch import GatewayState
 from nodes.telemetry.logs import EventLog
-from nodes.wire.validation import validate_balance_page, validate_balances, validate_totals, validate_transactions
+from nodes.wire.validation import validate_attempts, validate_balance_page, validate_balances, validate_totals
 
 Response = TypeVar("Response")
 _OpenedStream = tuple[BankStream, pb.TransactResponse]
@@ -168,7 +168,7 @@ class BankConnection:
         async with self._query() as stub:
             request = pb.GetTransactionsRequest(payment_id=payment_id)
             response = await stub.GetTransactions(request, timeout=CALL_TIMEOUT_S)
-            validate_transactions(response)
+            validate_attempts(response)
             return response
 
     async def get_totals(self) -> pb.GetTotalsResponse:

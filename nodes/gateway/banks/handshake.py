@@ -1,12 +1,12 @@
-"""Detects a stale database, at a bank or at the gateway, before the two exchange payments.
+"""Detects a stale database, at a bank or at the gateway, before the two exchange transactions.
 
 A database that was truncated, restored from an old copy or recreated lacks something that its peer has recorded:
-the peer's newest checkpoint of its hash chain, or the newest payment between the two. The gateway does not connect
-to such a bank until its database is repaired.
+the peer's newest checkpoint of its hash chain, or the newest transaction between the two. The gateway does not
+connect to such a bank until its database is repaired.
 
 If two banks report that the gateway's own database is stale, the gateway disconnects from all banks, because its
 further decisions would be lost when the right database is restored. One report is not enough for that, or a
-compromised bank could stop all payments. But while one bank reports it, and until all banks have been checked,
+compromised bank could stop all transactions. But while one bank reports it, and until all banks have been checked,
 presumed abort is suspended: a missing decision may have been a commit, so the banks keep their holds.
 """
 
@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.core.hash_chain import PeerCheckpoint, check_checkpoint
-from nodes.core.models import Record, TransactionKey
+from nodes.core.models import AttemptKey, Record
 from nodes.core.records import Recovery, last_gateway_recovery
 from nodes.core.validation import format_payment_id
 from nodes.gateway.batch import GatewayState
@@ -32,13 +32,13 @@ class StaleDatabaseError(ConnectionError):
 
 
 class Challenge(Record, frozen=True):
-    """What a bank must know: the gateway's checkpoint of its chain, and their newest committed transaction.
+    """What a bank must know: the gateway's checkpoint of its chain, and their newest committed attempt.
 
     The bank may advance on another stream during the handshake, so its response is compared with these values.
     """
 
     checkpoint: PeerCheckpoint | None
-    committed: TransactionKey | None
+    committed: AttemptKey | None
 
     def to_proto(self) -> pb.CompareHeadsRequest:
         """Encode the challenge."""
@@ -130,12 +130,12 @@ async def _check_gateway(store: GatewayStore, bank: str, response: pb.CompareHea
     return ""
 
 
-async def _has_committed(store: GatewayStore, transaction: TransactionKey) -> bool:
-    """Return whether a transaction was committed, by votes or by a heuristic decision."""
-    decision = (await store.load_decisions([transaction.key])).get(transaction.key)
-    if decision is not None and decision.is_committed and decision.epoch == transaction.epoch:
+async def _has_committed(store: GatewayStore, attempt: AttemptKey) -> bool:
+    """Return whether an attempt was committed, by votes or by a heuristic decision."""
+    decision = (await store.load_decisions([attempt.key])).get(attempt.key)
+    if decision is not None and decision.is_committed and decision.epoch == attempt.epoch:
         return True
-    return any(each.commit and each.transaction == transaction for each in await store.resolutions())
+    return any(each.commit and each.attempt == attempt for each in await store.resolutions())
 
 
 def _check_bank(challenge: Challenge, response: pb.CompareHeadsResponse) -> str:
@@ -149,5 +149,5 @@ def _check_bank(challenge: Challenge, response: pb.CompareHeadsResponse) -> str:
     return ""
 
 
-def _describe(transaction: TransactionKey) -> str:
-    return f"payment {format_payment_id(transaction.payment_id)} of {transaction.payer}"
+def _describe(attempt: AttemptKey) -> str:
+    return f"payment {format_payment_id(attempt.payment_id)} of {attempt.initiator}"

@@ -128,7 +128,7 @@ class BankStream:
         self._abort_reason = ""
 
     async def open(self) -> pb.TransactResponse:
-        """Return the bank's opening message, which lists its in-doubt transactions."""
+        """Return the bank's opening message, which lists its in-doubt attempts."""
         # Not wait_for: before Python 3.12 it can swallow a cancellation, and the gateway would never stop.
         async with asyncio.timeout(OPEN_TIMEOUT_S):
             opening = await self._call.read()
@@ -170,7 +170,7 @@ class BankStream:
         Raises ConnectionError if the stream closes first.
         """
         dequeue_count = self._dequeue_count
-        # The first batch is always awaited: it has the decisions on the bank's in-doubt transactions.
+        # The first batch is always awaited: it has the decisions on the bank's in-doubt attempts.
         if self._queue or not dequeue_count:
             self._mark_due()
             await self._wait_until(lambda: self._dequeue_count > dequeue_count)

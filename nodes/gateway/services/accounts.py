@@ -8,11 +8,11 @@ from interbank.v1 import account_pb2 as pb
 from interbank.v1 import account_pb2_grpc, payment_pb2
 from nodes.core.coordinator import BankUnknown
 from nodes.core.followups import void_of
-from nodes.core.models import BY_GATEWAY, BY_OPERATOR, STATUS_CHANGES, THE_BANK, Kind, Payment
+from nodes.core.models import BY_GATEWAY, BY_OPERATOR, STATUS_CHANGES, THE_BANK, Kind, Transaction
 from nodes.core.validation import ValidationError, validate_followup
 from nodes.gateway.codec import payment_id_from_request, payment_to_proto, rejection_error
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.services.transactions import Transactions
+from nodes.gateway.services.transactions import Submitter
 from nodes.rpc.context import Context
 from nodes.rpc.errors import invalid_fields
 
@@ -23,16 +23,16 @@ _PAGE_SIZE_MAX = 1000
 class AccountService(account_pb2_grpc.AccountServiceServicer):
     """Implements the AccountService of account.proto."""
 
-    def __init__(self, engine: PaymentEngine, transactions: Transactions) -> None:
+    def __init__(self, engine: PaymentEngine, submitter: Submitter) -> None:
         self._engine = engine
-        self._transactions = transactions
+        self._submitter = submitter
 
     async def ChangeAccount(self, request: pb.ChangeAccountRequest, context: Context) -> pb.ChangeAccountResponse:
         """Deposit into an account, withdraw from it, or change its status."""
-        payment = _parse_change(request)
-        if payment.payer_bank not in (*self._engine.banks.connections, *self._engine.banks.unregistered()):
-            raise rejection_error(BankUnknown(payment.payer_bank, "account"))
-        answer = await self._transactions.submit(payment)
+        transaction = _parse_change(request)
+        if transaction.payer_bank not in (*self._engine.banks.connections, *self._engine.banks.unregistered()):
+            raise rejection_error(BankUnknown(transaction.payer_bank, "account"))
+        answer = await self._submitter.submit(transaction)
         decided = payment_to_proto(answer.decision, BY_OPERATOR)
         return pb.ChangeAccountResponse(payment=decided, replayed=answer.replayed)
 
@@ -41,11 +41,11 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
     ) -> pb.VoidAuthorizationResponse:
         """Release an authorization without its payee."""
         key = _parse_order(request, None), BY_OPERATOR
-        found = await self._transactions.find_original(Kind.VOID, key, request.original_id, request.original_payer)
-        if found.initiator in (BY_OPERATOR, BY_GATEWAY):
+        found = await self._submitter.find_original(Kind.VOID, key, request.original_id, request.original_payer)
+        if found.other_initiator in (BY_OPERATOR, BY_GATEWAY):
             # Not a recorded decline: a void of a deposit, for example, would not be a well-formed record.
             raise invalid_fields(("original_id", "must be the id of an authorization"))
-        answer = await self._transactions.submit(replace(void_of(found, *key, request.memo), actor=request.actor))
+        answer = await self._submitter.submit(replace(void_of(found, *key, request.memo), actor=request.actor))
         decided = payment_to_proto(answer.decision, BY_OPERATOR)
         return pb.VoidAuthorizationResponse(payment=decided, replayed=answer.replayed)
 
@@ -81,7 +81,7 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
         return page
 
 
-def _parse_change(request: pb.ChangeAccountRequest) -> Payment:
+def _parse_change(request: pb.ChangeAccountRequest) -> Transaction:
     """Return the transaction that a request describes. A bank would end its stream over a malformed one."""
     if int(request.kind) not in _FUNDING | STATUS_CHANGES:
         raise invalid_fields(("kind", "must be DEPOSIT, WITHDRAWAL, FREEZE, UNFREEZE or CLOSE"))
@@ -96,7 +96,9 @@ def _parse_change(request: pb.ChangeAccountRequest) -> Payment:
     bank = THE_BANK, account[1]
     accounts = (*bank, *account) if kind is Kind.DEPOSIT else (*account, *bank)
     amount = request.amount_minor, request.currency
-    return Payment(payment_id, *accounts, *amount, request.memo, kind, initiator=BY_OPERATOR, actor=request.actor)
+    return Transaction(
+        payment_id, *accounts, *amount, request.memo, kind, other_initiator=BY_OPERATOR, actor=request.actor
+    )
 
 
 def _parse_order(

@@ -159,7 +159,9 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
 
     def _wake_parties(self, decisions: Collection[Decision]) -> None:
         if self._wakeups:
-            self._wake({each.payment.payer for each in decisions} | {each.payment.payee for each in decisions})
+            self._wake(
+                {each.transaction.payer for each in decisions} | {each.transaction.payee for each in decisions}
+            )
 
     def _wake(self, names: Iterable[str]) -> None:
         for name in names:
@@ -193,18 +195,18 @@ async def _resolve_cursor(state: GatewayState, cursor: str, user: str) -> int:
 
 
 def _event_of(decision: Decision, user: str) -> pb.Event:
-    payment = decision.payment
+    transaction = decision.transaction
     return pb.Event(
         # Without the time, which a recovery changes. With the outcome, because a lost decline may commit later.
-        event_id="evt_" + _digest(user, *payment.key, int(decision.outcome))[:16].hex(),
-        type=f"{payment.kind.name}.{decision.outcome.name}".lower(),
+        event_id="evt_" + _digest(user, *transaction.key, int(decision.outcome))[:16].hex(),
+        type=f"{transaction.kind.name}.{decision.outcome.name}".lower(),
         payment=payment_to_proto(decision, user),
         cursor=_cursor_of(decision, user),
     )
 
 
 def _cursor_of(decision: Decision, user: str) -> str:
-    payment_id, initiator = decision.payment.key
+    payment_id, initiator = decision.transaction.key
     return urlsafe_b64encode(
         payment_id + _digest(user, payment_id, initiator, decision.decided_at_us)[:8]
     ).decode()

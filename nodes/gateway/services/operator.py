@@ -8,17 +8,17 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from interbank.names import is_user_name
 from interbank.v1 import bank_pb2, operator_pb2_grpc, payment_pb2
 from interbank.v1 import operator_pb2 as pb
-from nodes.core.coordinator import PendingPayment
+from nodes.core.coordinator import PendingAttempt
 from nodes.core.heuristic import (
     JUSTIFICATION_MAX,
+    AttemptState,
     Resolution,
     ResolutionError,
-    TransactionState,
     heuristic_decision,
     is_valid_justification,
 )
 from nodes.core.ledger import Hold, counterparty_bank
-from nodes.core.models import BY_OPERATOR, Decision, TransactionKey
+from nodes.core.models import BY_OPERATOR, AttemptKey, Decision
 from nodes.gateway.banks.connection import fan_out
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import keys_from_request, payment_id_from_request, payment_to_proto
@@ -139,11 +139,11 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         if not is_valid_justification(request.reason):
             raise invalid_fields(("reason", f"must be one line of 1 to {JUSTIFICATION_MAX} characters"))
         records = await self._participant_records(request.bank, key)
-        states = {bank: TransactionState(record.state) if record else None for bank, record in records.items()}
+        states = {bank: AttemptState(record.state) if record else None for bank, record in records.items()}
         holds = {
             bank: hold_from_proto(record)
             for bank, record in records.items()
-            if record and states[bank] is not TransactionState.ABORTED
+            if record and states[bank] is not AttemptState.ABORTED
         }
         # A decision has one set of terms. A compromised bank must not get its own recorded as another bank's debt.
         if request.commit and len({_terms(bank, hold) for bank, hold in holds.items()}) > 1:
@@ -165,9 +165,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         self._audit.record(current_caller(), "resolve", **describe(request.transaction) | details)
         return pb.ResolveInDoubtResponse()
 
-    async def _participant_records(
-        self, bank: str, key: TransactionKey
-    ) -> dict[str, bank_pb2.BankTransaction | None]:
+    async def _participant_records(self, bank: str, key: AttemptKey) -> dict[str, bank_pb2.BankTransaction | None]:
         """Return each participant's record of a transaction that ``bank`` has prepared."""
         if bank not in self._engine.banks.connections:
             raise NotFound(f"there is no bank {bank[:40]!r}")
@@ -177,7 +175,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         others = filter(None, map(counterparty_bank, (prepared.debit_account, prepared.credit_account)))
         return {bank: prepared} | {other: await self._bank_record(other, key) for other in others}
 
-    async def _bank_record(self, bank: str, key: TransactionKey) -> bank_pb2.BankTransaction | None:
+    async def _bank_record(self, bank: str, key: AttemptKey) -> bank_pb2.BankTransaction | None:
         try:
             if bank not in self._engine.banks.connections:
                 raise ConnectionError(f"{bank} has never registered")
@@ -200,13 +198,15 @@ async def _traces(state: GatewayState, payment_id: bytes, viewer: str) -> dict[s
 
     ``viewer`` is `BY_OPERATOR`, or the customer to whose payments the result is restricted.
     """
-    resolutions = {each.transaction: f"{each.actor}: {each.reason}" for each in await state.store.resolutions()}
-    pending = [each for each in state.coordinator.in_flight.values() if each.payment.payment_id == payment_id]
-    records: list[Decision | PendingPayment] = [*await state.store.decisions_of(payment_id), *pending]
+    resolutions = {each.attempt: f"{each.actor}: {each.reason}" for each in await state.store.resolutions()}
+    pending = [each for each in state.coordinator.in_flight.values() if each.transaction.payment_id == payment_id]
+    records: list[Decision | PendingAttempt] = [*await state.store.decisions_of(payment_id), *pending]
     traces = {}
     for record in records:
-        payment = record.payment
-        is_visible = record.is_visible_to(viewer) if isinstance(record, Decision) else viewer == payment.key[1]
+        transaction = record.transaction
+        is_visible = (
+            record.is_visible_to(viewer) if isinstance(record, Decision) else viewer == transaction.initiator
+        )
         if not is_visible and viewer != BY_OPERATOR:
             continue
         if isinstance(record, Decision):
@@ -216,14 +216,14 @@ async def _traces(state: GatewayState, payment_id: bytes, viewer: str) -> dict[s
             epoch, message, window = state.coordinator.epoch, payment_to_proto(record, viewer), 0
         if viewer == BY_OPERATOR:
             message.ClearField("direction")  # The operator is not a party.
-        traces[payment.key[1]] = pb.PaymentTrace(
+        traces[transaction.initiator] = pb.PaymentTrace(
             payment=message,
-            initiator=payment.key[1],
-            actor=payment.actor,
+            initiator=transaction.initiator,
+            actor=transaction.actor,
             epoch=epoch,
-            resolution=resolutions.get(TransactionKey(*payment.key, epoch), ""),
-            kind=payment_pb2.TransactionKind.ValueType(payment.kind),
-            reference=reference_to_proto(payment.reference) if payment.reference else None,
+            resolution=resolutions.get(AttemptKey(*transaction.key, epoch), ""),
+            kind=payment_pb2.TransactionKind.ValueType(transaction.kind),
+            reference=reference_to_proto(transaction.reference) if transaction.reference else None,
             payer_voted_at_us=record.payer_voted_at_us,
             payee_voted_at_us=record.payee_voted_at_us,
             window=window,

@@ -18,7 +18,7 @@ from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
 from nodes.common.batch_queue import BatchQueue
 from nodes.common.failpoints import failpoint
-from nodes.core.authorization import fingerprint
+from nodes.core.consent import fingerprint
 from nodes.core.coordinator import (
     Answer,
     Decided,
@@ -26,7 +26,7 @@ from nodes.core.coordinator import (
     Request,
 )
 from nodes.core.followups import AUTHORIZATION_DEFAULT_S, AUTHORIZATION_MAX_S, capture_of, refund_of, void_of
-from nodes.core.models import Kind, PayerAuthorization, Payment
+from nodes.core.models import Consent, Kind, Transaction
 from nodes.core.validation import (
     ValidationError,
     add_creditor_reference,
@@ -49,7 +49,7 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.balances import BalanceMethods
 from nodes.gateway.services.login import LoginMethods
 from nodes.gateway.services.subject import resolve_subject
-from nodes.gateway.services.transactions import Transactions, describe_payment, describe_payments
+from nodes.gateway.services.transactions import Submitter, describe_payment, describe_payments
 from nodes.rpc.context import Context, current_caller, current_principal
 from nodes.rpc.errors import (
     RETRY_AFTER_S,
@@ -81,9 +81,9 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
     """Implements payment.proto, whose comments are the reference for clients."""
 
     def __init__(
-        self, sessions: SessionManager, engine: PaymentEngine, audit: PaymentAuditLog, transactions: Transactions
+        self, sessions: SessionManager, engine: PaymentEngine, audit: PaymentAuditLog, submitter: Submitter
     ) -> None:
-        self._transactions = transactions
+        self._submitter = submitter
         self._sessions = sessions
         self._engine = engine
         self._audit = audit
@@ -99,8 +99,8 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
         payment = _parse_own_payment(request, principal.user, request.end_to_end_id)
         self._audit.record_payments(current_caller(), [payment])
         failpoint("gateway.pay.admitted")
-        authorization = PayerAuthorization(principal.bank_token, fingerprint(payment), time.time_ns() // 1000)
-        answer = await self._engine.pay(payment, authorization)
+        consent = Consent(principal.bank_token, fingerprint(payment), time.time_ns() // 1000)
+        answer = await self._engine.pay(payment, consent)
         failpoint("gateway.pay.before-response")
         if not isinstance(answer, Decided):
             raise rejection_error(answer)
@@ -154,13 +154,15 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
 
     async def Authorize(self, request: pb.AuthorizeRequest, context: Context) -> pb.AuthorizeResponse:
         """Reserve an amount in the user's account for a payee."""
-        payment = _parse_own_payment(request, current_principal().user)
+        transaction = _parse_own_payment(request, current_principal().user)
         duration_s = request.duration.seconds if request.HasField("duration") else AUTHORIZATION_DEFAULT_S
         if not 0 < duration_s <= AUTHORIZATION_MAX_S or request.duration.nanos:
             raise invalid_fields(("duration", "must be whole seconds, from 1 second to 30 days"))
         expires_at_us = time.time_ns() // 1000 + duration_s * 1_000_000
-        payment = replace(payment, kind=Kind.AUTHORIZATION, expires_at_us=expires_at_us, duration_s=duration_s)
-        return pb.AuthorizeResponse(**await self._submit(payment))
+        transaction = replace(
+            transaction, kind=Kind.AUTHORIZATION, expires_at_us=expires_at_us, duration_s=duration_s
+        )
+        return pb.AuthorizeResponse(**await self._submit(transaction))
 
     async def Capture(self, request: pb.CaptureRequest, context: Context) -> pb.CaptureResponse:
         """Take all or a part of an authorization in favor of the user, and release the rest."""
@@ -178,22 +180,23 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
 
     async def _find_original(
         self, kind: Kind, request: pb.RefundRequest | pb.CaptureRequest | pb.VoidRequest, amount_minor: int | None
-    ) -> tuple[Payment, bytes]:
+    ) -> tuple[Transaction, bytes]:
         """Validate the request for a follow-up, and return its original and its own id."""
-        key = payment_id_from_request(request.payment_id), current_principal().user
+        payment_id = payment_id_from_request(request.payment_id)
+        key = payment_id, current_principal().user
         try:
             validate_followup(amount_minor, request.memo)
         except ValidationError as error:
             raise invalid_fields(*error.violations) from error
-        original = await self._transactions.find_original(kind, key, request.original_id, request.original_payer)
+        original = await self._submitter.find_original(kind, key, request.original_id, request.original_payer)
         if not isinstance(request, pb.VoidRequest) and request.currency not in ("", original.currency):
             raise invalid_fields(("currency", f"must be {original.currency}, the currency of the original"))
-        return original, key[0]
+        return original, payment_id
 
-    async def _submit(self, payment: Payment) -> dict[str, Any]:
+    async def _submit(self, transaction: Transaction) -> dict[str, Any]:
         """Execute a transaction, and return the fields of its response."""
-        answer = await self._transactions.submit(payment)
-        return {"payment": payment_to_proto(answer.decision, payment.key[1]), "replayed": answer.replayed}
+        answer = await self._submitter.submit(transaction)
+        return {"payment": payment_to_proto(answer.decision, transaction.initiator), "replayed": answer.replayed}
 
     # -- queries ----------------------------------------------------------------
 
@@ -221,8 +224,8 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
             page = pb.ListPaymentsResponse(payments=await describe_payments(state.store, decisions[:size], user))
             if len(decisions) > size:
                 # Not the sequence number, which would reveal how many payments other users make.
-                payment_id, payer = decisions[size - 1].payment.key
-                page.next_page_token = f"{payer}/{format_payment_id(payment_id)}"
+                payment_id, initiator = decisions[size - 1].transaction.key
+                page.next_page_token = f"{initiator}/{format_payment_id(payment_id)}"
             return page
 
         return await self._engine.query(read_page)
@@ -329,11 +332,11 @@ class _PaymentStream:
                     self._audit.deny_payment(self._caller, request.payment_id, error.message)
                 self._reject([request], error)
             else:
-                # What was requested with which token, for the banks to verify (`nodes.bank.authorization`).
-                authorization = PayerAuthorization(bank_token, fingerprint(payment), now_us)
-                accepted.append(Request(payment, reply, authorization, request.payment_id))
+                # What was requested with which token, for the banks to verify (`nodes.bank.consent`).
+                consent = Consent(bank_token, fingerprint(payment), now_us)
+                accepted.append(Request(payment, reply, consent, request.payment_id))
         if accepted:
-            self._audit.record_payments(self._caller, [each.payment for each in accepted])
+            self._audit.record_payments(self._caller, [each.transaction for each in accepted])
             self._engine.begin(accepted)
 
     def _reply(self, answers: list[tuple[Request, Answer]]) -> None:
@@ -350,13 +353,13 @@ async def _find_payment(state: GatewayState, payment_id: bytes, user: str, payer
     """Return a payment that ``user`` sent or received, from ``payer`` unless that is empty. Raises `RpcError`."""
     coordinator = state.coordinator
     pending = coordinator.in_flight.get((payment_id, user))
-    if pending is not None and payer in ("", pending.payment.payer):
+    if pending is not None and payer in ("", pending.transaction.payer):
         return payment_to_proto(pending, user)
     # The user's own payment first: somebody who paid the user may have used the same id.
     for decision in sorted(
-        await state.store.decisions_of(payment_id), key=lambda each: each.payment.key[1] != user
+        await state.store.decisions_of(payment_id), key=lambda each: each.transaction.initiator != user
     ):
-        if decision.is_visible_to(user) and payer in ("", decision.payment.payer):
+        if decision.is_visible_to(user) and payer in ("", decision.transaction.payer):
             return await describe_payment(state.store, decision, user)
     if (payment_id, user) in coordinator.contradicted:
         raise rejection_error(RecordConflict(coordinator.contradicted[payment_id, user]))
@@ -370,17 +373,17 @@ async def _parse_page_token(store: GatewayStore, page_token: str, user: str) -> 
     """Return the sequence number below which the page starts. Raises `RpcError`."""
     if not page_token:
         return _SEQUENCE_MAX
-    payer, _, payment_id = page_token.partition("/")
+    initiator, _, payment_id = page_token.partition("/")
     with suppress(ValidationError):
         for decision in await store.decisions_of(parse_payment_id(payment_id)):
-            if decision.payment.key[1] == payer and decision.is_visible_to(user):
+            if decision.transaction.initiator == initiator and decision.is_visible_to(user):
                 return decision.sequence
     raise invalid_fields(("page_token", "must be empty or an unchanged next_page_token"))
 
 
 def _parse_own_payment(
     request: pb.PayRequest | pb.AuthorizeRequest, user: str, end_to_end_id: str = ""
-) -> Payment:
+) -> Transaction:
     """Validate a request, and require that it debits an account of ``user``. Raises `RpcError`."""
     accounts = request.payer_account, request.payee_account
     try:

@@ -4,7 +4,7 @@ from interbank.names import is_address
 from interbank.v1 import registry_pb2 as pb
 from interbank.v1 import registry_pb2_grpc
 from nodes.common.failpoints import failpoint
-from nodes.core.models import TransactionKey
+from nodes.core.models import AttemptKey
 from nodes.core.validation import INQUIRY_MAX
 from nodes.gateway.banks.registry import BankRegistry
 from nodes.gateway.batch import GatewayState
@@ -44,13 +44,13 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         return pb.RegisterBankResponse(epoch=self._engine.epoch)
 
     async def GetDecisions(self, request: pb.GetDecisionsRequest, context: Context) -> pb.GetDecisionsResponse:
-        """Return the decisions on the calling bank's in-doubt transactions, omitting those in flight."""
+        """Return the decisions on the calling bank's in-doubt attempts, omitting those in flight."""
         bank = self._calling_bank()
         if len(request.transactions) > INQUIRY_MAX:
             raise invalid_fields(("transactions", f"must be at most {INQUIRY_MAX} per call"))
-        transactions = keys_from_request(request.transactions)
-        await self._engine.query(lambda state: _require_participant(state, bank, transactions))
-        decisions = await self._engine.inquire(bank, transactions)
+        attempts = keys_from_request(request.transactions)
+        await self._engine.query(lambda state: _require_participant(state, bank, attempts))
+        decisions = await self._engine.inquire(bank, attempts)
         return pb.GetDecisionsResponse(decisions=decisions_to_proto(decisions))
 
     def _calling_bank(self) -> str:
@@ -61,14 +61,14 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         return bank
 
 
-async def _require_participant(state: GatewayState, bank: str, transactions: list[TransactionKey]) -> None:
-    """Deny an inquiry about a transaction between other banks."""
-    decisions = await state.store.load_decisions([transaction.key for transaction in transactions])
-    for transaction in transactions:
-        decision, pending = decisions.get(transaction.key), state.coordinator.in_flight.get(transaction.key)
-        if decision is not None and decision.epoch == transaction.epoch:
-            is_participant = decision.payment.may_involve(bank)
+async def _require_participant(state: GatewayState, bank: str, attempts: list[AttemptKey]) -> None:
+    """Deny an inquiry about an attempt between other banks."""
+    decisions = await state.store.load_decisions([attempt.key for attempt in attempts])
+    for attempt in attempts:
+        decision, pending = decisions.get(attempt.key), state.coordinator.in_flight.get(attempt.key)
+        if decision is not None and decision.epoch == attempt.epoch:
+            is_participant = decision.transaction.may_involve(bank)
         else:
-            is_participant = pending is None or transaction.epoch != pending.prepare.epoch or bank in pending.banks
+            is_participant = pending is None or attempt.epoch != pending.prepare.epoch or bank in pending.banks
         if not is_participant:
             raise PermissionDenied(f"{bank} is not a participant in one of these transactions")

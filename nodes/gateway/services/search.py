@@ -40,7 +40,9 @@ async def search_payments(engine: PaymentEngine, request: pb.SearchPaymentsReque
     for decision in found[:size]:
         payment = payment_to_proto(decision, BY_OPERATOR)
         payment.ClearField("direction")  # The operator is not a party.
-        response.payments.add(payment=payment, initiator=decision.payment.key[1], sequence=decision.sequence)
+        response.payments.add(
+            payment=payment, initiator=decision.transaction.initiator, sequence=decision.sequence
+        )
     return response
 
 
@@ -68,10 +70,10 @@ async def _step(
 
 
 def _matches(request: pb.SearchPaymentsRequest, decision: Decision) -> bool:
-    payment = decision.payment
-    accounts = (payment.payer, payment.payer_bank), (payment.payee, payment.payee_bank)
+    transaction = decision.transaction
+    accounts = (transaction.payer, transaction.payer_bank), (transaction.payee, transaction.payee_bank)
     return (
         request.outcome in (0, decision.outcome)
-        and request.kind in (0, payment.kind)
+        and request.kind in (0, transaction.kind)
         and any(request.user in ("", user) and request.bank in ("", bank) for user, bank in accounts)
     )

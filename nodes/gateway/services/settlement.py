@@ -17,7 +17,7 @@ from nodes.core.settlement import Debt, Window
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.batch import GatewayState, close_window, store_window
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.services.transactions import Transactions
+from nodes.gateway.services.transactions import Submitter
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, NotFound, RpcError, Unavailable, invalid_fields
 
@@ -27,10 +27,10 @@ _PAGE_DEFAULT, _PAGE_MAX = 20, 1000
 class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
     """Implements the SettlementService of settlement.proto."""
 
-    def __init__(self, engine: PaymentEngine, audit: PaymentAuditLog, transactions: Transactions) -> None:
+    def __init__(self, engine: PaymentEngine, audit: PaymentAuditLog, submitter: Submitter) -> None:
         self._engine = engine
         self._audit = audit
-        self._transactions = transactions
+        self._submitter = submitter
 
     async def ListWindows(self, request: pb.ListWindowsRequest, context: Context) -> pb.ListWindowsResponse:
         """Return one page of windows, newest first."""
@@ -101,7 +101,7 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
         if debt.amount_minor > AMOUNT_MAX:
             return "it exceeds the largest amount of a transaction"
         try:
-            decided = await self._transactions.submit(
+            decided = await self._submitter.submit(
                 debt.settlement(uuid4().bytes, request.actor, request.reference)
             )
         except RpcError as error:

@@ -119,12 +119,12 @@ async def _last_sequence(state: GatewayState) -> int:
 def _changes(user: str, decisions: Iterable[Decision]) -> Iterator[tuple[Decision, str, int]]:
     """Yield each change to the posted balance of one of the user's accounts."""
     for decision in decisions:
-        payment = decision.payment
-        if decision.is_committed and payment.kind in TRANSFERS:
-            if payment.payer == user:
-                yield decision, f"{user}@{payment.payer_bank}", -payment.amount_minor
-            if payment.payee == user:
-                yield decision, f"{user}@{payment.payee_bank}", payment.amount_minor
+        transaction = decision.transaction
+        if decision.is_committed and transaction.kind in TRANSFERS:
+            if transaction.payer == user:
+                yield decision, f"{user}@{transaction.payer_bank}", -transaction.amount_minor
+            if transaction.payee == user:
+                yield decision, f"{user}@{transaction.payee_bank}", transaction.amount_minor
 
 
 def _net(user: str, decisions: Iterable[Decision]) -> Counter[str]:

@@ -5,9 +5,9 @@ from collections.abc import Sequence
 
 from interbank.names import fold_user, is_user_name
 from interbank.v1 import payment_pb2 as pb
-from nodes.core.authorization import fingerprint
+from nodes.core.consent import fingerprint
 from nodes.core.coordinator import Decided
-from nodes.core.models import BY_OPERATOR, Decision, Kind, PayerAuthorization, Payment, PaymentKey
+from nodes.core.models import BY_OPERATOR, Consent, Decision, IdempotencyKey, Kind, Transaction
 from nodes.core.validation import format_payment_id
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.batch import GatewayState
@@ -26,7 +26,7 @@ _STATE_AFTER = {
 }
 
 
-class Transactions:
+class Submitter:
     """Submits validated requests to the engine on behalf of the current caller."""
 
     def __init__(self, engine: PaymentEngine, audit: PaymentAuditLog, issuer: TokenIssuer) -> None:
@@ -34,21 +34,21 @@ class Transactions:
         self._audit = audit
         self._issuer = issuer
 
-    async def submit(self, payment: Payment) -> Decided:
-        """Return the durable outcome of ``payment``. Raises `RpcError` if it was not started.
+    async def submit(self, transaction: Transaction) -> Decided:
+        """Return the durable outcome of ``transaction``. Raises `RpcError` if it was not started.
 
         With the initiator `BY_OPERATOR`, call it only from an RPC that only operators may call.
         """
         caller, now = current_caller(), time.time()
-        self._audit.record_request(caller, payment)
-        is_operator = payment.initiator == BY_OPERATOR
+        self._audit.record_request(caller, transaction)
+        is_operator = transaction.other_initiator == BY_OPERATOR
         token = self._issuer.operator_bank_token(now) if is_operator else current_principal().bank_token
-        answer = await self._engine.pay(payment, PayerAuthorization(token, fingerprint(payment), int(now * 1e6)))
+        answer = await self._engine.pay(transaction, Consent(token, fingerprint(transaction), int(now * 1e6)))
         if not isinstance(answer, Decided):
             raise rejection_error(answer)
         return answer
 
-    async def find_original(self, kind: Kind, key: PaymentKey, original_id: str, payer: str) -> Payment:
+    async def find_original(self, kind: Kind, key: IdempotencyKey, original_id: str, payer: str) -> Transaction:
         """Return what a follow-up of ``kind`` under ``key`` refers to. Raises `RpcError`.
 
         The initiator in ``key`` must be its payee or `BY_OPERATOR`. ``payer`` may be empty if the id is unique.
@@ -60,16 +60,17 @@ class Transactions:
 
 
 async def _find_original(
-    state: GatewayState, kind: Kind, key: PaymentKey, original_id: bytes, payer: str
-) -> Payment:
-    store, user, shown = state.store, key[1], format_payment_id(original_id)
+    state: GatewayState, kind: Kind, key: IdempotencyKey, original_id: bytes, payer: str
+) -> Transaction:
+    _, user = key
+    store, shown = state.store, format_payment_id(original_id)
     visible = [
         each
         for each in await store.decisions_of(original_id)
         if (each.is_committed if user == BY_OPERATOR else each.is_visible_to(user))
-        and payer in ("", each.payment.payer)
+        and payer in ("", each.transaction.payer)
     ]
-    found = [each for each in visible if user in (each.payment.payee, BY_OPERATOR)]
+    found = [each for each in visible if user in (each.transaction.payee, BY_OPERATOR)]
     if not found:
         if visible:
             raise PermissionDenied(f"only the payee of {shown} may {kind.name.lower()} it")
@@ -81,12 +82,12 @@ async def _find_original(
         raise NotFound(message, [("original_id", message)])
     suitable = (Kind.PAYMENT, Kind.CAPTURE) if kind is Kind.REFUND else (Kind.AUTHORIZATION,)
     if kind is Kind.REFUND:
-        for authorization in [each.payment for each in found if each.payment.kind is Kind.AUTHORIZATION]:
+        for authorization in [each.transaction for each in found if each.transaction.kind is Kind.AUTHORIZATION]:
             found += await store.read_followups(authorization.key, 1)
     # A retry means the same original, even if another payer has used its id since.
     earlier = state.coordinator.in_flight.get(key) or (await store.load_decisions([key])).get(key)
-    found = [each for each in found if earlier and each.payment.key == earlier.payment.reference] or found
-    if len(payers := sorted({each.payment.payer for each in found})) > 1:
+    found = [each for each in found if earlier and each.transaction.key == earlier.transaction.reference] or found
+    if len(payers := sorted({each.transaction.payer for each in found})) > 1:
         raise invalid_fields(
             ("original_payer", f"is required, because {shown} was used by {', '.join(payers[:5])}")
         )
@@ -95,21 +96,21 @@ async def _find_original(
         found,
         key=lambda each: (
             each.is_committed,
-            each.payment.kind in suitable,
-            each.payment.key == (original_id, user),
+            each.transaction.kind in suitable,
+            each.transaction.key == (original_id, user),
             -each.sequence,
         ),
-    ).payment
+    ).transaction
 
 
 async def describe_payments(store: GatewayStore, decisions: Sequence[Decision], user: str) -> list[pb.Payment]:
     """Encode decisions as ``user`` sees them, with the sums of refunds and the states of authorizations."""
-    followups = await store.load_followups([each.payment.key for each in decisions])
+    followups = await store.load_followups([each.transaction.key for each in decisions])
     messages = [payment_to_proto(each, user) for each in decisions]
     for decision, message in zip(decisions, messages, strict=True):
-        if decision.is_committed and decision.payment.kind is Kind.AUTHORIZATION:
+        if decision.is_committed and decision.transaction.kind is Kind.AUTHORIZATION:
             message.authorization_state = pb.AUTHORIZATION_STATE_AUTHORIZED
-        if found := followups.get(decision.payment.key):
+        if found := followups.get(decision.transaction.key):
             message.authorization_state = _STATE_AFTER.get(found.kind, pb.AUTHORIZATION_STATE_UNSPECIFIED)
             message.captured_minor = found.amount_minor if found.kind is Kind.CAPTURE else 0
             message.refunded_minor = found.amount_minor if found.kind is Kind.REFUND else 0
@@ -119,9 +120,9 @@ async def describe_payments(store: GatewayStore, decisions: Sequence[Decision], 
 async def describe_payment(store: GatewayStore, decision: Decision, user: str) -> pb.Payment:
     """Like `describe_payments`, and with the ids of its follow-ups."""
     [message] = await describe_payments(store, [decision], user)
-    for followup in await store.read_followups(decision.payment.key, _REFUND_IDS_MAX):
-        followup_id = format_payment_id(followup.payment.payment_id)
-        if followup.payment.kind is Kind.REFUND:
+    for followup in await store.read_followups(decision.transaction.key, _REFUND_IDS_MAX):
+        followup_id = format_payment_id(followup.transaction.payment_id)
+        if followup.transaction.kind is Kind.REFUND:
             message.refund_ids.append(followup_id)
         else:
             ending = await describe_payment(store, followup, user)

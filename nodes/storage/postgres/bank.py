@@ -7,7 +7,7 @@ from nodes.common.failpoints import failpoint
 from nodes.core.followups import Followups
 from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import Account, Entry, Hold, LedgerChanges, check_accounts
-from nodes.core.models import PaymentKey, TransactionKey
+from nodes.core.models import AttemptKey, IdempotencyKey
 from nodes.storage.hold_batch import are_valid, from_rows, to_row
 from nodes.storage.interface import BankStore
 from nodes.storage.postgres.connection import Connection
@@ -15,7 +15,7 @@ from nodes.storage.postgres.store import PostgresStore
 from nodes.storage.postgres.tables import ACCOUNT, HOLD_BATCH, JOURNAL, HoldRow, Write, array
 from nodes.storage.verify import check_chain, check_holds, sum_journal
 
-_KEY = attrgetter("payment_id", "payer")
+_KEY = attrgetter("payment_id", "initiator")
 _PAYMENT_ID = attrgetter("payment_id")
 
 _HOLDS_PER_ROW = 32
@@ -85,7 +85,7 @@ class PostgresBankStore(PostgresStore, BankStore):
             self._newest_id = max(self._newest_id, *map(_PAYMENT_ID, changes.entries))
         failpoint("bank.batch.after-commit")
 
-    def _change_holds(self, released: Collection[PaymentKey], placed: Collection[Hold]) -> list[Write | None]:
+    def _change_holds(self, released: Collection[IdempotencyKey], placed: Collection[Hold]) -> list[Write | None]:
         """Delete the rows in which a hold has ended, and insert what is left of them with the new holds."""
         changed = set()
         for key in released:
@@ -109,12 +109,12 @@ class PostgresBankStore(PostgresStore, BankStore):
     async def load_accounts(self, names: Collection[str]) -> list[Account]:
         return await ACCOUNT.select_in(self._connection, "name", [name for name in names if "\0" not in name])
 
-    async def load_entries(self, keys: Collection[PaymentKey]) -> dict[PaymentKey, Entry]:
+    async def load_entries(self, keys: Collection[IdempotencyKey]) -> dict[IdempotencyKey, Entry]:
         entries = sorted(await self._select_payments(JOURNAL, keys), key=attrgetter("epoch"))
         found = {entry.key: entry for entry in entries}
         return {key: found[key] for key in found.keys() & keys} if found else {}
 
-    async def load_followups(self, references: Collection[PaymentKey]) -> dict[PaymentKey, Followups]:
+    async def load_followups(self, references: Collection[IdempotencyKey]) -> dict[IdempotencyKey, Followups]:
         return await JOURNAL.sum_followups(self._connection, references)
 
     async def holds(self) -> list[Hold]:
@@ -139,9 +139,9 @@ class PostgresBankStore(PostgresStore, BankStore):
         clauses = "WHERE payment_id = '' AND payer > $1 ORDER BY payer LIMIT $2"
         return await JOURNAL.select(self._connection, clauses, after, limit)
 
-    async def newest_posted(self) -> TransactionKey | None:
+    async def newest_posted(self) -> AttemptKey | None:
         newest = await self._connection.execute(_NEWEST_POSTED)
-        return TransactionKey(*newest[0]) if newest else None
+        return AttemptKey(*newest[0]) if newest else None
 
 
 async def read_holds(connection: Connection) -> tuple[dict[int, list[Hold]], list[str]]:

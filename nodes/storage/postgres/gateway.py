@@ -8,7 +8,7 @@ from msgspec.structs import astuple, replace
 from nodes.common.failpoints import failpoint
 from nodes.core.followups import Followups
 from nodes.core.heuristic import Resolution
-from nodes.core.models import Contradiction, Decision, Outcome, PaymentKey, TransactionKey
+from nodes.core.models import AttemptKey, Contradiction, Decision, IdempotencyKey, Outcome
 from nodes.core.records import PasswordOverride, Recovery, RegisteredFile
 from nodes.core.settlement import Window
 from nodes.core.totals import Totals
@@ -42,7 +42,7 @@ from nodes.storage.postgres.tables import (
 from nodes.storage.verify import check_decisions, require_untampered
 
 _OUTCOME = attrgetter("outcome")
-_PAYMENT_ID = attrgetter("payment.payment_id")
+_PAYMENT_ID = attrgetter("transaction.payment_id")
 _SCAN_ROWS = 200_000
 """The decisions that one statement of a scan reads. The lease is renewed between two statements."""
 
@@ -175,11 +175,11 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
 
     # -- reads ------------------------------------------------------------------
 
-    async def load_decisions(self, keys: Collection[PaymentKey]) -> dict[PaymentKey, Decision]:
-        found = {decision.payment.key: decision for decision in await self._select_payments(DECISION, keys)}
+    async def load_decisions(self, keys: Collection[IdempotencyKey]) -> dict[IdempotencyKey, Decision]:
+        found = {decision.transaction.key: decision for decision in await self._select_payments(DECISION, keys)}
         return {key: found[key] for key in found.keys() & keys} if found else {}
 
-    async def load_followups(self, references: Collection[PaymentKey]) -> dict[PaymentKey, Followups]:
+    async def load_followups(self, references: Collection[IdempotencyKey]) -> dict[IdempotencyKey, Followups]:
         return await DECISION.sum_followups(self._connection, references)
 
     async def decisions_of(self, payment_id: bytes) -> list[Decision]:
@@ -199,7 +199,7 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
     async def history_after(self, user: str, after: int, limit: int) -> list[Decision]:
         return [] if "\0" in user else await DECISION.select(self._connection, _HISTORY_AFTER, user, after, limit)
 
-    async def read_followups(self, reference: PaymentKey, limit: int) -> list[Decision]:
+    async def read_followups(self, reference: IdempotencyKey, limit: int) -> list[Decision]:
         return await DECISION.select(self._connection, _FOLLOWUPS, *reference, limit)
 
     async def due_authorizations(self, now_us: int, banks: Collection[str], limit: int) -> list[Decision]:
@@ -213,9 +213,9 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
         require_untampered(self._connection.location, errors)
         return windows
 
-    async def newest_committed(self, bank: str) -> TransactionKey | None:
+    async def newest_committed(self, bank: str) -> AttemptKey | None:
         newest = await self._connection.execute(_COMMITTED, bank, self._told - 10_000, self._told)
-        return TransactionKey(*newest[0]) if newest else None
+        return AttemptKey(*newest[0]) if newest else None
 
     async def counters(self) -> Counters:
         rows = await self._connection.execute("SELECT committed, declined FROM counters")

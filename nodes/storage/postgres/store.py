@@ -17,7 +17,7 @@ from typing import NoReturn
 
 from nodes.common.file_watch import FileWatch
 from nodes.core.hash_chain import ChainHead, ChainPage, PeerCheckpoint, genesis_head
-from nodes.core.models import PaymentKey
+from nodes.core.models import IdempotencyKey
 from nodes.storage.columns import CheckpointRow, Stored
 from nodes.storage.interface import DatabaseError, LeaseLost, Store
 from nodes.storage.postgres.connection import Connection
@@ -70,7 +70,7 @@ class PostgresStore(Store):
         self._newest_id = await self._connection.value(newest) or b""
         return await self._connection.value(f"SELECT max(sequence) FROM {table}") or 0
 
-    async def _select_payments(self, table: Table[Stored], keys: Collection[PaymentKey]) -> list[Stored]:
+    async def _select_payments(self, table: Table[Stored], keys: Collection[IdempotencyKey]) -> list[Stored]:
         # An id above all stored ones needs no lookup. That covers most new payments: UUIDv7 grows with time.
         payment_ids = {payment_id for payment_id, _ in keys if payment_id <= self._newest_id}
         return await table.select_in(self._connection, "payment_id", payment_ids)

@@ -13,7 +13,7 @@ from nodes.core.followups import Followups
 from nodes.core.hash_chain import ChainHead
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Entry
-from nodes.core.models import Contradiction, Decision, Kind, PaymentKey
+from nodes.core.models import Contradiction, Decision, IdempotencyKey, Kind
 from nodes.core.records import Recovery, RegisteredFile
 from nodes.storage.columns import CheckpointRow, Columns, OverrideRow, Stored
 from nodes.storage.gateway_rows import AuthorizationRow, WindowRow
@@ -82,8 +82,8 @@ class Table(Columns[Stored]):
         )
 
     async def sum_followups(
-        self, connection: Connection, references: Collection[PaymentKey]
-    ) -> dict[PaymentKey, Followups]:
+        self, connection: Connection, references: Collection[IdempotencyKey]
+    ) -> dict[IdempotencyKey, Followups]:
         """Return the sum of the committed records that refer to each transaction, for those that have any."""
         rows = await connection.execute(
             f"SELECT reference_id, reference_payer, min(kind), sum(amount_minor) FROM {self._name}"

@@ -15,7 +15,7 @@ from nodes.common.failpoints import failpoint
 from nodes.core.followups import Followups
 from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import Account, Entry, Hold, JournalSums, LedgerChanges, check_accounts
-from nodes.core.models import PaymentKey, TransactionKey
+from nodes.core.models import AttemptKey, IdempotencyKey
 from nodes.storage.interface import BankStore, DatabaseError
 from nodes.storage.sqlite.database import closing_if_unusable, open_database
 from nodes.storage.sqlite.holds import HoldTable, read_holds
@@ -134,15 +134,15 @@ class SqliteBankStore(SqliteStore, BankStore):
     async def load_accounts(self, names: Collection[str]) -> list[Account]:
         return ACCOUNT.select_in(self._connection, "name", sorted(set(names)))
 
-    async def load_entries(self, keys: Collection[PaymentKey]) -> dict[PaymentKey, Entry]:
+    async def load_entries(self, keys: Collection[IdempotencyKey]) -> dict[IdempotencyKey, Entry]:
         # An id above all stored ones needs no lookup. That covers most new payments: UUIDv7 grows with time.
-        wanted = {key for key in keys if key[0] <= self._newest_id}
+        wanted = {(payment_id, initiator) for payment_id, initiator in keys if payment_id <= self._newest_id}
         if not wanted:
             return {}
         found = JOURNAL.select_in(self._connection, "payment_id", list({payment_id for payment_id, _ in wanted}))
         return {entry.key: entry for entry in sorted(found, key=attrgetter("epoch")) if entry.key in wanted}
 
-    async def load_followups(self, references: Collection[PaymentKey]) -> dict[PaymentKey, Followups]:
+    async def load_followups(self, references: Collection[IdempotencyKey]) -> dict[IdempotencyKey, Followups]:
         return JOURNAL.sum_followups(self._connection, references)
 
     async def holds(self) -> list[Hold]:
@@ -170,9 +170,9 @@ class SqliteBankStore(SqliteStore, BankStore):
             self._connection, "WHERE payment_id = x'' AND payer > ? ORDER BY payer LIMIT ?", after, limit
         )
 
-    async def newest_posted(self) -> TransactionKey | None:
+    async def newest_posted(self) -> AttemptKey | None:
         newest = self._execute(_NEWEST_POSTED).get
-        return TransactionKey(*newest) if newest else None
+        return AttemptKey(*newest) if newest else None
 
 
 def has_payments(connection: apsw.Connection) -> bool:

@@ -12,7 +12,7 @@ from msgspec.structs import astuple
 from nodes.common.failpoints import failpoint
 from nodes.core.followups import Followups
 from nodes.core.heuristic import Resolution
-from nodes.core.models import Contradiction, Decision, Outcome, PaymentKey, TransactionKey
+from nodes.core.models import AttemptKey, Contradiction, Decision, IdempotencyKey, Outcome
 from nodes.core.records import GATEWAY, PasswordOverride, Recovery, RegisteredFile
 from nodes.core.settlement import Window
 from nodes.core.totals import Totals
@@ -47,7 +47,7 @@ from nodes.storage.sqlite.tables import (
 from nodes.storage.verify import check_decisions, require_untampered
 
 _OUTCOME = attrgetter("outcome")
-_PAYMENT_ID = attrgetter("payment.payment_id")
+_PAYMENT_ID = attrgetter("transaction.payment_id")
 _NEWEST_COMMITTED = """
 SELECT payment_id, ordered_by, epoch FROM decision
 WHERE sequence > (SELECT max(sequence) FROM decision) - 10000 AND outcome = 2 AND ? IN (payer_bank, payee_bank)
@@ -182,15 +182,15 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
 
     # -- reads ------------------------------------------------------------------
 
-    async def load_decisions(self, keys: Collection[PaymentKey]) -> dict[PaymentKey, Decision]:
+    async def load_decisions(self, keys: Collection[IdempotencyKey]) -> dict[IdempotencyKey, Decision]:
         # An id above all stored ones needs no lookup. That covers most new payments: UUIDv7 grows with time.
-        wanted = {key for key in keys if key[0] <= self._newest_id}
+        wanted = {(payment_id, initiator) for payment_id, initiator in keys if payment_id <= self._newest_id}
         if not wanted:
             return {}
         found = DECISION.select_in(self._connection, "payment_id", list({payment_id for payment_id, _ in wanted}))
-        return {key: decision for decision in found if (key := decision.payment.key) in wanted}
+        return {key: decision for decision in found if (key := decision.transaction.key) in wanted}
 
-    async def load_followups(self, references: Collection[PaymentKey]) -> dict[PaymentKey, Followups]:
+    async def load_followups(self, references: Collection[IdempotencyKey]) -> dict[IdempotencyKey, Followups]:
         return DECISION.sum_followups(self._connection, references)
 
     async def decisions_of(self, payment_id: bytes) -> list[Decision]:
@@ -212,7 +212,7 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
         found = DECISION.select_in(self._connection, "sequence", self._history.sequences_after(user, after, limit))
         return sorted(found, key=attrgetter("sequence"))
 
-    async def read_followups(self, reference: PaymentKey, limit: int) -> list[Decision]:
+    async def read_followups(self, reference: IdempotencyKey, limit: int) -> list[Decision]:
         return DECISION.select(self._connection, f"WHERE {FOLLOWS} ORDER BY sequence LIMIT ?", *reference, limit)
 
     async def due_authorizations(self, now_us: int, banks: Collection[str], limit: int) -> list[Decision]:
@@ -226,9 +226,9 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
         require_untampered(self._path, errors)
         return windows
 
-    async def newest_committed(self, bank: str) -> TransactionKey | None:
+    async def newest_committed(self, bank: str) -> AttemptKey | None:
         newest = self._execute(_NEWEST_COMMITTED, (bank,)).get
-        return TransactionKey(*newest) if newest else None
+        return AttemptKey(*newest) if newest else None
 
     async def counters(self) -> Counters:
         return Counters(*self._execute("SELECT committed, declined FROM counters").get)

@@ -97,14 +97,15 @@ class HistoryIndex:
     def _add_to_buffer(self, decisions: Sequence[Decision]) -> None:
         buffer, committed = self._buffer, Outcome.COMMITTED
         for decision in decisions:
-            payment = decision.payment
-            if payment.initiator:
-                for user in filter(decision.is_visible_to, {payment.initiator, payment.payer, payment.payee}):
+            transaction = decision.transaction
+            if transaction.other_initiator:
+                parties = {transaction.other_initiator, transaction.payer, transaction.payee}
+                for user in filter(decision.is_visible_to, parties):
                     buffer[user].append(decision.sequence)
                 continue
-            buffer[payment.payer].append(decision.sequence)
-            if decision.outcome is committed and payment.payee != payment.payer:
-                buffer[payment.payee].append(decision.sequence)
+            buffer[transaction.payer].append(decision.sequence)
+            if decision.outcome is committed and transaction.payee != transaction.payer:
+                buffer[transaction.payee].append(decision.sequence)
 
     def _merge(self, count: int) -> None:
         """Write at least ``count`` sequences. A merge that a restart interrupted has left rows, which grow."""

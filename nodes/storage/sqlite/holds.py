@@ -7,12 +7,12 @@ from operator import attrgetter
 import apsw
 
 from nodes.core.ledger import Hold
-from nodes.core.models import PaymentKey
+from nodes.core.models import IdempotencyKey
 from nodes.storage.hold_batch import are_valid, from_rows, to_row
 
 _HOLDS_PER_ROW = 128
 """It bounds the cost of a rewrite."""
-_KEY = attrgetter("payment_id", "payer")
+_KEY = attrgetter("payment_id", "initiator")
 
 
 class HoldTable:
@@ -36,7 +36,7 @@ class HoldTable:
         if len(self._row_of) != expected:
             raise apsw.ConstraintError("a payment can have only one hold")
 
-    def remove(self, keys: Collection[PaymentKey]) -> None:
+    def remove(self, keys: Collection[IdempotencyKey]) -> None:
         """Delete the holds of those payments that have one."""
         changed = set()
         for key in keys:

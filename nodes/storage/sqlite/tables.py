@@ -11,7 +11,7 @@ from nodes.core.followups import Followups
 from nodes.core.hash_chain import ChainHead
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Entry
-from nodes.core.models import Contradiction, Decision, Kind, PaymentKey
+from nodes.core.models import Contradiction, Decision, IdempotencyKey, Kind
 from nodes.core.records import Recovery, RegisteredFile
 from nodes.storage.columns import CheckpointRow, Columns, OverrideRow, Row, Stored
 from nodes.storage.gateway_rows import AuthorizationRow, WindowRow
@@ -49,8 +49,8 @@ class Table(Columns[Stored]):
         return self._records(rows)
 
     def sum_followups(
-        self, connection: apsw.Connection, references: Collection[PaymentKey]
-    ) -> dict[PaymentKey, Followups]:
+        self, connection: apsw.Connection, references: Collection[IdempotencyKey]
+    ) -> dict[IdempotencyKey, Followups]:
         """Return the sum of the committed records that refer to each transaction, for those that have any."""
         query = f"SELECT min(kind), sum(amount_minor) FROM {self._name} WHERE {FOLLOWS}"  # noqa: S608
         sums = {key: connection.execute(query, key).get for key in references}

@@ -171,9 +171,9 @@ def _unrequested(
     """Yield the recorded payments that no client requested, such as one that was retried under a new key."""
     requested = {(UUID(each.request.payment_id).bytes, each.payer) for each in attempts}
     requested |= {(UUID(each.payment_id).bytes, each.initiator) for each in told}
-    for payment in (each.payment for page in gateway.decisions() for each in page):
-        if payment.key not in requested and payment.kind not in (Kind.EXPIRY, Kind.SETTLEMENT):
-            yield f"payment {UUID(bytes=payment.payment_id)} of {payment.payer}"
+    for transaction in (each.transaction for page in gateway.decisions() for each in page):
+        if transaction.key not in requested and transaction.kind not in (Kind.EXPIRY, Kind.SETTLEMENT):
+            yield f"payment {UUID(bytes=transaction.payment_id)} of {transaction.payer}"
 
 
 def _log_differences(gateway: GatewayRecords, path: Path) -> Iterator[str]:
@@ -181,7 +181,7 @@ def _log_differences(gateway: GatewayRecords, path: Path) -> Iterator[str]:
     lines = map(json.loads, path.read_bytes().splitlines() if path.exists() else ())
     logged = ((line["sequence"], line["payment_id"], line["outcome"]) for line in lines)
     decided = (
-        (each.sequence, str(UUID(bytes=each.payment.payment_id)), each.outcome.name.lower())
+        (each.sequence, str(UUID(bytes=each.transaction.payment_id)), each.outcome.name.lower())
         for page in gateway.decisions()
         for each in page
     )

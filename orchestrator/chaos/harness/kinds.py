@@ -246,17 +246,17 @@ def check_responses(told: Iterable[Transaction], decisions: Iterable[Decision]) 
     for each in told:
         unmatched[UUID(each.payment_id).bytes, each.initiator].append(each)
     for decision in decisions:
-        payment, outcome = decision.payment, decision.outcome.name.lower()
-        accounts = f"{payment.payer}@{payment.payer_bank}", f"{payment.payee}@{payment.payee_bank}"
-        recorded = payment.kind.name.lower(), *accounts, payment.amount_minor, outcome
-        for each in unmatched.pop(payment.key, ()):
+        transaction, outcome = decision.transaction, decision.outcome.name.lower()
+        accounts = f"{transaction.payer}@{transaction.payer_bank}", f"{transaction.payee}@{transaction.payee_bank}"
+        recorded = transaction.kind.name.lower(), *accounts, transaction.amount_minor, outcome
+        for each in unmatched.pop(transaction.key, ()):
             if recorded != (each.kind, each.payer_account, each.payee_account, each.amount_minor, each.outcome):
                 yield f"{each}, but the gateway has {recorded}"
         # No client is told of an expiry.
-        if decision.is_committed and payment.kind in (Kind.CAPTURE, Kind.VOID, Kind.EXPIRY):
-            if payment.reference in ended:
+        if decision.is_committed and transaction.kind in (Kind.CAPTURE, Kind.VOID, Kind.EXPIRY):
+            if transaction.reference in ended:
                 yield f"decision {decision.sequence} ends an authorization that had ended"
-            ended.add(payment.reference)
+            ended.add(transaction.reference)
     yield from (f"{each}, but the gateway has no decision" for left in unmatched.values() for each in left)
 
 
@@ -265,14 +265,14 @@ def check_windows(windows: Sequence[settlement_pb2.Window], decisions: Iterable[
     flows = [Counter[tuple[str, str]]() for _ in windows]
     settled, index = defaultdict[int, list[tuple[str, str, int]]](list), 0
     for decision in (each for each in decisions if each.is_committed):
-        payment = decision.payment
+        transaction = decision.transaction
         while index < len(windows) and windows[index].until_sequence < decision.sequence:
             index += 1
-        if payment.kind is Kind.SETTLEMENT and payment.reference:
-            debt = payment.payee_bank, payment.payer_bank, payment.amount_minor
-            settled[int.from_bytes(payment.reference[0][:8])].append(debt)
-        elif payment.kind in (Kind.PAYMENT, Kind.CAPTURE, Kind.REFUND) and index < len(windows):
-            flows[index][payment.payer_bank, payment.payee_bank] += payment.amount_minor
+        if transaction.kind is Kind.SETTLEMENT and transaction.reference:
+            debt = transaction.payee_bank, transaction.payer_bank, transaction.amount_minor
+            settled[int.from_bytes(transaction.original_id[:8])].append(debt)
+        elif transaction.kind in (Kind.PAYMENT, Kind.CAPTURE, Kind.REFUND) and index < len(windows):
+            flows[index][transaction.payer_bank, transaction.payee_bank] += transaction.amount_minor
     for window, gross in zip(windows, flows, strict=True):
         debts = sorted((a, b, minor - gross[b, a]) for (a, b), minor in gross.items() if minor > gross[b, a])
         reported = sorted((each.debtor, each.creditor, int(each.amount_minor)) for each in window.debts)

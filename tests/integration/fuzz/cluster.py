@@ -38,14 +38,14 @@ from interbank.v1 import (
     webhook_pb2_grpc,
 )
 from nodes.audit.service import BankAuditService, GatewayAuditService
-from nodes.bank.authorization import TokenVerifier
 from nodes.bank.batch import load_state, open_accounts
+from nodes.bank.consent import TokenVerifier
 from nodes.bank.engine import BankEngine
 from nodes.bank.service import BankService
-from nodes.core.authorization import fingerprint
+from nodes.core.consent import fingerprint
 from nodes.core.coordinator import Coordinator, Request
 from nodes.core.hash_chain import HashChain, genesis_head
-from nodes.core.models import PayerAuthorization, Payment, Prepare
+from nodes.core.models import Consent, Prepare, Transaction
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.auth import sessions
 from nodes.gateway.auth.login_limiter import LoginLimiter
@@ -63,7 +63,7 @@ from nodes.gateway.services.operator import OperatorService
 from nodes.gateway.services.payments import PaymentService
 from nodes.gateway.services.registry import RegistryService
 from nodes.gateway.services.settlement import SettlementService
-from nodes.gateway.services.transactions import Transactions
+from nodes.gateway.services.transactions import Submitter
 from nodes.gateway.services.webhooks import WebhookService
 from nodes.gateway.status import GatewayStatusReporter
 from nodes.rpc.context import Caller, Principal
@@ -228,7 +228,7 @@ class LocalBank:
         return await self.service.GetTotals(bank_pb2.GetTotalsRequest(), None)
 
     async def _inquire(self) -> tuple[int, int]:
-        keys = [hold.transaction for hold in (await self.engine.holds())[:1000]]
+        keys = [hold.attempt for hold in (await self.engine.holds())[:1000]]
         decisions = await self._gateway.inquire(self.name, keys)
         self.engine.receive_decisions(decisions_to_proto(decisions))
         return len(keys), len(decisions)
@@ -345,7 +345,7 @@ class FuzzCluster:
             self.begin(payment)
         await self.wait_until_idle()
         for bank in self.banks.values():
-            bank.send(Batch([*map(self.authorize, history.IN_DOUBT)], [], await self.store.chain_head()))
+            bank.send(Batch([*map(self.with_consent, history.IN_DOUBT)], [], await self.store.chain_head()))
         await self.issue_token("alice", "another certificate")
         await self.gateway.snapshots.take(retain_state=True)
         await self.wait_until_idle()
@@ -419,13 +419,13 @@ class FuzzCluster:
         stores = [self.store, *(bank.store for bank in self.banks.values())]
         return [problem for store in stores for problem in await store.check_tampering()]
 
-    def begin(self, payment: Payment) -> None:
+    def begin(self, payment: Transaction) -> None:
         """Queue a payment for the gateway's next batch."""
         self.gateway.begin([Request(payment, lambda _: None, self._authorization(payment))])
 
-    def authorize(self, prepare: Prepare) -> Prepare:
+    def with_consent(self, prepare: Prepare) -> Prepare:
         """Add the payer's authorization to a prepare."""
-        return replace(prepare, authorization=self._authorization(prepare.payment))
+        return replace(prepare, consent=self._authorization(prepare.transaction))
 
     def _commit_sessions(self, changes: Any) -> "asyncio.Future[None]":
         done = asyncio.get_running_loop().create_future()
@@ -436,8 +436,8 @@ class FuzzCluster:
         claims = self._issuer.verify(token, thumbprint, time.time())
         return Principal(claims.user, claims.role, claims.token_id, self._issuer.bank_token(claims))
 
-    def _authorization(self, payment: Payment) -> PayerAuthorization:
-        return PayerAuthorization(self._tokens[payment.payer], fingerprint(payment), time.time_ns() // 1000)
+    def _authorization(self, payment: Transaction) -> Consent:
+        return Consent(self._tokens[payment.payer], fingerprint(payment), time.time_ns() // 1000)
 
     async def issue_token(self, user: str, thumbprint: str) -> str:
         """Create a session of ``user`` for that certificate, and return its token."""
@@ -462,10 +462,10 @@ class FuzzCluster:
             log_out=self.sessions.log_out,
             list_sessions=self.sessions.list_sessions,
         )
-        transactions = Transactions(self.gateway, audit_log, self._issuer)
-        payments = PaymentService(manager, self.gateway, audit_log, transactions)
+        submitter = Submitter(self.gateway, audit_log, self._issuer)
+        payments = PaymentService(manager, self.gateway, audit_log, submitter)
         payment_pb2_grpc.add_PaymentServiceServicer_to_server(payments, services)
-        accounts = AccountService(self.gateway, transactions)
+        accounts = AccountService(self.gateway, submitter)
         account_pb2_grpc.add_AccountServiceServicer_to_server(accounts, services)
         directory = Directory(self.sessions._users, {"HDFC": "HDFCINBB"})
         file_pb2_grpc.add_FileServiceServicer_to_server(
@@ -480,7 +480,7 @@ class FuzzCluster:
         registry_pb2_grpc.add_RegistryServiceServicer_to_server(registry, services)
         operator = OperatorService(self.gateway, audit_log)
         operator_pb2_grpc.add_OperatorServiceServicer_to_server(operator, services)
-        settlement = SettlementService(self.gateway, audit_log, transactions)
+        settlement = SettlementService(self.gateway, audit_log, submitter)
         settlement_pb2_grpc.add_SettlementServiceServicer_to_server(settlement, services)
         audit = GatewayAuditService(self.gateway.query, audit_log)
         audit_pb2_grpc.add_AuditServiceServicer_to_server(audit, services)

@@ -223,11 +223,11 @@ class Transactions(RpcTarget):
             payment_id=rng.randbytes(16), epoch=epoch, amount_minor=rng.randint(1, 100), **terms
         )
         if self._cluster is not None and rng.random() < 0.9:
-            prepare = self._cluster.authorize(prepare)
+            prepare = self._cluster.with_consent(prepare)
         keys = self._cluster.token_keys if self._cluster is not None else []
         oldest = self._held.popleft() if len(self._held) == self._held.maxlen else prepare
         self._held.append(prepare)
-        decision = DecisionMessage(*oldest.payment.key, oldest.epoch, rng.random() < 0.5)
+        decision = DecisionMessage(*oldest.transaction.key, oldest.epoch, rng.random() < 0.5)
         return bank_pb2.TransactRequest(
             epoch=epoch,
             prepares=prepares_to_proto([prepare]),

@@ -21,8 +21,8 @@ from msgspec.structs import replace
 from interbank.names import Identity, PeerKind, parse_identity
 from interbank.tls import TlsFiles
 from interbank.v1 import bank_pb2, operator_pb2, payment_pb2
-from nodes.core.authorization import fingerprint
-from nodes.core.models import DecisionMessage, PayerAuthorization, Prepare
+from nodes.core.consent import fingerprint
+from nodes.core.models import Consent, DecisionMessage, Prepare
 from nodes.security.signing_keys import public_key_to_pem
 from nodes.wire.codec import decisions_to_proto, prepares_to_proto
 from tests.support.running_nodes import RunningNodes
@@ -88,11 +88,11 @@ class AttackTarget:
         """The key that signs tokens: an attacker must never have it, a test may."""
         return load_pem_private_key((self.authority.folder / "token.key").read_bytes(), password=None)
 
-    def authorize(self, prepare: Prepare, user: str = "alice", **wrong: Any) -> Prepare:
+    def with_consent(self, prepare: Prepare, user: str = "alice", **wrong: Any) -> Prepare:
         """Return a prepare that is authorized by ``user``, except for what is ``wrong`` about it."""
         token = dict(self.as_user(user))["authorization"].removeprefix("Bearer ")
-        right = PayerAuthorization(token, fingerprint(prepare.payment), time.time_ns() // 1000)
-        return replace(prepare, authorization=replace(right, **wrong))
+        right = Consent(token, fingerprint(prepare.transaction), time.time_ns() // 1000)
+        return replace(prepare, consent=replace(right, **wrong))
 
     # -- calls ------------------------------------------------------------------
 

@@ -8,7 +8,7 @@ from interbank.names import PeerKind
 from interbank.v1 import account_pb2 as pb
 from nodes.core.models import BY_OPERATOR, THE_BANK, Kind
 from tests.integration.security.target import CODE
-from tests.integration.security.test_payer_authorization import NO, vote_on
+from tests.integration.security.test_consent import NO, vote_on
 from tests.support.prepares import make_prepare
 
 pytestmark = pytest.mark.cluster
@@ -40,9 +40,9 @@ def test_no_user_and_no_other_certificate_may_call_the_service(target):
 def test_a_bank_votes_no_on_a_deposit_with_a_users_token(target, user, claims_operator):
     initiator = BY_OPERATOR if claims_operator else user
     prepare = make_prepare(
-        kind=Kind.DEPOSIT, payer=THE_BANK, payer_bank="HDFC", payee="alice", initiator=initiator
+        kind=Kind.DEPOSIT, payer=THE_BANK, payer_bank="HDFC", payee="alice", other_initiator=initiator
     )
-    assert vote_on(target, "HDFC", target.authorize(prepare, user)) == NO
+    assert vote_on(target, "HDFC", target.with_consent(prepare, user)) == NO
 
 
 @pytest.mark.parametrize(

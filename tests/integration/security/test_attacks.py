@@ -318,8 +318,8 @@ def test_replayed_prepares_and_decisions_change_nothing(target):
 
 
 def test_a_prepare_of_an_older_epoch_than_the_held_one_gets_no_vote(target):
-    newer = target.authorize(make_prepare(epoch=1000))
-    undo = DecisionMessage(*newer.payment.key, 1000, commit=False)
+    newer = target.with_consent(make_prepare(epoch=1000))
+    undo = DecisionMessage(*newer.transaction.key, 1000, commit=False)
     requests = [
         transact_request([newer], keys=[target.token_key]),
         transact_request([altered(newer, epoch=999)], number=2),

@@ -1,6 +1,6 @@
 """The invariants of every state of the small cluster."""
 
-from nodes.core.models import Outcome, Payment, TransactionKey, Vote, VoteKind
+from nodes.core.models import AttemptKey, Outcome, Transaction, Vote, VoteKind
 from tests.simulation.model.nodes import BankState, GatewayState, Message
 
 OPENING_MINOR = 200
@@ -28,31 +28,31 @@ def check_votes(bank: BankState, sent: list[Message]) -> str:
     return ""
 
 
-def is_at_rest(gateway: GatewayState, banks: tuple[BankState, ...], payments: tuple[Payment, ...]) -> bool:
+def is_at_rest(gateway: GatewayState, banks: tuple[BankState, ...], payments: tuple[Transaction, ...]) -> bool:
     """Return whether everything has finished: each payment decided, nothing held."""
-    decided = {decision.payment for decision in gateway.disk.decisions}
+    decided = {decision.transaction for decision in gateway.disk.decisions}
     return decided == set(payments) and not any(bank.disk.holds for bank in banks)
 
 
 def _check_reported(gateway: GatewayState) -> str:
-    recorded = {(decision.payment, decision.outcome) for decision in gateway.disk.decisions}
+    recorded = {(decision.transaction, decision.outcome) for decision in gateway.disk.decisions}
     return "I8 a reported outcome is not on the gateway's disk" if gateway.reported - recorded else ""
 
 
 def _check_atomicity(gateway: GatewayState, banks: tuple[BankState, ...]) -> str:
     committed = {
-        TransactionKey(*decision.payment.key, decision.epoch)
+        AttemptKey(*decision.transaction.key, decision.epoch)
         for decision in gateway.disk.decisions
         if decision.is_committed
     }
     for bank in banks:
-        posted = [entry.transaction for entry in bank.disk.journal if entry.outcome is Outcome.COMMITTED]
-        aborted = [entry.transaction for entry in bank.disk.journal if entry.outcome is not Outcome.COMMITTED]
+        posted = [entry.attempt for entry in bank.disk.journal if entry.outcome is Outcome.COMMITTED]
+        aborted = [entry.attempt for entry in bank.disk.journal if entry.outcome is not Outcome.COMMITTED]
         if not committed.issuperset(posted):
             return f"I2 {bank.name} has posted what was not decided"
         if committed.intersection(aborted):
             return f"I2 {bank.name} has aborted what was committed"
-        if len({transaction.key for transaction in posted}) != len(posted):
+        if len({attempt.key for attempt in posted}) != len(posted):
             return f"I6 {bank.name} has posted a payment twice"
     return ""
 
@@ -66,7 +66,7 @@ def _check_money(gateway: GatewayState, banks: tuple[BankState, ...]) -> str:
         if entry.outcome is Outcome.COMMITTED
     }
     for decision in gateway.disk.decisions:
-        payment = decision.payment
+        payment = decision.transaction
         if decision.is_committed:
             has_left, has_come = (
                 (bank, *payment.key) in posted for bank in (payment.payer_bank, payment.payee_bank)

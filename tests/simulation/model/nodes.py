@@ -11,7 +11,7 @@ from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Coordinator, Decided, Request
 from nodes.core.hash_chain import HashChain, genesis_head
 from nodes.core.ledger import Account, Hold, Ledger
-from nodes.core.models import DecisionMessage, Outcome, Payment, Prepare, Reason, TransactionKey, Vote, VoteKind
+from nodes.core.models import AttemptKey, DecisionMessage, Outcome, Prepare, Reason, Transaction, Vote, VoteKind
 from nodes.core.participant import Participant
 from nodes.gateway import batch as gateway_batch
 from tests.simulation.model.stores import (
@@ -46,20 +46,20 @@ class Message(NamedTuple):
 class Opening(NamedTuple):
     """The first message on a bank's stream: all its holds in doubt."""
 
-    in_doubt: tuple[TransactionKey, ...]
+    in_doubt: tuple[AttemptKey, ...]
 
 
 class InquiryMessage(NamedTuple):
     """A bank's inquiry about a transaction that it holds in doubt."""
 
-    transaction: TransactionKey
+    attempt: AttemptKey
 
 
 class Event(NamedTuple):
     """An event other than a message: ``what`` happens, and which payment or bank it is about."""
 
     what: str
-    about: "Payment | str | None" = None
+    about: "Transaction | str | None" = None
 
 
 class GatewayState(NamedTuple):
@@ -68,9 +68,9 @@ class GatewayState(NamedTuple):
     disk: GatewayDisk
     epoch: int
     last_sequence: int
-    open: tuple[tuple[Payment, tuple[str, ...]], ...]
+    open: tuple[tuple[Transaction, tuple[str, ...]], ...]
     connected: tuple[str, ...]
-    reported: frozenset[tuple[Payment, Outcome]]
+    reported: frozenset[tuple[Transaction, Outcome]]
 
 
 class BankState(NamedTuple):
@@ -89,7 +89,7 @@ class BankState(NamedTuple):
 # -- the gateway ----------------------------------------------------------------
 
 
-def start_gateway(disk: GatewayDisk, reported: frozenset[tuple[Payment, Outcome]]) -> GatewayState:
+def start_gateway(disk: GatewayDisk, reported: frozenset[tuple[Transaction, Outcome]]) -> GatewayState:
     """Start the gateway from its disk, with a new epoch, no payments in flight and no connections."""
     store = PlainGatewayStore(disk)
     epoch = finish(store.begin_epoch())
@@ -113,7 +113,7 @@ def step_gateway(
     if result.effects.contradictions:
         raise Violation(f"the gateway meets a contradiction: {result.effects.contradictions[0]}")
     reported = {
-        (answer.decision.payment, answer.decision.outcome)
+        (answer.decision.transaction, answer.decision.outcome)
         for _, answer in result.effects.answers[_PEER]
         if isinstance(answer, Decided)
     }
@@ -136,7 +136,7 @@ def _build_coordinator(state: GatewayState, banks: tuple[str, ...]) -> Coordinat
 
 def _gateway_events(event: Event | Message) -> list[gateway_batch.Event]:
     match event:
-        case Event("begin", Payment() as payment):
+        case Event("begin", Transaction() as payment):
             return [gateway_batch.Begin([Request(payment, _PEER)])]
         case Event("disconnect", str(bank)):
             return [gateway_batch.Disconnected(bank)]
@@ -144,17 +144,20 @@ def _gateway_events(event: Event | Message) -> list[gateway_batch.Event]:
             return [gateway_batch.Voted(bank, [vote], [], 0)]
         case Message(bank, _, Opening(in_doubt)):
             return [gateway_batch.Connected(bank, list(in_doubt))]
-        case Message(bank, _, InquiryMessage(transaction)):
-            return [gateway_batch.Inquiry(bank, [transaction], lambda _: None)]
+        case Message(bank, _, InquiryMessage(attempt)):
+            return [gateway_batch.Inquiry(bank, [attempt], lambda _: None)]
         case _:
             return []
 
 
 def _read_coordinator(
-    rules: Coordinator, store: PlainGatewayStore, reported: frozenset[tuple[Payment, Outcome]]
+    rules: Coordinator, store: PlainGatewayStore, reported: frozenset[tuple[Transaction, Outcome]]
 ) -> GatewayState:
     started = tuple(
-        (each.payment, tuple(bank for bank in each.payment.banks if not rules.awaits(bank, each.payment.key)))
+        (
+            each.transaction,
+            tuple(bank for bank in each.transaction.banks if not rules.awaits(bank, each.transaction.key)),
+        )
         for each in rules.in_flight.values()
     )
     connected = tuple(sorted(bank for bank, is_connected in rules.connected.items() if is_connected))

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from nodes.core.models import DecisionMessage, Payment, Prepare, TransactionKey, Vote
+from nodes.core.models import AttemptKey, DecisionMessage, Prepare, Transaction, Vote
 from tests.simulation.model.invariants import check_state, check_votes, is_at_rest
 from tests.simulation.model.nodes import GATEWAY, Event, InquiryMessage, Message, Opening
 from tests.simulation.model.space import BANKS, Cluster, Space, StepFailed
@@ -142,7 +142,7 @@ def describe(node: str, event: Event | Message) -> str:
     match event:
         case Message(sender, _, content):
             happens = f"receives from {sender}: {_quote(content)}"
-        case Event("begin", Payment() as payment):
+        case Event("begin", Transaction() as payment):
             happens = f"receives a request for payment {payment.payment_id[0]}"
         case Event("disconnect", bank):
             happens = f"loses its stream to {bank}"
@@ -154,18 +154,18 @@ def describe(node: str, event: Event | Message) -> str:
 def _quote(content: object) -> str:
     match content:
         case Prepare():
-            return f"prepare {_name(TransactionKey(*content.payment.key, content.epoch))}"
+            return f"prepare {_name(AttemptKey(*content.transaction.key, content.epoch))}"
         case DecisionMessage():
-            return f"{'commit' if content.commit else 'abort'} {_name(content.transaction)}"
+            return f"{'commit' if content.commit else 'abort'} {_name(content.attempt)}"
         case Vote():
-            return f"{content.kind.name.lower()} to {_name(content.transaction)}"
+            return f"{content.kind.name.lower()} to {_name(content.attempt)}"
         case Opening(in_doubt):
             return f"in doubt here: {', '.join(map(_name, in_doubt)) or 'nothing'}"
-        case InquiryMessage(transaction):
-            return f"inquiry about {_name(transaction)}"
+        case InquiryMessage(attempt):
+            return f"inquiry about {_name(attempt)}"
         case _:
             raise AssertionError(content)
 
 
-def _name(transaction: TransactionKey) -> str:
-    return f"payment {transaction.payment_id[0]} of epoch {transaction.epoch}"
+def _name(attempt: AttemptKey) -> str:
+    return f"payment {attempt.payment_id[0]} of epoch {attempt.epoch}"

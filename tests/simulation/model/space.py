@@ -9,7 +9,7 @@ messages are numbered when they first occur, and a global state is one integer.
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from nodes.core.models import Payment, Vote
+from nodes.core.models import Transaction, Vote
 from tests.simulation.model.nodes import (
     GATEWAY,
     BankState,
@@ -51,14 +51,14 @@ class Bounds(NamedTuple):
 class Cluster(NamedTuple):
     """The small case: the requested payments, and the limits."""
 
-    payments: tuple[Payment, ...]
+    payments: tuple[Transaction, ...]
     bounds: Bounds
 
 
 def small_cluster(payments: int, bounds: Bounds) -> Cluster:
     """Return up to two payments from an account that has enough money for one."""
     requested = tuple(
-        Payment(bytes([number]) * 16, "alice", "HDFC", "bob", "ICICI", 60, "INR", "")
+        Transaction(bytes([number]) * 16, "alice", "HDFC", "bob", "ICICI", 60, "INR", "")
         for number in range(1, payments + 1)
     )
     return Cluster(requested, bounds)

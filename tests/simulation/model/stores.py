@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import Account, Entry, Hold, LedgerChanges
-from nodes.core.models import Decision, PaymentKey
+from nodes.core.models import Decision, IdempotencyKey
 from nodes.storage.interface import GatewayChanges
 
 AccountRow = tuple[str, str, int, int]
@@ -49,11 +49,13 @@ class PlainGatewayStore:
         self.disk = self.disk._replace(epoch=self.disk.epoch + 1)
         return self.disk.epoch
 
-    async def load_decisions(self, keys: Iterable[PaymentKey]) -> dict[PaymentKey, Decision]:
+    async def load_decisions(self, keys: Iterable[IdempotencyKey]) -> dict[IdempotencyKey, Decision]:
         """Return the decisions by key, for those keys that have one."""
         requested = set(keys)
         return {
-            decision.payment.key: decision for decision in self.disk.decisions if decision.payment.key in requested
+            decision.transaction.key: decision
+            for decision in self.disk.decisions
+            if decision.transaction.key in requested
         }
 
     async def fence(self) -> None:
@@ -62,7 +64,7 @@ class PlainGatewayStore:
     async def commit(self, changes: GatewayChanges) -> None:
         """Commit a batch."""
         after = (*self.disk.decisions, *changes.decisions)
-        keys = {decision.payment.key for decision in after}
+        keys = {decision.transaction.key for decision in after}
         if len(keys) != len(after) or len({decision.sequence for decision in after}) != len(after):
             raise ConstraintError("a payment is decided once")
         self.disk = self.disk._replace(decisions=after)
@@ -90,12 +92,12 @@ class PlainBankStore:
         """Return all holds."""
         return list(self.disk.holds)
 
-    async def load_entries(self, keys: Iterable[PaymentKey]) -> dict[PaymentKey, Entry]:
+    async def load_entries(self, keys: Iterable[IdempotencyKey]) -> dict[IdempotencyKey, Entry]:
         """Return the newest epoch's entry by key, for those keys that have one."""
         requested = set(keys)
-        found: dict[PaymentKey, Entry] = {}
+        found: dict[IdempotencyKey, Entry] = {}
         for entry in self.disk.journal:
-            key = entry.payment_id, entry.payer
+            key = entry.payment_id, entry.initiator
             if key in requested and (key not in found or found[key].epoch < entry.epoch):
                 found[key] = entry
         return found
@@ -112,7 +114,7 @@ class PlainBankStore:
             if holds.setdefault(hold.key, hold) is not hold:
                 raise ConstraintError("a payment has one hold")
         journal = (*self.disk.journal, *changes.entries)
-        if len({entry.transaction for entry in journal}) != len(journal):
+        if len({entry.attempt for entry in journal}) != len(journal):
             raise ConstraintError("a transaction ends once")
         if len({entry.sequence for entry in journal}) != len(journal):
             raise ConstraintError("a sequence is used once")

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import Account, Entry, Hold, LedgerChanges
-from nodes.core.models import Decision, Outcome, Payment, Reason
+from nodes.core.models import Decision, Outcome, Reason, Transaction
 from nodes.storage.interface import GatewayChanges
 from nodes.storage.sqlite import migrate
 from nodes.storage.sqlite.bank import SqliteBankStore
@@ -52,7 +52,7 @@ changes = st.builds(
 )
 decisions = st.builds(
     lambda key, sequence, outcome: Decision(
-        sequence, 1, Payment(*key, "HDFC", "bob", "ICICI", 5, "INR", ""), outcome, Reason.NONE, 1, 2
+        sequence, 1, Transaction(*key, "HDFC", "bob", "ICICI", 5, "INR", ""), outcome, Reason.NONE, 1, 2
     ),
     keys,
     st.integers(1, 6),

@@ -12,7 +12,7 @@ from interbank.models import PaymentRequest
 from interbank.outbox import CannotCancel, Outbox, OutboxItem, OutboxState
 from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Request
-from nodes.core.models import DecisionMessage, Payment, Prepare, Reason, Vote, VoteKind
+from nodes.core.models import DecisionMessage, Prepare, Reason, Transaction, Vote, VoteKind
 from nodes.core.records import PasswordOverride
 from nodes.gateway import batch as gateway_batch
 from nodes.storage.interface import Session, SessionChanges
@@ -122,9 +122,9 @@ class GatewaySubject(_Stored):
             run_inline(self._store.commit_sessions(SessionChanges(existing[:3], [session], overrides)))
             return
         events: list[gateway_batch.Event] = [
-            gateway_batch.Voted(bank, [self._draw_vote(random, pending.payment)], [], self._now_ms)
+            gateway_batch.Voted(bank, [self._draw_vote(random, pending.transaction)], [], self._now_ms)
             for pending in list(self._rules.in_flight.values())
-            for bank in pending.payment.banks
+            for bank in pending.transaction.banks
             if random.random() < 0.7
         ]
         events.append(
@@ -136,7 +136,7 @@ class GatewaySubject(_Stored):
         now = gateway_batch.Now(self._now_ms, random.randrange(10**15))
         run_inline(gateway_batch.process_batch(self._state, events, now, lambda _: None))
 
-    def _draw_vote(self, random: Random, payment: Payment) -> Vote:
+    def _draw_vote(self, random: Random, payment: Transaction) -> Vote:
         kind, reason = VoteKind.YES, Reason.NONE
         if random.random() < 0.2:
             kind, reason = VoteKind.NO, Reason.INSUFFICIENT_FUNDS
@@ -207,12 +207,15 @@ def _draw_prepare(random: Random) -> Prepare:
     payer, payee = random.choice(USERS), random.choice(USERS)
     banks = ("HDFC", "ICICI") if random.random() < 0.5 else ("ICICI", "HDFC")
     return Prepare(
-        Payment(random.randbytes(16), payer, banks[0], payee, banks[1], random.randrange(1, 5000), "INR", ""), 1
+        Transaction(random.randbytes(16), payer, banks[0], payee, banks[1], random.randrange(1, 5000), "INR", ""),
+        1,
     )
 
 
-def _draw_payment(random: Random) -> Payment:
-    return Payment(random.randbytes(16), "alice", "HDFC", "bob", "ICICI", random.randrange(1, 5000), "INR", "rent")
+def _draw_payment(random: Random) -> Transaction:
+    return Transaction(
+        random.randbytes(16), "alice", "HDFC", "bob", "ICICI", random.randrange(1, 5000), "INR", "rent"
+    )
 
 
 def read_tables(connection: apsw.Connection) -> list[Any]:

@@ -75,11 +75,11 @@ The rest has a stand-in, and is tested in tests/unit and tests/integration:
     the engines' queues         process.py; `Gateway._transmit` delivers the answers to clients
     gRPC and TLS                network.py and `TransactCall`; a stream never overtakes the one that it replaces
     dialing, stream timeouts    the schedule opens and breaks streams, and does not wait for the handshake
-    authentication              `Gateway.pay` builds the authorization that the payment service would
+    authentication              `Gateway.pay` builds the consent that the payment service would
     payment lookup              `Gateway._find` replaces GetPayment
     requests of other kinds     kinds.py builds them with `nodes.core.followups`; validation does not run
     expiry and settlement       `Gateway.expire` and `Gateway.settle` replace their loops; the rules are real
-    token verification          `bank._is_authorized` replaces `nodes.bank.authorization`; the rule is real
+    token verification          `bank._has_consent` replaces `nodes.bank.consent`; the rule is real
     a bank's handshake          `Gateway.start_handshake` and `bank.compare` replace CompareHeads
     when a bank inquires        `Bank.ask` replaces `nodes.bank.gateway_client`
     PostgreSQL and its store    database.py, over the SQLite store; the lease's timer is real

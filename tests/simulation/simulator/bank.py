@@ -13,9 +13,9 @@ from nodes.bank import batch as bank_batch
 from nodes.bank.batch import BankState, Query, Received, Response, StreamOpened, StreamWriter
 from nodes.bank.engine import BankEngine, snapshot_to_proto
 from nodes.bank.service import BankService
-from nodes.core import authorization
+from nodes.core import consent
 from nodes.core.ledger import Account
-from nodes.core.models import Prepare, TransactionKey
+from nodes.core.models import AttemptKey, Prepare
 from nodes.gateway.banks.handshake import Challenge
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.wire.codec import head_to_proto, key_to_proto
@@ -72,7 +72,7 @@ class Bank(Process):
         self._tasks: list[asyncio.Task[None]] = []
         self._open_calls: list[TransactCall] = []
         if world.has_streams:
-            self._engine = BankEngine(state, cast(Any, SimpleNamespace(authorize=_is_authorized)), lambda _: None)
+            self._engine = BankEngine(state, cast(Any, SimpleNamespace(has_consent=_has_consent)), lambda _: None)
             self._engine._queue = cast(Any, self)
             self._service = BankService(self.name, self._engine, cast(Any, None))
 
@@ -112,10 +112,10 @@ class Bank(Process):
         self.inbox.append(StreamOpened(self._stream(message.body)))
 
     def receive(self, message: Message) -> None:
-        """Receive a message on the gateway's stream, and authorize its prepares."""
+        """Receive a message on the gateway's stream, and check the consent in its prepares."""
         epoch, batch = message.body
-        authorized = list(map(_is_authorized, batch.prepares))
-        event = Received(batch.prepares, authorized, batch.decisions, self._stream(epoch), 1, head=batch.head)
+        consented = list(map(_has_consent, batch.prepares))
+        event = Received(batch.prepares, consented, batch.decisions, self._stream(epoch), 1, head=batch.head)
         if batch.barrier is not None:
             event.snapshot_number, event.retain_state = batch.barrier.snapshot_number, batch.barrier.retain_state
         self.inbox.append(event)
@@ -155,10 +155,10 @@ class Bank(Process):
     def ask(self) -> None:
         """Inquire about all in-doubt transactions."""
 
-        async def list_in_doubt(state: BankState) -> list[TransactionKey]:
+        async def list_in_doubt(state: BankState) -> list[AttemptKey]:
             return state.participant.in_doubt()
 
-        def inquire(in_doubt: list[TransactionKey]) -> None:
+        def inquire(in_doubt: list[AttemptKey]) -> None:
             if in_doubt:
                 self._world.network.send(self.name, GATEWAY, "inquire", in_doubt)
 
@@ -223,9 +223,9 @@ class Bank(Process):
             world.network.send(self.name, GATEWAY, "receive_response", answer)
 
 
-def _is_authorized(prepare: Prepare) -> bool:
-    """Stand in for `nodes.bank.authorization`. Here a token is its user's name, and is valid throughout."""
-    if prepare.authorization is None:
+def _has_consent(prepare: Prepare) -> bool:
+    """Stand in for `nodes.bank.consent`. Here a token is its user's name, and is valid throughout."""
+    if prepare.consent is None:
         return False
-    claims = authorization.TokenClaims(prepare.authorization.token, 0, TOKEN_EXPIRES_US)
-    return authorization.is_authorized(prepare.payment, prepare.authorization, claims)
+    claims = consent.TokenClaims(prepare.consent.token, 0, TOKEN_EXPIRES_US)
+    return consent.has_consent(prepare.transaction, prepare.consent, claims)

@@ -5,9 +5,18 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 from nodes.bank import batch as bank_batch
-from nodes.core import authorization
+from nodes.core import consent
 from nodes.core.ledger import Account, Hold, clearing_account
-from nodes.core.models import DecisionMessage, Payment, PaymentKey, Prepare, Reason, TransactionKey, Vote, VoteKind
+from nodes.core.models import (
+    AttemptKey,
+    DecisionMessage,
+    IdempotencyKey,
+    Prepare,
+    Reason,
+    Transaction,
+    Vote,
+    VoteKind,
+)
 from tests.simulation.simulator import rules
 from tests.simulation.simulator.bank import TOKEN_EXPIRES_US, Bank
 from tests.simulation.simulator.network import CURRENCIES
@@ -25,7 +34,7 @@ class BankBatchChecks(NamedTuple):
     """
 
     bank: Bank
-    held: Mapping[PaymentKey, Hold]
+    held: Mapping[IdempotencyKey, Hold]
     events: list[bank_batch.Received | bank_batch.StreamOpened]
     answers: list[bank_batch.Response]
     now_us: int
@@ -61,7 +70,7 @@ class BankBatchChecks(NamedTuple):
                     self._check_yes(vote)
                     if ruled:
                         ruled.check_yes(self._find_prepare(vote))
-                    observer.yes.add((name, vote.transaction))
+                    observer.yes.add((name, vote.attempt))
                 elif vote.kind is not VoteKind.COMMITTED:
                     require(self._is_justified(vote, ruled), f"I10 {name} votes no only with a true reason", vote)
                     hold = self.bank.ledger.holds.get(vote.key)
@@ -69,11 +78,11 @@ class BankBatchChecks(NamedTuple):
                     require(
                         is_released, f"I11 {name} keeps no hold for a transaction that it declines", (vote, hold)
                     )
-                    observer.no.setdefault((name, vote.transaction), vote.reason or Reason.ABORTED_BY_BANK)
+                    observer.no.setdefault((name, vote.attempt), vote.reason or Reason.ABORTED_BY_BANK)
         self._check_completeness()
         self._check_holds()
         self._check_cache()
-        observer.aborted.update((name, message.transaction) for message in self.decisions if not message.commit)
+        observer.aborted.update((name, message.attempt) for message in self.decisions if not message.commit)
 
     def _check_durable(self) -> None:
         """Check that the disk has everything that the responses may rest on."""
@@ -102,16 +111,16 @@ class BankBatchChecks(NamedTuple):
     # -- votes ------------------------------------------------------------------
 
     def _check_yes(self, vote: Vote) -> None:
-        name, transaction = self.bank.name, vote.transaction
+        name, attempt = self.bank.name, vote.attempt
         require(self._is_ordered(vote), f"I14 {name} votes yes only on authorized payments", vote)
-        is_late = (name, transaction) in self.world.observer.aborted
+        is_late = (name, attempt) in self.world.observer.aborted
         require(not is_late, f"I4 {name} never votes yes after an abort", vote)
-        has_declined = (name, transaction) in self.world.observer.no
+        has_declined = (name, attempt) in self.world.observer.no
         require(not has_declined, f"I4 {name} never votes yes after voting no", vote)
         # A transaction that it has posted does not count: a yes would move money again if the gateway had lost the
         # decision.
         hold = self.bank.ledger.holds.get(vote.key)
-        is_held = hold is not None and hold.transaction == vote.transaction
+        is_held = hold is not None and hold.attempt == vote.attempt
         require(is_held or self._may_end(vote), f"I4 {name} has a hold for each yes vote", vote)
         if hold is not None:
             # Check this now: the other bank usually declines an excessive amount too, and then no trace of it is
@@ -133,71 +142,76 @@ class BankBatchChecks(NamedTuple):
     def _is_ordered(self, vote: Vote) -> bool:
         """Return whether the payer has ordered this transaction."""
         asked = [
-            prepare
-            for prepare in self.prepares
-            if _transaction_of(prepare) == vote.transaction and prepare.authorization
+            prepare for prepare in self.prepares if _transaction_of(prepare) == vote.attempt and prepare.consent
         ]
-        return vote.transaction not in self.world.observer.unauthorized and all(map(_is_ordered, asked))
+        return vote.attempt not in self.world.observer.unauthorized and all(map(_is_ordered, asked))
 
     def _is_justified(self, vote: Vote, ruled: BankRuleChecks | None) -> bool:
         """Return whether a no vote is justified by an earlier outcome, or else by the ledger."""
         name = self.bank.name
         if vote.kind is VoteKind.ABORTED:
-            ended = [message.transaction for message in self.decisions if not message.commit]
-            ended += [transaction for bank, transaction in self.world.observer.aborted if bank == name]
+            ended = [message.attempt for message in self.decisions if not message.commit]
+            ended += [attempt for bank, attempt in self.world.observer.aborted if bank == name]
         else:
-            ended = [transaction for bank, transaction in self.world.observer.no if bank == name]
+            ended = [attempt for bank, attempt in self.world.observer.no if bank == name]
         if any(each.key == vote.key and each.epoch >= vote.epoch for each in ended):
             return True
         if vote.kind is VoteKind.ABORTED:
             return False
-        if vote.transaction in self.world.observer.unauthorized:
+        if vote.attempt in self.world.observer.unauthorized:
             return vote.reason is Reason.NOT_AUTHORIZED  # Any other reason would leak account data.
         prepare = self._find_prepare(vote)
-        return self._is_reason_true(vote, prepare.payment) or bool(
+        return self._is_reason_true(vote, prepare.transaction) or bool(
             ruled and ruled.is_reason_true(vote, prepare, self.prepares)
         )
 
     def _find_prepare(self, vote: Vote) -> Prepare:
-        return next(prepare for prepare in self.prepares if _transaction_of(prepare) == vote.transaction)
+        return next(prepare for prepare in self.prepares if _transaction_of(prepare) == vote.attempt)
 
-    def _is_reason_true(self, vote: Vote, payment: Payment) -> bool:
+    def _is_reason_true(self, vote: Vote, transaction: Transaction) -> bool:
         """Return whether the bank gives a true reason that concerns the accounts or their money."""
         bank = self.bank
         match vote.reason:
             case Reason.PAYER_ACCOUNT_NOT_FOUND | Reason.PAYEE_ACCOUNT_NOT_FOUND:
-                payer, payee = (payment.payer_bank, payment.payer), (payment.payee_bank, payment.payee)
+                payer, payee = (
+                    (transaction.payer_bank, transaction.payer),
+                    (transaction.payee_bank, transaction.payee),
+                )
                 name, user = payer if vote.reason is Reason.PAYER_ACCOUNT_NOT_FOUND else payee
                 return name == bank.name and not any(
                     user in users and name in banks for users, banks in CURRENCIES.values()
                 )
             case Reason.CURRENCY_MISMATCH:
-                sides = (payment.payer_bank, payment.payer), (payment.payee_bank, payment.payee)
-                users, _ = CURRENCIES[payment.currency]
+                sides = (transaction.payer_bank, transaction.payer), (transaction.payee_bank, transaction.payee)
+                users, _ = CURRENCIES[transaction.currency]
                 return any(name == bank.name and user not in users for name, user in sides)
-            case Reason.INSUFFICIENT_FUNDS if payment.payer_bank == bank.name and payment.kind not in rules.ENDED:
-                debit = self._stored_account(payment.payer)
-                return debit is not None and (self._has_moved_more() or debit.available < payment.amount_minor)
+            case Reason.INSUFFICIENT_FUNDS if (
+                transaction.payer_bank == bank.name and transaction.kind not in rules.ENDED
+            ):
+                debit = self._stored_account(transaction.payer)
+                return debit is not None and (self._has_moved_more() or debit.available < transaction.amount_minor)
             case Reason.BALANCE_LIMIT_EXCEEDED if not self.world.is_mixed:
-                return self._has_moved_more() or self._is_past_limit(payment)
+                return self._has_moved_more() or self._is_past_limit(transaction)
         return False
 
     def _has_moved_more(self) -> bool:
         """Return whether balances may have changed since the vote. Earlier decisions are already included."""
         return not len(self.prepares) == 1 == len(_list_prepares(self.events[-1:]))
 
-    def _is_past_limit(self, payment: Payment) -> bool:
+    def _is_past_limit(self, transaction: Transaction) -> bool:
         """Return whether a payment would take an account here beyond the largest balance, held or owed."""
         balance_max = self.world.balance_max
-        is_payer, is_payee = (name == self.bank.name for name in (payment.payer_bank, payment.payee_bank))
-        currency = payment.currency
-        debit = self._stored_account(payment.payer if is_payer else clearing_account(payment.payer_bank, currency))
-        credit = self._stored_account(
-            payment.payee if is_payee else clearing_account(payment.payee_bank, currency)
+        is_payer, is_payee = (name == self.bank.name for name in (transaction.payer_bank, transaction.payee_bank))
+        currency = transaction.currency
+        debit = self._stored_account(
+            transaction.payer if is_payer else clearing_account(transaction.payer_bank, currency)
         )
-        lowest = (debit.posted - debit.held if debit else 0) - payment.amount_minor
+        credit = self._stored_account(
+            transaction.payee if is_payee else clearing_account(transaction.payee_bank, currency)
+        )
+        lowest = (debit.posted - debit.held if debit else 0) - transaction.amount_minor
         incoming = sum_incoming(read_holds(self.world.disks[self.bank.name]))
-        highest = (credit.posted + incoming[credit.name] if credit else 0) + payment.amount_minor
+        highest = (credit.posted + incoming[credit.name] if credit else 0) + transaction.amount_minor
         return highest > balance_max or (lowest < -balance_max and not is_payer)
 
     def _stored_account(self, name: str) -> Account | None:
@@ -211,19 +225,21 @@ class BankBatchChecks(NamedTuple):
         barrier = [event.snapshot_number if isinstance(event, bank_batch.Received) else 0 for event in self.events]
         answered = [response.snapshot.number if response.snapshot else 0 for response in self.answers]
         require(answered == barrier, f"I10 {name} responds once to each message and barrier", (barrier, answered))
-        prepares, voted = self.prepares, {vote.transaction for response in self.answers for vote in response.votes}
+        prepares, voted = self.prepares, {vote.attempt for response in self.answers for vote in response.votes}
         for prepare in prepares:
             if _transaction_of(prepare) not in voted:
                 attempts = (*held.values(), *holds.values(), *map(_transaction_of, prepares))
-                is_over = any(each.key == prepare.payment.key and each.epoch > prepare.epoch for each in attempts)
+                is_over = any(
+                    each.key == prepare.transaction.key and each.epoch > prepare.epoch for each in attempts
+                )
                 require(is_over, f"I10 {name} votes on each prepare that no newer epoch supersedes", prepare)
         for response in self.answers:
             if response.stream is not None and response.number == 0:
-                kept = {hold.transaction: hold.at_us for key, hold in held.items() if holds.get(key) == hold}
+                kept = {hold.attempt: hold.at_us for key, hold in held.items() if holds.get(key) == hold}
                 require(
                     kept.keys() <= {*response.in_doubt}, f"I4 {name} lists all its in-doubt transactions", kept
                 )
-                since = [kept[transaction] for transaction in response.in_doubt if transaction in kept]
+                since = [kept[attempt] for attempt in response.in_doubt if attempt in kept]
                 require(since == sorted(since), f"I11 {name} lists its oldest holds first", since)
 
     # -- holds ------------------------------------------------------------------
@@ -233,7 +249,7 @@ class BankBatchChecks(NamedTuple):
         wrong = [hold for key, hold in holds.items() if hold.at_us != self.now_us and hold != held.get(key)]
         require(not wrong, f"I11 {name} dates its holds, to inquire about the old ones", wrong)
         for hold in holds.values():
-            self.world.observer.held_at_us[name, hold.transaction] = hold.at_us
+            self.world.observer.held_at_us[name, hold.attempt] = hold.at_us
         for key, hold in held.items():
             now = holds.get(key)
             if now is None or now.epoch != hold.epoch:
@@ -247,7 +263,7 @@ class BankBatchChecks(NamedTuple):
             for message in self.decisions
         )
         return is_decided or any(
-            prepare.payment.key == hold.key and prepare.epoch > hold.epoch for prepare in self.prepares
+            prepare.transaction.key == hold.key and prepare.epoch > hold.epoch for prepare in self.prepares
         )
 
 
@@ -257,12 +273,15 @@ def _list_prepares(events: list[bank_batch.Received | bank_batch.StreamOpened]) 
 
 def _is_ordered(prepare: Prepare) -> bool:
     """Return whether a prepare carries an order by somebody who may give it, for exactly this payment."""
-    assert prepare.authorization is not None
-    order, payment = prepare.authorization, prepare.payment
-    is_same = order.fingerprint == authorization.fingerprint(payment)
-    is_entitled = payment.key[1] in rules.list_authorities(payment) and payment.key[1] in (order.token, "@gateway")
+    assert prepare.consent is not None
+    order, transaction = prepare.consent, prepare.transaction
+    is_same = order.fingerprint == consent.fingerprint(transaction)
+    is_entitled = transaction.initiator in rules.list_authorities(transaction) and transaction.initiator in (
+        order.token,
+        "@gateway",
+    )
     return is_entitled and is_same and 0 <= order.accepted_at_us <= TOKEN_EXPIRES_US
 
 
-def _transaction_of(prepare: Prepare) -> TransactionKey:
-    return TransactionKey(*prepare.payment.key, prepare.epoch)
+def _transaction_of(prepare: Prepare) -> AttemptKey:
+    return AttemptKey(*prepare.transaction.key, prepare.epoch)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from nodes.core.coordinator import BankUnknown, Decided, IdempotencyConflict
-from nodes.core.models import Kind, Payment, PaymentKey
+from nodes.core.models import IdempotencyKey, Kind, Transaction
 from tests.simulation.simulator.gateway import Call
 from tests.simulation.simulator.network import BANKS, CALLERS, CURRENCIES, DOLLAR_USER, GATEWAY, USERS, Message
 
@@ -21,8 +21,8 @@ class Callers:
     """All clients that call the gateway from their own programs."""
 
     def __init__(self, world: "World") -> None:
-        self._requested: dict[PaymentKey, Payment] = {}
-        self._answered: set[PaymentKey] = set()
+        self._requested: dict[IdempotencyKey, Transaction] = {}
+        self._answered: set[IdempotencyKey] = set()
         """Payments with a final answer."""
         self._world = world
         # In a small world, everything happens to the same few payments.
@@ -32,43 +32,49 @@ class Callers:
         """Request a payment, whether or not the money is there."""
         # There are only a few ids, so that users share them. Each user has their own ids.
         payment_id = bytes([self._world.rng.randrange(self._ids)]) * 16
-        payment = draw_payment(self._world, payment_id, self._payers)
+        transaction = draw_payment(self._world, payment_id, self._payers)
         if self._world.rng.random() < 0.03:
             odd = self._world.rng.choice(_ODD_USERS)
-            payment = replace(payment, payer=odd, payee=USERS[0])
+            transaction = replace(transaction, payer=odd, payee=USERS[0])
             # Limits and windows rely on a bank having one currency, as it does in a real cluster.
-            if odd == DOLLAR_USER and payment.payer_bank != payment.payee_bank and not self._world.is_mixed:
+            if (
+                odd == DOLLAR_USER
+                and transaction.payer_bank != transaction.payee_bank
+                and not self._world.is_mixed
+            ):
                 payer_bank, payee_bank = self._world.rng.sample(CURRENCIES["USD"][1], 2)
-                payment = replace(payment, payer_bank=payer_bank, payee=odd, payee_bank=payee_bank, currency="USD")
-        self.submit(payment)
+                transaction = replace(
+                    transaction, payer_bank=payer_bank, payee=odd, payee_bank=payee_bank, currency="USD"
+                )
+        self.submit(transaction)
 
     def request_from(self, bank: str, payers: Sequence[str] = USERS, amount_minor: int = 1) -> None:
         """Request a payment by one of ``payers`` from ``bank``, under an unused id."""
         choice = self._world.rng.choice
         payer = choice(payers)
         payee = choice([user for user in USERS if user != payer])
-        self.submit(Payment(self.new_id(), payer, bank, payee, choice(BANKS), amount_minor, "INR", ""))
+        self.submit(Transaction(self.new_id(), payer, bank, payee, choice(BANKS), amount_minor, "INR", ""))
 
     def new_id(self) -> bytes:
         """Return an id that no caller has used. The shells use the highest ones."""
         number = self._ids + len(self._requested)
         return bytes([number]) * 16 if number < 200 else number.to_bytes(16)
 
-    def submit(self, payment: Payment) -> None:
+    def submit(self, transaction: Transaction) -> None:
         """Request a transaction of any kind, and repeat it in the liveness phase until it has an answer."""
-        if payment.key not in self._requested:
-            self._requested[payment.key] = payment
-            self._world.trace("request", payment)
-            self._send(payment)
+        if transaction.key not in self._requested:
+            self._requested[transaction.key] = transaction
+            self._world.trace("request", transaction)
+            self._send(transaction)
 
     def retry(self) -> None:
         """Send a payment again, usually unchanged, sometimes with a changed field."""
         if self._requested:
-            payment = self._world.rng.choice(list(self._requested.values()))
+            transaction = self._world.rng.choice(list(self._requested.values()))
             if self._world.rng.random() < 0.3:
-                payment = self._change(payment)
-            self._world.trace("retry", payment)
-            self._send(payment)
+                transaction = self._change(transaction)
+            self._world.trace("retry", transaction)
+            self._send(transaction)
 
     def reuse_id(self) -> None:
         """Use the id of a payment that waits in a shell's outbox for another payment of the same user."""
@@ -76,57 +82,59 @@ class Callers:
         if saved:
             self.reuse_id_of(self._world.rng.choice(saved))
 
-    def reuse_id_of(self, payment: Payment) -> None:
+    def reuse_id_of(self, transaction: Transaction) -> None:
         """Use the id of a payment for another one."""
-        other = self._change(payment)
+        other = self._change(transaction)
         self._world.trace("reuse id", other)
         self._send(other)
 
-    def list_waiting(self) -> list[Payment]:
+    def list_waiting(self) -> list[Transaction]:
         """Return the payments without a final answer."""
-        return [payment for key, payment in self._requested.items() if key not in self._answered]
+        return [transaction for key, transaction in self._requested.items() if key not in self._answered]
 
     def retry_unanswered(self) -> bool:
         """Repeat all payments without an answer; return whether there were any."""
         waiting = self.list_waiting()
-        for payment in waiting:
-            self._send(payment)
+        for transaction in waiting:
+            self._send(transaction)
         return bool(waiting)
 
     def answer(self, message: Message) -> None:
         """Receive an answer."""
         call, answer = message.body
-        key = call.payment.key
-        if self._requested.get(key) == call.payment and isinstance(
+        key = call.transaction.key
+        if self._requested.get(key) == call.transaction and isinstance(
             answer, Decided | IdempotencyConflict | BankUnknown
         ):
             self._answered.add(key)
 
-    def _send(self, payment: Payment) -> None:
-        self._world.observer.requested[payment] = None
-        self._world.network.send(CALLERS, GATEWAY, "pay", Call(CALLERS, 0, payment))
+    def _send(self, transaction: Transaction) -> None:
+        self._world.observer.requested[transaction] = None
+        self._world.network.send(CALLERS, GATEWAY, "pay", Call(CALLERS, 0, transaction))
 
-    def _change(self, payment: Payment) -> Payment:
+    def _change(self, transaction: Transaction) -> Transaction:
         """Return a payment with the same id that differs in one field."""
         rng = self._world.rng
-        if payment.kind is Kind.REFUND:
-            return replace(payment, amount_minor=payment.is_remainder * 50, is_remainder=not payment.is_remainder)
-        if payment.kind is not Kind.PAYMENT:
-            return replace(payment, memo="rent")
-        banks = [bank for bank in BANKS if bank not in (payment.payer_bank, payment.payee_bank)]
-        payees = [user for user in USERS if user not in (payment.payer, payment.payee)]
+        if transaction.kind is Kind.REFUND:
+            return replace(
+                transaction, amount_minor=transaction.is_remainder * 50, is_remainder=not transaction.is_remainder
+            )
+        if transaction.kind is not Kind.PAYMENT:
+            return replace(transaction, memo="rent")
+        banks = [bank for bank in BANKS if bank not in (transaction.payer_bank, transaction.payee_bank)]
+        payees = [user for user in USERS if user not in (transaction.payer, transaction.payee)]
         changed: list[dict[str, Any]] = [
-            {"amount_minor": payment.amount_minor + 1},
+            {"amount_minor": transaction.amount_minor + 1},
             {"payer_bank": rng.choice(banks)},
             {"payee_bank": rng.choice(banks)},
             {"payee": rng.choice(payees)},
             {"currency": "USD"},
             {"memo": "rent"},
         ]
-        return replace(payment, **rng.choice(changed))
+        return replace(transaction, **rng.choice(changed))
 
 
-def draw_payment(world: "World", payment_id: bytes, payers: int) -> Payment:
+def draw_payment(world: "World", payment_id: bytes, payers: int) -> Transaction:
     """Return a random payment by one of the first ``payers`` users."""
     rng = world.rng
     payer = rng.choice(USERS[:payers])
@@ -136,6 +144,6 @@ def draw_payment(world: "World", payment_id: bytes, payers: int) -> Payment:
     payees = [user for user in USERS if user != payer or payer_bank != payee_bank]
     if rng.random() < 0.05:
         payees = _ODD_USERS
-    return Payment(
+    return Transaction(
         payment_id, payer, payer_bank, rng.choice(payees), payee_bank, rng.choice(_AMOUNTS_MINOR), "INR", ""
     )

@@ -10,7 +10,17 @@ from collections.abc import Iterable
 from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Coordinator
 from nodes.core.ledger import Ledger
-from nodes.core.models import Decision, Kind, Outcome, Payment, PaymentKey, Reason, TransactionKey, Vote, VoteKind
+from nodes.core.models import (
+    AttemptKey,
+    Decision,
+    IdempotencyKey,
+    Kind,
+    Outcome,
+    Reason,
+    Transaction,
+    Vote,
+    VoteKind,
+)
 from nodes.gateway import batch as gateway_batch
 from nodes.storage.interface import BankStore, GatewayStore
 from tests.simulation.simulator.process import finish
@@ -75,7 +85,7 @@ class Coverage(Counter[str]):
     def count_outcomes(self, decisions: Iterable[Decision]) -> None:
         """Count the commits by kind, and the declines by reason."""
         for each in decisions if self.is_on else ():
-            self[f"{each.outcome.name}: {(each.reason or each.payment.kind).name}".lower()] += 1
+            self[f"{each.outcome.name}: {(each.reason or each.transaction.kind).name}".lower()] += 1
 
     def count_gateway_batch(
         self, rules: Coordinator, store: GatewayStore, events: list[gateway_batch.Event], now_ms: int
@@ -89,11 +99,11 @@ class Coverage(Counter[str]):
                 if deadline_ms is not None and deadline_ms <= now_ms:
                     self["deadline -> declined"] += 1
             case gateway_batch.Begin([request]):
-                self["begin: " + _describe_begin(rules, store, request.payment)] += 1
+                self["begin: " + _describe_begin(rules, store, request.transaction)] += 1
             case gateway_batch.Voted(bank, [vote, *_], _):
                 self["vote: " + _describe_vote(rules, bank, vote)] += 1
-            case gateway_batch.Inquiry(_, [transaction, *_], _):
-                self["inquiry: " + _describe_inquiry(rules, store, transaction)] += 1
+            case gateway_batch.Inquiry(_, [attempt, *_], _):
+                self["inquiry: " + _describe_inquiry(rules, store, attempt)] += 1
             case gateway_batch.Connected(bank, in_doubt):
                 self[f"connect: {'something' if in_doubt else 'nothing'} in doubt"] += 1
                 if any(rules.awaits(bank, key) for key in rules.in_flight):
@@ -110,30 +120,31 @@ class Coverage(Counter[str]):
                 known = _describe_known(ledger, store, message.key, message.epoch)
                 self[f"{'commit' if message.commit else 'abort'}: {known}"] += 1
             case bank_batch.Received([prepare, *_], _):
-                known = _describe_known(ledger, store, prepare.payment.key, prepare.epoch)
+                known = _describe_known(ledger, store, prepare.transaction.key, prepare.epoch)
                 self[f"prepare: {known}"] += 1
 
 
-def _describe_begin(rules: Coordinator, store: GatewayStore, payment: Payment) -> str:
-    decision = finish(store.load_decisions([payment.key])).get(payment.key)
-    pending = rules.in_flight.get(payment.key)
+def _describe_begin(rules: Coordinator, store: GatewayStore, transaction: Transaction) -> str:
+    decision = finish(store.load_decisions([transaction.key])).get(transaction.key)
+    pending = rules.in_flight.get(transaction.key)
     if decision is not None:
         outcome = decision.outcome.name.lower()
-        is_same = as_requested(decision.payment) == as_requested(payment)
+        is_same = as_requested(decision.transaction) == as_requested(transaction)
         return f"{outcome}, the same again -> replayed" if is_same else f"{outcome}, different fields -> conflict"
     if pending is not None:
         return (
             "in flight, the same again -> joins"
-            if as_requested(pending.payment) == as_requested(payment)
+            if as_requested(pending.transaction) == as_requested(transaction)
             else "in flight, different fields -> conflict"
         )
-    connected = [rules.connected.get(bank) for bank in payment.banks]
+    connected = [rules.connected.get(bank) for bank in transaction.banks]
     if None in connected:
         return "nothing known, no such bank"
     if not all(connected):
         return "nothing known, bank unavailable"
     fullest = max(
-        sum(bank in pending.payment.banks for pending in rules.in_flight.values()) for bank in payment.banks
+        sum(bank in pending.transaction.banks for pending in rules.in_flight.values())
+        for bank in transaction.banks
     )
     is_full = len(rules.in_flight) >= rules._capacity or fullest >= rules._bank_capacity
     return "nothing known, at capacity" if is_full else "nothing known -> in flight"
@@ -150,12 +161,12 @@ def _describe_vote(rules: Coordinator, bank: str, vote: Vote) -> str:
         return "repeated, or not asked for"
     if vote.kind is not VoteKind.YES:
         return "no -> declined"
-    are_others_out = any(other != bank and rules.awaits(other, key) for other in pending.payment.banks)
+    are_others_out = any(other != bank and rules.awaits(other, key) for other in pending.transaction.banks)
     return "yes, others are out" if are_others_out else "yes, the last one -> committed"
 
 
-def _describe_inquiry(rules: Coordinator, store: GatewayStore, transaction: TransactionKey) -> str:
-    key, epoch = transaction.key, transaction.epoch
+def _describe_inquiry(rules: Coordinator, store: GatewayStore, attempt: AttemptKey) -> str:
+    key, epoch = attempt.key, attempt.epoch
     decision = finish(store.load_decisions([key])).get(key)
     if decision is not None:
         if decision.epoch != epoch:
@@ -167,7 +178,7 @@ def _describe_inquiry(rules: Coordinator, store: GatewayStore, transaction: Tran
     return "nothing known -> abort"
 
 
-def _describe_known(ledger: Ledger, store: BankStore, key: PaymentKey, epoch: int) -> str:
+def _describe_known(ledger: Ledger, store: BankStore, key: IdempotencyKey, epoch: int) -> str:
     hold = ledger.holds.get(key)
     entry = finish(store.load_entries([key])).get(key)
     known = hold or entry

@@ -13,17 +13,17 @@ from msgspec.structs import replace
 from interbank.errors import ClientError, NotFound, PermissionDenied
 from interbank.models import OutcomeName, PaymentView
 from interbank.v1 import bank_pb2 as pb
-from nodes.core import authorization
+from nodes.core import consent
 from nodes.core.coordinator import Answer, Reply, Request
 from nodes.core.models import (
+    AttemptKey,
+    Consent,
     DecisionMessage,
+    IdempotencyKey,
     Kind,
     Outcome,
-    PayerAuthorization,
-    Payment,
-    PaymentKey,
     Reason,
-    TransactionKey,
+    Transaction,
 )
 from nodes.core.settlement import Debt, Window
 from nodes.core.validation import format_payment_id
@@ -59,7 +59,7 @@ class Call(NamedTuple):
 
     client: str
     number: int
-    payment: Payment
+    transaction: Transaction
 
     def __call__(self, answers: list[tuple[Request, Answer]]) -> None:
         """Make it a `Reply`, under which the results of a batch list its answers."""
@@ -69,7 +69,7 @@ class Call(NamedTuple):
 class StateBefore(NamedTuple):
     """The state before a batch: payments in flight, unavailable banks, and the number of waiting callers."""
 
-    in_flight: set[PaymentKey]
+    in_flight: set[IdempotencyKey]
     unavailable: set[str]
     callers_before: int
     now_ms: int
@@ -151,18 +151,18 @@ class Gateway(Process):
     def pay(self, message: Message) -> None:
         """Receive a client's request, and reject it if the user is suspended."""
         call: Call = message.body
-        payment, now_us = call.payment, self._world.now_ms * 1000
-        if payment.key[1] in self._world.suspended:
+        transaction, now_us = call.transaction, self._world.now_ms * 1000
+        if transaction.initiator in self._world.suspended:
             self._world.network.send(GATEWAY, message.sender, "answer", (call, PermissionDenied("suspended")))
             return
-        if payment.kind is Kind.AUTHORIZATION:
-            payment = replace(payment, expires_at_us=now_us + payment.duration_s * 1_000_000)
-        self._begin(call, payment, PayerAuthorization(payment.key[1], authorization.fingerprint(payment), now_us))
+        if transaction.kind is Kind.AUTHORIZATION:
+            transaction = replace(transaction, expires_at_us=now_us + transaction.duration_s * 1_000_000)
+        self._begin(call, transaction, Consent(transaction.initiator, consent.fingerprint(transaction), now_us))
 
-    def _begin(self, call: Call, payment: Payment, token: PayerAuthorization) -> None:
+    def _begin(self, call: Call, transaction: Transaction, token: Consent) -> None:
         self._requests_received += 1
-        label = STARTED if self._world.observer.told.is_started(payment.key) else ""
-        self.inbox.append(gateway_batch.Begin([Request(payment, cast(Reply, call), token, label)]))
+        label = STARTED if self._world.observer.told.is_started(transaction.key) else ""
+        self.inbox.append(gateway_batch.Begin([Request(transaction, cast(Reply, call), token, label)]))
 
     def look_up(self, message: Message) -> None:
         """Return the state of a payment to a client, as `PaymentService.GetPayment` does."""
@@ -172,26 +172,26 @@ class Gateway(Process):
             self._world.maybe_crash(GATEWAY, "before answering a client")
             self._world.network.send(GATEWAY, call.client, "answer", (call, found))
 
-        if call.payment.payer in self._world.suspended:
+        if call.transaction.payer in self._world.suspended:
             self._world.network.send(GATEWAY, call.client, "answer", (call, PermissionDenied("suspended")))
         else:
-            self._find(call.payment.key, lambda found: answer(found or NotFound("there is no such payment")))
+            self._find(call.transaction.key, lambda found: answer(found or NotFound("there is no such payment")))
 
     def read(self) -> None:
         """Queue a lookup of some payment that a client has asked for."""
-        if payment := self._world.observer.choose_requested():
-            self._find(payment.key, lambda _: None)
+        if transaction := self._world.observer.choose_requested():
+            self._find(transaction.key, lambda _: None)
 
-    def _find(self, key: PaymentKey, reply: Callable[[PaymentView | None], None]) -> None:
+    def _find(self, key: IdempotencyKey, reply: Callable[[PaymentView | None], None]) -> None:
         requests_before, told = self._requests_received, self._world.observer.told
         was_started = told.is_started(key)
 
         async def find(state: GatewayState) -> PaymentView | None:
             found = None
             if pending := state.coordinator.in_flight.get(key):
-                found = _view(pending.payment, Outcome.PENDING, Reason.NONE)
+                found = _view(pending.transaction, Outcome.PENDING, Reason.NONE)
             elif decision := (await state.store.load_decisions([key])).get(key):
-                found = _view(decision.payment, decision.outcome, decision.reason)
+                found = _view(decision.transaction, decision.outcome, decision.reason)
             if not self.is_deposed:
                 self._world.observer.gateway_read(self, key, found)
             is_current = self._requests_processed >= requests_before
@@ -229,7 +229,7 @@ class Gateway(Process):
         if not self._world.network.is_fifo or epoch == self.coordinator.epoch:
             self.connect(message.sender, in_doubt)
 
-    def connect(self, bank: str, in_doubt: list[TransactionKey]) -> None:
+    def connect(self, bank: str, in_doubt: list[AttemptKey]) -> None:
         """Connect to a bank at once. A real stream can only begin to open."""
         connection = self.connections[bank]
         if isinstance(connection, BareConnection):
@@ -265,14 +265,14 @@ class Gateway(Process):
     def expire(self) -> None:
         """Release the authorizations that are due, as one round of `expire_authorizations` does."""
 
-        def begin(due: list[tuple[Payment, PayerAuthorization]]) -> None:
-            for payment, token in due:
-                assert payment.reference is not None
-                original = self._world.observer.decided[payment.reference].payment
+        def begin(due: list[tuple[Transaction, Consent]]) -> None:
+            for transaction, token in due:
+                assert transaction.reference is not None
+                original = self._world.observer.decided[transaction.reference].transaction
                 is_due = original.expires_at_us <= token.accepted_at_us
-                require(is_due, "I19 the gateway requests no expiry before the deadline", payment)
-                self._world.observer.requested[payment] = None
-                self._begin(Call(CALLERS, 0, payment), payment, token)
+                require(is_due, "I19 the gateway requests no expiry before the deadline", transaction)
+                self._world.observer.requested[transaction] = None
+                self._begin(Call(CALLERS, 0, transaction), transaction, token)
 
         self.query(partial(expiry.due_expiries, now_us=self._world.now_ms * 1000), begin)
 
@@ -409,14 +409,14 @@ def list_answers(result: gateway_batch.BatchResult) -> list[tuple[Call, Answer]]
     return [(call, answer) for call, answers in replies.items() for _, answer in answers]
 
 
-def _view(payment: Payment, outcome: Outcome, reason: Reason) -> PaymentView:
+def _view(transaction: Transaction, outcome: Outcome, reason: Reason) -> PaymentView:
     return PaymentView(
-        payment_id=format_payment_id(payment.payment_id),
-        payer_account=f"{payment.payer}@{payment.payer_bank}",
-        payee_account=f"{payment.payee}@{payment.payee_bank}",
-        amount_minor=payment.amount_minor,
-        currency=payment.currency,
-        memo=payment.memo,
+        payment_id=format_payment_id(transaction.payment_id),
+        payer_account=f"{transaction.payer}@{transaction.payer_bank}",
+        payee_account=f"{transaction.payee}@{transaction.payee_bank}",
+        amount_minor=transaction.amount_minor,
+        currency=transaction.currency,
+        memo=transaction.memo,
         outcome=cast(OutcomeName, outcome.name.lower()),
         reason=reason.name.lower() if reason else "",
         direction="outgoing",

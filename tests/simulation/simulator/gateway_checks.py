@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from nodes.core import heuristic
 from nodes.core.coordinator import Answer, BankUnavailable, BankUnknown, Decided, IdempotencyConflict, Overloaded
-from nodes.core.models import Decision, DecisionMessage, Payment, PaymentKey, Reason, TransactionKey, VoteKind
+from nodes.core.models import AttemptKey, Decision, DecisionMessage, IdempotencyKey, Reason, Transaction, VoteKind
 from nodes.gateway import batch as gateway_batch
 from tests.simulation.simulator.gateway import BOOTED_MS, TIMEOUT_MS, Call, Gateway, StateBefore, list_answers
 from tests.simulation.simulator.network import BANKS, GATEWAY
@@ -59,7 +59,9 @@ class GatewayBatchChecks(NamedTuple):
             self.gateway.rule_checks.check(effects, self.before.now_ms * 1000)
         for call, answer in answers:
             self._check_answer(call, answer)
-        new = {call.payment.key for call, answer in answers if isinstance(answer, Decided) and not answer.replayed}
+        new = {
+            call.transaction.key for call, answer in answers if isinstance(answer, Decided) and not answer.replayed
+        }
         require(new == effects.decisions.keys(), "I6 only earlier decisions are marked as replayed", answers)
 
     def _check_durable(self) -> None:
@@ -71,16 +73,16 @@ class GatewayBatchChecks(NamedTuple):
         """Record which payments were started, and when each bank's first vote arrived, up to the first no."""
         observer = self.world.observer
         for prepares in self.result.effects.prepares.values():
-            observer.started.update([prepare.payment.key for prepare in prepares])
+            observer.started.update([prepare.transaction.key for prepare in prepares])
         in_flight = self.gateway.coordinator.in_flight
-        observer.started.update([key for key, pending in in_flight.items() if pending.payment.reference])
+        observer.started.update([key for key, pending in in_flight.items() if pending.transaction.reference])
         for event in self.events:
             if isinstance(event, gateway_batch.Voted):
                 for vote in event.votes:
-                    if vote.transaction not in observer.vetoed:
-                        observer.voted_at_us.setdefault((event.bank, vote.transaction), event.arrived_at_us)
+                    if vote.attempt not in observer.vetoed:
+                        observer.voted_at_us.setdefault((event.bank, vote.attempt), event.arrived_at_us)
                     if vote.kind is not VoteKind.YES:
-                        observer.vetoed.add(vote.transaction)
+                        observer.vetoed.add(vote.attempt)
 
     # -- the gateway's state after the batch ------------------------------------
 
@@ -119,7 +121,7 @@ class GatewayBatchChecks(NamedTuple):
         require(is_known, "I10 the gateway knows its next deadline", (deadline_ms, due_ms))
         if len(in_flight) > 1:
             # A follow-up that has waited is started even if its bank has become full since.
-            keys = [pending.key for pending in in_flight if not pending.payment.reference]
+            keys = [pending.key for pending in in_flight if not pending.transaction.reference]
             fullest = max(sum(coordinator.awaits(bank, key) for key in keys) for bank in BANKS)
             is_within_capacity = len(in_flight) <= world.capacity and fullest <= world.bank_capacity
             require(
@@ -135,26 +137,26 @@ class GatewayBatchChecks(NamedTuple):
             return
         unavailable = self.before.unavailable.difference(self._list_banks(gateway_batch.Connected))
         decisions, in_flight = self.result.effects.decisions.values(), self.gateway.coordinator.in_flight.values()
-        for payment in [each.payment for each in decisions] + [each.payment for each in in_flight]:
-            is_possible = payment.key in self.before.in_flight or unavailable.isdisjoint(payment.banks)
-            require(is_possible, "I10 no payment starts with an unavailable bank", payment)
+        for transaction in [each.transaction for each in decisions] + [each.transaction for each in in_flight]:
+            is_possible = transaction.key in self.before.in_flight or unavailable.isdisjoint(transaction.banks)
+            require(is_possible, "I10 no payment starts with an unavailable bank", transaction)
 
     def _check_decisions_sent(self) -> None:
         effects = self.result.effects
         for key, decision in effects.decisions.items():
-            transaction = TransactionKey(*key, decision.epoch)
-            for bank in decision.payment.banks if self._was_prepared(key) else ():
-                if bank not in self._unavailable_banks() and (bank, transaction) not in self.world.observer.no:
+            attempt = AttemptKey(*key, decision.epoch)
+            for bank in decision.transaction.banks if self._was_prepared(key) else ():
+                if bank not in self._unavailable_banks() and (bank, attempt) not in self.world.observer.no:
                     is_sent = any(
-                        message.transaction == transaction for message in effects.decision_messages.get(bank, ())
+                        message.attempt == attempt for message in effects.decision_messages.get(bank, ())
                     )
                     require(is_sent, f"I10 {bank} is sent each decision at once while it is connected", decision)
 
-    def _was_prepared(self, key: PaymentKey) -> bool:
+    def _was_prepared(self, key: IdempotencyKey) -> bool:
         """Return whether banks were asked. `GatewayRuleChecks` checks the decisions on which none was."""
         if not self.world.is_mixed or key in self.gateway.rule_checks.started:
             return True
-        return any(each.payment.key == key for sent in self.result.effects.prepares.values() for each in sent)
+        return any(each.transaction.key == key for sent in self.result.effects.prepares.values() for each in sent)
 
     def _unavailable_banks(self) -> set[str]:
         """Return the banks that were unavailable at any time during this batch."""
@@ -169,12 +171,12 @@ class GatewayBatchChecks(NamedTuple):
         answered = [inquiry for inquiry, _ in self.result.inquiries]
         require(answered == inquiries, "I10 each inquiry is answered", inquiries)
         for inquiry, decisions in self.result.inquiries:
-            self._check_in_doubt_answered(inquiry.transactions, decisions)
+            self._check_in_doubt_answered(inquiry.attempts, decisions)
         coordinator, effects = self.gateway.coordinator, self.result.effects
         for event in self.events:
             if isinstance(event, gateway_batch.Connected):
                 self._check_in_doubt_answered(event.in_doubt, effects.decision_messages.get(event.bank, []))
-                prepared = {prepare.payment.key for prepare in effects.prepares.get(event.bank, ())}
+                prepared = {prepare.transaction.key for prepare in effects.prepares.get(event.bank, ())}
                 awaited = {key for key in coordinator.in_flight if coordinator.awaits(event.bank, key)}
                 require(
                     awaited <= prepared,
@@ -182,32 +184,32 @@ class GatewayBatchChecks(NamedTuple):
                     awaited,
                 )
 
-    def _check_in_doubt_answered(self, in_doubt: list[TransactionKey], decisions: list[DecisionMessage]) -> None:
+    def _check_in_doubt_answered(self, in_doubt: list[AttemptKey], decisions: list[DecisionMessage]) -> None:
         coordinator = self.gateway.coordinator
         in_flight = self.before.in_flight | coordinator.in_flight.keys() | self.result.effects.decisions.keys()
-        for transaction in {*in_doubt}.difference(message.transaction for message in decisions):
-            if self.before.may_lack_records and transaction.key not in self.world.observer.decided:
+        for attempt in {*in_doubt}.difference(message.attempt for message in decisions):
+            if self.before.may_lack_records and attempt.key not in self.world.observer.decided:
                 continue
-            is_in_flight = transaction.key in in_flight and transaction.epoch == coordinator.epoch
+            is_in_flight = attempt.key in in_flight and attempt.epoch == coordinator.epoch
             require(
-                is_in_flight, "I10 an inquiry is answered for every transaction that is not in flight", transaction
+                is_in_flight, "I10 an inquiry is answered for every transaction that is not in flight", attempt
             )
 
     # -- what may be decided and sent -------------------------------------------
 
-    def _check_decision(self, key: PaymentKey, decision: Decision) -> None:
-        observer, banks = self.world.observer, decision.payment.banks
-        transaction = TransactionKey(*key, decision.epoch)
+    def _check_decision(self, key: IdempotencyKey, decision: Decision) -> None:
+        observer, banks = self.world.observer, decision.transaction.banks
+        attempt = AttemptKey(*key, decision.epoch)
         require(key not in observer.decided, "I3 a payment is decided once", (observer.decided.get(key), decision))
         require(
-            as_requested(decision.payment) in observer.requested,
+            as_requested(decision.transaction) in observer.requested,
             "I7 only requested payments are decided",
             decision,
         )
         is_dated = decision.decided_at_us == self.before.now_ms * 1000
         require(is_dated, "I9 each decision records its time", decision)
         if decision.is_committed:
-            have_agreed = all((bank, transaction) in observer.yes for bank in banks)
+            have_agreed = all((bank, attempt) in observer.yes for bank in banks)
             require(have_agreed, "I2 a commit has a yes vote from every bank", decision)
         elif decision.reason is Reason.BANK_UNAVAILABLE:
             waited_us = decision.decided_at_us - decision.created_at_us
@@ -215,24 +217,25 @@ class GatewayBatchChecks(NamedTuple):
             is_late = decision.created_at_us / 1000 + TIMEOUT_MS > self.world.faults_end_ms
             require(not is_late, "I10 no payment times out once the faults have stopped", decision)
         elif self._was_prepared(key) and decision.reason is not Reason.BANK_LIMIT_EXCEEDED:  # see rule_checks.py
-            is_rejected = decision.reason in [observer.no.get((bank, transaction)) for bank in banks]
+            is_rejected = decision.reason in [observer.no.get((bank, attempt)) for bank in banks]
             require(is_rejected, "I10 a decline has the reason of a bank's no vote", decision)
-        payment, times = decision.payment, (decision.payer_voted_at_us, decision.payee_voted_at_us)
+        transaction, times = decision.transaction, (decision.payer_voted_at_us, decision.payee_voted_at_us)
         arrived = tuple(
-            observer.voted_at_us.get((bank, transaction), 0) for bank in (payment.payer_bank, payment.payee_bank)
+            observer.voted_at_us.get((bank, attempt), 0)
+            for bank in (transaction.payer_bank, transaction.payee_bank)
         )
         require(times == arrived, "I9 each decision records when its votes arrived", (decision, arrived))
 
     def _check_decision_messages(self, bank: str, decisions: list[DecisionMessage]) -> None:
         for message in decisions:
-            decision = self.world.observer.decided.get((message.payment_id, message.payer))
+            decision = self.world.observer.decided.get((message.payment_id, message.initiator))
             is_presumed_early = decision is None and self.before.may_lack_records
             require(not is_presumed_early, "I9 no abort is presumed while the database may be stale", message)
             is_commit = decision is not None and decision.is_committed and decision.epoch == message.epoch
             require(is_commit == message.commit, f"I2 {bank} is sent the recorded decision", (message, decision))
-            is_party = decision is None or decision.epoch != message.epoch or bank in decision.payment.banks
+            is_party = decision is None or decision.epoch != message.epoch or bank in decision.transaction.banks
             require(is_party, f"I2 {bank} is sent decisions on its own payments only", (message, decision))
-            status = self.gateway.coordinator.in_doubt_status(message.transaction, decision)
+            status = self.gateway.coordinator.in_doubt_status(message.attempt, decision)
             require(
                 status.commit is is_commit, "I8 an operator sees the same decision as a bank", (message, status)
             )
@@ -242,18 +245,20 @@ class GatewayBatchChecks(NamedTuple):
                     require(False, "I3 an operator cannot resolve a decided transaction", (message, status))
 
     def _check_answer(self, call: Call, answer: Answer) -> None:
-        asked, evidence = call.payment, (call, answer)
+        asked, evidence = call.transaction, (call, answer)
         known = self.world.observer.decided.get(asked.key)
         if isinstance(answer, Decided):
             require(answer.decision == known, "I6 a client receives the recorded outcome", evidence)
             require(
-                as_requested(answer.decision.payment) == asked,
+                as_requested(answer.decision.transaction) == asked,
                 "I7 an outcome is returned only for identical fields",
                 evidence,
             )
         elif isinstance(answer, IdempotencyConflict):
             used = known or self.gateway.coordinator.in_flight.get(asked.key)
-            is_other = used is not None and answer.field in _differing_fields(as_requested(used.payment), asked)
+            is_other = used is not None and answer.field in _differing_fields(
+                as_requested(used.transaction), asked
+            )
             require(is_other, "I7 an idempotency conflict names a field that differs", evidence)
         else:
             # A later request of this batch may have been declined at once.
@@ -271,16 +276,16 @@ class GatewayBatchChecks(NamedTuple):
             named = getattr(asked, answer.field.replace("account", "bank"))
             require(named == answer.bank, "I10 the error names the account whose bank is unknown", evidence)
 
-    def _may_be_full(self, asked: Payment) -> bool:
+    def _may_be_full(self, asked: Transaction) -> bool:
         """Return whether the gateway, or a bank of this payment, may have been at capacity during this batch."""
-        in_flight = [pending.payment for pending in self.gateway.coordinator.in_flight.values()]
-        in_flight += [decision.payment for decision in self.result.effects.decisions.values()]
-        fullest = max(sum(bank in payment.banks for payment in in_flight) for bank in asked.banks)
+        in_flight = [pending.transaction for pending in self.gateway.coordinator.in_flight.values()]
+        in_flight += [decision.transaction for decision in self.result.effects.decisions.values()]
+        fullest = max(sum(bank in transaction.banks for transaction in in_flight) for bank in asked.banks)
         return len(in_flight) >= self.world.capacity or fullest >= self.world.bank_capacity
 
 
-def _differing_fields(known: Payment, asked: Payment) -> set[str]:
+def _differing_fields(known: Transaction, asked: Transaction) -> set[str]:
     """Return the names of the fields that differ, as clients know them."""
-    names = [name for name in Payment.__struct_fields__ if getattr(known, name) != getattr(asked, name)]
+    names = [name for name in Transaction.__struct_fields__ if getattr(known, name) != getattr(asked, name)]
     differing = {name.removesuffix("_bank") for name in names}
     return {f"{name}_account" if name in ("payer", "payee") else name for name in differing}

@@ -43,7 +43,7 @@ from typing import Any, NamedTuple
 
 from interbank.outbox import OutboxState
 from nodes.core.ledger import counterparty_bank
-from nodes.core.models import Decision, Kind, Outcome, Payment, PaymentKey
+from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Transaction
 from nodes.core.settlement import Window
 from nodes.core.validation import format_payment_id
 from tests.simulation.simulator import rules
@@ -74,16 +74,16 @@ _TERMS = attrgetter("kind", "reference", "expires_at_us", "released_minor")
 class Evidence(NamedTuple):
     """Everything that is on the disks now, and what was observed before."""
 
-    decisions: dict[PaymentKey, Decision]
+    decisions: dict[IdempotencyKey, Decision]
     banks: dict[str, LedgerRows]
     outbox: dict[tuple[str, str], SavedPayment]
     balance_max: int
     observer: Observer
     windows: Sequence[Window] = ()
 
-    def list_committed(self, after: int = 0, until: int | None = None) -> list[Payment]:
+    def list_committed(self, after: int = 0, until: int | None = None) -> list[Transaction]:
         """Return the payments that committed with a sequence in (after, until]."""
-        return [each.payment for each in [*self.decisions.values()][after:until] if each.is_committed]
+        return [each.transaction for each in [*self.decisions.values()][after:until] if each.is_committed]
 
 
 def check_safety(world: World) -> None:
@@ -97,7 +97,7 @@ def check_liveness(world: World) -> None:
 
 
 def _check(world: World, invariants: "tuple[Invariant, ...]") -> None:
-    decisions = {decision.payment.key: decision for decision in read_decisions(world.disks[GATEWAY])}
+    decisions = {decision.transaction.key: decision for decision in read_decisions(world.disks[GATEWAY])}
     banks = {name: read_ledger(world.disks[name]) for name in BANKS}
     outbox = {saved[:2]: saved for saved in read_outbox(world.disks[OUTBOX])}
     windows = finish(open_store(GATEWAY, world.disks[GATEWAY]).windows()) if world.is_mixed else ()
@@ -119,12 +119,12 @@ def i1_money_is_conserved(evidence: Evidence) -> None:
     for key, decision in evidence.decisions.items():
         if decision.is_committed:
             has_left, was_received = (
-                key in posted[bank] for bank in (decision.payment.payer_bank, decision.payment.payee_bank)
+                key in posted[bank] for bank in (decision.transaction.payer_bank, decision.transaction.payee_bank)
             )
-            sign = {Kind.DEPOSIT: -was_received, Kind.WITHDRAWAL: has_left}.get(decision.payment.kind, 0)
-            if decision.payment.kind in rules.BETWEEN_CUSTOMERS:
+            sign = {Kind.DEPOSIT: -was_received, Kind.WITHDRAWAL: has_left}.get(decision.transaction.kind, 0)
+            if decision.transaction.kind in rules.BETWEEN_CUSTOMERS:
                 sign = has_left - was_received
-            in_transit[decision.payment.currency] += decision.payment.amount_minor * sign
+            in_transit[decision.transaction.currency] += decision.transaction.amount_minor * sign
     for currency, (users, banks) in CURRENCIES.items():
         owned = sum(evidence.banks[bank].accounts[user][0] for bank in banks for user in users)
         paid_in = OPENING_MINOR * len(users) * len(banks)
@@ -132,8 +132,8 @@ def i1_money_is_conserved(evidence: Evidence) -> None:
         require(owned + in_transit[currency] == paid_in, "I1 money is conserved", found)
 
 
-def _posted_keys(ledger_rows: LedgerRows) -> set[PaymentKey]:
-    return {transaction.key for transaction in posted_transactions(ledger_rows.journal)}
+def _posted_keys(ledger_rows: LedgerRows) -> set[IdempotencyKey]:
+    return {attempt.key for attempt in posted_transactions(ledger_rows.journal)}
 
 
 def i2_banks_apply_the_decisions(evidence: Evidence) -> None:
@@ -162,16 +162,16 @@ def i4_votes_are_durable(evidence: Evidence) -> None:
 
     A record of a newer epoch replaces the older one.
     """
-    newest: dict[tuple[str, PaymentKey], int] = {}
+    newest: dict[tuple[str, IdempotencyKey], int] = {}
     for name, ledger_rows in evidence.banks.items():
         for record in (*ledger_rows.journal, *ledger_rows.holds):
             key = name, record.key
             newest[key] = max(newest.get(key, 0), record.epoch)
     observer = evidence.observer
-    for what, transactions in (("yes of", observer.yes), ("no of", observer.no), ("abort at", observer.aborted)):
-        for bank, transaction in transactions:
-            is_kept = newest.get((bank, transaction.key), 0) >= transaction.epoch
-            require(is_kept, f"I4 each {what} {bank} is on its disk", transaction)
+    for what, attempts in (("yes of", observer.yes), ("no of", observer.no), ("abort at", observer.aborted)):
+        for bank, attempt in attempts:
+            is_kept = newest.get((bank, attempt.key), 0) >= attempt.epoch
+            require(is_kept, f"I4 each {what} {bank} is on its disk", attempt)
 
 
 def i5_balances_stay_within_their_limits(evidence: Evidence) -> None:
@@ -196,9 +196,9 @@ def i8_reported_outcomes_are_durable(evidence: Evidence) -> None:
         require(
             recorded == decision, "I8 a reported outcome is on the gateway's disk", (asked, decision, recorded)
         )
-    for transaction in evidence.observer.told.aborts:
-        recorded = evidence.decisions.get(transaction.key)
-        is_committed = recorded is not None and recorded.is_committed and recorded.epoch == transaction.epoch
+    for attempt in evidence.observer.told.aborts:
+        recorded = evidence.decisions.get(attempt.key)
+        is_committed = recorded is not None and recorded.is_committed and recorded.epoch == attempt.epoch
         require(not is_committed, "I18 a transaction that was reported as aborted never commits", recorded)
 
 
@@ -228,7 +228,7 @@ def i9_entries_name_both_sides(evidence: Evidence) -> None:
     for name, ledger_rows in evidence.banks.items():
         for entry in ledger_rows.journal:
             if entry.payment_id and entry.outcome == Outcome.COMMITTED:
-                paid = evidence.decisions[entry.key].payment
+                paid = evidence.decisions[entry.key].transaction
                 found = entry.debit_account, entry.credit_account, entry.amount_minor, entry.currency
                 is_right = found == (*list_accounts(paid, name), paid.amount_minor, paid.currency)
                 is_right &= _TERMS(entry) == _TERMS(paid)
@@ -240,7 +240,7 @@ def i9_entries_date_their_holds(evidence: Evidence) -> None:
     for name, ledger_rows in evidence.banks.items():
         for entry in ledger_rows.journal:
             if entry.payment_id and entry.outcome == Outcome.COMMITTED:
-                held_at_us = evidence.observer.held_at_us.get((name, entry.transaction))
+                held_at_us = evidence.observer.held_at_us.get((name, entry.attempt))
                 require(entry.held_at_us == held_at_us, f"I9 {name} records the time of each hold", entry)
 
 
@@ -257,38 +257,38 @@ _OUTCOMES: dict[int, set[Outcome | None]] = {
 def i12_the_outbox_matches_the_gateway(evidence: Evidence) -> None:
     """No saved payment is lost. A final state never changes, and matches the gateway's record."""
     observer = evidence.observer
-    for payment in observer.saved_payments:
-        item = payment.payer, format_payment_id(payment.payment_id)
-        require(item in evidence.outbox, "I12 no payment is lost from an outbox", payment)
+    for transaction in observer.saved_payments:
+        item = transaction.payer, format_payment_id(transaction.payment_id)
+        require(item in evidence.outbox, "I12 no payment is lost from an outbox", transaction)
         saved = evidence.outbox[item]
         state = saved.state
-        require(observer.ended.get(item, state) == state, "I12 a final state never changes", (payment, saved))
+        require(observer.ended.get(item, state) == state, "I12 a final state never changes", (transaction, saved))
         if not saved.is_final:
             continue
         observer.ended[item] = state
-        decision = evidence.decisions.get(payment.key)
-        outcome = decision.outcome if decision is not None and decision.payment == payment else None
+        decision = evidence.decisions.get(transaction.key)
+        outcome = decision.outcome if decision is not None and decision.transaction == transaction else None
         require(
             outcome in _OUTCOMES[state],
             "I12 a final state matches the gateway's record",
-            (payment, saved, decision),
+            (transaction, saved, decision),
         )
-        is_rejected = state != OutboxState.REJECTED or payment in observer.reported_rejections
-        require(is_rejected, "I12 a payment is marked as rejected only if it was", payment)
+        is_rejected = state != OutboxState.REJECTED or transaction in observer.reported_rejections
+        require(is_rejected, "I12 a payment is marked as rejected only if it was", transaction)
         is_wanted = state != OutboxState.CANCELLED or item in observer.cancelled
-        require(is_wanted, "I12 no user cancels another's payment", payment)
+        require(is_wanted, "I12 no user cancels another's payment", transaction)
 
 
 def i19_followups_fit_their_originals(evidence: Evidence) -> None:
     """Each follow-up was allowed when it committed, and a remainder took exactly what was left."""
     for decision in evidence.decisions.values():
-        payment = decision.payment
-        if decision.is_committed and payment.reference:
+        transaction = decision.transaction
+        if decision.is_committed and transaction.reference:
             earlier = evidence.list_committed(until=decision.sequence - 1)
-            found = rules.find_objections(payment, earlier, decision.created_at_us)
+            found = rules.find_objections(transaction, earlier, decision.created_at_us)
             require(not found, "I19 a committed follow-up fits its original", (decision, found))
-            is_rest = not payment.is_remainder or rules.find_objections(
-                rules.as_requested(payment), [*earlier, payment]
+            is_rest = not transaction.is_remainder or rules.find_objections(
+                rules.as_requested(transaction), [*earlier, transaction]
             )
             require(is_rest, "I19 a refund of the remainder leaves nothing", decision)
 
@@ -318,7 +318,7 @@ def i22_windows_add_up(evidence: Evidence) -> None:
     for each in evidence.list_committed():
         if each.kind is Kind.SETTLEMENT and each.reference:
             unsettled[
-                int.from_bytes(each.reference[0][:8]), each.payee_bank, each.payer_bank, each.amount_minor
+                int.from_bytes(each.original_id[:8]), each.payee_bank, each.payer_bank, each.amount_minor
             ] -= 1
     ends, settled = {0: 0}, {0}
     for window in evidence.windows:
@@ -351,7 +351,7 @@ def i10_every_commit_is_posted(evidence: Evidence) -> None:
     for name, ledger_rows in evidence.banks.items():
         posted = _posted_keys(ledger_rows)
         for key, decision in evidence.decisions.items():
-            if decision.is_committed and name in decision.payment.banks:
+            if decision.is_committed and name in decision.transaction.banks:
                 require(key in posted, f"I10 {name} has posted its part of each payment that committed", decision)
         for account, (posted_minor, *_) in ledger_rows.accounts.items():
             if other := counterparty_bank(account):

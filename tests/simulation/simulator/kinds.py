@@ -5,9 +5,9 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from nodes.core import authorization, followups
+from nodes.core import consent, followups
 from nodes.core.limits import UserLimits
-from nodes.core.models import BY_GATEWAY, BY_OPERATOR, THE_BANK, Kind, PayerAuthorization, Payment
+from nodes.core.models import BY_GATEWAY, BY_OPERATOR, THE_BANK, Consent, Kind, Transaction
 from tests.simulation.simulator import rules
 from tests.simulation.simulator.events import ALWAYS, SOMETIMES, BaseEvents, WeightedEvent
 from tests.simulation.simulator.gateway import Gateway
@@ -53,7 +53,7 @@ class KindEvents:
         self._world.callers.submit(self._draw_original())
         self._base.deliver_in_order(*_STAGES)
 
-    def _request(self, draw: Callable[[], Payment]) -> None:
+    def _request(self, draw: Callable[[], Transaction]) -> None:
         for _ in range(self._rng.choice((1, 1, 2))):
             self._world.callers.submit(draw())
         self._advance()
@@ -72,29 +72,31 @@ class KindEvents:
 
     # -- requests ---------------------------------------------------------------
 
-    def _draw_original(self, *kinds: Kind) -> Payment:
+    def _draw_original(self, *kinds: Kind) -> Transaction:
         rng, kind = self._rng, self._rng.choice(kinds or rules.SPENDING)
         payer, payee = self._accounts[:: rng.choice((1, 1, -1))]
-        payment = Payment(
+        transaction = Transaction(
             self._world.callers.new_id(), *payer, *payee, rng.choice(_AMOUNTS_MINOR), "INR", "", kind
         )
-        return replace(payment, duration_s=rng.choice((1, 3, 30, 2_000_000)) * (kind is Kind.AUTHORIZATION))
+        return replace(transaction, duration_s=rng.choice((1, 3, 30, 2_000_000)) * (kind is Kind.AUTHORIZATION))
 
-    def _choose_decided(self, *kinds: Kind) -> Payment | None:
+    def _choose_decided(self, *kinds: Kind) -> Transaction | None:
         """Usually return a recent commit of these kinds, and sometimes any decision between two customers."""
         decisions, is_any = self._world.observer.decided.values(), self._rng.random() < 0.15
         fitting = [
-            each.payment for each in decisions if is_any or (each.is_committed and each.payment.kind in kinds)
+            each.transaction
+            for each in decisions
+            if is_any or (each.is_committed and each.transaction.kind in kinds)
         ]
         fitting = [each for each in fitting if each.payer in USERS and each.payee in USERS and each.amount_minor]
         return self._rng.choice(fitting[-2:]) if fitting else None
 
-    def _draw_refund(self) -> Payment:
+    def _draw_refund(self) -> Transaction:
         if original := self._choose_decided(Kind.PAYMENT, Kind.CAPTURE):
             return followups.refund_of(original, self._world.callers.new_id(), self._rng.choice(_PARTS_MINOR))
         return self._draw_original(Kind.PAYMENT)
 
-    def _draw_ending(self) -> Payment:
+    def _draw_ending(self) -> Transaction:
         original, payment_id = self._choose_decided(Kind.AUTHORIZATION), self._world.callers.new_id()
         if original is None:
             return self._draw_original(Kind.AUTHORIZATION)
@@ -102,18 +104,20 @@ class KindEvents:
             return followups.capture_of(original, payment_id, self._rng.choice(_PARTS_MINOR))
         return followups.void_of(original, payment_id, self._rng.choice((original.payee, BY_OPERATOR)))
 
-    def _by_operator(self, kind: Kind, account: tuple[str, str], amount_minor: int = 0) -> Payment:
+    def _by_operator(self, kind: Kind, account: tuple[str, str], amount_minor: int = 0) -> Transaction:
         payer, payee = (account, (THE_BANK, account[1]))[:: -1 if kind is Kind.DEPOSIT else 1]
         payment_id = self._world.callers.new_id()
-        return Payment(payment_id, *payer, *payee, amount_minor, "INR", "", kind, None, BY_OPERATOR, actor="eve")
+        return Transaction(
+            payment_id, *payer, *payee, amount_minor, "INR", "", kind, None, BY_OPERATOR, actor="eve"
+        )
 
-    def _draw_funding(self) -> Payment:
+    def _draw_funding(self) -> Transaction:
         choice = self._rng.choice
         return self._by_operator(
             choice((Kind.DEPOSIT, Kind.WITHDRAWAL)), choice(self._accounts), choice(_AMOUNTS_MINOR)
         )
 
-    def _draw_status_change(self) -> Payment:
+    def _draw_status_change(self) -> Transaction:
         kind = self._rng.choice((Kind.FREEZE, Kind.FREEZE, Kind.UNFREEZE, Kind.UNFREEZE, Kind.CLOSE))
         return self._by_operator(kind, self._rng.choice(self._accounts))
 
@@ -127,7 +131,7 @@ class KindEvents:
             self._world.callers.submit(self._by_operator(Kind.WITHDRAWAL, account, available_minor))
             self._base.deliver_in_order(*_STAGES)
         other = self._rng.choice((self._draw_original, self._draw_funding, self._draw_status_change))
-        draws: list[Callable[[], Payment]] = [other, partial(self._by_operator, Kind.CLOSE, account)]
+        draws: list[Callable[[], Transaction]] = [other, partial(self._by_operator, Kind.CLOSE, account)]
         for draw in self._rng.sample(draws, 2):
             self._world.callers.submit(draw())
             self._base.deliver_in_order(*_STAGES[:2])
@@ -168,27 +172,33 @@ class KindEvents:
             self._draw_funding,
             self._draw_status_change,
         )
-        payment = rng.choice(draws[: rng.choice((2, 5))])()
+        transaction = rng.choice(draws[: rng.choice((2, 5))])()
         settlements = [each for each in world.observer.requested if each.kind is Kind.SETTLEMENT]
         if settlements and rng.random() < 0.5:
-            payment = settlements[-1]
+            transaction = settlements[-1]
         elif rng.random() < 0.2 and (original := self._choose_decided(Kind.AUTHORIZATION)):
-            payment = followups.expiry_of(original, now_us)
-        amount_minor = payment.amount_minor or 50 * payment.is_remainder
-        payment = replace(payment, payment_id=rng.randbytes(16), amount_minor=amount_minor, is_remainder=False)
-        payment = replace(payment, expires_at_us=payment.duration_s and now_us + 1_000_000)
+            transaction = followups.expiry_of(original, now_us)
+        amount_minor = transaction.amount_minor or 50 * transaction.is_remainder
+        transaction = replace(
+            transaction, payment_id=rng.randbytes(16), amount_minor=amount_minor, is_remainder=False
+        )
+        transaction = replace(transaction, expires_at_us=transaction.duration_s and now_us + 1_000_000)
         anybody, draw = rng.choice((*USERS, BY_OPERATOR, BY_GATEWAY)), rng.random()
         if draw < 0.3:
-            payment = replace(payment, initiator=anybody)
-        elif draw < 0.45 and payment.payee in USERS:
-            payment = replace(
-                payment, payee=next(each for each in USERS if each not in (payment.payer, payment.payee))
+            transaction = replace(transaction, other_initiator=anybody)
+        elif draw < 0.45 and transaction.payee in USERS:
+            transaction = replace(
+                transaction,
+                payee=next(each for each in USERS if each not in (transaction.payer, transaction.payee)),
             )
-        token = anybody if draw > 0.85 else payment.key[1]
-        is_authorized = payment.key[1] in rules.list_authorities(payment) and payment.key[1] in (token, BY_GATEWAY)
-        is_authorized &= not (payment.initiator and payment.kind in rules.CAPPED)
-        world.trace("forge", payment, token)
-        world.observer.forged_references.add(payment.reference)
-        order = PayerAuthorization(token, authorization.fingerprint(payment), now_us)
-        send_prepare(world, rng.choice(payment.banks), payment, order, is_authorized=is_authorized)
+        token = anybody if draw > 0.85 else transaction.initiator
+        has_consent = transaction.initiator in rules.list_authorities(transaction) and transaction.initiator in (
+            token,
+            BY_GATEWAY,
+        )
+        has_consent &= not (transaction.other_initiator and transaction.kind in rules.CAPPED)
+        world.trace("forge", transaction, token)
+        world.observer.forged_references.add(transaction.reference)
+        order = Consent(token, consent.fingerprint(transaction), now_us)
+        send_prepare(world, rng.choice(transaction.banks), transaction, order, has_consent=has_consent)
         self._base.deliver_in_order("receive")

@@ -4,8 +4,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from nodes.core import authorization
-from nodes.core.models import PayerAuthorization, Payment, Prepare, TransactionKey
+from nodes.core import consent
+from nodes.core.models import AttemptKey, Consent, Prepare, Transaction
 from nodes.gateway.banks.stream import Batch
 from tests.simulation.simulator.bank import TOKEN_EXPIRES_US
 from tests.simulation.simulator.events import ALWAYS, SOMETIMES, BaseEvents, WeightedEvent
@@ -14,14 +14,12 @@ from tests.simulation.simulator.network import BANKS, GATEWAY, NODES, USERS
 from tests.simulation.simulator.world import World
 
 
-def send_prepare(
-    world: World, bank: str, payment: Payment, order: PayerAuthorization, *, is_authorized: bool
-) -> None:
+def send_prepare(world: World, bank: str, transaction: Transaction, order: Consent, *, has_consent: bool) -> None:
     """Send a prepare that the coordinator knows nothing about."""
     epoch = world.gateway.coordinator.epoch if world.gateway else 1
-    if not is_authorized:
-        world.observer.unauthorized.add(TransactionKey(*payment.key, epoch))
-    batch = Batch([Prepare(payment, epoch, order)], [], None)  # type: ignore[arg-type]
+    if not has_consent:
+        world.observer.unauthorized.add(AttemptKey(*transaction.key, epoch))
+    batch = Batch([Prepare(transaction, epoch, order)], [], None)  # type: ignore[arg-type]
     world.network.send(GATEWAY, bank, "receive", (epoch, batch))
 
 
@@ -101,7 +99,7 @@ class NodeFaults:
         """
         world, rng = self._world, self._rng
         (bank, other_bank), (payer, other) = rng.sample(BANKS, 2), rng.sample(USERS, 2)
-        payment = Payment(rng.randbytes(16), payer, bank, other, bank, 1, "INR", "")
+        transaction = Transaction(rng.randbytes(16), payer, bank, other, bank, 1, "INR", "")
         changed: list[dict[str, Any]] = [
             {"payment_id": rng.randbytes(16)},
             {"payer": other},
@@ -110,18 +108,18 @@ class NodeFaults:
             {"payee_bank": other_bank},
             {"amount_minor": 2},
             {"currency": "USD"},
-            {"reference": payment.key},
+            {"reference": transaction.key},
         ]
         now_us = world.now_ms * 1000
         wrong = (
-            (other, payment, now_us),
-            (payer, payment, -1),
-            (payer, payment, TOKEN_EXPIRES_US + 1),
-            (payer, replace(payment, **rng.choice(changed)), now_us),
+            (other, transaction, now_us),
+            (payer, transaction, -1),
+            (payer, transaction, TOKEN_EXPIRES_US + 1),
+            (payer, replace(transaction, **rng.choice(changed)), now_us),
         )
         token, ordered, accepted_at_us = rng.choice(wrong)
-        order = PayerAuthorization(token, authorization.fingerprint(ordered), accepted_at_us)
-        send_prepare(world, bank, payment, order, is_authorized=False)
+        order = Consent(token, consent.fingerprint(ordered), accepted_at_us)
+        send_prepare(world, bank, transaction, order, has_consent=False)
 
     def _request_snapshot(self) -> None:
         """Request a snapshot. Sometimes this replaces an unfinished one, as if that had timed out."""

@@ -14,7 +14,7 @@ from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import BankUnknown, Decided, IdempotencyConflict
 from nodes.core.hash_chain import ChainHead
 from nodes.core.ledger import Account, Entry, Hold
-from nodes.core.models import Decision, Outcome, Payment, PaymentKey, Reason, TransactionKey
+from nodes.core.models import AttemptKey, Decision, IdempotencyKey, Outcome, Reason, Transaction
 from nodes.core.settlement import Window
 from nodes.core.validation import format_payment_id, parse_payment
 from nodes.gateway import batch as gateway_batch
@@ -49,32 +49,32 @@ class Observer:
     """What was observed so far."""
 
     def __init__(self, world: "World") -> None:
-        self.requested: dict[Payment, None] = {}
+        self.requested: dict[Transaction, None] = {}
         """All requested payments, in order."""
-        self.started: set[PaymentKey] = set()
+        self.started: set[IdempotencyKey] = set()
         """Payments whose prepares the running gateway has sent, or that wait there for another follow-up."""
-        self.voted_at_us: dict[tuple[str, TransactionKey], int] = {}
+        self.voted_at_us: dict[tuple[str, AttemptKey], int] = {}
         """When each bank's first vote reached the gateway, unless the transaction was ``vetoed`` by then."""
-        self.vetoed: set[TransactionKey] = set()
-        self.held_at_us: dict[tuple[str, TransactionKey], int] = {}
+        self.vetoed: set[AttemptKey] = set()
+        self.held_at_us: dict[tuple[str, AttemptKey], int] = {}
         """When each hold was placed."""
         self.checked_entries: dict[str, int] = {}
         """The length of each bank's journal when it last responded."""
-        self.decided: dict[PaymentKey, Decision] = {}
+        self.decided: dict[IdempotencyKey, Decision] = {}
         """All durable decisions, recorded in the batch that made them."""
-        self.reported_decisions: set[tuple[Payment, Decision]] = set()
+        self.reported_decisions: set[tuple[Transaction, Decision]] = set()
         """The payment that a client asked for, and the decision that it received."""
-        self.reported_rejections: set[Payment] = set()
+        self.reported_rejections: set[Transaction] = set()
         """Payments whose clients received a permanent rejection."""
-        self.yes: set[tuple[str, TransactionKey]] = set()
+        self.yes: set[tuple[str, AttemptKey]] = set()
         """Yes votes that left a bank."""
-        self.no: dict[tuple[str, TransactionKey], Reason] = {}
+        self.no: dict[tuple[str, AttemptKey], Reason] = {}
         """The reason of each no vote."""
-        self.aborted: set[tuple[str, TransactionKey]] = set()
+        self.aborted: set[tuple[str, AttemptKey]] = set()
         """Transactions that a bank knows are aborted."""
-        self.unauthorized: set[TransactionKey] = set()
+        self.unauthorized: set[AttemptKey] = set()
         """Transactions that a bank was asked for although no payer ordered them."""
-        self.forged_references: set[PaymentKey | None] = set()
+        self.forged_references: set[IdempotencyKey | None] = set()
         """Transactions of which a bank was sent a follow-up that the coordinator does not know."""
         self.windows: list[Window] = []
         """The windows that an operator has seen closed."""
@@ -82,7 +82,7 @@ class Observer:
         """By (peer, node): the newest checkpoint (number, hash) that the peer has of the node's chain."""
         self.snapshots = SnapshotChecks(world)
         self.told = ToldChecks(world)
-        self.saved_payments: list[Payment] = []
+        self.saved_payments: list[Transaction] = []
         """Payments that a shell has confirmed as saved."""
         self.cancelled: set[tuple[str, str]] = set()
         """By (user, id), payments that their user has tried to cancel."""
@@ -90,9 +90,9 @@ class Observer:
         """By (user, id), the final state of saved payments when last checked."""
         self.journals: dict[str, list[Entry]] = {}
         """Each bank's journal when last checked."""
-        self._sent: set[Payment] = set()
+        self._sent: set[Transaction] = set()
         """Payments that shells have sent, if anything may have come of it."""
-        self._sent_last: dict[str, Payment] = {}
+        self._sent_last: dict[str, Transaction] = {}
         self._world = world
 
     # -- nodes ------------------------------------------------------------------
@@ -102,7 +102,7 @@ class Observer:
         self._check_startup(GATEWAY, gateway.store)
         self.started.clear()
         for decision in finish(gateway.store.read_decisions(0, gateway.coordinator.last_sequence)):
-            known = self.decided.setdefault(decision.payment.key, decision)
+            known = self.decided.setdefault(decision.transaction.key, decision)
             require(known == decision, "I3 a decision never changes", (known, decision))
 
     def bank_started(self, bank: Bank) -> None:
@@ -113,12 +113,12 @@ class Observer:
         require({*kept} == {*known}, f"I4 {bank.name} restarts with all its holds", (kept, known))
         # It may have crashed after a commit and before the responses.
         for hold in known:
-            self.held_at_us.setdefault((bank.name, hold.transaction), hold.at_us)
+            self.held_at_us.setdefault((bank.name, hold.attempt), hold.at_us)
         for entry in read_journal(disk, after=self.checked_entries.get(bank.name, 0)):
             if entry.reason:
-                self.no.setdefault((bank.name, entry.transaction), entry.reason)
+                self.no.setdefault((bank.name, entry.attempt), entry.reason)
             elif entry.outcome == Outcome.DECLINED:
-                self.aborted.add((bank.name, entry.transaction))
+                self.aborted.add((bank.name, entry.attempt))
         since = [hold.at_us for hold in known]
         require(since == sorted(since), f"I11 {bank.name} inquires about its oldest holds first", since)
 
@@ -149,7 +149,7 @@ class Observer:
     def bank_processed(
         self,
         bank: Bank,
-        held: Mapping[PaymentKey, Hold],
+        held: Mapping[IdempotencyKey, Hold],
         events: list[bank_batch.Received | bank_batch.StreamOpened],
         answers: list[bank_batch.Response],
         now_us: int,
@@ -179,14 +179,14 @@ class Observer:
 
     # -- readers ----------------------------------------------------------------
 
-    def choose_requested(self) -> Payment | None:
+    def choose_requested(self) -> Transaction | None:
         """Return one of the payments that were requested last, if there is any."""
         return self._world.rng.choice([*self.requested][-3:]) if self.requested else None
 
-    def gateway_read(self, gateway: Gateway, key: PaymentKey, found: PaymentView | None) -> None:
+    def gateway_read(self, gateway: Gateway, key: IdempotencyKey, found: PaymentView | None) -> None:
         """Check what a reader of the gateway sees: the chain head, and what it has ``found`` under a key."""
         disk = self._world.disks[GATEWAY]
-        stored = next((each.outcome for each in read_decisions(disk) if each.payment.key == key), None)
+        stored = next((each.outcome for each in read_decisions(disk) if each.transaction.key == key), None)
         expected = stored or (Outcome.PENDING if key in self.started else None)
         is_right = (found and found.outcome) == (expected and expected.name.lower())
         require(is_right, "I17 a lookup finds what is in flight or durably decided", (key, found, expected))
@@ -210,36 +210,36 @@ class Observer:
     def client_received(self, call: Call, answer: Any) -> None:
         """Record an answer that a client receives."""
         if isinstance(answer, Decided):
-            self.reported_decisions.add((call.payment, answer.decision))
+            self.reported_decisions.add((call.transaction, answer.decision))
         elif isinstance(answer, IdempotencyConflict | BankUnknown | PermissionDenied):
-            self.reported_rejections.add(call.payment)
+            self.reported_rejections.add(call.transaction)
 
     @contextmanager
-    def sending(self, user: str, payment: Payment) -> Iterator[None]:
+    def sending(self, user: str, transaction: Transaction) -> Iterator[None]:
         """Check what a shell is about to send, and record whether anything may come of it."""
-        self.requested[payment] = None
-        self._check_sent(user, payment)
-        had_left = payment in self._sent
-        self._sent.add(payment)
-        self._sent_last[user] = payment
+        self.requested[transaction] = None
+        self._check_sent(user, transaction)
+        had_left = transaction in self._sent
+        self._sent.add(transaction)
+        self._sent_last[user] = transaction
         try:
             yield
         except (NotStarted, Unauthenticated, TlsError):
             if not had_left:
-                self._sent.remove(payment)
+                self._sent.remove(transaction)
             raise
 
-    def _check_sent(self, user: str, payment: Payment) -> None:
-        payment_id = format_payment_id(payment.payment_id)
+    def _check_sent(self, user: str, transaction: Transaction) -> None:
+        payment_id = format_payment_id(transaction.payment_id)
         for saved in read_outbox(self._world.disks[user], [user]):
             if saved.payment_id == payment_id:
                 is_marked = saved.state == OutboxState.UNKNOWN
-                require(is_marked, "I12 a payment is marked as sent before it is sent", (user, payment, saved))
-                is_in_time = payment in self._sent or self._waited_s(saved.saved_at) <= EXPIRES_AFTER_S
-                require(is_in_time, "I12 an expired payment is never sent for the first time", payment)
+                require(is_marked, "I12 a payment is marked as sent before it is sent", (user, transaction, saved))
+                is_in_time = transaction in self._sent or self._waited_s(saved.saved_at) <= EXPIRES_AFTER_S
+                require(is_in_time, "I12 an expired payment is never sent for the first time", transaction)
                 return
-            require(saved.is_final, f"I12 {user}'s payments are sent in order", (payment, saved))
-        raise Violation(f"I12 only saved payments are sent: {payment}")
+            require(saved.is_final, f"I12 {user}'s payments are sent in order", (transaction, saved))
+        raise Violation(f"I12 only saved payments are sent: {transaction}")
 
     def _waited_s(self, saved_at: float) -> float:
         return self._world.now_ms / 1000 - saved_at
@@ -279,13 +279,13 @@ class Observer:
         is_used = item is not None and item.request != request
         require(is_used, "I7 only an id that the same user has used is rejected", (request, item))
 
-    def cannot_cancel(self, payment: Payment, earlier: OutboxItem | None) -> None:
+    def cannot_cancel(self, transaction: Transaction, earlier: OutboxItem | None) -> None:
         """Check that a cancellation fails only if the payment had ended or may have been sent."""
         was_over = earlier is None or earlier.state.is_final
-        require(was_over or payment in self._sent, "I12 an unsent payment can be cancelled", earlier)
+        require(was_over or transaction in self._sent, "I12 an unsent payment can be cancelled", earlier)
 
 
-def payment_from_request(request: PaymentRequest) -> Payment:
+def payment_from_request(request: PaymentRequest) -> Transaction:
     """Return the requested payment as the gateway reads it."""
     accounts = request.payer_account, request.payee_account
     return parse_payment(request.payment_id, accounts, request.amount_minor, request.currency, request.memo)

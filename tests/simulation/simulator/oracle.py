@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from interbank.outbox import OutboxState
 from nodes.core.hash_chain import ChainHead, genesis_head
 from nodes.core.ledger import Account, AccountStatus, Entry, Hold
-from nodes.core.models import Decision, Kind, Outcome, Payment, Reason, TransactionKey
+from nodes.core.models import AttemptKey, Decision, Kind, Outcome, Reason, Transaction
 from nodes.core.totals import Flows
 from tests.simulation.simulator.disk import Disk
 from tests.simulation.simulator.network import GATEWAY, USERS
@@ -77,8 +77,8 @@ def read_decisions(disk: Disk) -> list[Decision]:
 
 
 def _read_decision(sequence: int, epoch: int, outcome: int, reason: int, *row: Any) -> Decision:
-    payment = Payment(*row[4:12], *_read_terms(*row[12:]))
-    return Decision(sequence, epoch, payment, _OUTCOMES[outcome], _REASONS[reason], *row[:4])
+    transaction = Transaction(*row[4:12], *_read_terms(*row[12:]))
+    return Decision(sequence, epoch, transaction, _OUTCOMES[outcome], _REASONS[reason], *row[:4])
 
 
 def _read_terms(
@@ -135,17 +135,17 @@ def read_checkpoints(disk: Disk) -> dict[str, tuple[int, bytes]]:
 # -- derived from the records ---------------------------------------------------
 
 
-def posted_transactions(journal: Iterable[Entry]) -> list[TransactionKey]:
+def posted_transactions(journal: Iterable[Entry]) -> list[AttemptKey]:
     """Return the payments that moved money at a bank, oldest first."""
-    return [entry.transaction for entry in journal if entry.outcome == Outcome.COMMITTED and entry.payment_id]
+    return [entry.attempt for entry in journal if entry.outcome == Outcome.COMMITTED and entry.payment_id]
 
 
-def committed_transactions(decisions: Iterable[Decision], bank: str) -> list[TransactionKey]:
+def committed_transactions(decisions: Iterable[Decision], bank: str) -> list[AttemptKey]:
     """Return the payments that must move money at a bank, oldest first."""
     return [
-        TransactionKey(*decision.payment.key, decision.epoch)
+        AttemptKey(*decision.transaction.key, decision.epoch)
         for decision in decisions
-        if decision.is_committed and bank in decision.payment.banks
+        if decision.is_committed and bank in decision.transaction.banks
     ]
 
 
@@ -163,11 +163,11 @@ def fold(journal: Iterable[Entry], holds: Iterable[Hold]) -> dict[str, Sums]:
     return without_empty({name: (posted, held) for name, (posted, held) in folded.items()})
 
 
-def list_accounts(payment: Payment, bank: str) -> tuple[str, str]:
+def list_accounts(transaction: Transaction, bank: str) -> tuple[str, str]:
     """Return the accounts that a bank debits and credits: a customer's, its paid-in account, or the other bank."""
-    sides = (payment.payer, payment.payer_bank), (payment.payee, payment.payee_bank)
+    sides = (transaction.payer, transaction.payer_bank), (transaction.payee, transaction.payee_bank)
     debit, credit = (
-        user or f"@paid-in/{payment.currency}" if name == bank else f"@{name}/{payment.currency}"
+        user or f"@paid-in/{transaction.currency}" if name == bank else f"@{name}/{transaction.currency}"
         for user, name in sides
     )
     return debit, credit

@@ -68,17 +68,17 @@ class ReplicaFaults:
 
     def _prompt(self, gateway: Gateway) -> None:
         """Give a deposed gateway a request. One at a time, since the fence for any of them ends its term."""
-        world, bank, payment = self._world, self._bank, self._world.observer.choose_requested()
-        in_doubt = [hold.transaction for hold in read_holds(world.disks[bank])]
+        world, bank, transaction = self._world, self._bank, self._world.observer.choose_requested()
+        in_doubt = [hold.attempt for hold in read_holds(world.disks[bank])]
         if gateway.has_work and self._rng.random() < 0.7:
             return
         match self._rng.choice(("read", "pay", "inquire", "connect", "handshake", "snapshot", "snapshot")):
             case "read":
                 gateway.read()
-            case "pay" if payment:
+            case "pay" if transaction:
                 if self._rng.random() < 0.5:
                     gateway.lose_stream(bank)
-                gateway.pay(Message(CALLERS, GATEWAY, "pay", Call(CALLERS, 0, payment)))
+                gateway.pay(Message(CALLERS, GATEWAY, "pay", Call(CALLERS, 0, transaction)))
             case "inquire":
                 gateway.inquire(Message(bank, GATEWAY, "inquire", in_doubt))
             case "connect":

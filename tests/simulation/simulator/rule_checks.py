@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from nodes.core.coordinator import Coordinator, Effects
 from nodes.core.ledger import Entry, Hold
-from nodes.core.models import Decision, Kind, Outcome, Payment, PaymentKey, Prepare, Reason, Vote
+from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Prepare, Reason, Transaction, Vote
 from nodes.core.settlement import window_number
 from nodes.core.validation import validate_prepares
 from tests.simulation.simulator import rules
@@ -28,14 +28,14 @@ class GatewayRuleChecks:
     """The checks of one epoch. ``started`` has the undecided transactions whose prepares were sent."""
 
     def __init__(self, coordinator: Coordinator, world: "World") -> None:
-        self.started: dict[PaymentKey, Payment] = {}
+        self.started: dict[IdempotencyKey, Transaction] = {}
         self._coordinator = coordinator
         self._world = world
         self._log: list[Decision] = []
         self._now_us = 0
         self._ends: list[int] = []
         """The last sequence of each closed window."""
-        self._promised: dict[PaymentKey, tuple[float, int]] = {}
+        self._promised: dict[IdempotencyKey, tuple[float, int]] = {}
         """For each started transaction, the highest cap since its start, and the closed windows at its start."""
 
     def check(self, effects: Effects, now_us: int) -> None:
@@ -43,21 +43,25 @@ class GatewayRuleChecks:
         self._log = sorted(self._world.observer.decided.values(), key=lambda decision: decision.sequence)
         self._now_us = now_us
         self._ends = [window.until for window in self._coordinator.windows.closed.values()]
-        new: dict[PaymentKey, Payment] = {}
+        new: dict[IdempotencyKey, Transaction] = {}
         for bank, prepares in effects.prepares.items():
             validate_prepares(bank, prepares)
-            new |= {each.payment.key: each.payment for each in prepares if each.payment.key not in self.started}
+            new |= {
+                each.transaction.key: each.transaction
+                for each in prepares
+                if each.transaction.key not in self.started
+            }
         self.started |= new
-        for key, payment in self.started.items():
+        for key, transaction in self.started.items():
             cap, closed = self._promised.get(key, (0, len(self._ends)))
-            self._promised[key] = max(cap, self._coordinator.limiter.caps.get(payment.payer_bank, inf)), closed
+            self._promised[key] = max(cap, self._coordinator.limiter.caps.get(transaction.payer_bank, inf)), closed
         moments = range(len(self._log) - len(effects.decisions), len(self._log) + 1)
-        for payment in new.values():
-            self._check_start(payment, moments)
+        for transaction in new.values():
+            self._check_start(transaction, moments)
         for key, decision in effects.decisions.items():
             if key in self.started:
                 require(
-                    decision.payment == self.started[key], "I19 what is decided is what was prepared", decision
+                    decision.transaction == self.started[key], "I19 what is decided is what was prepared", decision
                 )
                 self._check_veto(decision)
                 self._check_cap(decision)
@@ -66,23 +70,23 @@ class GatewayRuleChecks:
                 require(is_true, "I10 the gateway declines only with a true reason", decision)
         self.started = {key: each for key, each in self.started.items() if key not in effects.decisions}
         for key in self._coordinator.in_flight.keys() - self.started.keys():
-            waiting = self._coordinator.in_flight[key].payment
+            waiting = self._coordinator.in_flight[key].transaction
             is_behind = waiting.reference in [each.reference for each in self.started.values() if each.reference]
             require(is_behind, "I10 a follow-up waits only while another is in flight", waiting)
         self._check_totals()
 
-    def _list_committed(self, moment: int) -> list[Payment]:
-        return [each.payment for each in self._log[:moment] if each.is_committed]
+    def _list_committed(self, moment: int) -> list[Transaction]:
+        return [each.transaction for each in self._log[:moment] if each.is_committed]
 
-    def _list_started(self, moment: int) -> list[Payment]:
-        ended = {each.payment.key for each in self._log[:moment]}
-        return [payment for key, payment in self.started.items() if key not in ended]
+    def _list_started(self, moment: int) -> list[Transaction]:
+        ended = {each.transaction.key for each in self._log[:moment]}
+        return [transaction for key, transaction in self.started.items() if key not in ended]
 
     def _sum_used(self, moment: int) -> Counter[str]:
         midnight_us = self._now_us - (self._now_us - self._world.midnight_s * 1_000_000) % _DAY_US
         today = [each for each in self._log[:moment] if each.is_committed and each.decided_at_us >= midnight_us]
         used = rules.sum_used(
-            self._list_committed(moment), [each.payment for each in today], self._list_started(moment)
+            self._list_committed(moment), [each.transaction for each in today], self._list_started(moment)
         )
         for closed in rules.sum_positions(self._log[:moment], self._ends)[:-1]:
             used.update(-closed)
@@ -90,12 +94,12 @@ class GatewayRuleChecks:
 
     def _check_cap(self, decision: Decision) -> None:
         """Check what a cap promises, whatever formula the gateway uses. A lowered cap only stops the growth."""
-        payment, bank, moment = decision.payment, decision.payment.payer_bank, decision.sequence - 1
-        cap, closed = self._promised.pop(payment.key)
+        transaction, bank, moment = decision.transaction, decision.transaction.payer_bank, decision.sequence - 1
+        cap, closed = self._promised.pop(transaction.key)
         if decision.reason is Reason.BANK_LIMIT_EXCEEDED:
-            is_true = closed < len(self._ends) and decision.reason in self._find_exceeded(payment, moment, 0)
+            is_true = closed < len(self._ends) and decision.reason in self._find_exceeded(transaction, moment, 0)
             require(is_true, "I10 a cap declines a started transfer only after a window has closed", decision)
-        elif decision.is_committed and bank in rules.list_limited(payment):
+        elif decision.is_committed and bank in rules.list_limited(transaction):
             # The banks have paid all debts of a window before the first of its settlements is requested.
             settlements = [each for each in self._list_committed(moment) if each.kind is Kind.SETTLEMENT]
             paid = max(map(window_number, settlements), default=0)
@@ -105,19 +109,19 @@ class GatewayRuleChecks:
             claim = "I21 no order of closing, settling and capturing takes a bank over its cap"
             require(after <= max(cap, before), claim, (decision, after, cap))
 
-    def _find_exceeded(self, payment: Payment, moment: int, added_minor: int) -> set[Reason]:
+    def _find_exceeded(self, transaction: Transaction, moment: int, added_minor: int) -> set[Reason]:
         limiter, used, found = self._coordinator.limiter, self._sum_used(moment), set()
-        if payment.kind is Kind.AUTHORIZATION:
-            bank = payment.payer_bank
+        if transaction.kind is Kind.AUTHORIZATION:
+            bank = transaction.payer_bank
             transfers = [each for each in self._list_started(moment) if each.kind is not Kind.AUTHORIZATION]
             sent_minor = rules.sum_used((), (), transfers)[bank]
             used[bank] -= min(0, rules.sum_positions(self._log[:moment], self._ends)[-1][bank] + sent_minor)
-        for name in rules.list_limited(payment):
+        for name in rules.list_limited(transaction):
             if name in limiter.caps and used[name] + added_minor > limiter.caps[name]:
                 found.add(Reason.BANK_LIMIT_EXCEEDED)
             if limits := limiter.users.get(name):
                 pairs = (
-                    (limits.per_payment_minor, payment.amount_minor),
+                    (limits.per_payment_minor, transaction.amount_minor),
                     (limits.per_day_minor, used[name] + added_minor),
                 )
                 found |= {Reason.USER_LIMIT_EXCEEDED for most, total in pairs if most is not None and total > most}
@@ -125,23 +129,27 @@ class GatewayRuleChecks:
 
     def _find_objections(self, decision: Decision) -> set[Reason]:
         """Follow-ups in flight are no reason: the gateway must wait for them."""
-        payment, moment = decision.payment, decision.sequence - 1
-        found = rules.find_objections(rules.as_requested(payment), self._list_committed(moment), self._now_us)
-        return found | self._find_exceeded(payment, moment, payment.amount_minor)
+        transaction, moment = decision.transaction, decision.sequence - 1
+        found = rules.find_objections(rules.as_requested(transaction), self._list_committed(moment), self._now_us)
+        return found | self._find_exceeded(transaction, moment, transaction.amount_minor)
 
-    def _check_start(self, payment: Payment, moments: range) -> None:
-        earlier = [*self.started.values()][: [*self.started].index(payment.key)]
+    def _check_start(self, transaction: Transaction, moments: range) -> None:
+        earlier = [*self.started.values()][: [*self.started].index(transaction.key)]
         found = []
         for moment in moments:
             in_flight = [each for each in self._list_started(moment) if each in earlier]
-            found.append(rules.find_objections(payment, self._list_committed(moment) + in_flight, self._now_us))
-        require(not all(found), "I19 the gateway starts only follow-ups that fit beside those in flight", payment)
-        exceeded = set.intersection(*[self._find_exceeded(payment, moment, 0) for moment in moments])
-        require(not exceeded, "I21 the gateway starts nothing that exceeds a limit", (payment, exceeded))
+            found.append(
+                rules.find_objections(transaction, self._list_committed(moment) + in_flight, self._now_us)
+            )
+        require(
+            not all(found), "I19 the gateway starts only follow-ups that fit beside those in flight", transaction
+        )
+        exceeded = set.intersection(*[self._find_exceeded(transaction, moment, 0) for moment in moments])
+        require(not exceeded, "I21 the gateway starts nothing that exceeds a limit", (transaction, exceeded))
 
     def _check_veto(self, decision: Decision) -> None:
         """On streams that keep their order, a bank knows all that a correct gateway knows about an original."""
-        observer, reference = self._world.observer, decision.payment.reference
+        observer, reference = self._world.observer, decision.transaction.reference
         if not self._world.network.is_fifo or reference is None or reference in observer.forged_references:
             return
         vetoes = {Reason.NOT_AUTHORIZED, Reason.EXCEEDS_REFUNDABLE, Reason.ABORTED_BY_BANK}
@@ -162,7 +170,7 @@ class GatewayRuleChecks:
 class BankRuleChecks:
     """The checks of one batch, which began with ``held``, and with at least ``length`` entries in the journal."""
 
-    def __init__(self, bank: str, held: Mapping[PaymentKey, Hold], length: int, world: "World") -> None:
+    def __init__(self, bank: str, held: Mapping[IdempotencyKey, Hold], length: int, world: "World") -> None:
         self._bank = bank
         self._held = held
         self._journal = read_journal(world.disks[bank])
@@ -172,21 +180,21 @@ class BankRuleChecks:
         return [each for each in self._journal[:moment] if each.outcome == Outcome.COMMITTED]
 
     def _find_objections(self, prepare: Prepare, posted: Sequence[Entry]) -> set[Reason]:
-        payment, accounts = prepare.payment, list_accounts(prepare.payment, self._bank)
-        assert prepare.authorization is not None
-        now_us = prepare.authorization.accepted_at_us if payment.kind is Kind.EXPIRY else None
-        found = rules.find_objections(payment, posted, now_us)
-        if payment.reference and payment.kind is not Kind.SETTLEMENT:
+        transaction, accounts = prepare.transaction, list_accounts(prepare.transaction, self._bank)
+        assert prepare.consent is not None
+        now_us = prepare.consent.accepted_at_us if transaction.kind is Kind.EXPIRY else None
+        found = rules.find_objections(transaction, posted, now_us)
+        if transaction.reference and transaction.kind is not Kind.SETTLEMENT:
             original = [
-                (each.debit_account, each.credit_account) for each in posted if each.key == payment.reference
+                (each.debit_account, each.credit_account) for each in posted if each.key == transaction.reference
             ]
-            if original != [accounts[:: -1 if payment.kind is Kind.REFUND else 1]]:
+            if original != [accounts[:: -1 if transaction.kind is Kind.REFUND else 1]]:
                 found.add(Reason.NOT_AUTHORIZED)
-        return found | rules.find_status_objections(payment.kind, *accounts, posted)
+        return found | rules.find_status_objections(transaction.kind, *accounts, posted)
 
     def check_yes(self, prepare: Prepare) -> None:
         """Check a yes vote. One that is repeated stands, whatever has happened since."""
-        hold = self._held.get(prepare.payment.key)
+        hold = self._held.get(prepare.transaction.key)
         if hold is None or hold.epoch != prepare.epoch:
             found = [self._find_objections(prepare, self._list_posted(moment)) for moment in self._moments]
             require(
@@ -195,20 +203,20 @@ class BankRuleChecks:
 
     def is_reason_true(self, vote: Vote, prepare: Prepare, prepares: Sequence[Prepare]) -> bool:
         """Return whether the journal, or a hold that may have existed during the batch, justifies a no vote."""
-        payment, (debit, credit) = prepare.payment, list_accounts(prepare.payment, self._bank)
-        entry = next(each for each in self._journal if each.transaction == vote.transaction)
+        transaction, (debit, credit) = prepare.transaction, list_accounts(prepare.transaction, self._bank)
+        entry = next(each for each in self._journal if each.attempt == vote.attempt)
         posted = self._list_posted(entry.sequence)
         found = self._find_objections(prepare, posted)
         others = [(each, each.debit_account, each.credit_account) for each in self._held.values()]
-        others += [(each.payment, *list_accounts(each.payment, self._bank)) for each in prepares]  # type: ignore[misc]
-        others = [each for each in others if each[0].key != payment.key]
-        if rules.find_objections(payment, [*posted, *[other for other, _, _ in others if other.reference]]):
+        others += [(each.transaction, *list_accounts(each.transaction, self._bank)) for each in prepares]  # type: ignore[misc]
+        others = [each for each in others if each[0].key != transaction.key]
+        if rules.find_objections(transaction, [*posted, *[other for other, _, _ in others if other.reference]]):
             found.add(Reason.ABORTED_BY_BANK)
-        if payment.kind not in (Kind.VOID, Kind.EXPIRY):
+        if transaction.kind not in (Kind.VOID, Kind.EXPIRY):
             closing = {account for other, account, _ in others if other.kind is Kind.CLOSE}
             found |= {Reason.ACCOUNT_CLOSED for account in closing if account == debit}
             found |= {Reason.PAYEE_CANNOT_RECEIVE for account in closing if account == credit}
-        if payment.kind is Kind.CLOSE and (debit in fold(posted, ()) or debit in [each[2] for each in others]):
+        if transaction.kind is Kind.CLOSE and (debit in fold(posted, ()) or debit in [each[2] for each in others]):
             found.add(Reason.ACCOUNT_NOT_EMPTY)
         return vote.reason in found
 

@@ -1,7 +1,7 @@
 """The rules of refunds, authorizations, accounts, limits and windows, stated again without the product's code.
 
 Each function reads a whole list of committed records, oldest first, and keeps no running state. A record is a
-`Payment` of the gateway's log, or an `Entry` or a `Hold` of a bank.
+`Transaction` of the gateway's log, or an `Entry` or a `Hold` of a bank.
 """
 
 from collections import Counter
@@ -11,10 +11,10 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from nodes.core.ledger import AccountStatus, Entry, Hold
-from nodes.core.models import Decision, Kind, Payment, Reason
+from nodes.core.models import Decision, Kind, Reason, Transaction
 
-Records = Sequence[Payment | Entry | Hold]
-_Record = TypeVar("_Record", bound=Payment | Entry | Hold)
+Records = Sequence[Transaction | Entry | Hold]
+_Record = TypeVar("_Record", bound=Transaction | Entry | Hold)
 
 BETWEEN_CUSTOMERS = Kind.PAYMENT, Kind.REFUND, Kind.CAPTURE
 MOVE_MONEY = *BETWEEN_CUSTOMERS, Kind.DEPOSIT, Kind.WITHDRAWAL, Kind.SETTLEMENT
@@ -32,25 +32,31 @@ _STATUSES = {
 }
 
 
-def as_requested(payment: Payment) -> Payment:
+def as_requested(transaction: Transaction) -> Transaction:
     """Return a payment without what the gateway has determined: a deadline, or the amount of a remainder."""
-    if payment.is_remainder or payment.expires_at_us:
-        return replace(payment, amount_minor=payment.amount_minor * (not payment.is_remainder), expires_at_us=0)
-    return payment
+    if transaction.is_remainder or transaction.expires_at_us:
+        return replace(
+            transaction, amount_minor=transaction.amount_minor * (not transaction.is_remainder), expires_at_us=0
+        )
+    return transaction
 
 
-def list_authorities(payment: Payment) -> tuple[str, ...]:
+def list_authorities(transaction: Transaction) -> tuple[str, ...]:
     """Return who may order a transaction."""
-    if payment.kind in CAPPED:
-        return (payment.payer,)
-    others = {Kind.CAPTURE: (payment.payee,), Kind.VOID: (payment.payee, "@operator"), Kind.EXPIRY: ("@gateway",)}
-    return others.get(payment.kind, ("@operator",))
+    if transaction.kind in CAPPED:
+        return (transaction.payer,)
+    others = {
+        Kind.CAPTURE: (transaction.payee,),
+        Kind.VOID: (transaction.payee, "@operator"),
+        Kind.EXPIRY: ("@gateway",),
+    }
+    return others.get(transaction.kind, ("@operator",))
 
 
 # -- follow-ups -----------------------------------------------------------------
 
 
-def find_objections(followup: Payment | Hold, records: Records, now_us: int | None = None) -> set[Reason]:
+def find_objections(followup: Transaction | Hold, records: Records, now_us: int | None = None) -> set[Reason]:
     """Return the true reasons why a transaction cannot follow ``records``. ``now_us`` brings in the deadline."""
     if followup.reference is None:
         return set()
@@ -105,19 +111,21 @@ def find_status_objections(kind: Kind, debit: str, credit: str, posted: Sequence
 # -- limits and windows ---------------------------------------------------------
 
 
-def sum_used(committed: Sequence[Payment], today: Iterable[Payment], started: Iterable[Payment]) -> Counter[str]:
+def sum_used(
+    committed: Sequence[Transaction], today: Iterable[Transaction], started: Iterable[Transaction]
+) -> Counter[str]:
     """Return what counts towards each user's daily limit and each bank's net debit. Their names differ."""
     used = Counter[str]()
-    for payment in today:
-        if payment.kind in (Kind.PAYMENT, Kind.CAPTURE):
-            used[payment.payer] += payment.amount_minor
-    for payment in committed:
-        if payment.kind in MOVE_MONEY:
-            used[payment.payer_bank] += payment.amount_minor
-            used[payment.payee_bank] -= payment.amount_minor
-    for payment in (*list_open(committed), *started):
-        for name in list_limited(payment):
-            used[name] += payment.amount_minor
+    for transaction in today:
+        if transaction.kind in (Kind.PAYMENT, Kind.CAPTURE):
+            used[transaction.payer] += transaction.amount_minor
+    for transaction in committed:
+        if transaction.kind in MOVE_MONEY:
+            used[transaction.payer_bank] += transaction.amount_minor
+            used[transaction.payee_bank] -= transaction.amount_minor
+    for transaction in (*list_open(committed), *started):
+        for name in list_limited(transaction):
+            used[name] += transaction.amount_minor
     return used
 
 
@@ -125,12 +133,12 @@ def sum_positions(log: Sequence[Decision], ends: Sequence[int]) -> list[Counter[
     """Return what each bank still owes in each window, net. ``ends`` are the closed windows' last sequences."""
     positions = [Counter[str]() for _ in range(len(ends) + 1)]
     for decision in log:
-        payment, index = decision.payment, sum(end < decision.sequence for end in ends)
-        if decision.is_committed and payment.kind in MOVE_MONEY:
-            if payment.kind == Kind.SETTLEMENT and payment.reference:
-                index = int.from_bytes(payment.reference[0][:8]) - 1
-            positions[index][payment.payer_bank] += payment.amount_minor
-            positions[index][payment.payee_bank] -= payment.amount_minor
+        transaction, index = decision.transaction, sum(end < decision.sequence for end in ends)
+        if decision.is_committed and transaction.kind in MOVE_MONEY:
+            if transaction.kind == Kind.SETTLEMENT and transaction.reference:
+                index = int.from_bytes(transaction.original_id[:8]) - 1
+            positions[index][transaction.payer_bank] += transaction.amount_minor
+            positions[index][transaction.payee_bank] -= transaction.amount_minor
     return positions
 
 
@@ -140,27 +148,29 @@ def find_worst_debit(bank: str, log: Sequence[Decision], ends: Sequence[int], pa
     The open window closes, ``paid`` or more windows are settled, and then every open authorization is captured.
     """
     positions = [each[bank] for each in sum_positions(log, ends)]
-    authorized = list_open([each.payment for each in log if each.is_committed])
+    authorized = list_open([each.transaction for each in log if each.is_committed])
     captured_minor = sum(each.amount_minor for each in authorized if bank in list_limited(each))
     return max(sum(positions[settled:]) + captured_minor for settled in range(paid, len(positions) + 1))
 
 
-def list_limited(payment: Payment) -> list[str]:
+def list_limited(transaction: Transaction) -> list[str]:
     """Return the user and the bank, if any, whose limits apply to a transaction."""
-    is_outgoing = payment.kind in CAPPED and payment.payer_bank != payment.payee_bank
-    return [payment.payer] * (payment.kind in SPENDING) + [payment.payer_bank] * is_outgoing
+    is_outgoing = transaction.kind in CAPPED and transaction.payer_bank != transaction.payee_bank
+    return [transaction.payer] * (transaction.kind in SPENDING) + [transaction.payer_bank] * is_outgoing
 
 
-def sum_flows(committed: Iterable[Payment]) -> dict[tuple[str, str], tuple[int, int]]:
+def sum_flows(committed: Iterable[Transaction]) -> dict[tuple[str, str], tuple[int, int]]:
     """Return the number and the sum of the customers' transfers, by (payer's bank, payee's bank)."""
     amounts: dict[tuple[str, str], list[int]] = {}
-    for payment in committed:
-        if payment.kind in BETWEEN_CUSTOMERS:
-            amounts.setdefault((payment.payer_bank, payment.payee_bank), []).append(payment.amount_minor)
+    for transaction in committed:
+        if transaction.kind in BETWEEN_CUSTOMERS:
+            amounts.setdefault((transaction.payer_bank, transaction.payee_bank), []).append(
+                transaction.amount_minor
+            )
     return {pair: (len(each), sum(each)) for pair, each in amounts.items()}
 
 
-def sum_debts(committed: Iterable[Payment]) -> dict[tuple[str, str], int]:
+def sum_debts(committed: Iterable[Transaction]) -> dict[tuple[str, str], int]:
     """Return the net debts that the customers' transfers leave, by (debtor, creditor)."""
     net = Counter[tuple[str, str]]()
     for pair, (_, gross_minor) in sum_flows(committed).items():

@@ -247,7 +247,7 @@ class LivenessPhase:
     def _expire(self) -> bool:
         """Have the gateway look for expired authorizations if there are any, and return whether there are."""
         world = self._world
-        committed = [each.payment for each in world.observer.decided.values() if each.is_committed]
+        committed = [each.transaction for each in world.observer.decided.values() if each.is_committed]
         is_due = any(each.expires_at_us <= world.now_ms * 1000 for each in list_open(committed))
         if is_due and world.gateway:
             world.gateway.expire()

@@ -39,7 +39,7 @@ from nodes.core.coordinator import (
 )
 from nodes.core.coordinator import IdempotencyConflict as GatewayConflict
 from nodes.core.coordinator import Overloaded as GatewayOverloaded
-from nodes.core.models import Payment
+from nodes.core.models import Transaction
 from nodes.core.validation import format_payment_id
 from tests.simulation.simulator.disk import Disk, Killed, make_image
 from tests.simulation.simulator.gateway import Call
@@ -126,7 +126,7 @@ class Shell(Client):
             else:
                 self._world.observer.saved_payments.append(payment_from_request(request))
 
-    def cancel(self, payment: Payment) -> None:
+    def cancel(self, payment: Transaction) -> None:
         """Cancel a payment if that is still possible."""
         payment_id = format_payment_id(payment.payment_id)
         self._world.observer.cancelled.add((self.user, payment_id))
@@ -191,7 +191,7 @@ class Shell(Client):
         if call.number == self._awaited:
             self._answer = answer
 
-    def _ask(self, kind: str, payment: Payment) -> Any:
+    def _ask(self, kind: str, payment: Transaction) -> Any:
         world = self._world
         world.maybe_crash(self.user, "before sending")
         if world.happens(0.1):

@@ -136,7 +136,7 @@ class ShellFaults:
         again = self._retried_call()
         if again is not None:
             world.trace("scenario: reuse id for one call", again.sender)
-            world.callers.reuse_id_of(again.body.payment)
+            world.callers.reuse_id_of(again.body.transaction)
             self._base.try_deliver(world.network.in_transit[-1])
             self._base.try_deliver(again)
             world.process_batch(GATEWAY)
@@ -153,7 +153,7 @@ class ShellFaults:
         found, before = None, set()
         for message in self._world.network.in_transit:
             if message.kind == "pay" and message.sender in USERS:
-                call = message.sender, message.body.payment
+                call = message.sender, message.body.transaction
                 found = message if call in before else found
                 before.add(call)
         return found

@@ -15,7 +15,7 @@ from nodes.bank.snapshot import AccountsSnapshot
 from nodes.core import settlement
 from nodes.core.hash_chain import ChainHead
 from nodes.core.ledger import Entry
-from nodes.core.models import Decision, PaymentKey
+from nodes.core.models import Decision, IdempotencyKey
 from nodes.core.settlement import Clearing
 from nodes.wire.codec import clearing_from_proto
 from tests.simulation.simulator.network import BANKS
@@ -174,26 +174,26 @@ def _check_paid_in(positions: dict[str, dict[str, Clearing]], journals: list[Ent
     require(found == expected, "I13 a snapshot reports the money paid in", (found, expected))
 
 
-def _check_payments(name: str, bank: BankAtBarrier, before: Mapping[PaymentKey, Decision]) -> None:
+def _check_payments(name: str, bank: BankAtBarrier, before: Mapping[IdempotencyKey, Decision]) -> None:
     found, expected = {*posted_transactions(bank.journal)}, {*committed_transactions(before.values(), name)}
     require(found <= expected, f"I13 the snapshot of {name} has no later commit", found - expected)
     require(found >= expected, f"I13 the snapshot of {name} has every earlier commit", expected - found)
 
 
-def _check_dues(name: str, bank: BankAtBarrier, before: Mapping[PaymentKey, Decision]) -> None:
+def _check_dues(name: str, bank: BankAtBarrier, before: Mapping[IdempotencyKey, Decision]) -> None:
     expected = Counter[tuple[str, str]]()
     for decision in before.values():
-        payment = decision.payment
-        is_moved = decision.is_committed and payment.kind in MOVE_MONEY
-        if is_moved and name == payment.payer_bank:
-            expected[payment.payee_bank, payment.currency] += payment.amount_minor
-        if is_moved and name == payment.payee_bank:
-            expected[payment.payer_bank, payment.currency] -= payment.amount_minor
+        transaction = decision.transaction
+        is_moved = decision.is_committed and transaction.kind in MOVE_MONEY
+        if is_moved and name == transaction.payer_bank:
+            expected[transaction.payee_bank, transaction.currency] += transaction.amount_minor
+        if is_moved and name == transaction.payee_bank:
+            expected[transaction.payer_bank, transaction.currency] -= transaction.amount_minor
     found = _due_minor(bank)
     require(found == expected, f"I13 the positions of {name} match the earlier commits", (found, expected))
 
 
-def _check_holds(name: str, bank: BankAtBarrier, before: Mapping[PaymentKey, Decision]) -> None:
+def _check_holds(name: str, bank: BankAtBarrier, before: Mapping[IdempotencyKey, Decision]) -> None:
     if bank.kept.accounts is None:
         return
     holds = bank.kept.holds

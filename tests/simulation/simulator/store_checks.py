@@ -88,8 +88,8 @@ def _check_merges(world: World) -> None:
     copy.restore(world.copies[GATEWAY])
     store, decisions = SqliteGatewayStore(copy.connection), read_decisions(copy)
     for _ in range(16):
-        payment = draw_payment(world, rng.randbytes(16), len(USERS))
-        decisions.append(Decision(len(decisions) + 1, 1, payment, Outcome.COMMITTED, Reason.NONE, 0, 0))
+        transaction = draw_payment(world, rng.randbytes(16), len(USERS))
+        decisions.append(Decision(len(decisions) + 1, 1, transaction, Outcome.COMMITTED, Reason.NONE, 0, 0))
         finish(store.commit(GatewayChanges(decisions[-1:])))
         if rng.random() < 0.2:
             store = SqliteGatewayStore(copy.connection)
@@ -123,19 +123,19 @@ def _read_history(store: GatewayStore, user: str, most: int) -> list[int]:
 
 
 def _concerns(decision: Decision, user: str) -> bool:
-    payment = decision.payment
-    is_party = decision.is_committed and user in (payment.payer, payment.payee)
-    return is_party or user == (payment.initiator or payment.payer)
+    transaction = decision.transaction
+    is_party = decision.is_committed and user in (transaction.payer, transaction.payee)
+    return is_party or user == (transaction.other_initiator or transaction.payer)
 
 
 def _check_aborted(world: World, node: str) -> None:
     """Check that a bank does not claim to know as committed what it has only aborted."""
     if bank := world.banks.get(node):
         journal = read_journal(world.disks[node])
-        posted = {transaction.key for transaction in posted_transactions(journal)}
+        posted = {attempt.key for attempt in posted_transactions(journal)}
         for entry in journal:
             if entry.payment_id and entry.key not in posted:
-                is_known = finish(bank_batch.knows_committed(bank.state, entry.transaction))
+                is_known = finish(bank_batch.knows_committed(bank.state, entry.attempt))
                 require(not is_known, f"I9 {node} does not vouch for a commit that it lacks", entry)
 
 
@@ -218,7 +218,7 @@ def _check_newest_payments(world: World, node: str, state: GatewayState | BankSt
     if isinstance(state, BankState):
         ledger_rows, decisions = read_ledger(copy), read_decisions(world.disks[GATEWAY])
         newest = committed_transactions(decisions, node)[-1:]
-        known = {*posted_transactions(ledger_rows.journal), *(hold.transaction for hold in ledger_rows.holds)}
+        known = {*posted_transactions(ledger_rows.journal), *(hold.attempt for hold in ledger_rows.holds)}
         difference = finish(_compare_payments(world.gateway.state, state))
         require(bool(difference) != known.issuperset(newest), claim, (newest, difference))
         return

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from nodes.core.models import DecisionMessage, TransactionKey
+from nodes.core.models import AttemptKey, DecisionMessage
 from nodes.gateway.banks.stream import Batch
 from nodes.gateway.batch import BatchResult, Connected, Event
 from tests.simulation.simulator.network import BANKS
@@ -18,7 +18,7 @@ class StreamChecks:
     def __init__(self, gateway: "Gateway") -> None:
         self._gateway = gateway
         self._unsent: dict[str, set[DecisionMessage]] = {bank: set() for bank in BANKS}
-        self._unanswered: dict[str, list[TransactionKey]] = {}
+        self._unanswered: dict[str, list[AttemptKey]] = {}
         """What each bank listed as in doubt while presumed abort was suspended."""
 
     def check_result(self, events: list[Event], result: BatchResult, *, may_lack_records: bool) -> None:
@@ -28,11 +28,11 @@ class StreamChecks:
         if may_lack_records:
             self._unanswered |= {each.bank: each.in_doubt for each in events if isinstance(each, Connected)}
         elif self._unanswered:
-            answered = [(inquiry.bank, inquiry.transactions) for inquiry, _ in result.inquiries]
+            answered = [(inquiry.bank, inquiry.attempts) for inquiry, _ in result.inquiries]
             omitted = [each for each in self._unanswered.items() if each[1] and each not in answered]
             require(not omitted, "I23 opening messages are answered once presumed abort resumes", omitted)
             for inquiry, decisions in () if self._gateway.is_snapshotting else result.inquiries:
-                if inquiry.transactions is self._unanswered.get(inquiry.bank):
+                if inquiry.attempts is self._unanswered.get(inquiry.bank):
                     self._unsent[inquiry.bank].update(decisions)
             self._unanswered = {}
 

@@ -15,7 +15,7 @@ import grpc
 from msgspec.structs import replace
 
 from interbank.v1 import bank_pb2 as pb
-from nodes.core.models import DecisionMessage, TransactionKey
+from nodes.core.models import AttemptKey, DecisionMessage
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.banks.stream import BankStream, Batch
 from nodes.gateway.engine import PaymentEngine
@@ -170,7 +170,7 @@ class StreamConnection(BankConnection):
             await stream.flush()
             # Unlike the real one, a simulated handshake can replace a stream that has not had its first batch.
             if stream is self._stream:
-                held = [each for each in read_holds(world.disks[self.name]) if each.transaction in committed]
+                held = [each for each in read_holds(world.disks[self.name]) if each.attempt in committed]
                 require(not held, f"I23 a query of {self.name} sees every earlier commit", held)
 
 
@@ -186,7 +186,7 @@ class BareConnection:
         """Ask the bank for its in-doubt transactions."""
         self._world.network.send(GATEWAY, self._bank, "open", self._engine.epoch)
 
-    def connect(self, in_doubt: list[TransactionKey]) -> None:
+    def connect(self, in_doubt: list[AttemptKey]) -> None:
         """Tell the engine that the bank has listed them."""
         self.is_connected = True
         self._engine.bank_connected(self._bank, pb.TransactResponse(in_doubt=map(key_to_proto, in_doubt)))

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from interbank.outbox import OutboxState
 from nodes.core.followups import refund_of
 from nodes.core.ledger import BALANCE_MAX, Entry, Hold
-from nodes.core.models import Decision, Outcome, Payment, Reason
+from nodes.core.models import Decision, Outcome, Reason, Transaction
 from nodes.core.settlement import Window
 from nodes.core.validation import format_payment_id
 from tests.simulation.simulator import invariants
@@ -20,7 +20,7 @@ from tests.simulation.simulator.oracle import LedgerRows, SavedPayment, Violatio
 from tests.simulation.simulator.world import OPENING_MINOR
 
 _ID = bytes(15) + b"\1"
-_PAYMENT = Payment(_ID, "alice", "HDFC", "bob", "ICICI", 100, "INR", "")
+_PAYMENT = Transaction(_ID, "alice", "HDFC", "bob", "ICICI", 100, "INR", "")
 _DECISION = Decision(1, 1, _PAYMENT, Outcome.COMMITTED, Reason.NONE, 0, 0)
 _ITEM = "alice", format_payment_id(_ID)
 _COMMIT = Outcome.COMMITTED, Reason.NONE
@@ -56,20 +56,20 @@ def _gather(*, decisions=(_DECISION,), state=OutboxState.COMMITTED, **changed):
     observer = Observer(SimpleNamespace())
     observer.decided[_PAYMENT.key] = _DECISION
     observer.reported_decisions.add((_PAYMENT, _DECISION))
-    observer.held_at_us = {(bank, _DEBIT.transaction): 0 for bank in _PAYMENT.banks}
+    observer.held_at_us = {(bank, _DEBIT.attempt): 0 for bank in _PAYMENT.banks}
     observer.saved_payments.append(_PAYMENT)
     ledger_rows = {"HDFC": _ledger(_DEBIT), "ICICI": _ledger(_CREDIT), "SBI": _ledger()}
     ledger_rows |= {name: changed.pop(name) for name in BANKS if name in changed}
     vars(observer).update(changed)
     outbox = {_ITEM: SavedPayment(*_ITEM, state, "", 0)} if state else {}
     return Evidence(
-        {decision.payment.key: decision for decision in decisions}, ledger_rows, outbox, BALANCE_MAX, observer
+        {decision.transaction.key: decision for decision in decisions}, ledger_rows, outbox, BALANCE_MAX, observer
     )
 
 
 def _refund(sequence, amount_minor, **changed):
     payment = replace(refund_of(_PAYMENT, bytes([sequence]) * 16, amount_minor), **changed)
-    return replace(_DECISION, sequence=sequence, payment=payment)
+    return replace(_DECISION, sequence=sequence, transaction=payment)
 
 
 _TOO_MUCH = replace(_CREDIT, amount_minor=999)
@@ -79,7 +79,7 @@ _BROKEN = [
     ("i2_banks_apply_the_decisions", {"ICICI": _ledger(replace(_CREDIT, outcome=Outcome.DECLINED))}),
     ("i3_decisions_are_immutable", {"decisions": ()}),
     ("i3_decisions_are_immutable", {"decisions": (replace(_DECISION, outcome=Outcome.DECLINED),)}),
-    ("i4_votes_are_durable", {"yes": {("SBI", _DEBIT.transaction)}}),
+    ("i4_votes_are_durable", {"yes": {("SBI", _DEBIT.attempt)}}),
     ("i5_balances_stay_within_their_limits", {"HDFC": _ledger(wrong={"alice": -301})}),
     ("i5_balances_stay_within_their_limits", {"HDFC": _ledger(wrong={"alice": BALANCE_MAX})}),
     ("i8_reported_outcomes_are_durable", {"decisions": ()}),

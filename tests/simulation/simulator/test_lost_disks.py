@@ -8,7 +8,7 @@ from uuid import UUID
 import pytest
 
 from nodes.bank.batch import load_state
-from nodes.core.models import Decision, Outcome, PaymentKey, Reason
+from nodes.core.models import Decision, IdempotencyKey, Outcome, Reason
 from nodes.core.records import ClientReceipt
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.batch import Connected, begin_epoch
@@ -66,7 +66,7 @@ def _recover(node: str, folder: Path) -> bool:
     return True
 
 
-def _settle(cluster: InProcessCluster, decided: Mapping[PaymentKey, Decision]) -> None:
+def _settle(cluster: InProcessCluster, decided: Mapping[IdempotencyKey, Decision]) -> None:
     """Have the banks inquire about their holds, and an operator who knows the truth resolve the rest."""
     for bank, state in cluster.banks.items():
         effects = cluster.process_batch([Connected(bank, state.participant.in_doubt())])
@@ -80,7 +80,7 @@ def _settle(cluster: InProcessCluster, decided: Mapping[PaymentKey, Decision]) -
 def _check_rules(cluster: InProcessCluster, observer: Observer) -> None:
     """Check that the recovered log has every commit, and that totals and windows follow from it."""
     state, totals = cluster.gateway, cluster.gateway.coordinator.totals
-    log = [each.payment for each in complete(state.store.read_decisions(0, 2**62)) if each.is_committed]
+    log = [each.transaction for each in complete(state.store.read_decisions(0, 2**62)) if each.is_committed]
     assert {each.key for each in log} >= {key for key, each in observer.decided.items() if each.is_committed}
     assert list_flows(totals.flows) == rules.sum_flows(log)
     used = rules.sum_used(log, (), ())
@@ -96,9 +96,9 @@ def _check_rules(cluster: InProcessCluster, observer: Observer) -> None:
 
 def _receipts(observer: Observer) -> Iterator[ClientReceipt]:
     """Yield the reported outcomes, except declines that may have reached no bank: a retry starts anew."""
-    vetoed = {transaction.key for _, transaction in observer.no}
+    vetoed = {attempt.key for _, attempt in observer.no}
     for _, decision in observer.reported_decisions:
-        payment = decision.payment
+        payment = decision.transaction
         if decision.is_committed or (decision.reason is not Reason.BANK_UNAVAILABLE and payment.key in vetoed):
             accounts = f"{payment.payer}@{payment.payer_bank}", f"{payment.payee}@{payment.payee_bank}"
             yield ClientReceipt(
@@ -152,9 +152,9 @@ def test_a_gateway_with_a_stale_database_aborts_nothing_that_a_bank_has_posted(t
         for name, transactions in held.items():
             recorded = complete(gateway.store.load_decisions([each.key for each in transactions]))
             answers = gateway.coordinator.answer_inquiry(name, transactions, recorded)
-            assert (seed, [each for each in answers if not each.commit and each.transaction in posted]) == (
+            assert (seed, [each for each in answers if not each.commit and each.attempt in posted]) == (
                 seed,
                 [],
             )
-            spared += len((transactions & posted).difference(each.transaction for each in answers))
+            spared += len((transactions & posted).difference(each.attempt for each in answers))
     assert spared > 3

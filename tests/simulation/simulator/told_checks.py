@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from nodes.bank.batch import Response
 from nodes.core.coordinator import BankUnavailable, Decided, Overloaded
 from nodes.core.ledger import Account
-from nodes.core.models import Decision, PaymentKey, Reason, TransactionKey, VoteKind
+from nodes.core.models import AttemptKey, Decision, IdempotencyKey, Reason, VoteKind
 from nodes.core.settlement import clearing_of
 from nodes.gateway.batch import BatchResult
 from tests.simulation.simulator.bank import Bank, Stream
@@ -26,11 +26,11 @@ class ToldChecks:
     """The checks, and their evidence."""
 
     def __init__(self, world: "World") -> None:
-        self.aborts: set[TransactionKey] = set()
+        self.aborts: set[AttemptKey] = set()
         """The transactions that a deposed gateway has reported to a bank as aborted."""
         self._world = world
 
-    def is_started(self, key: PaymentKey) -> bool:
+    def is_started(self, key: IdempotencyKey) -> bool:
         """Return whether a payment is decided, or in flight at the leader."""
         observer = self._world.observer
         return key in observer.decided or (self._world.gateway is not None and key in observer.started)
@@ -41,11 +41,11 @@ class ToldChecks:
             doubtful = {*decisions}.difference(self._list_durable())
             require(not doubtful, f"I18 {what} only decisions that no failover takes back", doubtful)
 
-    def check_lookup(self, key: PaymentKey, outcome: str | None, *, was_started: bool) -> None:
+    def check_lookup(self, key: IdempotencyKey, outcome: str | None, *, was_started: bool) -> None:
         """Check the response to a lookup. ``was_started`` is `is_started` at its arrival."""
         require(outcome or not was_started, "I18 a started payment is never reported as not found", key)
         if outcome not in (None, "pending"):
-            durable = [each.outcome.name.lower() for each in self._list_durable() if each.payment.key == key]
+            durable = [each.outcome.name.lower() for each in self._list_durable() if each.transaction.key == key]
             require(durable == [outcome], "I18 a lookup shows only decisions that no failover takes back", key)
 
     def check_deposed_gateway(self, gateway: Gateway, result: BatchResult) -> None:
@@ -58,17 +58,17 @@ class ToldChecks:
             if isinstance(answer, Decided):
                 self.check_durable("a client receives", [answer.decision])
                 if answer.decision.epoch <= gateway.coordinator.epoch:
-                    self._world.observer.decided.setdefault(answer.decision.payment.key, answer.decision)
+                    self._world.observer.decided.setdefault(answer.decision.transaction.key, answer.decision)
             elif isinstance(answer, BankUnavailable | Overloaded):
                 require(request.label != STARTED, "I18 a started payment is never reported as not started", answer)
         answered = [(inquiry.bank, decisions) for inquiry, decisions in result.inquiries]
         for bank, messages in (*effects.decision_messages.items(), *answered):
             for message in messages:
                 if message.commit:
-                    is_durable = message.transaction in committed_transactions(durable, bank)
+                    is_durable = message.attempt in committed_transactions(durable, bank)
                     require(is_durable, "I18 a bank receives only commits that no failover takes back", message)
                 else:
-                    self.aborts.add(message.transaction)
+                    self.aborts.add(message.attempt)
 
     def check_deposed_bank(self, bank: Bank, response: Response) -> None:
         """Check and record what a deposed bank is about to send. I4 checks that its votes are on the disk."""
@@ -82,9 +82,9 @@ class ToldChecks:
             observer.snapshots.answer(name, response.stream.epoch, response.snapshot)  # type: ignore[union-attr]
         for vote in response.votes:
             if vote.kind is VoteKind.YES:
-                observer.yes.add((name, vote.transaction))
+                observer.yes.add((name, vote.attempt))
             elif vote.kind is not VoteKind.COMMITTED:
-                observer.no.setdefault((name, vote.transaction), vote.reason or Reason.ABORTED_BY_BANK)
+                observer.no.setdefault((name, vote.attempt), vote.reason or Reason.ABORTED_BY_BANK)
 
     def check_current(self, bank: Bank, journal_length: int) -> None:
         """Check that a bank responds from a ledger with all entries that were reported before the request."""

@@ -7,13 +7,13 @@ from msgspec.structs import replace
 
 from nodes.audit.matching import Matcher
 from nodes.core.ledger import Entry
-from nodes.core.models import Decision, Outcome, Payment, Reason
+from nodes.core.models import Decision, Outcome, Reason, Transaction
 
 A, B = bytes(15) + b"a", bytes(15) + b"b"
 
 
 def decision(payment_id, payer_bank="SBI", payee_bank="HDFC", amount_minor=5, outcome=2, epoch=1):
-    payment = Payment(payment_id, "alice", payer_bank, "bob", payee_bank, amount_minor, "INR", "")
+    payment = Transaction(payment_id, "alice", payer_bank, "bob", payee_bank, amount_minor, "INR", "")
     return Decision(9, epoch, payment, Outcome(outcome), Reason.NONE, 1, 2)
 
 

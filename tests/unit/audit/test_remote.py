@@ -105,7 +105,7 @@ def test_a_bank_that_sends_unreadable_records_is_named(page):
 @pytest.mark.parametrize(
     "fields",
     [
-        {"payer": "\x1b[2J"},
+        {"initiator": "\x1b[2J"},
         {"payment_id": b"?"},
         {"amount_minor": 2**64 - 1},
         {"sequence": -1},

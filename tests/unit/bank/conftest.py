@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from nodes.bank.authorization import TokenVerifier
+from nodes.bank.consent import TokenVerifier
 from nodes.bank.engine import BankEngine
 from tests.support.banks import open_bank
 

@@ -43,13 +43,13 @@ async def test_received_money_can_be_spent_by_a_prepare_in_the_same_message(bank
 
 
 async def test_each_prepare_is_voted_on_with_its_own_authorization_decision(bank):
-    [response] = await process(bank, replace(message(PREPARES), authorized=[False, True]))
+    [response] = await process(bank, replace(message(PREPARES), consented=[False, True]))
     assert [vote.reason for vote in response.votes] == [Reason.NOT_AUTHORIZED, Reason.NONE]
 
 
 async def test_a_prepare_without_an_authorization_decision_is_never_committed(bank):
     with pytest.raises(ValueError, match="shorter"):
-        await process(bank, replace(message(PREPARES), authorized=[True]))
+        await process(bank, replace(message(PREPARES), consented=[True]))
     assert await bank.store.holds() == []
 
 

@@ -10,12 +10,12 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from interbank.v1 import audit_pb2
 from interbank.v1 import bank_pb2 as pb
 from nodes.audit.service import BankAuditService
-from nodes.bank.authorization import TokenVerifier
+from nodes.bank.consent import TokenVerifier
 from nodes.bank.engine import BankEngine
 from nodes.bank.gateway_client import GatewayClient
 from nodes.bank.service import BankService
-from nodes.core.authorization import fingerprint
-from nodes.core.models import DecisionMessage, Kind, PayerAuthorization, Reason, VoteKind
+from nodes.core.consent import fingerprint
+from nodes.core.models import Consent, DecisionMessage, Kind, Reason, VoteKind
 from nodes.core.validation import ProtocolError
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
@@ -51,12 +51,12 @@ def prepare(number, payer="alice", token_of="alice", **fields):
     )
     if token_of is None:
         return unauthorized
-    authorization = PayerAuthorization(TOKENS[token_of], fingerprint(unauthorized.payment), NOW * 10**6)
-    return altered(unauthorized, authorization=authorization)
+    authorization = Consent(TOKENS[token_of], fingerprint(unauthorized.transaction), NOW * 10**6)
+    return altered(unauthorized, consent=authorization)
 
 
 def request(*prepares, commits=(), **fields):
-    decisions = decisions_to_proto([DecisionMessage(*each.payment.key, 3, commit=True) for each in commits])
+    decisions = decisions_to_proto([DecisionMessage(*each.transaction.key, 3, commit=True) for each in commits])
     return pb.TransactRequest(
         epoch=3,
         prepares=prepares_to_proto(prepares),
@@ -114,7 +114,7 @@ async def test_kind_and_terms_reach_the_hold_and_the_journal(engine, state):
     assert [(hold.kind, hold.expires_at_us) for hold in await state.store.holds()] == expected
     await votes_on(engine, request(commits=[plain, reserving]))
     assert [(entry.kind, entry.expires_at_us) for entry in await state.store.read_entries(2, 4)] == expected
-    query = pb.GetTransactionsRequest(payment_id=reserving.payment.payment_id)
+    query = pb.GetTransactionsRequest(payment_id=reserving.transaction.payment_id)
     [posted] = (await BankService("HDFC", engine, None).GetTransactions(query, None)).transactions
     assert hold_from_proto(posted).expires_at_us == 99
 

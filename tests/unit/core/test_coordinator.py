@@ -15,24 +15,24 @@ from nodes.core.coordinator import (
     RecordConflict,
     Request,
 )
-from nodes.core.heuristic import Resolution, ResolutionError, TransactionState, infer_payment
+from nodes.core.heuristic import AttemptState, Resolution, ResolutionError, infer_transaction
 from nodes.core.ledger import Hold
 from nodes.core.models import (
     LOST_MEMO,
     UNKNOWN_USER,
+    AttemptKey,
     Contradiction,
     Decision,
     DecisionMessage,
     Outcome,
-    Payment,
     Reason,
-    TransactionKey,
+    Transaction,
     Vote,
     VoteKind,
 )
 
 ID = bytes(range(16))
-PAYMENT = Payment(ID, "alice", "HDFC", "bob", "ICICI", 100, "INR", "rent")
+PAYMENT = Transaction(ID, "alice", "HDFC", "bob", "ICICI", 100, "INR", "rent")
 KEY = (ID, "alice")
 EARLIER = (b"e" * 16, "bob")
 TIMEOUT_MS = 2000
@@ -58,7 +58,7 @@ class Gateway:
         self.coordinator.set_clock(self.now_ms, self.now_ms * 1000)
         return effects
 
-    def begin(self, payment: Payment = PAYMENT, caller: str = "caller") -> Effects:
+    def begin(self, payment: Transaction = PAYMENT, caller: str = "caller") -> Effects:
         self.coordinator.begin(Request(payment, caller), self.disk)
         return self.end_batch()
 
@@ -80,13 +80,13 @@ class Gateway:
         return self.end_batch()
 
     def inquire(self, bank: str, epoch: int = 5) -> list[DecisionMessage]:
-        answers = self.coordinator.answer_inquiry(bank, [TransactionKey(*KEY, epoch)], self.disk)
+        answers = self.coordinator.answer_inquiry(bank, [AttemptKey(*KEY, epoch)], self.disk)
         self.end_batch()
         return answers
 
-    def resolve(self, commit: bool, epoch: int, **states: TransactionState) -> tuple[str, Effects]:
+    def resolve(self, commit: bool, epoch: int, **states: AttemptState) -> tuple[str, Effects]:
         resolution = Resolution(*KEY, epoch, commit, "eve", "restored", 1)
-        banks = {"HDFC": TransactionState.PREPARED, "ICICI": TransactionState.PREPARED} | states
+        banks = {"HDFC": AttemptState.PREPARED, "ICICI": AttemptState.PREPARED} | states
         try:
             self.coordinator.resolve(resolution, heuristic(commit, epoch), banks, self.disk.get(KEY))
         except ResolutionError as error:
@@ -268,7 +268,7 @@ def test_two_users_may_use_the_same_payment_id():
     gateway = Gateway()
     gateway.begin()
     effects = gateway.begin(replace(PAYMENT, payer="eve"))
-    assert effects.prepares["HDFC"][0].payment.payer == "eve"
+    assert effects.prepares["HDFC"][0].transaction.payer == "eve"
 
 
 def test_no_payment_starts_while_its_bank_is_unavailable():
@@ -411,7 +411,7 @@ def test_a_declined_payment_is_committed_heuristically_only_if_the_other_bank_po
     gateway.wait(TIMEOUT_MS)
     assert "the payment was declined in epoch 5" in gateway.resolve(True, 9)[0]
     # What one bank has posted, the other must post too, whatever outcome the payer received.
-    for commit, states in ((True, {"ICICI": TransactionState.COMMITTED}), (False, {})):
+    for commit, states in ((True, {"ICICI": AttemptState.COMMITTED}), (False, {})):
         again = Gateway()
         again.disk = dict(gateway.disk)
         error, effects = again.resolve(commit, 9, **states)
@@ -433,9 +433,9 @@ def test_nothing_is_presumed_aborted_while_records_may_be_missing():
     gateway.coordinator.may_lack_records = True
     for epoch in (4, 5):
         assert gateway.inquire("HDFC", epoch) == []
-        assert gateway.coordinator.in_doubt_status(TransactionKey(*KEY, epoch), None).commit is None
+        assert gateway.coordinator.in_doubt_status(AttemptKey(*KEY, epoch), None).commit is None
     gateway.begin()
-    assert gateway.coordinator.in_doubt_status(TransactionKey(*KEY, 5), None).is_in_flight, (
+    assert gateway.coordinator.in_doubt_status(AttemptKey(*KEY, 5), None).is_in_flight, (
         "an operator may not resolve it"
     )
     gateway.coordinator.may_lack_records = False
@@ -444,7 +444,7 @@ def test_nothing_is_presumed_aborted_while_records_may_be_missing():
 
 def test_an_inquiry_about_a_later_epoch_is_reported_and_gets_no_answer():
     gateway = Gateway()
-    assert gateway.coordinator.answer_inquiry("HDFC", [TransactionKey(*KEY, 6)], {}) == []
+    assert gateway.coordinator.answer_inquiry("HDFC", [AttemptKey(*KEY, 6)], {}) == []
     [contradiction] = gateway.end_batch().contradictions
     assert (contradiction.payment_id, contradiction.epoch) == (ID, 6)
 
@@ -454,14 +454,14 @@ def test_a_repeated_contradiction_is_reported_once():
     found = Contradiction(*KEY, 3, "commit", "HDFC: aborted")
     other = replace(found, received="abort")
     for _ in range(3):
-        gateway.coordinator.answer_inquiry("HDFC", [TransactionKey(*KEY, 6)], {})
-        gateway.coordinator.connect("HDFC", [TransactionKey(*KEY, 6), TransactionKey(*KEY, 7)], {})
+        gateway.coordinator.answer_inquiry("HDFC", [AttemptKey(*KEY, 6)], {})
+        gateway.coordinator.connect("HDFC", [AttemptKey(*KEY, 6), AttemptKey(*KEY, 7)], {})
         gateway.coordinator.report_contradiction("HDFC", found)
         gateway.coordinator.report_contradiction("HDFC", other)
     reported = gateway.end_batch().contradictions
     assert [contradiction.epoch for contradiction in reported] == [6, 7, 3, 3]
-    gateway.coordinator.answer_inquiry("ICICI", [TransactionKey(*KEY, 6)], {})
-    gateway.coordinator.answer_inquiry("HDFC", [TransactionKey(*KEY, 6)], {})
+    gateway.coordinator.answer_inquiry("ICICI", [AttemptKey(*KEY, 6)], {})
+    gateway.coordinator.answer_inquiry("HDFC", [AttemptKey(*KEY, 6)], {})
     assert [contradiction.received for contradiction in gateway.end_batch().contradictions] == [
         "ICICI holds a transaction of epoch 6"
     ]
@@ -470,9 +470,9 @@ def test_a_repeated_contradiction_is_reported_once():
 def test_invented_contradictions_neither_fill_the_disk_nor_hide_those_of_other_banks(monkeypatch):
     monkeypatch.setattr(coordinator_module, "_CONTRADICTIONS_MAX", 3)
     gateway = Gateway()
-    gateway.coordinator.answer_inquiry("HDFC", [TransactionKey(*KEY, epoch) for epoch in range(6, 99)], {})
+    gateway.coordinator.answer_inquiry("HDFC", [AttemptKey(*KEY, epoch) for epoch in range(6, 99)], {})
     assert len(gateway.end_batch().contradictions) == 3
-    gateway.coordinator.answer_inquiry("ICICI", [TransactionKey(*KEY, 6)], {})
+    gateway.coordinator.answer_inquiry("ICICI", [AttemptKey(*KEY, 6)], {})
     assert len(gateway.end_batch().contradictions) == 1
 
 
@@ -495,8 +495,8 @@ def test_a_transaction_without_an_answer_does_not_hold_up_the_others_of_an_inqui
     gateway.commit()
     gateway.coordinator.restore_unresolved([Contradiction(*KEY, 3, "HDFC holds it for epoch 3", "nothing")])
     gateway.coordinator.may_lack_records = True
-    not_decided, aborted = TransactionKey(b"x" * 16, "alice", 4), TransactionKey(*KEY, 2)
-    in_doubt = [TransactionKey(*KEY, 3), not_decided, TransactionKey(*KEY, 5), aborted]
+    not_decided, aborted = AttemptKey(b"x" * 16, "alice", 4), AttemptKey(*KEY, 2)
+    in_doubt = [AttemptKey(*KEY, 3), not_decided, AttemptKey(*KEY, 5), aborted]
     assert gateway.coordinator.answer_inquiry("SBI", in_doubt, gateway.disk) == [decide(False, epoch=2)]
     assert gateway.coordinator.in_doubt_status(aborted, gateway.disk[KEY]).commit is False
 
@@ -527,7 +527,7 @@ def test_an_inquiry_in_the_batch_of_the_decision_gets_that_decision():
     gateway.begin()
     gateway.vote("HDFC")
     gateway.coordinator.count_vote("ICICI", Vote(*KEY, 5, VoteKind.YES, Reason.NONE), 0)
-    assert gateway.coordinator.answer_inquiry("HDFC", [TransactionKey(*KEY, 5)], {}) == [decide(True)]
+    assert gateway.coordinator.answer_inquiry("HDFC", [AttemptKey(*KEY, 5)], {}) == [decide(True)]
 
 
 def test_a_reconnected_bank_gets_its_decisions_and_the_prepares_it_has_not_voted_on():
@@ -535,12 +535,12 @@ def test_a_reconnected_bank_gets_its_decisions_and_the_prepares_it_has_not_voted
     old = replace(PAYMENT, payment_id=b"o" * 16)
     gateway.begin()
     gateway.coordinator.disconnect("HDFC")
-    gateway.coordinator.connect("HDFC", [TransactionKey(*old.key, 3)], {})
+    gateway.coordinator.connect("HDFC", [AttemptKey(*old.key, 3)], {})
     effects = gateway.end_batch()
     assert effects.decision_messages["HDFC"] == [DecisionMessage(old.payment_id, "alice", 3, False)]
-    assert [each.payment for each in effects.prepares["HDFC"]] == [PAYMENT]
+    assert [each.transaction for each in effects.prepares["HDFC"]] == [PAYMENT]
     gateway.vote("HDFC")
-    gateway.coordinator.connect("HDFC", [TransactionKey(*KEY, 5)], {})
+    gateway.coordinator.connect("HDFC", [AttemptKey(*KEY, 5)], {})
     effects = gateway.end_batch()
     assert effects.prepares["HDFC"] == []
     assert effects.decision_messages["HDFC"] == []
@@ -604,17 +604,17 @@ def test_the_answers_of_one_caller_in_a_batch_are_delivered_together_with_their_
     for request in requests:
         gateway.coordinator.begin(request, {})
     [answered] = gateway.wait(TIMEOUT_MS).answers.values()
-    assert [(request, answer.decision.payment) for request, answer in answered] == [
-        (request, request.payment) for request in requests
+    assert [(request, answer.decision.transaction) for request, answer in answered] == [
+        (request, request.transaction) for request in requests
     ]
 
 
 def test_a_retry_of_a_recovered_payment_is_replayed_whatever_fields_only_the_gateway_stores():
-    class LaterPayment(Payment, frozen=True):
+    class LaterPayment(Transaction, frozen=True):
         invoice: str = ""
 
     hold = Hold(*KEY, 3, "@HDFC/INR", "bob", 100, "INR", at_us=1, reference=EARLIER)
-    decision = Decision(1, 3, infer_payment(KEY, {"ICICI": hold}), COMMITTED, Reason.NONE, 5, 6)
+    decision = Decision(1, 3, infer_transaction(KEY, {"ICICI": hold}), COMMITTED, Reason.NONE, 5, 6)
     retry = LaterPayment(**asdict(replace(PAYMENT, reference=EARLIER)), invoice="2026-17")
     gateway = Gateway()
     gateway.disk[KEY] = decision

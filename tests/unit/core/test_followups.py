@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from nodes.core.coordinator import Decided, IdempotencyConflict, Request
 from nodes.core.followups import capture_of, expiry_of, refund_of, void_of
 from nodes.core.limits import UserLimits
-from nodes.core.models import Kind, PayerAuthorization, Payment, Prepare, Reason
+from nodes.core.models import Consent, Kind, Prepare, Reason, Transaction
 from nodes.gateway.batch import Begin, Now, Voted, process_batch
 from tests.support.in_process_cluster import InProcessCluster, complete
 
@@ -19,9 +19,9 @@ COMMITTED = Reason.NONE
 class Cluster(InProcessCluster):
     """Alice at ICICI pays bob at HDFC. Time stands still unless a test moves it."""
 
-    def submit(self, *payments: Payment) -> list:
+    def submit(self, *payments: Transaction) -> list:
         """Request the payments in one batch, let all messages arrive, and return the answers in order."""
-        requests = [Request(each, None, PayerAuthorization("", 0, self.now_us)) for each in payments]
+        requests = [Request(each, None, Consent("", 0, self.now_us)) for each in payments]
         events, answers = [Begin(requests)], {}
         while events:
             results = []
@@ -34,15 +34,15 @@ class Cluster(InProcessCluster):
             ]
         return [answers[id(request)] for request in requests]
 
-    def reasons(self, *payments: Payment) -> list[Reason]:
+    def reasons(self, *payments: Transaction) -> list[Reason]:
         return [answer.decision.reason for answer in self.submit(*payments)]
 
-    def paid(self, amount_minor: int = 100, **terms) -> Payment:
-        payment = Payment(new_id(), "alice", "ICICI", "bob", "HDFC", amount_minor, "INR", "", **terms)
+    def paid(self, amount_minor: int = 100, **terms) -> Transaction:
+        payment = Transaction(new_id(), "alice", "ICICI", "bob", "HDFC", amount_minor, "INR", "", **terms)
         assert self.reasons(payment) == [COMMITTED]
         return payment
 
-    def authorized(self, amount_minor: int = 100) -> Payment:
+    def authorized(self, amount_minor: int = 100) -> Transaction:
         return self.paid(amount_minor, kind=Kind.AUTHORIZATION, expires_at_us=DEADLINE_US)
 
     def money(self) -> tuple[int, int, int]:
@@ -52,9 +52,9 @@ class Cluster(InProcessCluster):
         assert not alice.held + bob.held
         return alice.posted, alice.reserved, bob.posted
 
-    def bank_reason(self, bank: str, payment: Payment) -> Reason:
+    def bank_reason(self, bank: str, payment: Transaction) -> Reason:
         """Return how a bank votes if a faulty gateway asks it."""
-        prepare = Prepare(payment, self.gateway.coordinator.epoch, PayerAuthorization("", 0, self.now_us))
+        prepare = Prepare(payment, self.gateway.coordinator.epoch, Consent("", 0, self.now_us))
         [vote] = self.send(bank, [prepare], [])
         return vote.reason
 
@@ -85,7 +85,7 @@ def test_of_two_simultaneous_refunds_of_60_on_a_payment_of_100_one_commits(clust
 
 def test_a_refund_that_only_another_in_flight_prevents_waits_for_its_outcome(cluster):
     payment = cluster.paid()
-    assert cluster.reasons(Payment(new_id(), "bob", "HDFC", "bob", "SBI", 1040, "INR", "")) == [COMMITTED]
+    assert cluster.reasons(Transaction(new_id(), "bob", "HDFC", "bob", "SBI", 1040, "INR", "")) == [COMMITTED]
     refunds = refund_of(payment, new_id(), 70), refund_of(payment, new_id(), 60)
     assert cluster.reasons(*refunds) == [Reason.INSUFFICIENT_FUNDS, COMMITTED]
 
@@ -94,7 +94,7 @@ def test_the_remainder_is_determined_once_and_a_retry_means_the_same_amount(clus
     payment = cluster.paid()
     part, rest = refund_of(payment, new_id(), 30), refund_of(payment, new_id(), None)
     _, first, joined = cluster.submit(part, rest, rest)
-    assert (first.decision.payment.amount_minor, joined) == (70, first)
+    assert (first.decision.transaction.amount_minor, joined) == (70, first)
     assert cluster.submit(rest) == [Decided(first.decision, replayed=True)]
     assert cluster.submit(refund_of(payment, part.payment_id, None)) == [IdempotencyConflict("amount_minor")]
     assert cluster.reasons(refund_of(payment, new_id(), None)) == [Reason.EXCEEDS_REFUNDABLE]
@@ -128,7 +128,7 @@ def test_a_capture_above_the_authorization_is_declined_and_leaves_it_open(cluste
 
 def test_reserved_money_can_be_captured_but_not_spent(cluster):
     authorization = cluster.authorized(1000)
-    assert cluster.reasons(Payment(new_id(), "alice", "ICICI", "bob", "HDFC", 1, "INR", "")) == [
+    assert cluster.reasons(Transaction(new_id(), "alice", "ICICI", "bob", "HDFC", 1, "INR", "")) == [
         Reason.INSUFFICIENT_FUNDS
     ]
     assert cluster.reasons(capture_of(authorization, new_id(), None)) == [COMMITTED]

@@ -20,12 +20,12 @@ from nodes.core.hash_chain import (
 )
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Entry
-from nodes.core.models import Decision, Outcome, Payment, Reason
+from nodes.core.models import Decision, Outcome, Reason, Transaction
 from nodes.core.records import Recovery
 from nodes.core.settlement import Flow, Window
 
 ID, EARLIER = bytes(range(16)), (b"e" * 16, "bob")
-PAYMENT = Payment(ID, "alice", "HDFC", "bob", "ICICI", 300, "INR", "März")
+PAYMENT = Transaction(ID, "alice", "HDFC", "bob", "ICICI", 300, "INR", "März")
 DECISION = Decision(1, 5, PAYMENT, Outcome.COMMITTED, Reason.NONE, 1_700_000_000_000_000, 70_000)
 ENTRY = Entry(ID, "alice", 5, 2, Outcome.COMMITTED, Reason.NONE, 9, "alice", "@ICICI/INR", 300, "INR", 8)
 
@@ -62,8 +62,8 @@ def is_detected(original, altered):
 def alterations(record):
     """Yield a copy of the record for each of its fields, with only that field changed."""
     for name, value in asdict(record).items():
-        if isinstance(value, Payment):
-            yield from (replace(record, payment=payment) for payment in alterations(value))
+        if isinstance(value, Transaction):
+            yield from (replace(record, transaction=payment) for payment in alterations(value))
         elif isinstance(value, str | bytes):
             yield replace(record, **{name: value[:-1] or "x"})
         else:
@@ -109,15 +109,15 @@ def test_moved_and_removed_records_are_detected(records, found):
     "changed",
     [
         {"debit_account": "alice@", "credit_account": "ICICI/INR"},
-        {"payment_id": ID + b"a", "payer": "lice"},
+        {"payment_id": ID + b"a", "initiator": "lice"},
         {"payment_id": None},
         {"amount_minor": "300"},
         {"amount_minor": 300.0},
         {"amount_minor": 0},
         {"amount_minor": 2**64},
-        {"payer": b"alice"},
-        {"payer": "\udc80"},
-        {"payer": object()},
+        {"initiator": b"alice"},
+        {"initiator": "\udc80"},
+        {"initiator": object()},
     ],
 )
 def test_a_value_that_moves_changes_type_or_cannot_be_encoded_is_a_mismatch(changed):
@@ -283,7 +283,7 @@ VERSION_1 = {
             [
                 DECISION,
                 replace(
-                    DECISION, payment=replace(PAYMENT, **_CARRIED), payer_voted_at_us=3, payee_voted_at_us=200
+                    DECISION, transaction=replace(PAYMENT, **_CARRIED), payer_voted_at_us=3, payee_voted_at_us=200
                 ),
             ]
         ),
@@ -338,7 +338,7 @@ def test_encoding_version_1_never_changes(content, encoded, golden):
 
 
 HASHED_NAMES = {
-    Payment: (
+    Transaction: (
         "payment_id payer payer_bank payee payee_bank amount_minor currency memo kind reference initiator "
         "expires_at_us released_minor is_remainder duration_s actor end_to_end_id creditor_reference"
     ),
@@ -369,16 +369,16 @@ def test_an_unknown_encoding_version_is_reported():
     assert verify(entries=entries) == ["chain entry 2 has encoding version 2, which this program does not know"]
 
 
-class LaterPayment(Payment, frozen=True):
-    """`Payment` in a later release, which has added a field."""
+class LaterPayment(Transaction, frozen=True):
+    """`Transaction` in a later release, which has added a field."""
 
     added_later: str = ""
 
 
 def test_after_a_field_is_added_to_a_payment_older_links_still_verify_and_cannot_be_given_it():
     old = [replace(DECISION, sequence=sequence) for sequence in range(1, 8)]
-    reread = [replace(each, payment=LaterPayment(**asdict(each.payment))) for each in old]
-    with_field = [replace(each, payment=replace(each.payment, added_later="2026-17")) for each in reread]
+    reread = [replace(each, transaction=LaterPayment(**asdict(each.transaction))) for each in old]
+    with_field = [replace(each, transaction=replace(each.transaction, added_later="2026-17")) for each in reread]
     upgraded = [*reread[:4], *with_field[4:]]
     links = [*chain(old)[:2], *chain(upgraded)[2:]]
     assert verify(reread, chain(old)) == []
@@ -387,7 +387,7 @@ def test_after_a_field_is_added_to_a_payment_older_links_still_verify_and_cannot
     assert verify([*upgraded[:6], reread[6]], links) == ["records 6 to 7 were altered (chain entry 4)"]
 
 
-@pytest.mark.parametrize("hashed", [Payment, Decision, Entry, PeerCheckpoint])
+@pytest.mark.parametrize("hashed", [Transaction, Decision, Entry, PeerCheckpoint])
 def test_every_default_of_a_hashed_record_is_recognized_after_it_is_read_back(hashed):
     """A value is omitted if it *is* the default. An equal copy of ``"web"`` or 1000 would change the hash."""
     for field in fields(hashed):

@@ -9,16 +9,16 @@ from msgspec.structs import replace
 from nodes.core.heuristic import (
     JUSTIFICATION_MAX,
     RESOLVE_HINT,
+    AttemptState,
     InDoubtStatus,
     ResolutionError,
-    TransactionState,
     check_resolution,
     in_doubt_status,
     is_valid_justification,
 )
-from nodes.core.models import Decision, Outcome, Payment, Reason
+from nodes.core.models import Decision, Outcome, Reason, Transaction
 
-PAYMENT = Payment(bytes(16), "alice", "HDFC", "bob", "ICICI", 100, "INR", "")
+PAYMENT = Transaction(bytes(16), "alice", "HDFC", "bob", "ICICI", 100, "INR", "")
 COMMITTED = Decision(1, 3, PAYMENT, Outcome.COMMITTED, Reason.NONE, 5, 6)
 DECLINED = replace(COMMITTED, outcome=Outcome.DECLINED, reason=Reason.INSUFFICIENT_FUNDS)
 
@@ -51,13 +51,13 @@ def test_the_status_of_an_in_doubt_transaction_explains_itself(known, epoch, sta
 
 
 UNKNOWN = InDoubtStatus(None, False, "the gateway has not reached epoch 9")
-BOTH = {"HDFC": TransactionState.PREPARED, "ICICI": TransactionState.PREPARED}
+BOTH = {"HDFC": AttemptState.PREPARED, "ICICI": AttemptState.PREPARED}
 RESOLUTIONS = [
     ("abort what nothing decides", False, UNKNOWN, BOTH, ""),
     ("commit what both have prepared", True, UNKNOWN, BOTH, ""),
-    ("commit what the other has posted", True, UNKNOWN, BOTH | {"ICICI": TransactionState.COMMITTED}, ""),
-    ("abort what the other has posted", False, UNKNOWN, BOTH | {"ICICI": TransactionState.COMMITTED}, "that contradicts the record: ICICI has committed it"),
-    ("commit what the other has aborted", True, UNKNOWN, BOTH | {"ICICI": TransactionState.ABORTED}, "that contradicts the record: ICICI has aborted it"),
+    ("commit what the other has posted", True, UNKNOWN, BOTH | {"ICICI": AttemptState.COMMITTED}, ""),
+    ("abort what the other has posted", False, UNKNOWN, BOTH | {"ICICI": AttemptState.COMMITTED}, "that contradicts the record: ICICI has committed it"),
+    ("commit what the other has aborted", True, UNKNOWN, BOTH | {"ICICI": AttemptState.ABORTED}, "that contradicts the record: ICICI has aborted it"),
     ("commit what the other has not prepared", True, UNKNOWN, BOTH | {"ICICI": None}, "ICICI has not voted yes: it cannot be committed there"),
     ("abort what the other has not prepared", False, UNKNOWN, BOTH | {"ICICI": None}, ""),
     ("what is in flight", False, InDoubtStatus(None, True, "in flight"), BOTH, "it is in flight: the gateway will decide it"),

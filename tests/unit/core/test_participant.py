@@ -5,14 +5,14 @@ from msgspec.structs import replace
 
 from nodes.core.ledger import BALANCE_MAX, Account, Entry, Hold, Ledger
 from nodes.core.models import (
+    AttemptKey,
     Contradiction,
     DecisionMessage,
     Kind,
     Outcome,
-    Payment,
     Prepare,
     Reason,
-    TransactionKey,
+    Transaction,
     Vote,
     VoteKind,
 )
@@ -31,12 +31,12 @@ class Bank:
         self.participant = Participant("HDFC", self.ledger)
         self.journal: list = []
 
-    def process(self, *messages, is_authorized=True, now_us=7):
-        missing = self.participant.missing_accounts([m.payment for m in messages if isinstance(m, Prepare)])
+    def process(self, *messages, has_consent=True, now_us=7):
+        missing = self.participant.missing_accounts([m.transaction for m in messages if isinstance(m, Prepare)])
         self.ledger.cache(replace(self.disk[name]) for name in missing if name in self.disk)
         self.participant.start_batch({entry.key: entry for entry in self.journal}, now_us)
         results = [
-            self.participant.prepare(m, is_authorized=is_authorized)
+            self.participant.prepare(m, has_consent=has_consent)
             if isinstance(m, Prepare)
             else self.participant.decide(m)
             for m in messages
@@ -57,7 +57,9 @@ class Bank:
 
 
 def prepare(epoch: int = 1, amount_minor: int = 100, **fields) -> Prepare:
-    return Prepare(replace(Payment(ID, "alice", "HDFC", "bob", "ICICI", amount_minor, "INR", ""), **fields), epoch)
+    return Prepare(
+        replace(Transaction(ID, "alice", "HDFC", "bob", "ICICI", amount_minor, "INR", ""), **fields), epoch
+    )
 
 
 def commit(epoch: int = 1) -> DecisionMessage:
@@ -149,7 +151,7 @@ def test_a_commit_moves_the_money_to_the_clearing_account_of_the_payees_bank():
 def test_the_payees_bank_is_owed_what_it_credits():
     bank = Bank()
     bank.process(prepare(payer="carol", payer_bank="SBI", payee="bob", payee_bank="HDFC"))
-    bank.process(replace(commit(), payer="carol"))
+    bank.process(replace(commit(), initiator="carol"))
     assert bank.sums("@SBI/INR") == (-100, 0, 0)
     assert bank.sums("bob") == (100, 0, 0)
 
@@ -219,7 +221,7 @@ def test_a_payment_beyond_the_largest_balance_is_declined_at_prepare():
     bank.disk["bob"].posted = BALANCE_MAX - 150
     incoming = prepare(payer="carol", payer_bank="SBI", payee_bank="HDFC")
     assert bank.process(incoming).kind is YES
-    second = bank.process(Prepare(replace(incoming.payment, payment_id=b"y" * 16), 1))
+    second = bank.process(Prepare(replace(incoming.transaction, payment_id=b"y" * 16), 1))
     assert (second.kind, second.reason) == (NO, Reason.BALANCE_LIMIT_EXCEEDED)
 
 
@@ -228,7 +230,7 @@ def test_pending_payments_count_towards_what_another_bank_may_owe():
     bank.ledger.cache([Account("@SBI/INR", "INR", 150 - BALANCE_MAX)])
     incoming = prepare(payer="carol", payer_bank="SBI", payee_bank="HDFC")
     assert bank.process(incoming).kind is YES
-    second = bank.process(Prepare(replace(incoming.payment, payment_id=b"y" * 16), 1))
+    second = bank.process(Prepare(replace(incoming.transaction, payment_id=b"y" * 16), 1))
     assert (second.kind, second.reason) == (NO, Reason.BALANCE_LIMIT_EXCEEDED)
 
 
@@ -243,7 +245,7 @@ def test_a_prepare_with_different_fields_under_a_held_id_changes_nothing(changed
 def test_a_hold_is_in_doubt_until_it_is_decided():
     bank = Bank()
     bank.process(prepare())
-    assert bank.participant.in_doubt() == [TransactionKey(ID, "alice", 1)]
+    assert bank.participant.in_doubt() == [AttemptKey(ID, "alice", 1)]
     bank.process(commit())
     assert bank.participant.in_doubt() == []
 
@@ -253,7 +255,7 @@ def test_all_holds_in_doubt_are_listed_oldest_first():
     ids = [bytes([255 - number]) * 16 for number in range(250)]
     for payment_id in ids:
         bank.process(prepare(payment_id=payment_id, amount_minor=1))
-    assert bank.participant.in_doubt() == [TransactionKey(payment_id, "alice", 1) for payment_id in ids]
+    assert bank.participant.in_doubt() == [AttemptKey(payment_id, "alice", 1) for payment_id in ids]
 
 
 def test_a_declined_payment_stays_declined_after_funds_arrive():
@@ -266,7 +268,7 @@ def test_a_declined_payment_stays_declined_after_funds_arrive():
 
 def test_there_is_no_vote_without_an_explicit_authorization_decision():
     bank = Bank()
-    with pytest.raises(TypeError, match="is_authorized"):
+    with pytest.raises(TypeError, match="has_consent"):
         bank.participant.prepare(prepare())
     assert not bank.ledger.holds
 
@@ -274,14 +276,14 @@ def test_there_is_no_vote_without_an_explicit_authorization_decision():
 @pytest.mark.parametrize("unauthorized", [prepare(), prepare(amount_minor=10**9), prepare(payer="nobody")])
 def test_an_unauthorized_prepare_is_declined_without_revealing_anything_about_the_account(unauthorized):
     bank = Bank()
-    result = bank.process(unauthorized, is_authorized=False)
+    result = bank.process(unauthorized, has_consent=False)
     assert (result.kind, result.reason) == (NO, Reason.NOT_AUTHORIZED)
     assert not bank.ledger.holds
 
 
 def test_an_unauthorized_transaction_stays_declined_but_a_new_epoch_may_succeed():
     bank = Bank()
-    bank.process(prepare(), is_authorized=False)
+    bank.process(prepare(), has_consent=False)
     assert bank.process(prepare()) == vote(NO, 1, Reason.NOT_AUTHORIZED)
     assert bank.process(prepare(2)) == vote(YES, 2)
 

@@ -10,7 +10,7 @@ from interbank.money import AMOUNT_MAX, PAYMENT_MAX
 from nodes.core import validation
 from nodes.core.coordinator import Coordinator
 from nodes.core.ledger import BALANCE_MAX
-from nodes.core.models import DecisionMessage, Kind, Payment, Prepare, TransactionKey
+from nodes.core.models import AttemptKey, DecisionMessage, Kind, Prepare, Transaction
 from nodes.core.validation import (
     EPOCH_MAX,
     ProtocolError,
@@ -40,7 +40,7 @@ def violations(**changed) -> list[str]:
 
 def test_a_well_formed_request_is_a_payment():
     payment = parse_payment(**GOOD)
-    assert payment == Payment(UUID(ID).bytes, "alice", "HDFC", "bob", "ICICI", 100, "INR", "rent")
+    assert payment == Transaction(UUID(ID).bytes, "alice", "HDFC", "bob", "ICICI", 100, "INR", "rent")
     assert format_payment_id(payment.payment_id) == ID
 
 
@@ -113,7 +113,9 @@ PACKED_ID = bytes(range(16))
 
 
 def prepare(epoch: int = 1, **changed) -> Prepare:
-    return Prepare(replace(Payment(PACKED_ID, "alice", "ICICI", "bob", "HDFC", 100, "INR", ""), **changed), epoch)
+    return Prepare(
+        replace(Transaction(PACKED_ID, "alice", "ICICI", "bob", "HDFC", 100, "INR", ""), **changed), epoch
+    )
 
 
 @pytest.mark.parametrize(
@@ -125,12 +127,16 @@ def prepare(epoch: int = 1, **changed) -> Prepare:
         prepare(payee="alice"),
         prepare(kind=Kind.REFUND, reference=(PACKED_ID, "bob"), is_remainder=True),
         prepare(kind=Kind.AUTHORIZATION, expires_at_us=1),
-        prepare(kind=Kind.CAPTURE, reference=(PACKED_ID, "bob"), initiator="bob", released_minor=1),
-        prepare(kind=Kind.DEPOSIT, payer="", payee_bank="ICICI", initiator="@operator"),
+        prepare(kind=Kind.CAPTURE, reference=(PACKED_ID, "bob"), other_initiator="bob", released_minor=1),
+        prepare(kind=Kind.DEPOSIT, payer="", payee_bank="ICICI", other_initiator="@operator"),
         prepare(
-            kind=Kind.SETTLEMENT, payer="", payee="", reference=(PACKED_ID, "@operator"), initiator="@operator"
+            kind=Kind.SETTLEMENT,
+            payer="",
+            payee="",
+            reference=(PACKED_ID, "@operator"),
+            other_initiator="@operator",
         ),
-        prepare(kind=Kind.FREEZE, payee="", payee_bank="ICICI", amount_minor=0, initiator="@operator"),
+        prepare(kind=Kind.FREEZE, payee="", payee_bank="ICICI", amount_minor=0, other_initiator="@operator"),
         prepare(amount_minor=AMOUNT_MAX, epoch=EPOCH_MAX),
     ],
 )
@@ -158,14 +164,14 @@ def test_valid_prepares_are_accepted(good):
         ({"currency": "inr"}, "currency"),
         ({"kind": Kind.REFUND, "reference": (b"x", "bob")}, "reference"),
         ({"reference": (PACKED_ID, "bob")}, "a transaction"),
-        ({"initiator": "bob"}, "a transaction"),
+        ({"other_initiator": "bob"}, "a transaction"),
         ({"released_minor": 1}, "a transaction"),
         ({"payer": "@operator"}, "payer"),
         ({"kind": Kind.REFUND}, "a transaction"),
         ({"kind": Kind.REFUND, "reference": (PACKED_ID, "bob"), "amount_minor": -1}, "a transaction"),
         ({"kind": Kind.AUTHORIZATION}, "a transaction"),
         ({"kind": Kind.CAPTURE, "reference": (PACKED_ID, "bob"), "released_minor": -1}, "a transaction"),
-        ({"kind": Kind.DEPOSIT, "payer": "", "initiator": "@operator"}, "a transaction"),
+        ({"kind": Kind.DEPOSIT, "payer": "", "other_initiator": "@operator"}, "a transaction"),
         ({"kind": Kind.FREEZE, "payee": "", "payee_bank": "ICICI"}, "a transaction"),
         ({"kind": Kind.REFUND, "reference": (PACKED_ID, "Bob")}, "reference"),
         ({"payee": "alice", "payee_bank": "ICICI"}, "payee"),
@@ -186,7 +192,7 @@ def test_decisions_and_keys_are_checked_the_same_way(wrong, field):
     with pytest.raises(ProtocolError, match=f"^{field}"):
         validate_keys([good, replace(good, **wrong)])
     with pytest.raises(ProtocolError, match=f"^{field}"):
-        validate_keys([replace(good, **wrong).transaction])
+        validate_keys([replace(good, **wrong).attempt])
 
 
 def test_an_empty_message_is_valid():
@@ -197,5 +203,5 @@ def test_an_empty_message_is_valid():
 def test_the_cache_of_valid_names_is_bounded(monkeypatch):
     monkeypatch.setattr(validation, "_CACHED_USERS_MAX", 3)
     for number in range(20):
-        validate_keys([TransactionKey(PACKED_ID, f"user{number}", 1)])
+        validate_keys([AttemptKey(PACKED_ID, f"user{number}", 1)])
     assert len(validation._valid_users) <= 4

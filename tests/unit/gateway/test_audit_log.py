@@ -5,12 +5,12 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from nodes.core.models import Payment
+from nodes.core.models import Transaction
 from nodes.gateway.audit_log import PaymentAuditLog
 from tests.support.logs import DENIAL, read_lines
 from tests.unit.gateway.support import ALICE
 
-PAYMENT = Payment(bytes(range(16)), "alice", "ICICI", "bob", "HDFC", 100, "INR", "a secret memo")
+PAYMENT = Transaction(bytes(range(16)), "alice", "ICICI", "bob", "HDFC", 100, "INR", "a secret memo")
 
 
 @pytest.fixture

@@ -4,22 +4,22 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.core.coordinator import Request
-from nodes.core.heuristic import Resolution, TransactionState
+from nodes.core.heuristic import AttemptState, Resolution
 from nodes.core.models import (
     LOST_MEMO,
+    AttemptKey,
     Contradiction,
     Decision,
     Outcome,
-    Payment,
     Reason,
-    TransactionKey,
+    Transaction,
     Vote,
     VoteKind,
 )
 from nodes.gateway.batch import Begin, Connected, Now, Resolve, Voted, process_batch
 from nodes.storage.interface import Counters
 
-PAYMENT = Payment(bytes(16), "alice", "HDFC", "bob", "ICICI", 100, "INR", "rent")
+PAYMENT = Transaction(bytes(16), "alice", "HDFC", "bob", "ICICI", 100, "INR", "rent")
 YES = Vote(*PAYMENT.key, 1, VoteKind.YES, Reason.NONE)
 CONTRADICTION = Contradiction(b"x" * 16, "alice", 1, "commit", "HDFC: aborted")
 
@@ -41,7 +41,7 @@ class Gateway:
 
     async def resolve(self, commit, transaction):
         resolution = Resolution(*transaction, commit, "eve", "restored", 5)
-        banks = dict.fromkeys(PAYMENT.banks, TransactionState.PREPARED)
+        banks = dict.fromkeys(PAYMENT.banks, AttemptState.PREPARED)
         result = await self.process(Resolve(resolution, implied_decision(resolution), banks, lambda _: None))
         [(_, error)] = result.resolutions
         return str(error or "")
@@ -91,8 +91,8 @@ async def test_a_resolution_is_recorded_with_its_decision_before_it_is_announced
 async def test_a_resolution_is_recorded_even_if_the_payment_has_a_decision_already(gateway):
     await gateway.commit()
     assert await gateway.resolve(False, (*PAYMENT.key, 9)) == ""
-    assert [resolution.transaction for resolution in await gateway.store.resolutions()] == [
-        TransactionKey(*PAYMENT.key, 9)
+    assert [resolution.attempt for resolution in await gateway.store.resolutions()] == [
+        AttemptKey(*PAYMENT.key, 9)
     ]
 
 
@@ -114,7 +114,7 @@ async def test_every_payment_of_a_batch_is_loaded_however_many_there_are(gateway
     result = await gateway.process(begin(*others, PAYMENT))
     [(_, answer)] = result.effects.answers["caller"]
     assert answer.replayed
-    assert answer.decision.payment == PAYMENT
+    assert answer.decision.transaction == PAYMENT
 
 
 async def test_all_decisions_of_a_batch_share_one_group_commit(gateway):

@@ -13,13 +13,13 @@ from nodes.core.coordinator import Request
 from nodes.core.hash_chain import ChainHead, PeerCheckpoint
 from nodes.core.heuristic import Resolution
 from nodes.core.models import (
+    AttemptKey,
+    Consent,
     Contradiction,
     DecisionMessage,
     Outcome,
-    PayerAuthorization,
-    Payment,
     Reason,
-    TransactionKey,
+    Transaction,
     Vote,
     VoteKind,
 )
@@ -34,10 +34,10 @@ from nodes.wire.codec import contradiction_to_proto, head_to_proto, key_to_proto
 from tests.support.timing import run_ready_tasks
 from tests.unit.gateway.support import make_engine, settle
 
-AUTHORIZATION = PayerAuthorization("a token", 0, 0)
+AUTHORIZATION = Consent("a token", 0, 0)
 WITHIN_S = 60
 CALLERS = 24
-PAYMENT = Payment(b"1" * 16, "alice", "HDFC", "bob", "ICICI", 1, "INR", "")
+PAYMENT = Transaction(b"1" * 16, "alice", "HDFC", "bob", "ICICI", 1, "INR", "")
 OTHER = replace(PAYMENT, payment_id=b"2" * 16, payer_bank="SBI", payee_bank="SBI")
 CONTRADICTION = Contradiction(b"x" * 16, "alice", 1, "commit", "aborted")
 
@@ -154,7 +154,7 @@ async def test_a_payment_is_decided_even_if_its_caller_has_left(gateway):
 async def test_presumed_abort_waits_until_every_bank_has_ruled_out_missing_records(gateway):
     gateway.engine.banks.add(Bank("AXIS"))
     gateway.engine.bank_connected(
-        "HDFC", pb.TransactResponse(in_doubt=[key_to_proto(TransactionKey(*PAYMENT.key, 1))])
+        "HDFC", pb.TransactResponse(in_doubt=[key_to_proto(AttemptKey(*PAYMENT.key, 1))])
     )
     await settle(gateway.engine)
     assert not any(batch.decisions for batch in gateway.banks[0].batches)
@@ -234,7 +234,7 @@ async def test_inquiries_wait_for_a_snapshot_which_fails_when_a_bank_disconnects
     taking = asyncio.create_task(gateway.engine.snapshots.take())
     for bank in gateway.banks:
         await asyncio.wait_for(bank.has_barrier.wait(), WITHIN_S)
-    key = TransactionKey(*PAYMENT.key, 1)
+    key = AttemptKey(*PAYMENT.key, 1)
     asking = [asyncio.create_task(gateway.engine.inquire(bank, [key])) for bank in ("HDFC", "ICICI")]
     # This payment is requested after the inquiries, so it goes out in the batch that handles them, or later.
     await asyncio.sleep(0)
@@ -252,7 +252,7 @@ async def test_resolutions_and_payments_that_need_one_survive_a_restart(store):
     lost = Contradiction(b"l" * 16, "alice", 1, "HDFC holds it for epoch 1", RECORDS_LOST)
     await store.commit(GatewayChanges(contradictions=[lost, CONTRADICTION], resolutions=[resolution]))
     coordinator = (await begin_epoch(store, timeout_ms=1)).coordinator
-    assert (coordinator.resolved, coordinator.unresolved) == ({resolution.transaction: False}, {lost.transaction})
+    assert (coordinator.resolved, coordinator.unresolved) == ({resolution.attempt: False}, {lost.attempt})
 
 
 def payment(number):
@@ -343,7 +343,7 @@ async def test_nothing_of_a_batch_is_sent_logged_or_counted_before_it_is_durable
 async def test_a_new_stream_starts_with_the_in_doubt_decisions_and_gets_the_barrier_after_them(gateway):
     await gateway.suspend_commit()
     gateway.engine.snapshots.start(lambda *_: None, retain_state=False)
-    in_doubt = TransactionKey(*OTHER.key, 1)
+    in_doubt = AttemptKey(*OTHER.key, 1)
     gateway.engine.bank_connected("HDFC", pb.TransactResponse(in_doubt=[key_to_proto(in_doubt)]))
     await gateway.resume_commit()
     first, second = gateway.banks[0].batches
@@ -360,7 +360,7 @@ async def test_no_prepare_precedes_the_in_doubt_decisions_on_a_new_stream(gatewa
     gateway.vote_yes("HDFC", "ICICI")
     await gateway.store.is_suspended.wait()
     assert gateway.engine.coordinator.count_awaited_banks() == 1, "the suspended batch has the prepare"
-    in_doubt = [key_to_proto(TransactionKey(*OTHER.key, 1))]
+    in_doubt = [key_to_proto(AttemptKey(*OTHER.key, 1))]
     gateway.engine.bank_connected("SBI", pb.TransactResponse(in_doubt=in_doubt))
     await gateway.resume_commit()
     [batch] = gateway.banks[2].batches
@@ -379,7 +379,7 @@ async def test_a_snapshot_fails_at_once_if_a_stream_is_lost_during_the_commit_be
 
 async def test_decisions_that_a_snapshot_releases_during_a_commit_carry_a_durable_chain_head(gateway):
     gateway.engine.banks.add(axis := Bank("AXIS"))
-    in_doubt = [key_to_proto(TransactionKey(*OTHER.key, 1))]
+    in_doubt = [key_to_proto(AttemptKey(*OTHER.key, 1))]
     gateway.engine.bank_connected("SBI", pb.TransactResponse(in_doubt=in_doubt))
     gateway.engine.bank_connected(axis.name, pb.TransactResponse())
     gateway.engine.snapshots.start(lambda *_: None, retain_state=False)

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from nodes.core.coordinator import Request
 from nodes.core.followups import capture_of, refund_of
-from nodes.core.models import PayerAuthorization, Reason
+from nodes.core.models import Consent, Reason
 from nodes.gateway.batch import Begin, Voted, begin_epoch
 from tests.support.every_kind import authorization, close, new_id, payment, settle
 from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
@@ -84,7 +84,7 @@ def test_an_authorization_that_is_captured_after_a_settlement_stays_within_the_c
 @pytest.mark.parametrize(("amount_minor", "reason"), [(CAP, Reason.NONE), (CAP + 1, Reason.BANK_LIMIT_EXCEEDED)])
 def test_a_payment_in_flight_loses_the_credit_of_a_window_that_closes(cluster, amount_minor, reason):
     receive(cluster, 500)
-    started = cluster.process_batch([Begin([Request(payment(amount_minor), None, PayerAuthorization("", 0, 1))])])
+    started = cluster.process_batch([Begin([Request(payment(amount_minor), None, Consent("", 0, 1))])])
     close(cluster)
     votes = [Voted(bank, cluster.send(bank, each, []), [], 1) for bank, each in started.prepares.items()]
     effects = cluster.process_batch(votes)

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.common.errors import ConfigError
-from nodes.core.models import Decision, Kind, Outcome, Payment, Reason
+from nodes.core.models import Decision, Kind, Outcome, Reason, Transaction
 from nodes.gateway import transaction_log
 from nodes.gateway.transaction_log import TransactionLog
 from tests.support.processes import file_size_limit
@@ -24,7 +24,7 @@ def decisions(*sequences):
         Decision(
             sequence,
             1,
-            Payment(bytes([sequence]) * 16, "alice", "HDFC", "bob", "ICICI", 100, "INR", "secret memo"),
+            Transaction(bytes([sequence]) * 16, "alice", "HDFC", "bob", "ICICI", 100, "INR", "secret memo"),
             Outcome.DECLINED if sequence % 2 else Outcome.COMMITTED,
             Reason.INSUFFICIENT_FUNDS if sequence % 2 else Reason.NONE,
             1_700_000_000_000_005,
@@ -66,7 +66,11 @@ async def test_a_line_names_the_transaction_that_it_refers_to(path, store):
     [decision] = decisions(1)
     await store_decisions(
         store,
-        [replace(decision, payment=replace(decision.payment, kind=Kind.REFUND, reference=(b"9" * 16, "bob")))],
+        [
+            replace(
+                decision, transaction=replace(decision.transaction, kind=Kind.REFUND, reference=(b"9" * 16, "bob"))
+            )
+        ],
     )
     await sequences_after_start(path, store)
     reference = json.loads(path.read_text())["reference"]
@@ -122,7 +126,7 @@ async def test_a_file_that_differs_from_a_restored_database_is_set_aside_even_if
 ):
     await sequences_after_start(path, store, 1, 2, 3)
     restored = await open_store("restored")
-    others = [replace(each, payment=replace(each.payment, payment_id=b"9" * 16)) for each in decisions(3)]
+    others = [replace(each, transaction=replace(each.transaction, payment_id=b"9" * 16)) for each in decisions(3)]
     await store_decisions(restored, [*decisions(1, 2), *others, *decisions(4)])
     assert await sequences_after_start(path, restored) == [1, 2, 3, 4]
     assert "39393939-3939" in path.read_text().splitlines()[2]

@@ -10,7 +10,7 @@ from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Request
 from nodes.core.hash_chain import HashChain
 from nodes.core.heuristic import Resolution
-from nodes.core.models import DecisionMessage, Payment, Prepare
+from nodes.core.models import DecisionMessage, Prepare, Transaction
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.batch import Begin, GatewayState, Voted
 from nodes.recovery.rules import RecoveryError
@@ -172,7 +172,7 @@ def test_a_copy_that_lacks_only_the_last_payment_is_noticed_and_gets_it_back(clu
 
 def hold(cluster, bank, epoch, amount_minor):
     """Have an old copy hold a payment that alice once wanted to make from there to SBI."""
-    payment = Payment(uuid4().bytes, "alice", bank, "bob", "SBI", amount_minor, "INR", "")
+    payment = Transaction(uuid4().bytes, "alice", bank, "bob", "SBI", amount_minor, "INR", "")
     with open_store(cluster.paths[bank]) as store:
         state = complete(bank_batch.load_state(bank, store))
         received = bank_batch.Received([Prepare(payment, epoch)], [True], [], None)
@@ -244,7 +244,7 @@ def test_a_heuristic_commit_of_another_attempt_than_the_decided_one_is_replayed(
     """The gateway had served from an old copy, and declined a payment of which banks held a later attempt."""
     again = InProcessCluster(tmp_path)
     payment_id = again.pay(9, payee_bank="HDFC", unavailable="HDFC").bytes
-    prepare = Prepare(Payment(payment_id, "alice", "ICICI", "bob", "HDFC", 9, "INR", ""), 5)
+    prepare = Prepare(Transaction(payment_id, "alice", "ICICI", "bob", "HDFC", 9, "INR", ""), 5)
     commit_resolution(
         again.gateway.store,
         again.gateway.chain,

@@ -108,4 +108,4 @@ def test_an_original_is_rebuilt_before_its_follow_up_whatever_the_clocks_say(tmp
     _, cluster = lose_gateway(cluster)
     decisions = complete(cluster.gateway.store.read_decisions(0, 9))
     cluster.stop()
-    assert [each.payment.kind for each in decisions] == [Kind.AUTHORIZATION, Kind.CAPTURE]
+    assert [each.transaction.kind for each in decisions] == [Kind.AUTHORIZATION, Kind.CAPTURE]

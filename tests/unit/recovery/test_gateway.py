@@ -11,7 +11,7 @@ from nodes.core.coordinator import Decided, IdempotencyConflict, RecordConflict,
 from nodes.core.hash_chain import ChainHead, HashChain, PeerCheckpoint
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import LedgerChanges
-from nodes.core.models import Contradiction, DecisionMessage, Outcome, Payment, Prepare, Reason, TransactionKey
+from nodes.core.models import AttemptKey, Contradiction, DecisionMessage, Outcome, Prepare, Reason, Transaction
 from nodes.core.records import ClientReceipt, PasswordOverride
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
 from nodes.gateway.batch import begin_epoch
@@ -61,7 +61,7 @@ def resend(store, payment_id, amount_minor, memo="rent"):
     coordinator = complete(begin_epoch(store, timeout_ms=1000)).coordinator
     for name in BANKS:
         coordinator.connect(name, [], {})
-    payment = Payment(payment_id.bytes, "alice", "ICICI", "bob", "HDFC", amount_minor, "INR", memo)
+    payment = Transaction(payment_id.bytes, "alice", "ICICI", "bob", "HDFC", amount_minor, "INR", memo)
     coordinator.begin(Request(payment, "client"), complete(store.load_decisions([payment.key])))
     [(_, answer)] = coordinator.take_effects().answers["client"]
     return answer
@@ -155,8 +155,8 @@ def test_a_heuristic_decision_after_the_recovery_is_final_for_the_payer_too(clus
     cluster.paths["gateway"].unlink()
     recover(cluster)
     again = InProcessCluster(tmp_path)
-    half = TransactionKey(cluster.half.bytes, "alice", 1)
-    held = TransactionKey(cluster.lost.bytes, "alice", 1)
+    half = AttemptKey(cluster.half.bytes, "alice", 1)
+    held = AttemptKey(cluster.lost.bytes, "alice", 1)
     recorded = complete(again.gateway.store.load_decisions([held.key, half.key]))
     assert again.gateway.coordinator.answer_inquiry("HDFC", [held, half], recorded) == [
         DecisionMessage(*half.key, 1, commit=True)
@@ -176,7 +176,7 @@ def test_a_heuristic_decision_after_the_recovery_is_final_for_the_payer_too(clus
         assert resend(store, cluster.lost, 5) == IdempotencyConflict("amount_minor")
         assert complete(store.history("alice", 99, 1)) == [answer.decision]
         assert (
-            complete(store.history("bob", 99, 1))[0].payment.payment_id
+            complete(store.history("bob", 99, 1))[0].transaction.payment_id
             == (cluster.lost if commit else cluster.half).bytes
         )
 
@@ -230,7 +230,7 @@ def leave_a_hold_of_epoch_9(cluster):
     """Give SBI a hold of an epoch that the gateway's new database has not started."""
     cluster.paths["gateway"].unlink()
     recover(cluster)
-    send(cluster, "SBI", [Prepare(Payment(bytes(16), "bob", "SBI", "alice", "HDFC", 5, "INR", ""), 9)])
+    send(cluster, "SBI", [Prepare(Transaction(bytes(16), "bob", "SBI", "alice", "HDFC", 5, "INR", ""), 9)])
 
 
 def test_a_hold_of_a_later_epoch_is_reason_enough_to_recover(cluster):
@@ -433,8 +433,8 @@ def test_an_old_copy_that_has_decided_otherwise_since_is_refused(cluster):
     put_back_old_copy(cluster)
     with open_store(cluster.paths["gateway"]) as store:
         [first] = complete(store.read_decisions(0, 1))
-        payment = replace(first.payment, payment_id=cluster.second.bytes, amount_minor=7)
-        declined = replace(first, sequence=2, payment=payment, outcome=Outcome.DECLINED)
+        payment = replace(first.transaction, payment_id=cluster.second.bytes, amount_minor=7)
+        declined = replace(first, sequence=2, transaction=payment, outcome=Outcome.DECLINED)
         chain = HashChain(complete(store.chain_head()))
         chain.append([declined], 0)
         complete(store.commit(GatewayChanges([declined], chain=chain.take_changes())))

@@ -67,9 +67,9 @@ def test_the_nodes_open_the_files_as_their_own(folder):
         complete(transactions.open(gateway))
     assert log.stat().st_size == size < 1000  # nothing is written again
     assert decisions[-1].sequence == PAYMENTS
-    assert all(early.payment.payment_id < late.payment.payment_id for early, late in pairwise(decisions))
-    assert {decision.payment.payment_id[6] >> 4 for decision in decisions} == {7}
-    assert {decision.payment.payment_id[8] >> 6 for decision in decisions} == {2}
+    assert all(early.transaction.payment_id < late.transaction.payment_id for early, late in pairwise(decisions))
+    assert {decision.transaction.payment_id[6] >> 4 for decision in decisions} == {7}
+    assert {decision.transaction.payment_id[8] >> 6 for decision in decisions} == {2}
     assert decisions[-1].decided_at_us < time.time_ns() // 1000
     for bank in BANKS:
         with open_store(folder / f"{bank}.db") as store:

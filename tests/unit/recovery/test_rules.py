@@ -5,14 +5,23 @@ from msgspec.structs import replace
 
 from nodes.core.heuristic import Resolution, heuristic_decision
 from nodes.core.ledger import Account, Entry, Hold, Ledger
-from nodes.core.models import LOST_MEMO, UNKNOWN_USER, Decision, DecisionMessage, Outcome, Payment, Prepare, Reason
+from nodes.core.models import (
+    LOST_MEMO,
+    UNKNOWN_USER,
+    Decision,
+    DecisionMessage,
+    Outcome,
+    Prepare,
+    Reason,
+    Transaction,
+)
 from nodes.core.participant import Participant
 from nodes.core.records import RECORDS_LOST, BankRecords, Chain
 from nodes.recovery.rules import RecoveryError, rebuild_decisions, replay
 
 ID = bytes(15) + b"a"
 KEY = ID, "alice"
-PAYMENT = Payment(ID, "alice", "SBI", "bob", "HDFC", 5, "INR", LOST_MEMO)
+PAYMENT = Transaction(ID, "alice", "SBI", "bob", "HDFC", 5, "INR", LOST_MEMO)
 CARRIED = {"kind": 2, "reference": (bytes(16), "bob")}
 SIDES = {"SBI": ("alice", "@HDFC/INR"), "HDFC": ("@SBI/INR", "bob")}
 
@@ -68,7 +77,7 @@ def test_a_payment_posted_at_any_bank_was_committed(records):
 def test_a_payment_within_one_bank_is_recovered_completely():
     inside = replace(posted("SBI"), credit_account="bob")
     [decision] = rebuild([inside]).decisions
-    assert decision.payment == replace(PAYMENT, payee_bank="SBI")
+    assert decision.transaction == replace(PAYMENT, payee_bank="SBI")
 
 
 def test_an_attempt_held_by_all_its_banks_stays_unknown():
@@ -104,7 +113,7 @@ def test_a_heuristic_decision_takes_its_payment_from_the_holds():
     assert heuristic_decision(resolution, {"SBI": HELD, "HDFC": HELD_TOO}) == committed
     assert heuristic_decision(resolution, {"HDFC": HELD_TOO, "SBI": HELD}) == committed
     declined = heuristic_decision(replace(resolution, commit=False), {"SBI": HELD})
-    assert (declined.payment, declined.outcome, declined.reason) == (
+    assert (declined.transaction, declined.outcome, declined.reason) == (
         replace(PAYMENT, payee=UNKNOWN_USER),
         Outcome.DECLINED,
         Reason.ABORTED_BY_BANK,
@@ -125,15 +134,15 @@ def test_a_heuristic_decision_takes_its_payment_from_the_holds():
 def test_every_other_payment_was_declined(records, epoch, reason, payment):
     [decision] = rebuild(**records).decisions
     assert (decision.outcome, decision.epoch, decision.reason) == (Outcome.DECLINED, epoch, reason)
-    assert payment in (None, decision.payment)
-    assert decision.payment.key == KEY
+    assert payment in (None, decision.transaction)
+    assert decision.transaction.key == KEY
 
 
 def test_a_payment_aborted_by_a_bank_without_accounts_was_declined():
     new = replace(ledger("AXIS", aborted(3, Reason.PAYEE_ACCOUNT_NOT_FOUND)), accounts=[])
     [decision] = rebuild_decisions((), 0, [new, ledger("SBI"), ledger("HDFC")]).decisions
     assert (decision.outcome, decision.reason) == (Outcome.DECLINED, Reason.PAYEE_ACCOUNT_NOT_FOUND)
-    assert decision.payment == Payment(*KEY, "AXIS", UNKNOWN_USER, "AXIS", 0, "INR", LOST_MEMO)
+    assert decision.transaction == Transaction(*KEY, "AXIS", UNKNOWN_USER, "AXIS", 0, "INR", LOST_MEMO)
 
 
 def test_of_two_payments_attempted_under_one_id_the_newer_is_recorded_as_declined():
@@ -141,7 +150,7 @@ def test_of_two_payments_attempted_under_one_id_the_newer_is_recorded_as_decline
     older, newer = ledger("HDFC", holds=[HELD_TOO]), ledger("ICICI", holds=[other])
     for found in ([ledger("SBI"), older, newer], [newer, older, ledger("SBI")]):
         [decision] = rebuild_decisions((), 0, found).decisions
-        assert decision.payment == replace(PAYMENT, payee="carol", payee_bank="ICICI", amount_minor=7)
+        assert decision.transaction == replace(PAYMENT, payee="carol", payee_bank="ICICI", amount_minor=7)
         assert decision.epoch == 4
 
 
@@ -159,7 +168,7 @@ def declined(letter, at_us, epoch=3):
 def read_order(**records):
     decisions = rebuild(**records).decisions
     assert [each.sequence for each in decisions] == [*range(10, 10 + len(decisions))]
-    return b"".join(each.payment.payment_id[-1:] for each in decisions)
+    return b"".join(each.transaction.payment_id[-1:] for each in decisions)
 
 
 def test_records_that_no_bank_has_ordered_are_numbered_by_epoch_and_time():
@@ -196,7 +205,7 @@ def test_a_missing_or_outdated_ledger_is_named():
 
 # -- replay -----------------------------------------------------------------------
 
-RENT = Payment(ID, "alice", "HDFC", "bob", "ICICI", 100, "INR", "rent")
+RENT = Transaction(ID, "alice", "HDFC", "bob", "ICICI", 100, "INR", "rent")
 PREPARE = Prepare(RENT, 3)
 COMMITTED, DECLINED = Outcome.COMMITTED, Outcome.DECLINED
 AT_US = 50
@@ -215,7 +224,7 @@ class ReplayedBank:
         self.participant.start_batch({}, 7)
         for each in messages:
             if isinstance(each, Prepare):
-                self.participant.prepare(each, is_authorized=True)
+                self.participant.prepare(each, has_consent=True)
             else:
                 self.participant.decide(each)
         self.recorded = next(reversed(self.ledger.take_changes().entries), None)
@@ -296,11 +305,11 @@ def test_the_kind_and_the_reference_are_rebuilt_from_the_ledgers(payers_record):
         [decision] = rebuild(sbi_holds=[record]).decisions
     else:
         [decision] = rebuild([record], hdfc_holds=[replace(HELD_TOO, **CARRIED)]).decisions
-    assert decision.payment == replace(decision.payment, **CARRIED)
+    assert decision.transaction == replace(decision.transaction, **CARRIED)
 
 
 def test_the_kind_and_the_reference_are_replayed_into_the_journal():
     bank = ReplayedBank()
-    replay(bank.participant, replace(decided(COMMITTED), payment=replace(RENT, **CARRIED)), None)
+    replay(bank.participant, replace(decided(COMMITTED), transaction=replace(RENT, **CARRIED)), None)
     [entry] = bank.ledger.take_changes().entries
     assert entry == replace(entry, **CARRIED)

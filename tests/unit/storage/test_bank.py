@@ -24,7 +24,7 @@ def test_no_query_of_a_batch_scans_a_table():
         await commit_ledger(
             store,
             released=[HOLD.key],
-            holds=[replace(HOLD, payer="bob")],
+            holds=[replace(HOLD, initiator="bob")],
             entries=[PAID],
             accounts=[Account("alice", "INR", 600), Account("@ICICI/INR", "INR", 400)],
         )

@@ -23,7 +23,7 @@ from nodes.core.hash_chain import (
 )
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import BALANCE_MAX, Account, AccountStatus, Entry, Hold, LedgerChanges
-from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Contradiction, Decision, Kind, Outcome, TransactionKey
+from nodes.core.models import BY_GATEWAY, BY_OPERATOR, AttemptKey, Contradiction, Decision, Kind, Outcome
 from nodes.core.records import GATEWAY, PasswordOverride, Recovery, RegisteredFile
 from nodes.core.settlement import Window
 from nodes.core.totals import Flow, Totals
@@ -154,22 +154,24 @@ def hash_of(*records):
 def test_a_filled_record_has_no_default_left():
     """Otherwise the next tests could not tell a stored field from a dropped one. An enum may have no other."""
     decided = filled(Decision)
-    for record in (decided, decided.payment, filled(Entry), filled(Hold)):
+    for record in (decided, decided.transaction, filled(Entry), filled(Hold)):
         left = [field.type for field in fields(record) if getattr(record, field.name) == field.default]
         assert [kind for kind in left if len(getattr(kind, "__members__", ())) != 1] == []
 
 
 async def test_every_field_of_a_decision_and_its_payment_is_read_back(gateway):
     full = filled(Decision, sequence=1, epoch=1)
-    unknown_kind = replace(full, sequence=3, payment=replace(full.payment, initiator="carol", kind=77))
+    unknown_kind = replace(
+        full, sequence=3, transaction=replace(full.transaction, other_initiator="carol", kind=77)
+    )
     written = [full, decision(2), unknown_kind]
     await commit_gateway(gateway.store, written)
     store = await gateway.restart()
     found = await store.read_decisions(0, END)
     assert repr(found) == repr(written)
     assert hash_of(*found) == hash_of(*written)
-    assert await store.load_decisions([full.payment.key]) == {full.payment.key: full}
-    assert await store.history(full.payment.initiator, END, 5) == [full]
+    assert await store.load_decisions([full.transaction.key]) == {full.transaction.key: full}
+    assert await store.history(full.transaction.other_initiator, END, 5) == [full]
     await gateway.stop()
     with gateway.database.read_gateway() as records:
         assert repr(flat(records.decisions)) == repr(written)
@@ -287,7 +289,7 @@ async def test_decisions_are_counted_and_read_by_sequence_after_a_restart(gatewa
         decision(3, Outcome.PENDING),
         decision(3, amount_minor=0),
         decision(3, payment_id=b"short"),
-        decision(3, payment_id=bytes([1]) * 16, payer="carol", initiator="alice"),
+        decision(3, payment_id=bytes([1]) * 16, payer="carol", other_initiator="alice"),
         decision(3, amount_minor=0, kind=Kind.VOID),
     ],
     ids=[
@@ -324,7 +326,7 @@ async def test_two_users_may_use_the_same_payment_id(gateway):
 async def test_any_number_of_decisions_is_found_whatever_the_order_of_their_ids(gateway, count):
     written = [replace(decision(1, payment_id=(9999 - n).to_bytes(16)), sequence=n + 1) for n in range(count)]
     await commit_gateway(gateway.store, written)
-    expected = {each.payment.key: each for each in written}
+    expected = {each.transaction.key: each for each in written}
     keys = [*expected, (bytes(16), "alice"), (b"\xff" * 16, "alice"), *expected]
     assert await gateway.store.load_decisions(keys) == expected
     assert await (await gateway.restart()).load_decisions(keys) == expected
@@ -357,14 +359,14 @@ async def test_a_search_finds_the_newest_decisions_of_a_range_that_meet_all_cond
 
     assert (await search(), await search(1, 3), await search(limit=2)) == ([4, 3, 2, 1], [3, 2], [4, 3])
     assert (await search(outcome=3), await search(kind=2), await search(bank="SBI")) == ([2], [3], [4])
-    assert await search(outcome=2, kind=1, bank=written[0].payment.payer_bank) == [4, 1]
+    assert await search(outcome=2, kind=1, bank=written[0].transaction.payer_bank) == [4, 1]
 
 
 async def test_the_newest_committed_transaction_of_a_bank_is_found(gateway):
     written = [decision(1), decision(2, payee_bank="SBI"), decision(3, Outcome.DECLINED, payee_bank="AXIS")]
     await commit_gateway(gateway.store, written)
     found = [await gateway.store.newest_committed(bank) for bank in ("ICICI", "HDFC", "AXIS")]
-    assert found == [*(TransactionKey(*each.payment.key, 1) for each in written[:2]), None]
+    assert found == [*(AttemptKey(*each.transaction.key, 1) for each in written[:2]), None]
 
 
 async def test_a_contradiction_is_kept_once_whatever_else_was_on_record(gateway):
@@ -481,18 +483,18 @@ def sequences(decisions):
 
 async def test_an_idempotency_key_belongs_to_whoever_ordered_the_transaction(gateway):
     own = decision(1, payment_id=ID)
-    freeze = decision(2, payment_id=ID, kind=Kind.FREEZE, amount_minor=0, initiator=BY_OPERATOR)
+    freeze = decision(2, payment_id=ID, kind=Kind.FREEZE, amount_minor=0, other_initiator=BY_OPERATOR)
     await commit_gateway(gateway.store, [own, freeze])
     store = await gateway.restart()
     assert await store.load_decisions([(ID, BY_OPERATOR), (ID, "bob")]) == {(ID, BY_OPERATOR): freeze}
-    assert await store.newest_committed("HDFC") == TransactionKey(ID, BY_OPERATOR, 1)
+    assert await store.newest_committed("HDFC") == AttemptKey(ID, BY_OPERATOR, 1)
 
 
 async def test_a_history_has_what_is_visible_to_the_user_in_both_directions(gateway):
     initiators = "", "bob", BY_OPERATOR, BY_GATEWAY
     cases = [(each, outcome) for each in initiators for outcome in (Outcome.COMMITTED, Outcome.DECLINED)]
     await commit_gateway(
-        gateway.store, [decision(n, outcome, initiator=each) for n, (each, outcome) in enumerate(cases, 1)]
+        gateway.store, [decision(n, outcome, other_initiator=each) for n, (each, outcome) in enumerate(cases, 1)]
     )
     for user, expected in {"alice": [1, 2, 3, 5, 7], "bob": [1, 3, 4, 5, 7], "carol": []}.items():
         assert sequences(await gateway.store.history(user, END, 9)) == expected[::-1]
@@ -517,7 +519,11 @@ async def test_the_followups_of_a_transaction_are_those_that_committed(gateway):
 
 async def test_a_bank_sums_the_committed_followups_in_its_journal(bank):
     refund = replace(PAID, kind=Kind.REFUND, reference=key(90), credit_account="alice")
-    entries = [refund, replace(refund, payer="bob"), replace(refund, payer="eve", outcome=Outcome.DECLINED)]
+    entries = [
+        refund,
+        replace(refund, initiator="bob"),
+        replace(refund, initiator="eve", outcome=Outcome.DECLINED),
+    ]
     await commit_ledger(bank.store, entries=entries)
     assert await bank.store.load_followups([key(90), key(91)]) == {key(90): Followups(Kind.REFUND, 800)}
 
@@ -658,7 +664,7 @@ async def test_the_turnover_of_an_account_may_exceed_what_it_can_hold(bank):
 
 
 async def test_the_entry_of_the_newest_epoch_counts(bank):
-    entries = [replace(PAID, epoch=5), replace(DECLINED, payer="bob"), DECLINED]
+    entries = [replace(PAID, epoch=5), replace(DECLINED, initiator="bob"), DECLINED]
     newest, bobs, older = await commit_ledger(bank.store, accounts=POSTED, entries=entries)
     for _ in range(2):
         keys = [(ID, "alice"), (ID, "carol"), (b"\xff" * 16, "alice")]
@@ -672,15 +678,15 @@ async def test_opening_balances_are_read_by_user_and_are_not_payments(bank):
     dave, carol = await open_accounts(bank.store, dave=5, carol=7)
     await commit_ledger(bank.store, entries=[DECLINED])
     assert await bank.store.read_openings("alice", 9) == [carol, dave]
-    assert [(each.payment_id, each.payer) for each in await bank.store.read_openings("", 2)] == [
+    assert [(each.payment_id, each.initiator) for each in await bank.store.read_openings("", 2)] == [
         (b"", "alice"),
         (b"", "carol"),
     ]
     assert await bank.store.newest_posted() is None
     await bank.stop()
     assert not bank.database.has_payments()
-    await commit_ledger(await bank.restart(), accounts=POSTED, entries=[PAID, replace(DECLINED, payer="bob")])
-    assert await bank.store.newest_posted() == PAID.transaction
+    await commit_ledger(await bank.restart(), accounts=POSTED, entries=[PAID, replace(DECLINED, initiator="bob")])
+    assert await bank.store.newest_posted() == PAID.attempt
     await bank.stop()
     assert bank.database.has_payments()
 
@@ -737,7 +743,7 @@ async def test_an_impossible_change_to_a_ledger_fails_its_whole_batch(bank, refu
     valid = {
         "accounts": [Account("carol", "INR")],
         "holds": HOLDS[:1],
-        "entries": [replace(DECLINED, payer="bob")],
+        "entries": [replace(DECLINED, initiator="bob")],
     }
     with pytest.raises(Exception, match=r"(?i)constraint|a hold|one hold"):
         await commit_ledger(bank.store, **{name: valid[name] + refused.get(name, []) for name in valid})
@@ -825,7 +831,7 @@ async def test_a_gateway_of_the_first_version_is_upgraded_with_its_records(gatew
     tables = "epoch", "decision", "counters", "chain_entry"
     node = await start(GATEWAY, await create_first_version(gateway, new_database, tamper, tables))
     assert await node.store.history_after("alice", 0, 9) == written
-    await commit_gateway(node.store, [decision(3, kind=Kind.CLOSE, amount_minor=0, initiator=BY_OPERATOR)])
+    await commit_gateway(node.store, [decision(3, kind=Kind.CLOSE, amount_minor=0, other_initiator=BY_OPERATOR)])
     with pytest.raises(Exception, match=r"(?i)constraint"):
         await commit_gateway(node.store, [replace(written[0], sequence=4)])
     assert await (await node.restart()).counters() == Counters(2, 1)

@@ -43,8 +43,8 @@ def test_no_query_for_a_payment_its_user_or_a_handshake_scans_a_table():
         await commit_gateway(
             store, decisions, contradictions=[found], checkpoints={"HDFC": await store.chain_head()}
         )
-        assert await store.load_decisions([decision(n).payment.key for n in range(1, 10)])
-        assert await store.decisions_of(decision(3).payment.payment_id)
+        assert await store.load_decisions([decision(n).transaction.key for n in range(1, 10)])
+        assert await store.decisions_of(decision(3).transaction.payment_id)
         assert await store.history("alice", 2**63 - 1, 3)
         assert await store.history("bob", 2**63 - 1, 3)
         assert await store.newest_checkpoint("HDFC")
@@ -137,6 +137,6 @@ async def test_a_file_with_a_damaged_index_is_not_opened(store, tmp_path, monkey
     if is_large:
         monkeypatch.setattr("nodes.storage.sqlite.integrity._FULL_CHECK_PAGES_MAX", 0)
     reopen(tmp_path / "gateway.db")
-    flip_bit(tmp_path / "gateway.db", "decision_by_payment", decision(2).payment.payment_id)
+    flip_bit(tmp_path / "gateway.db", "decision_by_payment", decision(2).transaction.payment_id)
     with pytest.raises(TamperDetected, match=r"decision_by_payment.*; restore the newest intact copy"):
         reopen(tmp_path / "gateway.db")

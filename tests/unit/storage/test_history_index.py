@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from nodes.core.models import Decision, Outcome, Payment, Reason
+from nodes.core.models import Decision, Outcome, Reason, Transaction
 from nodes.storage.interface import GatewayChanges
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from nodes.storage.sqlite.history_index import HistoryIndex
@@ -19,14 +19,16 @@ def decisions(random, first, count):
     for sequence in range(first, first + count):
         payer, payee = random.choice(USERS), random.choice(USERS)
         initiator = random.choice(["", "", payee, "@operator"])
-        payment = Payment(sequence.to_bytes(16), payer, "HDFC", payee, "ICICI", 1, "INR", "", initiator=initiator)
+        payment = Transaction(
+            sequence.to_bytes(16), payer, "HDFC", payee, "ICICI", 1, "INR", "", other_initiator=initiator
+        )
         yield Decision(
             sequence, 1, payment, random.choice([Outcome.COMMITTED, Outcome.DECLINED]), Reason.NONE, 5, 6
         )
 
 
 def paid(sequence, payer, payee):
-    payment = Payment(sequence.to_bytes(16), payer, "HDFC", payee, "ICICI", 1, "INR", "")
+    payment = Transaction(sequence.to_bytes(16), payer, "HDFC", payee, "ICICI", 1, "INR", "")
     return Decision(sequence, 0, payment, Outcome.COMMITTED, Reason.NONE, 5, 6)
 
 

@@ -93,7 +93,7 @@ async def test_an_idle_leader_renews_its_lease_and_publishes_its_decisions(postg
     await until(lambda: postgres.sql(f"SELECT 1 FROM lease WHERE told = 1 AND {renewed}", location))
     assert await follower.take_lease(seen, "there:1") is None
     assert await follower.read_decisions(0, 9) == [decision(1)]
-    assert await follower.decisions_of(decision(1).payment.payment_id) == [decision(1)]
+    assert await follower.decisions_of(decision(1).transaction.payment_id) == [decision(1)]
 
 
 async def test_an_idle_leader_notices_that_it_was_deposed_and_does_not_free_the_lease(location, replicas):
@@ -143,7 +143,7 @@ async def test_a_deposed_bank_writes_nothing(postgres, location, replicas, no_re
 
 async def test_a_write_that_began_during_a_takeover_writes_nothing(postgres, location, replicas, no_renewals):
     old = await replicas.lead(location)
-    with postgres.connect(location) as successor, successor.transaction():
+    with postgres.connect(location) as successor, successor.attempt():
         successor.execute("UPDATE lease SET holder = 'successor'")
         writing = commit(old, 1)
         await until(lambda: writing.done() or postgres.sql(WAITS.format("transactionid")))
@@ -259,7 +259,7 @@ async def test_a_commit_that_the_standby_lacks_is_neither_acknowledged_nor_publi
         visible = 1 if ending in ("deadline", "task cancelled") else 2  # The store itself never cancels.
         assert primary.sql("SELECT count(*) FROM decision", replicated) == [(visible,)]
         assert await follower.read_decisions(0, 9) == [decision(1)]
-        assert await follower.decisions_of(decision(2).payment.payment_id) == []
+        assert await follower.decisions_of(decision(2).transaction.payment_id) == []
     primary.configure("synchronous_standby_names", "standby")
     primary.sql("UPDATE epoch SET number = 1", replicated)
     await (await replicas.lead(replicated)).fence()

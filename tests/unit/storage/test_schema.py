@@ -5,10 +5,11 @@ from contextlib import closing
 
 import apsw
 import pytest
+from msgspec import field
 from msgspec.structs import asdict, replace
 
 from nodes.core.ledger import Entry
-from nodes.core.models import Decision, Outcome, Payment, Reason
+from nodes.core.models import Decision, Outcome, Reason, Transaction
 from nodes.storage import database_at
 from nodes.storage.interface import DatabaseError, SchemaVersionError, TamperDetected
 from nodes.storage.sqlite import gateway, history_index, schema, tables
@@ -19,12 +20,12 @@ OPEN = {"gateway": lambda database: database.open_gateway(), "bank": lambda data
 ADD_COLUMN = "ALTER TABLE decision ADD COLUMN planned_field TEXT NOT NULL DEFAULT '';"
 
 
-class LaterPayment(Payment, frozen=True):
+class LaterPayment(Transaction, frozen=True):
     planned_field: str = ""
 
 
 class LaterDecision(Decision, frozen=True):
-    payment: LaterPayment
+    transaction: LaterPayment = field(name="payment")
 
 
 def contents(folder):
@@ -70,11 +71,11 @@ def add_field(database, add_migration, monkeypatch):
 
 async def test_a_new_field_needs_only_a_migration_and_older_chain_entries_still_verify(database, add_field):
     store = await database.open_gateway()
-    later = replace(decision(3), payment=LaterPayment(**asdict(decision(3).payment), planned_field="new"))
+    later = replace(decision(3), transaction=LaterPayment(**asdict(decision(3).transaction), planned_field="new"))
     await commit_gateway(store, [later])
     await store.close()
     store = await database.open_gateway()
-    assert [each.payment.planned_field for each in await store.read_decisions(0, 3)] == ["", "", "new"]
+    assert [each.transaction.planned_field for each in await store.read_decisions(0, 3)] == ["", "", "new"]
     await store.close()
     alter(database.path, "UPDATE decision SET planned_field = 'forged' WHERE sequence = 1")
     with pytest.raises(TamperDetected, match="records 1 to 2 were altered"):
@@ -85,7 +86,7 @@ def test_a_file_that_awaits_a_migration_is_read_without_being_changed(database, 
     before = contents(tmp_path)
     database.check_schema()
     with database.read_gateway() as records:
-        assert [each.payment.planned_field for page in records.decisions() for each in page] == ["", ""]
+        assert [each.transaction.planned_field for page in records.decisions() for each in page] == ["", ""]
         assert records.file_errors == []
     assert contents(tmp_path) == before
 

@@ -4,16 +4,16 @@ import pytest
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.core.ledger import Hold
-from nodes.core.models import DecisionMessage, Kind, PayerAuthorization, Reason, Vote, VoteKind
+from nodes.core.models import Consent, DecisionMessage, Kind, Reason, Vote, VoteKind
 from nodes.wire import codec
 from tests.support.prepares import altered, make_prepare
 
 KEY = bytes(16), "bob"
-AUTHORIZATION = PayerAuthorization("token", 7, 8)
+AUTHORIZATION = Consent("token", 7, 8)
 
 
 def test_prepares_keep_everything_but_their_memos():
-    terms = {"kind": Kind.CAPTURE, "reference": KEY, "initiator": "bob", "is_remainder": True}
+    terms = {"kind": Kind.CAPTURE, "reference": KEY, "other_initiator": "bob", "is_remainder": True}
     terms |= {"expires_at_us": 5, "released_minor": 6}
     prepares = [make_prepare(**each, authorization=AUTHORIZATION, memo="rent") for each in ({}, terms, {})]
     sent = codec.prepares_to_proto(prepares).SerializeToString()
@@ -29,7 +29,7 @@ def test_prepares_keep_everything_but_their_memos():
         (codec.votes_to_proto, codec.votes_from_proto, [Vote(*KEY, 2, VoteKind.NO, Reason.NOT_AUTHORIZED)]),
         (codec.decisions_to_proto, codec.decisions_from_proto, [DecisionMessage(*KEY, 2, commit=True)]),
         (
-            codec.transaction_to_proto,
+            codec.attempt_to_proto,
             codec.hold_from_proto,
             Hold(*KEY, 2, "bob", "eve", 5, "INR", 9, reference=KEY),
         ),

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from interbank.v1 import bank_pb2 as pb
 from nodes.core.hash_chain import ChainHead, PeerCheckpoint
 from nodes.core.heuristic import Resolution
-from nodes.core.models import Decision, Outcome, Payment, Reason, TransactionKey
+from nodes.core.models import AttemptKey, Decision, Outcome, Reason, Transaction
 from nodes.core.validation import ProtocolError
 from nodes.gateway.banks import handshake
 from nodes.gateway.banks.handshake import Challenge, DivergenceCheck
@@ -15,7 +15,7 @@ from nodes.wire.codec import head_to_proto, key_to_proto
 from tests.unit.gateway.support import store_decisions
 
 HEAD = ChainHead(3, 30, b"h" * 32)
-COMMITTED = TransactionKey(bytes(16), "alice", 1)
+COMMITTED = AttemptKey(bytes(16), "alice", 1)
 CHALLENGE = Challenge(PeerCheckpoint("HDFC", HEAD.number, HEAD.hash), COMMITTED)
 NO_HISTORY = Challenge(None, None)
 AGREES = pb.CompareHeadsResponse()
@@ -26,7 +26,7 @@ REPORTS_STALE = pb.CompareHeadsResponse(peer_checkpoint=pb.ChainHead(number=9, h
 async def state(state):
     """Return a gateway with one decision and a checkpoint of HDFC's chain."""
     state.chain.add_checkpoint("HDFC", HEAD)
-    payment = Payment(bytes(16), "alice", "HDFC", "bob", "ICICI", 100, "INR", "")
+    payment = Transaction(bytes(16), "alice", "HDFC", "bob", "ICICI", 100, "INR", "")
     await store_decisions(
         state.store, [Decision(1, 1, payment, Outcome.COMMITTED, Reason.NONE, 5, 6)], state.chain
     )
@@ -56,7 +56,7 @@ async def test_matching_databases_pass(state):
         ({"peer_checkpoint": pb.ChainHead(number=2, hash=b"h" * 32)}, "gateway", "truncated"),
         ({"peer_checkpoint": pb.ChainHead(number=1, hash=b"h" * 32)}, "gateway", "rewritten"),
         (
-            {"posted": key_to_proto(TransactionKey(*COMMITTED.key, 2))},
+            {"posted": key_to_proto(AttemptKey(*COMMITTED.key, 2))},
             "gateway",
             "of alice, which HDFC has posted",
         ),
@@ -107,7 +107,7 @@ async def test_an_unavailable_bank_is_awaited_only_for_the_grace_period(monkeypa
 @pytest.mark.parametrize(
     "fields",
     [
-        {"posted": key_to_proto(TransactionKey(b"short", "alice", 1))},
+        {"posted": key_to_proto(AttemptKey(b"short", "alice", 1))},
         {"peer_checkpoint": pb.ChainHead(number=1, hash=b"short")},
         {"peer_checkpoint": pb.ChainHead(number=2**63, hash=b"h" * 32)},
     ],

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from interbank.v1 import bank_pb2 as pb
 from nodes.common.tasks import cancel_all
 from nodes.core.hash_chain import ChainHead
-from nodes.core.models import DecisionMessage, Payment, Prepare
+from nodes.core.models import DecisionMessage, Prepare, Transaction
 from nodes.core.validation import ProtocolError
 from nodes.gateway.banks import stream as stream_module
 from nodes.gateway.banks.stream import CALL_TIMEOUT_S, BankStream, Barrier, Batch, InFlightWindow, coalesce
@@ -27,7 +27,7 @@ def decisions(*numbers):
 
 
 def payment(number):
-    prepare = Prepare(Payment(bytes([number + 100]) * 16, "alice", "HDFC", "bob", "ICICI", 5, "INR", ""), 1)
+    prepare = Prepare(Transaction(bytes([number + 100]) * 16, "alice", "HDFC", "bob", "ICICI", 5, "INR", ""), 1)
     return replace(decisions(number), prepares=[prepare])
 
 

@@ -12,7 +12,7 @@ import pytest
 from interbank.feed import statements_from_proto, statements_to_csv
 from interbank.v1 import feed_pb2 as pb
 from interbank.v1.payment_pb2 import Balance
-from nodes.core.models import BY_OPERATOR, Decision, Kind, Outcome, Payment, Reason
+from nodes.core.models import BY_OPERATOR, Decision, Kind, Outcome, Reason, Transaction
 from nodes.gateway.directory import Directory
 from nodes.gateway.services import statements
 from nodes.gateway.services.feed import FeedService
@@ -39,7 +39,7 @@ async def service(gateway, sessions, monkeypatch):
 
 def payment(number, payer="bob@HDFC", payee="alice@ICICI", memo="", **fields):
     """Return a payment whose id and amount are ``number``."""
-    return Payment(UUID(int=number).bytes, *payer.split("@"), *payee.split("@"), number, "INR", memo, **fields)
+    return Transaction(UUID(int=number).bytes, *payer.split("@"), *payee.split("@"), number, "INR", memo, **fields)
 
 
 async def record(gateway, day, payment, reason=Reason.NONE):
@@ -90,7 +90,7 @@ async def test_an_idle_stream_ends_when_its_session_expires(service, sessions):
 
 async def test_a_statement_has_the_committed_transfers_of_its_days_with_running_balances(gateway, service):
     await record(gateway, 1, payment(1000))
-    await record(gateway, 1, payment(500, "@ICICI", kind=Kind.DEPOSIT, initiator=BY_OPERATOR))
+    await record(gateway, 1, payment(500, "@ICICI", kind=Kind.DEPOSIT, other_initiator=BY_OPERATOR))
     await record(gateway, 1, payment(100, "alice@ICICI", "bob@HDFC"))
     await record(gateway, 2, payment(30, "alice@ICICI", "alice@HDFC"))
     await record(gateway, 2, payment(9000, "alice@ICICI", "bob@HDFC"), Reason.INSUFFICIENT_FUNDS)
@@ -128,7 +128,9 @@ async def test_a_statement_of_all_accounts_needs_all_banks(gateway, service):
 
 
 async def test_csv_has_plain_numbers_and_no_formula(gateway, service):
-    await record(gateway, 1, payment(123456, "@ICICI", memo="=1+1", kind=Kind.DEPOSIT, initiator=BY_OPERATOR))
+    await record(
+        gateway, 1, payment(123456, "@ICICI", memo="=1+1", kind=Kind.DEPOSIT, other_initiator=BY_OPERATOR)
+    )
     await record(gateway, 1, payment(5, "alice@ICICI", "bob@HDFC", memo=' -2, "a-b";@SUM(A1)'))
     rows = list(csv.reader(statements_to_csv((await statements_of(service, 1, 1))[1:]).splitlines()))
     assert [[row[2], *row[4:]] for row in rows] == [

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from interbank.v1 import bank_pb2, payment_pb2
 from interbank.v1 import operator_pb2 as pb
 from nodes.core.coordinator import Request
-from nodes.core.heuristic import TransactionState
-from nodes.core.models import LOST_MEMO, UNKNOWN_USER, Payment, Reason, TransactionKey, Vote, VoteKind
+from nodes.core.heuristic import AttemptState
+from nodes.core.models import LOST_MEMO, UNKNOWN_USER, AttemptKey, Reason, Transaction, Vote, VoteKind
 from nodes.core.validation import format_payment_id
 from nodes.gateway.services.operator import OperatorService
 from nodes.rpc.context import set_caller
@@ -19,9 +19,9 @@ from nodes.wire.codec import key_to_proto, votes_to_proto
 from tests.support.timing import run_ready_tasks
 from tests.unit.gateway.support import ALICE, OPERATOR, settle
 
-PAYMENT = Payment(bytes(range(16)), "alice", "HDFC", "bob", "SBI", 5, "INR", "")
+PAYMENT = Transaction(bytes(range(16)), "alice", "HDFC", "bob", "SBI", 5, "INR", "")
 ACCOUNTS = {"HDFC": ("alice", "@SBI/INR"), "SBI": ("@HDFC/INR", "bob")}
-PREPARED, COMMITTED, ABORTED = TransactionState.PREPARED, TransactionState.COMMITTED, TransactionState.ABORTED
+PREPARED, COMMITTED, ABORTED = AttemptState.PREPARED, AttemptState.COMMITTED, AttemptState.ABORTED
 FUTURE_EPOCH = 9
 
 
@@ -34,7 +34,7 @@ def service(gateway):
 def record(bank, state=PREPARED, epoch=FUTURE_EPOCH, amount_minor=5):
     debit, credit = ACCOUNTS[bank]
     transfer = {"debit_account": debit, "credit_account": credit, "amount_minor": amount_minor, "currency": "INR"}
-    key = key_to_proto(TransactionKey(*PAYMENT.key, epoch))
+    key = key_to_proto(AttemptKey(*PAYMENT.key, epoch))
     return bank_pb2.BankTransaction(
         key=key, state=state, kind=payment_pb2.TRANSACTION_KIND_PAYMENT, **({} if state is ABORTED else transfer)
     )
@@ -101,7 +101,7 @@ async def test_the_other_participants_record_of_this_attempt_counts(service, gat
     _, decision, states = gateway.engine.resolve.call_args.args
     assert states == {bank: PREPARED, other: state}
     payee = "bob" if bank == "SBI" or state in (PREPARED, COMMITTED) else UNKNOWN_USER
-    assert decision.payment == replace(PAYMENT, payee=payee, memo=LOST_MEMO)
+    assert decision.transaction == replace(PAYMENT, payee=payee, memo=LOST_MEMO)
 
 
 async def test_a_heuristic_decision_is_recorded_once(service, gateway):

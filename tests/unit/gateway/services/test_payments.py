@@ -10,7 +10,7 @@ import pytest
 from interbank.v1 import bank_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.core.coordinator import Decided, Overloaded, Request
-from nodes.core.models import Decision, Outcome, Payment, Reason
+from nodes.core.models import Decision, Outcome, Reason, Transaction
 from nodes.gateway.banks.handshake import Challenge
 from nodes.gateway.services import payments
 from nodes.gateway.services.payments import PAYMENTS_PER_MESSAGE_MAX, PaymentService
@@ -33,7 +33,7 @@ OVER_HALF = WINDOW // 2 + 1
 
 
 def payment(number, payer, payee):
-    return Payment(UUID(int=number).bytes, payer, "ICICI", payee, "HDFC", 1, "INR", "")
+    return Transaction(UUID(int=number).bytes, payer, "ICICI", payee, "HDFC", 1, "INR", "")
 
 
 def request(**changes):
@@ -180,7 +180,7 @@ class Streams:
         await run_ready_tasks()
         in_flight, self.in_flight = self.in_flight, []
         for each in in_flight:
-            decision = Decision(1, 1, each.payment, Outcome.COMMITTED, Reason.NONE, 1, 2)
+            decision = Decision(1, 1, each.transaction, Outcome.COMMITTED, Reason.NONE, 1, 2)
             each.reply([(each, Decided(decision, replayed=False))])
         await run_ready_tasks()
 
@@ -260,7 +260,7 @@ async def test_a_result_has_the_reason_and_says_whether_it_was_replayed(streams,
     call.send(request())
     await run_ready_tasks()
     [started] = streams.in_flight
-    decision = Decision(1, 1, started.payment, Outcome.DECLINED if reason else Outcome.COMMITTED, reason, 1, 2)
+    decision = Decision(1, 1, started.transaction, Outcome.DECLINED if reason else Outcome.COMMITTED, reason, 1, 2)
     started.reply([(started, Decided(decision, replayed))])
     [result] = (await call.finish()).values()
     assert (result.outcome, result.reason, result.replayed) == (decision.outcome, reason, replayed)

@@ -8,13 +8,13 @@ from msgspec.structs import replace
 from interbank.names import Identity, PeerKind
 from interbank.v1 import registry_pb2 as pb
 from nodes.core.coordinator import Request
-from nodes.core.models import UNKNOWN_USER, Payment, Reason, TransactionKey
+from nodes.core.models import UNKNOWN_USER, AttemptKey, Reason, Transaction
 from nodes.gateway.services.registry import RegistryService
 from nodes.rpc.context import Caller, set_caller
 from nodes.rpc.errors import InvalidArgument, PermissionDenied
 from nodes.wire.codec import key_to_proto
 
-PAYMENT = Payment(bytes(16), "alice", "ICICI", "bob", "SBI", 1, "INR", "")
+PAYMENT = Transaction(bytes(16), "alice", "ICICI", "bob", "SBI", 1, "INR", "")
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ async def register(service, caller, name, address):
 
 async def inquire(service, bank, epoch=2, payment_id=PAYMENT.payment_id):
     call_as(bank)
-    request = pb.GetDecisionsRequest(transactions=[key_to_proto(TransactionKey(payment_id, "alice", epoch))])
+    request = pb.GetDecisionsRequest(transactions=[key_to_proto(AttemptKey(payment_id, "alice", epoch))])
     return list((await service.GetDecisions(request, None)).decisions.commits)
 
 

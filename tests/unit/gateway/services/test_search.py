@@ -3,7 +3,7 @@
 import pytest
 
 from interbank.v1 import operator_pb2 as pb
-from nodes.core.models import Kind, Outcome, Payment, Reason
+from nodes.core.models import Kind, Outcome, Reason, Transaction
 from nodes.core.settlement import Window
 from nodes.core.validation import format_payment_id
 from nodes.gateway.services import search
@@ -27,7 +27,7 @@ async def service(gateway, monkeypatch):
     monkeypatch.setattr(search, "_LOG_STEP", 2)
     monkeypatch.setattr(search, "_HISTORY_STEP", 2)
     for sequence, (*accounts, reason) in enumerate(LOG, 1):
-        await gateway.record(Payment(bytes([sequence] * 16), *accounts, 5, "INR", ""), reason)
+        await gateway.record(Transaction(bytes([sequence] * 16), *accounts, 5, "INR", ""), reason)
     gateway.coordinator.totals.sequence = len(LOG)
     gateway.state.windows.record(Window(1, 0, 2, {}, 0))
     return OperatorService(gateway.engine, gateway.audit)

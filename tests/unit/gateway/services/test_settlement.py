@@ -11,7 +11,7 @@ import pytest
 
 from interbank.v1 import settlement_pb2 as pb
 from nodes.common.tasks import cancel_all
-from nodes.core.models import Payment, Reason
+from nodes.core.models import Reason, Transaction
 from nodes.core.totals import Flow
 from nodes.gateway.batch import close_window
 from nodes.gateway.services.settlement import SettlementService
@@ -88,12 +88,12 @@ async def test_the_schedule_continues_after_the_clock_was_corrected(gateway, mon
 
 async def test_the_first_window_is_due_from_its_first_decision_on(gateway):
     assert await closers_after_a_term(gateway) == []
-    await gateway.record(Payment(bytes(16), "alice", "SBI", "bob", "HDFC", 5, "INR", ""))  # in 1970
+    await gateway.record(Transaction(bytes(16), "alice", "SBI", "bob", "HDFC", 5, "INR", ""))  # in 1970
     assert await closers_after_a_term(gateway) == ["@gateway"]
 
 
 async def test_a_gateway_whose_database_may_be_stale_closes_no_window(gateway):
-    await gateway.record(Payment(bytes(16), "alice", "SBI", "bob", "HDFC", 5, "INR", ""))
+    await gateway.record(Transaction(bytes(16), "alice", "SBI", "bob", "HDFC", 5, "INR", ""))
     gateway.engine.divergence.may_lack_records = lambda _: True
     assert await closers_after_a_term(gateway) == []
     with pytest.raises(Unavailable):

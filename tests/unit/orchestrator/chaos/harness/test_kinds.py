@@ -7,8 +7,8 @@ import pytest
 
 from interbank import Balance, new_payment_id
 from interbank.v1.settlement_pb2 import Debt, Window, WindowPosition
-from nodes.core import settlement
-from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Decision, Kind, Outcome, Payment, Reason
+from nodes.core import models, settlement
+from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Decision, Kind, Outcome, Reason
 from orchestrator.chaos.harness.kinds import OPENING_MINOR, Model, check_responses, check_windows
 from orchestrator.chaos.harness.workload import COMMITTED, DECLINED, Transaction
 
@@ -53,7 +53,7 @@ def payment(told):
     accounts = *told.payer_account.split("@"), *told.payee_account.split("@")
     reference = (UUID(told.original_id).bytes, "buyer") if told.original_id else None
     terms = "INR", "", Kind[told.kind.upper()], reference, told.initiator
-    return Payment(UUID(told.payment_id).bytes, *accounts, told.amount_minor, *terms), told.outcome
+    return models.Transaction(UUID(told.payment_id).bytes, *accounts, told.amount_minor, *terms), told.outcome
 
 
 def decisions(*more):

@@ -17,7 +17,7 @@ HOUR_US = 3_600_000_000
 
 def vote_on(target, bank, prepare, *, keys=None):
     """Send a prepare as the gateway, and then its abort; return the bank's vote, as (kind, reason)."""
-    abort = DecisionMessage(*prepare.payment.key, prepare.epoch, commit=False)
+    abort = DecisionMessage(*prepare.transaction.key, prepare.epoch, commit=False)
     requests = [
         transact_request([prepare], keys=[target.token_key] if keys is None else keys),
         transact_request(decisions=[abort], number=2),
@@ -34,10 +34,10 @@ NOW_US = time.time_ns() // 1000
 
 UNAUTHORIZED = [
     ("no token", lambda target: make_prepare()),
-    ("another amount", lambda target: altered(target.authorize(make_prepare()), amount_minor=101)),
+    ("another amount", lambda target: altered(target.with_consent(make_prepare()), amount_minor=101)),
     (
         "accepted after the token expired",
-        lambda target: target.authorize(make_prepare(), accepted_at_us=NOW_US + 2 * HOUR_US),
+        lambda target: target.with_consent(make_prepare(), accepted_at_us=NOW_US + 2 * HOUR_US),
     ),
 ]
 
@@ -52,12 +52,12 @@ def test_each_bank_votes_no_on_a_payment_that_nobody_authorized(target, make, ba
 
 @pytest.mark.parametrize("bank", ["ICICI", "HDFC"])
 def test_each_bank_votes_yes_on_a_payment_that_was_authorized(target, bank):
-    assert vote_on(target, bank, target.authorize(make_prepare())) == YES
+    assert vote_on(target, bank, target.with_consent(make_prepare())) == YES
 
 
 def test_a_token_is_checked_only_with_the_keys_that_the_gateway_sent_last(target):
-    prepare = target.authorize(make_prepare())
+    prepare = target.with_consent(make_prepare())
     stranger = ec.generate_private_key(ec.SECP256R1())
     assert vote_on(target, "ICICI", prepare, keys=[stranger]) == NO
     # Only the current keys count, so that a retired key is gone for good.
-    assert vote_on(target, "ICICI", target.authorize(make_prepare())) == YES
+    assert vote_on(target, "ICICI", target.with_consent(make_prepare())) == YES

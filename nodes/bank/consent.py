@@ -1,9 +1,9 @@
-"""The bank's check that the payer authorized a payment. It fails closed.
+"""The bank's check that the initiator consented to a transaction. It fails closed.
 
-A bank does not rely on the gateway's access control. It verifies the signature of the payer's token itself,
-and compares the prepare with what the payer requested (`nodes.core.authorization`). A payment therefore
-needs a token that somebody obtained with a password, and no bug in the gateway's payment path can produce
-one. The public keys arrive on the Transact stream, which only the gateway can open.
+A bank does not rely on the gateway's access control. It verifies the signature of the initiator's token itself,
+and compares the prepare with what was requested (`nodes.core.consent`). A payment therefore needs a token that
+somebody obtained with a password, and no bug in the gateway's payment path can produce one. The public keys
+arrive on the Transact stream, which only the gateway can open.
 """
 
 from collections.abc import Sequence
@@ -12,7 +12,7 @@ from functools import lru_cache
 import jwt
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from nodes.core.authorization import TokenClaims, is_authorized
+from nodes.core.consent import TokenClaims, has_consent
 from nodes.core.models import BY_OPERATOR, Prepare
 from nodes.core.validation import ProtocolError
 from nodes.security.signing_keys import key_id, public_key_from_pem
@@ -24,7 +24,7 @@ _US_PER_S = 1_000_000
 
 
 class TokenVerifier:
-    """Authorizes prepares with the tokens of ``cluster``. It verifies each token once, and caches the result."""
+    """Checks the consent in prepares against the tokens of ``cluster``. It verifies each token only once."""
 
     def __init__(self, cluster: str) -> None:
         self._cluster = cluster
@@ -43,12 +43,12 @@ class TokenVerifier:
         self._pems = tuple(pems)
         self._verify.cache_clear()
 
-    def authorize(self, prepare: Prepare) -> bool:
-        """Return whether its initiator ordered exactly this payment, with a valid token."""
-        authorization = prepare.authorization
-        if authorization is None:
+    def has_consent(self, prepare: Prepare) -> bool:
+        """Return whether its initiator ordered exactly this transaction, with a valid token."""
+        consent = prepare.consent
+        if consent is None:
             return False
-        return is_authorized(prepare.payment, authorization, self._verify(authorization.token))
+        return has_consent(prepare.transaction, consent, self._verify(consent.token))
 
     def _decode(self, token: str) -> TokenClaims | None:
         """Return the claims of a token, or None if it is not genuine or its user may not pay."""

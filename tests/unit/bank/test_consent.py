@@ -7,9 +7,9 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from nodes.bank.authorization import TokenVerifier
-from nodes.core.authorization import fingerprint
-from nodes.core.models import PayerAuthorization
+from nodes.bank.consent import TokenVerifier
+from nodes.core.consent import fingerprint
+from nodes.core.models import Consent
 from nodes.core.validation import ProtocolError
 from nodes.security.signing_keys import RetiredKey, TokenKeys, public_key_to_pem
 from nodes.security.tokens import TokenIssuer
@@ -28,8 +28,8 @@ def issue(key=KEY, cluster="payments.test", role=Role.CUSTOMER):
 
 
 def ordered(token, at_s=NOW):
-    authorization = PayerAuthorization(token, fingerprint(PREPARE.payment), at_s * 1_000_000)
-    return altered(PREPARE, authorization=authorization)
+    authorization = Consent(token, fingerprint(PREPARE.transaction), at_s * 1_000_000)
+    return altered(PREPARE, consent=authorization)
 
 
 def trusting(*keys):
@@ -40,11 +40,11 @@ def trusting(*keys):
 
 @pytest.mark.parametrize(("offset_s", "expected"), [(-6, False), (-5, True), (3605, True), (3606, False)])
 def test_a_token_authorizes_during_its_lifetime_plus_a_leeway_for_clock_skew(offset_s, expected):
-    assert trusting(KEY).authorize(ordered(issue(), NOW + offset_s)) is expected
+    assert trusting(KEY).has_consent(ordered(issue(), NOW + offset_s)) is expected
 
 
 def test_a_prepare_without_an_authorization_is_not_authorized():
-    assert not trusting(KEY).authorize(PREPARE)
+    assert not trusting(KEY).has_consent(PREPARE)
 
 
 @pytest.mark.parametrize(
@@ -52,7 +52,7 @@ def test_a_prepare_without_an_authorization_is_not_authorized():
     [{"payer": "bob"}, {"payee": "eve"}, {"amount_minor": 101}, {"kind": 2}, {"reference": (bytes(16), "bob")}],
 )
 def test_an_authorization_covers_only_the_payment_that_was_ordered(change):
-    assert not trusting(KEY).authorize(altered(ordered(issue()), **change))
+    assert not trusting(KEY).has_consent(altered(ordered(issue()), **change))
 
 
 @pytest.mark.parametrize(
@@ -78,18 +78,18 @@ def test_an_authorization_covers_only_the_payment_that_was_ordered(change):
 )
 def test_any_other_token_is_rejected_every_time(token):
     verifier = trusting(KEY)
-    assert [verifier.authorize(ordered(token)) for _ in range(2)] == [False, False]
+    assert [verifier.has_consent(ordered(token)) for _ in range(2)] == [False, False]
 
 
 def test_no_token_is_accepted_before_a_key_is_known():
-    assert not TokenVerifier("payments.test").authorize(ordered(issue()))
+    assert not TokenVerifier("payments.test").has_consent(ordered(issue()))
 
 
 def test_after_a_key_rotation_the_tokens_of_a_removed_key_are_rejected():
     verifier, prepares = trusting(KEY), (ordered(issue()), ordered(issue(OTHER)))
     for keys, expected in (((KEY,), [True, False]), ((KEY, OTHER), [True, True]), ((OTHER,), [False, True])):
         verifier.use_keys([public_key_to_pem(key.public_key()) for key in keys])
-        assert list(map(verifier.authorize, prepares)) == expected
+        assert list(map(verifier.has_consent, prepares)) == expected
 
 
 def test_a_gateway_lists_the_keys_of_all_valid_tokens():

@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from nodes.core.authorization import TokenClaims, fingerprint, is_authorized
-from nodes.core.models import BY_OPERATOR, Kind, PayerAuthorization, Payment
+from nodes.core.consent import TokenClaims, fingerprint, has_consent
+from nodes.core.models import BY_OPERATOR, Consent, Kind, Transaction
 
-PAYMENT = Payment(
+PAYMENT = Transaction(
     bytes(range(16)), "alice", "ICICI", "bob", "HDFC", 100, "INR", "rent", reference=(bytes(16), "bob")
 )
 FINGERPRINT = fingerprint(PAYMENT)
@@ -29,7 +29,7 @@ CASES = {
 def test_a_payment_needs_its_own_fingerprint_and_a_valid_token_of_the_payer(
     claims, accepted_at_us, checksum, expected
 ):
-    assert is_authorized(PAYMENT, PayerAuthorization("token", checksum, accepted_at_us), claims) is expected
+    assert has_consent(PAYMENT, Consent("token", checksum, accepted_at_us), claims) is expected
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def test_a_payment_needs_its_own_fingerprint_and_a_valid_token_of_the_payer(
         {"currency": "JPY"},
         {"kind": 2},
         {"reference": None},
-        {"initiator": "bob"},
+        {"other_initiator": "bob"},
         {"expires_at_us": 1},
         {"reference": (b"x" * 16, "bob")},
         {"reference": (bytes(16), "eve")},
@@ -73,16 +73,16 @@ MAY_ORDER = {
 @pytest.mark.parametrize("initiator", ["", "alice", "bob", "eve", "@operator", "@gateway"])
 @pytest.mark.parametrize("user", ["alice", "bob", "eve", "@operator"])
 def test_each_kind_needs_the_token_of_somebody_who_may_order_it(kind, initiator, user):
-    payment = replace(PAYMENT, kind=kind, initiator=initiator)
-    evidence = PayerAuthorization("token", fingerprint(payment), 1_500)
+    payment = replace(PAYMENT, kind=kind, other_initiator=initiator)
+    evidence = Consent("token", fingerprint(payment), 1_500)
     has_token = user == (initiator or "alice") or initiator == "@gateway"
     expected = has_token and initiator in MAY_ORDER.get(kind, {"@operator"})
-    assert is_authorized(payment, evidence, replace(CLAIMS, user=user)) is expected
+    assert has_consent(payment, evidence, replace(CLAIMS, user=user)) is expected
 
 
 def test_the_fingerprint_never_changes():
     """A gateway and a bank of different releases must agree on it."""
-    capture = Payment(
+    capture = Transaction(
         bytes(range(16)),
         "alice",
         "ICICI",
@@ -101,7 +101,7 @@ def test_the_fingerprint_never_changes():
 
 
 def test_a_kind_without_a_rule_is_not_given_to_the_operator():
-    unknown = replace(PAYMENT, kind=max(Kind) + 1, initiator=BY_OPERATOR)
-    evidence = PayerAuthorization("token", fingerprint(unknown), 1_500)
+    unknown = replace(PAYMENT, kind=max(Kind) + 1, other_initiator=BY_OPERATOR)
+    evidence = Consent("token", fingerprint(unknown), 1_500)
     with pytest.raises(AssertionError):
-        is_authorized(unknown, evidence, replace(CLAIMS, user=BY_OPERATOR))
+        has_consent(unknown, evidence, replace(CLAIMS, user=BY_OPERATOR))

@@ -1,0 +1,74 @@
+"""Consent: the evidence that the initiator of a transaction ordered exactly this transaction.
+
+A bug in the gateway could make it ask a bank for a transaction that nobody ordered. The gateway therefore
+records three things when a request arrives, before any other code handles it: the initiator's token, a
+fingerprint of the requested fields, and the time. Every prepare carries them, and the bank checks them
+in `nodes.bank.consent`.
+
+An operator's token is signed for one request. An expiry has no token: the bank checks the stored deadline.
+
+The token must be valid when the request is accepted, not when the bank votes, so a session that expires
+in between does not decline a transaction in flight.
+
+Source: Directive (EU) 2015/2366 (PSD2), article 64, for the term.
+"""
+
+from typing import assert_never
+from zlib import crc32
+
+from msgspec import msgpack
+
+from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Consent, Kind, Record, Transaction
+
+_encode = msgpack.Encoder().encode
+
+
+class TokenClaims(Record, frozen=True):
+    """The user and the validity period of a verified token, in microseconds since 1970."""
+
+    user: str
+    not_before_us: int
+    expires_at_us: int
+
+
+def fingerprint(transaction: Transaction) -> int:
+    """Return a 32-bit checksum of the fields of a transaction that its banks receive.
+
+    It detects bugs, not forgery: it is unsigned, so whoever could alter it in transit could also
+    recompute it. A checksum is enough for that, at a third of the cost of a hash.
+    """
+    payer, payee = (transaction.payer, transaction.payer_bank), (transaction.payee, transaction.payee_bank)
+    amount = 0 if transaction.is_remainder else transaction.amount_minor, transaction.currency
+    terms = transaction.kind, transaction.reference, transaction.other_initiator, transaction.expires_at_us
+    return crc32(_encode((transaction.payment_id, payer, payee, amount, terms)))
+
+
+def has_consent(transaction: Transaction, consent: Consent, claims: TokenClaims | None) -> bool:
+    """Return whether somebody who may order this transaction did so, with a token that was valid at the time.
+
+    ``claims`` are those of ``consent.token``, or None if it failed verification.
+    """
+    if consent.fingerprint != fingerprint(transaction) or not _may_order(transaction):
+        return False
+    return transaction.other_initiator == BY_GATEWAY or (
+        claims is not None
+        and claims.user == transaction.initiator
+        and claims.not_before_us <= consent.accepted_at_us <= claims.expires_at_us
+    )
+
+
+def _may_order(transaction: Transaction) -> bool:
+    initiator = transaction.other_initiator
+    match transaction.kind:
+        case Kind.PAYMENT | Kind.REFUND | Kind.AUTHORIZATION:
+            return not initiator
+        case Kind.CAPTURE:
+            return initiator == transaction.payee
+        case Kind.VOID:
+            return initiator in (transaction.payee, BY_OPERATOR)
+        case Kind.EXPIRY:
+            return initiator == BY_GATEWAY
+        case Kind.DEPOSIT | Kind.WITHDRAWAL | Kind.SETTLEMENT | Kind.FREEZE | Kind.UNFREEZE | Kind.CLOSE:
+            return initiator == BY_OPERATOR
+        case _:
+            assert_never(transaction.kind)
