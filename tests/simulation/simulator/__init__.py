@@ -18,9 +18,10 @@ WHAT FAILS. Each schedule picks its own rate for each of these faults:
 - limits and caps change at any time; the clock reaches midnight, or the deadline of an authorization
 - a limit in the real code is tiny (`World._vary`)
 
-In one schedule out of four, streams deliver in order, as TCP does. Those schedules also take snapshots. The mixed
-ones among them run the *real streams*, from the gateway's `BankConnection` to the bank's `Transact`. All other
-schedules send each batch as a *bare* message, to show that the safety of money does not depend on the streams.
+Half of the schedules run the *real streams*, from the gateway's `BankConnection` to the bank's `Transact`, over a
+network that delivers in order, as TCP does. Those schedules also take snapshots. The other half have no streams:
+each batch is a *bare* message that may be lost, repeated or overtaken, which shows that the safety of money does
+not depend on the streams.
 
 In one out of four, each node has two replicas over a shared database, with these faults as well:
 

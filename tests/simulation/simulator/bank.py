@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank import batch as bank_batch
 from nodes.bank.batch import BankState, Query, Received, Response, StreamOpened, StreamWriter
-from nodes.bank.engine import BankEngine, snapshot_to_proto
+from nodes.bank.engine import BankEngine
 from nodes.bank.service import BankService
 from nodes.core import consent
 from nodes.core.ledger import Account
@@ -115,10 +115,9 @@ class Bank(Process):
         """Receive a message on the gateway's stream, and check the consent in its prepares."""
         epoch, batch = message.body
         consented = list(map(_has_consent, batch.prepares))
-        event = Received(batch.prepares, consented, batch.decisions, self._stream(epoch), 1, head=batch.head)
-        if batch.barrier is not None:
-            event.snapshot_number, event.retain_state = batch.barrier.snapshot_number, batch.barrier.retain_state
-        self.inbox.append(event)
+        self.inbox.append(
+            Received(batch.prepares, consented, batch.decisions, self._stream(epoch), 1, head=batch.head)
+        )
 
     def receive_decisions(self, message: Message) -> None:
         """Receive the response to an inquiry."""
@@ -130,10 +129,6 @@ class Bank(Process):
         self.keeps_stream = False
         while self._tasks:
             self._tasks.pop().cancel()
-
-    def owns_stream_of(self, _: Message) -> bool:
-        """Return whether a message on a stream reaches this deposed leader."""
-        return self.keeps_stream
 
     def _stream(self, epoch: int) -> Any:
         return Stream(epoch, self._lost_streams, self._count_reported())
@@ -218,8 +213,7 @@ class Bank(Process):
         elif response.number == 0:
             world.network.send(self.name, GATEWAY, "receive_opening", (stream.epoch, response.in_doubt))
         else:
-            snapshot = None if response.snapshot is None else snapshot_to_proto(response.snapshot, self.name)
-            answer = stream.epoch, snapshot, self.state.chain.head, response.votes, response.contradictions
+            answer = stream.epoch, self.state.chain.head, response.votes, response.contradictions
             world.network.send(self.name, GATEWAY, "receive_response", answer)
 
 

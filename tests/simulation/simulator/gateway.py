@@ -218,16 +218,10 @@ class Gateway(Process):
 
         self.query(partial(self.divergence.challenge, bank=bank), ask)
 
-    def owns_stream_of(self, message: Message) -> bool:
-        """Return whether a message on a stream reaches this deposed leader."""
-        return bool(message.body[0] == self.coordinator.epoch)
-
     def receive_opening(self, message: Message) -> None:
-        """Receive the first message of a bank's stream, which lists its in-doubt transactions."""
-        epoch, in_doubt = message.body
-        # Over TCP, it cannot come from a stream of the previous gateway process.
-        if not self._world.network.is_fifo or epoch == self.coordinator.epoch:
-            self.connect(message.sender, in_doubt)
+        """Receive a bank's list of its in-doubt attempts, which may have been meant for an earlier epoch."""
+        _, in_doubt = message.body
+        self.connect(message.sender, in_doubt)
 
     def connect(self, bank: str, in_doubt: list[AttemptKey]) -> None:
         """Connect to a bank at once. A real stream can only begin to open."""
@@ -239,13 +233,10 @@ class Gateway(Process):
 
     def receive_response(self, message: Message) -> None:
         """Receive a bank's response to a bare message, with the head of its chain."""
-        epoch, snapshot, head, votes, contradictions = message.body
+        _, head, votes, contradictions = message.body
         self.state.chain.add_checkpoint(message.sender, head)
         if not self.is_deposed:
             self._world.observer.head_received(GATEWAY, message.sender, head)
-        if snapshot is not None and epoch == self.coordinator.epoch:
-            # Responses on a stream of the previous gateway process are ignored.
-            self.barrier.acknowledge(message.sender, snapshot)
         # The extra microsecond tells it from the time of a batch, and from 0, which means that there was no vote.
         arrived_at_us = self._world.now_ms * 1000 + 1
         self.inbox.append(gateway_batch.Voted(message.sender, votes, contradictions, arrived_at_us))

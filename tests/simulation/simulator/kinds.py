@@ -135,7 +135,7 @@ class KindEvents:
         for draw in self._rng.sample(draws, 2):
             self._world.callers.submit(draw())
             self._base.deliver_in_order(*_STAGES[:2])
-        if other == self._draw_status_change and not self._world.network.is_fifo:
+        if other == self._draw_status_change and not self._world.has_streams:
             # The later of the two commits first.
             for vote in [each for each in self._world.network.in_transit if each.kind == "receive_response"][::-1]:
                 self._base.try_deliver(vote)

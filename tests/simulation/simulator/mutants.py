@@ -1,7 +1,7 @@
 """The mutants: deliberate bugs, one per line. In ``owner.function``, the text ``right`` becomes ``wrong``.
 
 A test names any mutant whose text is no longer there. Move it to where the rule is now, with an equivalent bug.
-Give a new mutant the seed 0, or 1 if payments alone cannot reveal it or it needs real streams, and run
+Give a new mutant the seed 0, or 1 if payments alone cannot reveal it, and run
 `make mutants OPTIONS="--update-seeds NAME"`.
 
 Some reproduce bugs of other systems: Seata#152 and #3220 (no tombstone), #4073 (an abort of an unknown

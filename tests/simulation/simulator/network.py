@@ -9,8 +9,8 @@ The kind of a message is the name of the receiver's method that handles it (`Wor
   on a bank's stream:
     open                gateway    a bank     epoch
     receive_opening     a bank     gateway    epoch, in-doubt transactions
-    receive             gateway    a bank     epoch, `Batch` with prepares, decisions and a snapshot barrier
-    receive_response    a bank     gateway    epoch, snapshot or None, chain head, votes, contradictions
+    receive             gateway    a bank     epoch, `Batch` with prepares and decisions
+    receive_response    a bank     gateway    epoch, chain head, votes, contradictions
   outside the stream:
     inquire             a bank     gateway    in-doubt transactions
     receive_decisions   gateway    a bank     their decisions
@@ -54,7 +54,7 @@ class Network:
     the messages between nodes that have arrived, so that they can be replayed.
 
     If ``is_fifo``, streams behave as over TCP: messages arrive once and in order until the stream breaks.
-    Snapshots need that.
+    The real streams need that.
     """
 
     def __init__(self, random: Random) -> None:
@@ -62,7 +62,7 @@ class Network:
         self.delivered: list[Message] = []
         self.loss_rate = self.duplication_rate = 0.0
         self.reordering = 1
-        self.is_fifo = random.choice([True, False, False, False])
+        self.is_fifo = random.choice([True, True, False, False])
         self.partitioned: set[str] = set()
         self._rng = random
 

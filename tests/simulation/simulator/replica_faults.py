@@ -85,7 +85,7 @@ class ReplicaFaults:
                 gateway.connect(bank, in_doubt)
             case "handshake":
                 world.open_stream(bank, gateway)
-            case "snapshot" if world.network.is_fifo:
+            case "snapshot" if world.has_streams:
                 gateway.start_snapshot(retain_state=False)
 
     def _renew(self) -> None:
@@ -126,7 +126,7 @@ class ReplicaFaults:
             *earlier, last = _PAYMENT_STEPS[: self._rng.choice((1, 1, 2, 3, 4))]
             for kind in earlier:
                 base.deliver_in_order(kind)
-            if world.gateway and world.network.is_fifo and replicas.node != GATEWAY:
+            if world.gateway and world.has_streams and replicas.node != GATEWAY:
                 world.gateway.start_snapshot(retain_state=False)
                 world.process_batch(GATEWAY)
             for message in [each for each in world.network.in_transit if each.kind == last]:

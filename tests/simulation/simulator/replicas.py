@@ -127,11 +127,7 @@ class ReplicaSet:
     def route(self, message: Message) -> bool:
         """Hand a message to the deposed leaders that get it. Return whether the leader gets it too."""
         for process in self.list_deposed():
-            if self._world.network.is_in_order(message):
-                if process.owns_stream_of(message):
-                    getattr(process, message.kind)(message)
-                    return False
-            elif self._world.rng.random() < self._world.stray_rate:
+            if self._world.rng.random() < self._world.stray_rate:
                 getattr(process, message.kind)(message)
                 if message.kind in CALLS:
                     return False

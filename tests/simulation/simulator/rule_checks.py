@@ -150,7 +150,7 @@ class GatewayRuleChecks:
     def _check_veto(self, decision: Decision) -> None:
         """On streams that keep their order, a bank knows all that a correct gateway knows about an original."""
         observer, reference = self._world.observer, decision.transaction.reference
-        if not self._world.network.is_fifo or reference is None or reference in observer.forged_references:
+        if not self._world.has_streams or reference is None or reference in observer.forged_references:
             return
         vetoes = {Reason.NOT_AUTHORIZED, Reason.EXCEEDS_REFUNDABLE, Reason.ABORTED_BY_BANK}
         is_right = decision.reason not in vetoes

@@ -153,7 +153,7 @@ class SafetyPhase:
         tables = (
             (1, base.weighted_events()),
             (profile.nodes, nodes.weighted_events()),
-            (profile.nodes * world.network.is_fifo, nodes.snapshot_events()),
+            (profile.nodes * world.has_streams, nodes.snapshot_events()),
             (profile.shells, shells.weighted_events()),
             (1, ReplicaFaults(world, base).weighted_events() if world.replicas else []),
             (1, kinds.weighted_events() if kinds else []),
@@ -270,9 +270,9 @@ class LivenessPhase:
 
     def _take_last_snapshot(self) -> None:
         gateway = self._world.gateway
-        if gateway is None or not self._world.network.is_fifo:
+        if gateway is None or not self._world.has_streams:
             return
-        if self._world.has_streams and gateway.is_snapshotting:
+        if gateway.is_snapshotting:
             pending = gateway.barrier.pending_banks
             require(not pending, "I23 a barrier is answered unless its stream breaks", pending)
         snapshots = self._world.observer.snapshots

@@ -193,10 +193,8 @@ class BareConnection:
 
     def transmit(self, batch: Batch) -> None:
         """Send a batch. Decisions alone may be delayed until the next one."""
-        if not self.is_connected and self._world.network.is_fifo:
-            return
         self._delayed += batch.decisions
-        if batch.prepares or batch.barrier or not self._world.happens(0.3):
+        if batch.prepares or not self._world.happens(0.3):
             batch, self._delayed = replace(batch, decisions=self._delayed), []
             self._world.network.send(GATEWAY, self._bank, "receive", (self._engine.epoch, batch))
 

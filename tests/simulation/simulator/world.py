@@ -120,7 +120,7 @@ class World:
         self._clear_faults()
         self.network = Network(self.rng)
         self.network.is_fifo |= is_replicated and self.rng.random() < 0.3
-        self.has_streams = is_mixed and self.network.is_fifo
+        self.has_streams = self.network.is_fifo
         """Whether the gateway and the banks talk through their real streams."""
         self.loop = Loop()  # type: ignore[abstract]
 
@@ -313,7 +313,7 @@ class World:
         if process := self.process(node):
             self._discard(process)
         self.depose(node)
-        if node != GATEWAY and self.network.is_fifo:
+        if node != GATEWAY and self.has_streams:
             self.break_stream(node)
 
     def _discard(self, process: Process) -> None:
@@ -331,7 +331,7 @@ class World:
         if node == GATEWAY:
             self.gateway = None
         elif bank := self.banks[node]:
-            bank.keeps_stream, self.banks[node] = self.network.is_fifo, None
+            bank.keeps_stream, self.banks[node] = self.has_streams, None
 
     def list_deposed(self, node: str) -> list[Any]:
         """Return the former leaders of a node that are still running."""
@@ -349,7 +349,7 @@ class World:
             if gateway is not None:
                 gateway.lose_stream(bank)
         for process in (self.banks[bank], *self.list_deposed(bank)):
-            if process is not None and self.network.is_fifo:
+            if process is not None and self.has_streams:
                 process.lose_stream()
         self.loop.run_ready()
 

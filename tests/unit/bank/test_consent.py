@@ -1,4 +1,4 @@
-"""A bank authorizes a prepare only with a token that the gateway signed for that customer."""
+"""A bank accepts a prepare only with a token that the gateway signed for that customer."""
 
 import time
 from base64 import b64encode
@@ -28,8 +28,8 @@ def issue(key=KEY, cluster="payments.test", role=Role.CUSTOMER):
 
 
 def ordered(token, at_s=NOW):
-    authorization = Consent(token, fingerprint(PREPARE.transaction), at_s * 1_000_000)
-    return altered(PREPARE, consent=authorization)
+    consent = Consent(token, fingerprint(PREPARE.transaction), at_s * 1_000_000)
+    return altered(PREPARE, consent=consent)
 
 
 def trusting(*keys):
@@ -39,11 +39,11 @@ def trusting(*keys):
 
 
 @pytest.mark.parametrize(("offset_s", "expected"), [(-6, False), (-5, True), (3605, True), (3606, False)])
-def test_a_token_authorizes_during_its_lifetime_plus_a_leeway_for_clock_skew(offset_s, expected):
+def test_a_token_is_consent_during_its_lifetime_plus_a_leeway_for_clock_skew(offset_s, expected):
     assert trusting(KEY).has_consent(ordered(issue(), NOW + offset_s)) is expected
 
 
-def test_a_prepare_without_an_authorization_is_not_authorized():
+def test_a_prepare_without_consent_is_refused():
     assert not trusting(KEY).has_consent(PREPARE)
 
 
@@ -51,7 +51,7 @@ def test_a_prepare_without_an_authorization_is_not_authorized():
     "change",
     [{"payer": "bob"}, {"payee": "eve"}, {"amount_minor": 101}, {"kind": 2}, {"reference": (bytes(16), "bob")}],
 )
-def test_an_authorization_covers_only_the_payment_that_was_ordered(change):
+def test_consent_covers_only_the_payment_that_was_ordered(change):
     assert not trusting(KEY).has_consent(altered(ordered(issue()), **change))
 
 

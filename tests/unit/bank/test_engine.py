@@ -1,4 +1,4 @@
-"""The bank's engine: authorization fails closed, and nobody sees what is not durable."""
+"""The bank's engine: the check of consent fails closed, and nobody sees what is not durable."""
 
 import asyncio
 import time
@@ -51,8 +51,8 @@ def prepare(number, payer="alice", token_of="alice", **fields):
     )
     if token_of is None:
         return unauthorized
-    authorization = Consent(TOKENS[token_of], fingerprint(unauthorized.transaction), NOW * 10**6)
-    return altered(unauthorized, consent=authorization)
+    consent = Consent(TOKENS[token_of], fingerprint(unauthorized.transaction), NOW * 10**6)
+    return altered(unauthorized, consent=consent)
 
 
 def request(*prepares, commits=(), **fields):
@@ -83,7 +83,7 @@ async def test_only_prepares_with_their_own_payers_token_get_a_yes(engine):
     assert len(await engine.holds()) == 3
 
 
-async def test_nothing_is_authorized_before_the_gateway_has_sent_its_keys(engine):
+async def test_nothing_has_consent_before_the_gateway_has_sent_its_keys(engine):
     message = request(prepare(1, "alice", "alice"))
     message.ClearField("token_keys")
     assert await votes_on(engine, message) == [NOT_AUTHORIZED]
