@@ -8,16 +8,16 @@ snapshot of running ones, which `service` serves. It trusts no record. Each find
     chain         no record was changed, removed or inserted after it was written
     checkpoint    no hash chain was truncated or rewritten: each matches the other nodes' checkpoints of it
     double entry  each account is what its journal entries give, and all balances sum to zero
-    holds         every hold belongs to a transaction that can still end
-    atomicity     a committed payment is posted or held at each of its banks, and any other payment at none
-    exactly once  no payment is decided twice, or posted twice at one bank
+    holds         every hold belongs to an attempt that can still end
+    atomicity     a committed transaction is posted or held at each of its banks, and any other transaction at none
+    exactly once  no transaction is decided twice, or posted twice at one bank
     follow-up     refunds stay within their original, an authorization ends once, and both keep its accounts
     reservation   each account's reserved money is the sum of its open authorizations at the gateway
     window        a closed window is the sum of its decisions and never changes; each debt is settled exactly
     money         customers' balances plus the money in transit equal the money paid in, net of withdrawals
     receipt       every outcome that a client received matches the decision
 
-A payment in flight is not a finding, because a bank that has not received the decision still has the hold. A
+A transaction in flight is not a finding, because a bank that has not received the decision still has the hold. A
 contradiction that a bank once reported is only a warning. If it is real, the ledgers show it as a finding;
 otherwise one faulty bank could make every later audit fail.
 """

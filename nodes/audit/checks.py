@@ -1,7 +1,7 @@
 """Runs all checks of an audit (see `nodes.audit`) and builds the report.
 
 One pass over all records verifies the hash chains and the journals, and matches decisions with journal entries.
-Only the payments that do not match, are held, or have a client receipt are then reconciled one by one.
+Only the transactions that do not match, are held, or have a client receipt are then reconciled one by one.
 """
 
 from collections import Counter
@@ -83,7 +83,7 @@ def audit(
         findings += log.check_reservations(bank, reconciliation)
     reconciliation.check_receipts(receipt_of)
     resolved = {each.attempt for each in gateway.resolutions}
-    resolved_payments = {each.key for each in gateway.resolutions}
+    resolved_keys = {each.key for each in gateway.resolutions}
     warnings = [
         Finding("warning", GATEWAY, f"{each.received}; on record: {each.recorded}", each.key)
         for each in gateway.contradictions
@@ -91,7 +91,7 @@ def audit(
     ]
     for finding in reconciliation.findings:
         # A heuristic decision is irreversible. As a finding, the overruled receipt would block all later backups.
-        is_overruled = finding.check == "receipt" and finding.key in resolved_payments
+        is_overruled = finding.check == "receipt" and finding.key in resolved_keys
         (warnings if is_overruled else findings).append(finding)
 
     money = _sum_money(banks, reconciliation.in_transit)
@@ -148,7 +148,7 @@ class _JournalChecker:
                 yield from self._check_opening(entry)
 
     def _check_opening(self, entry: Entry) -> Iterator[Finding]:
-        """Require that an entry without a payment is the one opening balance of an account."""
+        """Require that an entry without a payment id is the one opening balance of an account."""
         user = entry.initiator
         if (entry.debit_account, entry.credit_account) != (paid_in_account(entry.currency), user):
             yield self._finding(f"entry {entry.sequence} belongs to no payment and opens no account")

@@ -1,4 +1,4 @@
-"""Bulk matching: finds the few payments whose decision and journal entries do not cancel each other out.
+"""Bulk matching: finds the few transactions whose decision and journal entries do not cancel each other out.
 
 A committed decision implies one posting at each of its banks, and a declined one an abort. Whatever remains after
 all records, and anything that was decided twice, goes to `nodes.audit.reconcile`.
@@ -20,7 +20,7 @@ _PARTITIONS = 64
 """Bounds the memory of the search for duplicate decisions."""
 
 Posting = tuple[str, str, int, str, Kind, IdempotencyKey | None, int, int]
-"""What a payment does within one bank: (debit account, credit account, *`_TERMS`)."""
+"""What a transaction does within one bank: (debit account, credit account, *`_TERMS`)."""
 
 _TERMS = "amount_minor", "currency", "kind", "reference", "expires_at_us", "released_minor"
 
@@ -29,7 +29,7 @@ actual_posting: Callable[[Entry | Hold], Posting] = attrgetter("debit_account", 
 
 
 def expected_posting(bank: str, transaction: Transaction) -> Posting:
-    """Return what one of a payment's banks must post if it commits."""
+    """Return what one of a transaction's banks must post if it commits."""
     currency = transaction.currency
     debit = (
         transaction.payer if transaction.payer_bank == bank else clearing_account(transaction.payer_bank, currency)
@@ -56,7 +56,7 @@ class Matcher:
     """
 
     def __init__(self) -> None:
-        # How often each (payment id, payer, epoch, bank, posting) is recorded, minus how often it is expected.
+        # How often each (payment id, initiator, epoch, bank, posting) is recorded, minus how often it is expected.
         # The posting of an abort is None.
         self._counts: dict[tuple[bytes, str, int, str, Posting | None], int] = {}
         # Eight bytes for each decision's key, because a set takes ten times the memory.
@@ -67,12 +67,12 @@ class Matcher:
         counts, committed = self._counts, Outcome.COMMITTED
         for decision in page:
             transaction = decision.transaction
-            payment_id, payer = key = transaction.key
+            payment_id, initiator = key = transaction.key
             hashed = hash(key)
             self._hashes[hashed % _PARTITIONS].append(hashed)
             for bank in transaction.banks:
                 posting = expected_posting(bank, transaction) if decision.outcome == committed else None
-                _add(counts, (payment_id, payer, decision.epoch, bank, posting), -1)
+                _add(counts, (payment_id, initiator, decision.epoch, bank, posting), -1)
 
     def add_entries(self, bank: str, page: Sequence[Entry]) -> None:
         """Record the postings and aborts in a page of a bank's journal."""
@@ -83,16 +83,16 @@ class Matcher:
                 _add(counts, (entry.payment_id, entry.initiator, entry.epoch, bank, posting), 1)
 
     def unmatched(self) -> set[IdempotencyKey]:
-        """Return the payments that have an unmatched item."""
-        # An expected abort may be missing: a bank that was unavailable never saw the declined payment.
+        """Return the transactions that have an unmatched item."""
+        # An expected abort may be missing: a bank that was unavailable never saw the declined transaction.
         return {
-            (payment_id, payer)
-            for (payment_id, payer, _, _, posting), count in self._counts.items()
+            (payment_id, initiator)
+            for (payment_id, initiator, _, _, posting), count in self._counts.items()
             if posting or count > 0
         }
 
     def duplicates(self, decisions: Pages[Decision]) -> set[IdempotencyKey]:
-        """Return the payments that were decided twice. ``decisions`` are read again only if two hashes collide."""
+        """Return the keys that were decided twice. ``decisions`` are read again only if two hashes collide."""
         collisions = {each for part in self._hashes if len(set(part)) < len(part) for each in _duplicates(part)}
         if not collisions:
             return set()

@@ -159,7 +159,7 @@ class Reconciliation:
             if (
                 decision
                 and decision.outcome == Outcome.COMMITTED
-                and _is_same_payment(decision.transaction, receipt)
+                and _matches_receipt(decision.transaction, receipt)
             ):
                 return "the client has it as never started; on record: committed"
             return None
@@ -171,7 +171,7 @@ class Reconciliation:
         mismatch = f"{received}; on record: {_name(Outcome, decision.outcome)}"
         if decision.outcome != receipt.outcome:
             return mismatch
-        if not _is_same_payment(decision.transaction, receipt):
+        if not _matches_receipt(decision.transaction, receipt):
             return f"{mismatch}, with different parties or amount"
         return None
 
@@ -184,7 +184,7 @@ def _name(enum: type[IntEnum], value: int) -> str:
     return enum(value).name.lower() if value in list(enum) else f"{enum.__name__.lower()} {value}"
 
 
-def _is_same_payment(transaction: Transaction, receipt: ClientReceipt) -> bool:
+def _matches_receipt(transaction: Transaction, receipt: ClientReceipt) -> bool:
     """Return whether a transaction has the fields that its client sent. A recovery may have kept only its id."""
     return transaction.payee == UNKNOWN_USER or (
         f"{transaction.payer}@{transaction.payer_bank}" == receipt.payer_account
@@ -199,8 +199,8 @@ def _describe(posting: Posting) -> str:
     if kind != Kind.PAYMENT:
         text += f" ({_name(Kind, kind)})"
     if reference:
-        payment_id, payer = reference
-        text += f" with a reference to {format_payment_id(payment_id)} of {payer}"
+        payment_id, initiator = reference
+        text += f" with a reference to {format_payment_id(payment_id)} of {initiator}"
     if expires_at_us:
         text += f" with expires_at_us {expires_at_us}"
     if released_minor:

@@ -9,5 +9,5 @@ The path of a payment, which `nodes.gateway` describes up to here:
 4. ``Transact`` sends the votes. The gateway's decision later takes the same path, and posts or releases the hold.
 
 Beside that path, `main` assembles the process, `provisioning` opens accounts, `snapshot` retains them for
-auditors, and `gateway_client` registers the bank and inquires about in-doubt transactions.
+auditors, and `gateway_client` registers the bank and inquires about in-doubt attempts.
 """

@@ -50,7 +50,6 @@ class Received(Struct):
     prepares: list[Prepare]
     consented: list[bool]
     """For each prepare, whether it has the consent of its initiator."""
-    """For each prepare, the result of `nodes.bank.consent`."""
     decisions: list[DecisionMessage]
     stream: StreamWriter | None
     number: int = 0

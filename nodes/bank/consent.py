@@ -51,7 +51,7 @@ class TokenVerifier:
         return has_consent(prepare.transaction, consent, self._verify(consent.token))
 
     def _decode(self, token: str) -> TokenClaims | None:
-        """Return the claims of a token, or None if it is not genuine or its user may not pay."""
+        """Return the claims of a token, or None if it is not genuine or belongs to no customer or operator."""
         try:
             claims = decode_token(token, self._cluster, self._keys)
         except jwt.PyJWTError:

@@ -195,7 +195,7 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
         return pb.ListInDoubtResponse(holds=map(attempt_to_proto, await self._engine.holds()))
 
     async def SendInquiry(self, request: pb.SendInquiryRequest, context: Context) -> pb.SendInquiryResponse:
-        """Request the decisions on the in-doubt transactions from the gateway now."""
+        """Request the decisions on the in-doubt attempts from the gateway now."""
         try:
             requested, decided = await self._gateway.inquire()
         except ConnectionError as error:

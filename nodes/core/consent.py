@@ -58,17 +58,17 @@ def has_consent(transaction: Transaction, consent: Consent, claims: TokenClaims 
 
 
 def _may_order(transaction: Transaction) -> bool:
-    initiator = transaction.other_initiator
+    other_initiator = transaction.other_initiator
     match transaction.kind:
         case Kind.PAYMENT | Kind.REFUND | Kind.AUTHORIZATION:
-            return not initiator
+            return not other_initiator
         case Kind.CAPTURE:
-            return initiator == transaction.payee
+            return other_initiator == transaction.payee
         case Kind.VOID:
-            return initiator in (transaction.payee, BY_OPERATOR)
+            return other_initiator in (transaction.payee, BY_OPERATOR)
         case Kind.EXPIRY:
-            return initiator == BY_GATEWAY
+            return other_initiator == BY_GATEWAY
         case Kind.DEPOSIT | Kind.WITHDRAWAL | Kind.SETTLEMENT | Kind.FREEZE | Kind.UNFREEZE | Kind.CLOSE:
-            return initiator == BY_OPERATOR
+            return other_initiator == BY_OPERATOR
         case _:
             assert_never(transaction.kind)

@@ -353,7 +353,7 @@ class Coordinator:
             self._decide(pending, Outcome.DECLINED, vote.reason or Reason.ABORTED_BY_BANK, declined_by=bank)
 
     def expire(self) -> None:
-        """Decline every payment in flight whose deadline has passed."""
+        """Decline every transaction in flight whose deadline has passed."""
         # Collect them in one pass: a dict finds its first item by skipping all removed items before it.
         for late in list(takewhile(lambda pending: pending.deadline_ms <= self._now_ms, self.in_flight.values())):
             if late.key in self.in_flight:  # The end of one follow-up can decide another.
@@ -367,16 +367,16 @@ class Coordinator:
         ``recorded`` holds the stored decisions under their keys. The result can include decisions of this
         batch, so send it only after the commit.
         """
-        answers = []
+        messages = []
         for attempt in attempts:
             key, epoch = attempt.key, attempt.epoch
             decision = recorded.get(key) or self._effects.decisions.get(key)
             if decision is not None and decision.epoch == epoch:
                 if not decision.transaction.may_involve(bank):
                     continue
-                answers.append(DecisionMessage(*key, epoch, decision.is_committed))
+                messages.append(DecisionMessage(*key, epoch, decision.is_committed))
             elif attempt in self.resolved:
-                answers.append(DecisionMessage(*key, epoch, self.resolved[attempt]))
+                messages.append(DecisionMessage(*key, epoch, self.resolved[attempt]))
             elif attempt in self.unresolved:
                 continue
             elif epoch > self.epoch:
@@ -385,8 +385,8 @@ class Coordinator:
             elif self.may_lack_records and decision is None:
                 continue
             elif epoch < self.epoch or key not in self.in_flight:
-                answers.append(DecisionMessage(*key, epoch, commit=False))
-        return answers
+                messages.append(DecisionMessage(*key, epoch, commit=False))
+        return messages
 
     def connect(
         self, bank: str, in_doubt: Iterable[AttemptKey], recorded: Mapping[IdempotencyKey, Decision]
@@ -517,7 +517,7 @@ class Coordinator:
         recorded: Mapping[IdempotencyKey, Decision],
         followups: Mapping[IdempotencyKey, Followups],
     ) -> _Original:
-        """Return the state of a reference. What is in memory includes this batch, and the store does not."""
+        """Return the state of the original under ``key``. Prefer the one in memory: the store lacks this batch."""
         self._touched.add(key)
         if key not in self._originals:
             decision = recorded.get(key)
@@ -620,18 +620,18 @@ class Coordinator:
         self._effects.answers[request.reply].append((request, answer))
 
 
-def _check_idempotency(original: Transaction, retry: Transaction) -> IdempotencyConflict | None:
+def _check_idempotency(first: Transaction, retry: Transaction) -> IdempotencyConflict | None:
     """Compare two requests with the same idempotency key, ignoring what a recovery could not restore."""
     # The gateway determines these fields, and another person may repeat an operator's request.
     if retry.is_remainder:
-        retry = replace(retry, amount_minor=original.amount_minor)
+        retry = replace(retry, amount_minor=first.amount_minor)
     if retry.expires_at_us or retry.actor:
-        retry = replace(retry, expires_at_us=original.expires_at_us, actor=original.actor)
-    if original.memo == LOST_MEMO:
+        retry = replace(retry, expires_at_us=first.expires_at_us, actor=first.actor)
+    if first.memo == LOST_MEMO:
         retry = as_inferred(retry)
-    if original.payee == UNKNOWN_USER:
+    if first.payee == UNKNOWN_USER:
         return None
-    if original == retry:
+    if first == retry:
         return None
-    name = next(name for name in Transaction.__struct_fields__ if getattr(original, name) != getattr(retry, name))
+    name = next(name for name in Transaction.__struct_fields__ if getattr(first, name) != getattr(retry, name))
     return IdempotencyConflict(_REQUEST_FIELDS.get(name, name))

@@ -117,7 +117,7 @@ def void_of(authorization: Transaction, payment_id: bytes, initiator: str, memo:
 
 
 def expiry_of(authorization: Transaction, now_us: int) -> Transaction:
-    """Return the gateway's request to release ``authorization``. Each attempt has a new id: a decline is final."""
+    """Return the gateway's request to release ``authorization``. Each has a new id, as a decline is final."""
     digest = sha256(authorization.payment_id + authorization.payer.encode()).digest()
     payment_id = ((now_us // 1000).to_bytes(6) + digest)[:PAYMENT_ID_BYTES]  # ordered by time, like UUIDv7
     return _ending(Kind.EXPIRY, authorization, payment_id, BY_GATEWAY, "")

@@ -1,7 +1,7 @@
 """Tamper evidence: each node's records form a hash chain, with one chain entry for each committed batch.
 
-The hash of an entry covers the previous hash and every field of the batch's records, so recomputing the hashes
-reveals any record that was changed, removed, inserted or moved.
+The hash of a chain entry covers the previous hash and every field of the batch's records, so recomputing the
+hashes reveals any record that was changed, removed, inserted or moved.
 
 Whoever can write the database can also recompute the whole chain. Nodes therefore exchange their *chain
 heads*, and each stores the other's head in its own chain as a *peer checkpoint*. A truncated or rewritten
@@ -74,7 +74,7 @@ class EntryContent(Record, frozen=True):
 
 
 class HashChain:
-    """The growing end of a node's chain. Commit `take_changes` in the same transaction as the records."""
+    """The growing end of a node's chain. Commit `take_changes` in the same database transaction as the records."""
 
     def __init__(self, head: ChainHead) -> None:
         self.head = head

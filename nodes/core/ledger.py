@@ -9,7 +9,7 @@ to zero. There are three kinds of account:
 
 Across all banks, the clearing accounts sum to zero when nothing is in flight.
 
-A balance is credits minus debits. A *hold* reserves an amount for an attempt, and neither account can
+A balance is credits minus debits. A *hold* sets an amount aside for an attempt, and neither account can
 spend it until the decision. Placing a hold checks two limits, so posting it cannot fail:
 
     posted - held - reserved   at least zero for a customer, and at least -`BALANCE_MAX` otherwise
@@ -89,7 +89,7 @@ class Account(Struct, gc=False):
 
 
 class Hold(AttemptRecord, frozen=True):
-    """An amount reserved for a transfer between two accounts until the attempt is decided."""
+    """What a bank sets aside for an attempt, from its yes vote until the decision. The amount may be 0."""
 
     debit_account: str
     credit_account: str
@@ -223,7 +223,7 @@ class Ledger:
             )
 
     def place_hold(self, hold: Hold, debit: Account, credit: Account) -> None:
-        """Reserve the amount. The caller has checked the limits of both accounts."""
+        """Hold the amount. The caller has checked the limits of both accounts."""
         if hold.kind is _PAYMENT:
             debit.held += hold.amount_minor
         else:

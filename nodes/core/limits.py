@@ -59,7 +59,7 @@ class Limiter:
         return self._totals.net_debit.get(bank, 0) + closed_credit_minor + self._sending.get(bank, 0)
 
     def is_still_covered(self, transaction: Transaction) -> bool:
-        """Return whether an admitted transaction may commit, although the window of its start has closed."""
+        """Return whether an admitted transaction may still commit, after a window has closed since it started."""
         bank = transaction.payer_bank
         is_capped = (
             bank in self.caps and bank != transaction.payee_bank and transaction.kind in (Kind.PAYMENT, _REFUND)
@@ -100,7 +100,7 @@ class Limiter:
                 self._paying[transaction.payer] -= transaction.amount_minor
 
     def _needed_minor(self, transaction: Transaction) -> int:
-        """Return how much of the cap must be free: the amount, plus any credit that may not cover it."""
+        """Return how much of the cap must be free. An authorization may not use the open window's net credit."""
         if transaction.kind is not _AUTHORIZATION:
             return transaction.amount_minor
         bank = transaction.payer_bank

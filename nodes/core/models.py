@@ -29,7 +29,7 @@ THE_BANK = ""
 """The payer or payee that stands for the bank itself, whose side is posted to its paid-in account."""
 
 LOST_MEMO = "\x7f"
-"""The memo of a payment recovered from the banks' ledgers, which store no memos. It is not a valid memo."""
+"""The memo of a transaction recovered from the banks' ledgers, which store no memos. It is not a valid memo."""
 
 UNKNOWN_USER = "?"
 """The payee of a recovered decline whose payee no ledger names. It is not a valid user name."""
@@ -186,7 +186,7 @@ class Transaction(Record, frozen=True):
         return self.payer_bank, self.payee_bank
 
     def may_involve(self, bank: str) -> bool:
-        """Return whether ``bank`` may have a hold for it. A recovered decline may omit a bank."""
+        """Return whether ``bank`` may have a hold for the transaction. A recovered decline may omit a bank."""
         return bank in self.banks or self.payee == UNKNOWN_USER
 
 
@@ -214,7 +214,7 @@ class Decision(Record, frozen=True):
         return self.outcome is Outcome.COMMITTED
 
     def is_visible_to(self, user: str) -> bool:
-        """Return whether it is in the history of ``user``, who ordered it or is a party to it if it committed."""
+        """Return whether ``user`` sees it. Its initiator always does, and its payer and payee if it committed."""
         transaction = self.transaction
         return user == transaction.initiator or (
             self.is_committed and user in (transaction.payer, transaction.payee)
@@ -222,11 +222,12 @@ class Decision(Record, frozen=True):
 
 
 class Consent(Record, frozen=True):
-    """The evidence that the initiator ordered a transaction (`nodes.core.consent`). The time is Unix time."""
+    """The evidence that the initiator ordered a transaction (`nodes.core.consent`)."""
 
     token: str
     fingerprint: int
     accepted_at_us: int
+    """When the gateway accepted the request, in microseconds since 1970."""
 
 
 class Prepare(Record, frozen=True):
@@ -249,7 +250,7 @@ class AttemptRecord(Record, frozen=True):
 
     @property
     def key(self) -> IdempotencyKey:
-        """The transaction that is attempted."""
+        """The idempotency key of its transaction."""
         return self.payment_id, self.initiator
 
     @property
@@ -259,7 +260,7 @@ class AttemptRecord(Record, frozen=True):
 
 
 class AttemptKey(AttemptRecord, frozen=True, order=True):
-    """Identifies the attempt of the gateway, in ``epoch``, to execute a transaction."""
+    """Identifies an attempt by the idempotency key of its transaction, and the epoch."""
 
 
 class Vote(AttemptRecord, frozen=True):

@@ -95,7 +95,7 @@ class Participant:
         now_us: int,
         followups: Mapping[IdempotencyKey, Followups] = MappingProxyType({}),
     ) -> None:
-        """Set the newest stored entry of each key and reference in the batch, the time, and their follow-ups."""
+        """Begin a batch with the newest entry of each key and reference, the time, and the stored follow-ups."""
         self._recorded, self._followups = dict(recorded), dict(followups)
         self._now_us = now_us
 

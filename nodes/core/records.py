@@ -42,8 +42,8 @@ Pages = Callable[[], Iterator[Sequence[Item]]]
 class Recovery(Record, frozen=True):
     """The operator action that lets ``node`` serve again after its database was rebuilt (`nodes.recovery`).
 
-    It is number ``entry`` of the gateway's hash chain, and follows number ``follows``. It supersedes the peer
-    checkpoints of the node's old chain, which ``heads`` lists by bank in the form of `encode_checkpoints`.
+    ``entry`` is the number of its entry in the gateway's hash chain, and ``follows`` that of the entry before. It
+    supersedes the peer checkpoints of the node's old chain, which ``heads`` lists as `encode_checkpoints` does.
 
     For the gateway, ``entry`` is above every checkpoint that a bank has. For a bank, the same chain entry
     checkpoints its new chain: the gateway trusts a rebuilt ledger on an operator's word, never on the bank's.
@@ -172,7 +172,7 @@ class BankRecords(Struct, frozen=True):
 
 
 class ClientReceipt(Record, frozen=True):
-    """The outcome that a client received. It is None if the payment was never sent or never accepted."""
+    """The outcome that a client received. It is None if the transaction was never sent or never accepted."""
 
     key: IdempotencyKey
     payer_account: str

@@ -6,7 +6,7 @@ settle it, the operator confirms the transfers that the banks made outside the c
 cancelled by one transaction. Windows are settled in order.
 
 Once all banks have applied the same decisions, what one bank owes another equals what the other is owed,
-so the positions sum to zero. Otherwise a payment was posted at only one of its banks.
+so the positions sum to zero. Otherwise a transaction was posted at only one of its banks.
 """
 
 from collections import Counter
@@ -60,7 +60,7 @@ def debt_of(settlement: Transaction) -> Debt:
 
 
 class Window(Record, frozen=True):
-    """The decisions with sequences in (after, until]. Times are in microseconds since 1970, and 0 until then.
+    """The decisions with sequences in (after, until]. Times are in microseconds since 1970, or 0 for not yet.
 
     A window is stored when it closes and again when it is settled, each time as an operator action of the hash
     chain with the number ``entry``.
@@ -138,8 +138,9 @@ class Windows:
     def open_position_minor(self, bank: str, totals: Totals) -> int:
         """Return what a bank has received in the open window, less what it has sent."""
         return sum(
-            (total.gross_minor - self._gross[payer, payee]) * ((bank == payee) - (bank == payer))
-            for (payer, payee), total in _pairs(totals.flows)
+            (total.gross_minor - self._gross[payer_bank, payee_bank])
+            * ((bank == payee_bank) - (bank == payer_bank))
+            for (payer_bank, payee_bank), total in _pairs(totals.flows)
         )
 
     def current(self, totals: Totals) -> Window:
@@ -153,7 +154,7 @@ class Windows:
         return Window(last.number + 1, last.until, totals.sequence, flows, last.closed_at_us)
 
     def number_of(self, sequence: int) -> int:
-        """Return the number of the window, closed or open, that has a decision."""
+        """Return the number of the window, closed or open, that has the decision with this sequence."""
         return 1 + next((each.number for each in reversed(self.closed.values()) if each.until < sequence), 0)
 
     def next_to_settle(self) -> Window | None:
@@ -162,7 +163,9 @@ class Windows:
 
 
 def _pairs(flows: Flows) -> Iterator[tuple[tuple[str, str], Flow]]:
-    return (((payer, payee), flow) for payer, each in flows.items() for payee, flow in each.items())
+    return (
+        ((payer_bank, payee_bank), flow) for payer_bank, each in flows.items() for payee_bank, flow in each.items()
+    )
 
 
 # -- clearing accounts ----------------------------------------------------------

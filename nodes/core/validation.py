@@ -39,15 +39,15 @@ EPOCH_MAX = 2**63 - 1
 """The largest epoch that a database can store."""
 
 IN_DOUBT_MAX = 20_000
-"""The most in-doubt transactions that a bank lists when its stream opens. It inquires about the rest later."""
+"""The most in-doubt attempts that a bank lists when its stream opens. It inquires about the rest later."""
 
 INQUIRY_MAX = 1000
-"""The most transactions in one inquiry."""
+"""The most attempts in one inquiry."""
 
 FieldViolation = tuple[str, str]
 """(the field's name in the request, what it must be), as in google.rpc.BadRequest."""
 
-_REFERENCE_MAX = 35
+_REFERENCE_TEXT_MAX = 35
 _TERMS = attrgetter("reference", "other_initiator", "expires_at_us", "released_minor", "is_remainder")
 _NO_TERMS = None, "", 0, 0, False
 _NOT_USERS = frozenset({BY_OPERATOR, BY_GATEWAY})
@@ -94,11 +94,11 @@ def parse_payment(
         and currency in EXPONENTS
         and is_payment_id(payment_id)
         and not (memo and _check_memo(memo))
-        and not (end_to_end_id and _check_reference("end_to_end_id", end_to_end_id))
+        and not (end_to_end_id and _check_reference_text("end_to_end_id", end_to_end_id))
     )
     if payer is None or payee is None or not is_valid:
         violations = _check_payment(payment_id, accounts, amount_minor, currency, memo)
-        raise ValidationError(violations + _check_reference("end_to_end_id", end_to_end_id))
+        raise ValidationError(violations + _check_reference_text("end_to_end_id", end_to_end_id))
     (payer_name, payer_bank), (payee_name, payee_bank) = payer, payee
     packed_id = unhexlify(payment_id.replace("-", ""))
     payment = Transaction(packed_id, payer_name, payer_bank, payee_name, payee_bank, amount_minor, currency, memo)
@@ -107,7 +107,7 @@ def parse_payment(
 
 def add_creditor_reference(payment: Transaction, reference: str) -> Transaction:
     """Return the payment with the payee's reference. Raises `ValidationError`."""
-    if violations := _check_reference("creditor_reference", reference):
+    if violations := _check_reference_text("creditor_reference", reference):
         raise ValidationError(violations)
     return replace(payment, creditor_reference=reference)
 
@@ -162,9 +162,9 @@ def _check_memo(memo: str) -> list[FieldViolation]:
     return []
 
 
-def _check_reference(field: str, text: str) -> list[FieldViolation]:
-    if len(text) > _REFERENCE_MAX or _check_memo(text):
-        return [(field, f"must be up to {_REFERENCE_MAX} characters, on one line")]
+def _check_reference_text(field: str, text: str) -> list[FieldViolation]:
+    if len(text) > _REFERENCE_TEXT_MAX or _check_memo(text):
+        return [(field, f"must be up to {_REFERENCE_TEXT_MAX} characters, on one line")]
     return []
 
 

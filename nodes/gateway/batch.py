@@ -265,7 +265,7 @@ def _apply(
 
 
 async def _commit(state: GatewayState, effects: Effects, now: Now, *, with_totals: bool = False) -> None:
-    """Write the records of the whole batch with one fsync. Its transactions are committed when this returns."""
+    """Write the records of the whole batch with one fsync. Its decisions are durable when this returns."""
     chain, decisions, resolutions = state.chain, list(effects.decisions.values()), []
     for resolution in effects.resolutions:
         chain.append([], resolution.at_us, [resolution.action])

@@ -1,13 +1,13 @@
-"""The payment engine: the single task that decides payments, one batch at a time.
+"""The transaction engine: the single task that decides transactions, one batch at a time.
 
 Requests and votes wait in one queue. Each step takes everything that has arrived and runs four stages:
-load, apply and commit (`nodes.gateway.batch.process_batch`), then send. All payments of a step share one
+load, apply and commit (`nodes.gateway.batch.process_batch`), then send. All transactions of a step share one
 fsync (group commit), and `CommitDelay` enlarges the batches when many clients send one payment each.
 
 The store may suspend, and meanwhile the coordinator is ahead of the database. Nothing else therefore reads either
 of them except through `PaymentEngine.query`, which runs between two batches.
 
-A payment does not depend on the call that brought it. It continues if the caller disconnects.
+A transaction does not depend on the call that brought it. It continues if the caller disconnects.
 """
 
 import asyncio
@@ -62,7 +62,7 @@ T = TypeVar("T")
 _BANK_TEXT_MAX = 200
 """The number of characters kept from each text in a bank's report of a contradiction."""
 _QUERIES_PER_STEP_MAX = 16
-"""Further queries wait for the next step, so that a flood of them cannot starve payments."""
+"""Further queries wait for the next step, so that a flood of them cannot starve transactions."""
 
 
 class PaymentEngine(BankListener):
@@ -130,7 +130,7 @@ class PaymentEngine(BankListener):
     # -- requests ---------------------------------------------------------------
 
     async def pay(self, transaction: Transaction, consent: Consent) -> Answer:
-        """Queue one payment, and return its answer once that is durable."""
+        """Queue one transaction, and return its answer once that is durable."""
         future: asyncio.Future[list[tuple[Request, Answer]]] = asyncio.get_running_loop().create_future()
         self.begin([Request(transaction, partial(_set_result, future), consent)])
         self._commit_delay.call_started()
@@ -141,7 +141,7 @@ class PaymentEngine(BankListener):
             self._commit_delay.call_ended()
 
     def begin(self, requests: list[Request]) -> None:
-        """Queue the payments of one message. Their ``reply`` gets the answers once they are durable."""
+        """Queue the transactions of one message. Their ``reply`` gets the answers once they are durable."""
         if self._observe:
             self._observe(self.banks.connections, requests)
         self._queue.put(Begin(requests))
@@ -268,7 +268,7 @@ class PaymentEngine(BankListener):
         """Send a batch, unless the bank's stream has changed since the batch began.
 
         A new stream must start with the decisions on the bank's in-doubt attempts (`BankStream.flush`). The
-        batch that sends those repeats the prepares, but it may not know that the bank needs these decisions.
+        batch that sends those also repeats the prepares. It may omit ``decisions``, which are therefore withheld.
         """
         if bank in self._withheld:
             decisions = self._withheld.pop(bank) + decisions
@@ -302,12 +302,15 @@ class PaymentEngine(BankListener):
 
 
 def _contradictions_from_proto(bank: str, messages: Sequence[pb.Contradiction]) -> list[Contradiction]:
-    keys = keys_from_proto(message.transaction for message in messages)
+    attempts = keys_from_proto(message.transaction for message in messages)
     return [
         Contradiction(
-            *key.key, key.epoch, message.received[:_BANK_TEXT_MAX], f"{bank}: {message.recorded[:_BANK_TEXT_MAX]}"
+            *attempt.key,
+            attempt.epoch,
+            message.received[:_BANK_TEXT_MAX],
+            f"{bank}: {message.recorded[:_BANK_TEXT_MAX]}",
         )
-        for key, message in zip(keys, messages, strict=True)
+        for attempt, message in zip(attempts, messages, strict=True)
     ]
 
 

@@ -2,18 +2,19 @@
 
 `rebuild_decisions` infers the gateway's lost decisions from the banks' ledgers:
 
-    the banks' records of a payment         the decision
+    the banks' records of a transaction         the decision
     --------------------------------------  --------------------------------------------------------------
     posted at any of its banks              committed, because no bank posts without the decision
     held at all of its banks, in one epoch  as the transaction log says about that epoch. If it is silent,
-                                            unknown: it may have committed, and its payer may know that
+                                            unknown: it may have committed, and its initiator may know that
     anything else                           declined, because no attempt got all votes, or it was aborted
     none                                    declined, if the transaction log says so
 
-An unknown payment stays in doubt until a heuristic decision (`nodes.core.heuristic`), and cannot be started again
-under its id. The ledger of every bank that has a payment is needed, because it may hold the only record. Memos and
-vote times are lost, and so is a decline that reached neither a bank nor the log; such a payment is attempted again
-if it is resent. For lost windows, `recover_windows` restores what keeps a debt from being settled twice.
+An unknown transaction stays in doubt until a heuristic decision (`nodes.core.heuristic`), and cannot be started
+again under its id. The ledger of every bank that has a transaction is needed, because it may hold the only record.
+Memos and vote times are lost, and so is a decline that reached neither a bank nor the log; such a transaction is
+attempted again if it is resent. For lost windows, `recover_windows` restores what keeps a debt from being settled
+twice.
 
 `replay` rebuilds a bank's ledger by passing each decision, in order, to the bank's own rules again:
 
@@ -27,7 +28,7 @@ if it is resent. For lost windows, `recover_windows` restores what keeps a debt 
     declined   nothing, or held              aborted, so that a late prepare finds the abort
     declined   posted                        `RecoveryError`
 
-That order is feasible, because the money that a payment spends arrived through earlier decisions. Rebuilt
+That order is feasible, because the money that a transaction spends arrived through earlier decisions. Rebuilt
 decisions must have the same property. Clocks cannot provide it, so `_merge_journals` derives it from the journals.
 It also keeps an original before its follow-ups, because no bank accepts one before it has posted the original.
 """
@@ -86,7 +87,7 @@ class RebuiltRecords(Struct, frozen=True):
     ended: Counter[Outcome]
     """The number of decisions by outcome."""
     unknown: Sequence[Contradiction]
-    """The transactions that need a heuristic decision."""
+    """The attempts that need a heuristic decision."""
     epoch: int
     """The newest epoch that any bank has seen, or that has a decision from the log."""
     settlements: Sequence[tuple[Transaction, bool]]
@@ -96,7 +97,7 @@ class RebuiltRecords(Struct, frozen=True):
 
 
 class _Trace(Record, frozen=True):
-    """A bank's ``record`` of a payment, and its ``position`` in the merged journals.
+    """A bank's ``record`` of a transaction, and its ``position`` in the merged journals.
 
     The record is None if the gateway still has the decision, and a `Decision` if it is from the transaction log.
     """
@@ -114,7 +115,7 @@ def rebuild_decisions(
     sort: Sort = sorted,
     logged: Iterable[Decision] = (),
 ) -> RebuiltRecords:
-    """Return the gateway's records of all payments that the banks have, except those still ``known`` to it.
+    """Return the gateway's records of all transactions that the banks have, except those still ``known`` to it.
 
     ``last_sequence`` is that of its newest decision. ``logged`` has the decisions of its transaction logs, oldest
     first. Raises `RecoveryError`.
@@ -136,7 +137,7 @@ def rebuild_decisions(
     def decide() -> Iterator[Decision]:
         nonlocal from_log
         for key, group in groupby(traces, key=attrgetter("key")):
-            history = _PaymentHistory(key, group)
+            history = _TransactionHistory(key, group)
             if history.is_known:
                 continue
             epochs.update(record.epoch for record in history.records())
@@ -189,10 +190,10 @@ def recover_windows(
     ]
 
 
-class _PaymentHistory:
-    """All records of one payment, by bank.
+class _TransactionHistory:
+    """All records of one transaction, by bank.
 
-    The sequence of an inferred decision is the position of the record that shows how the payment ended.
+    The sequence of an inferred decision is the position of the record that shows how the transaction ended.
     """
 
     def __init__(self, key: IdempotencyKey, traces: Iterable[_Trace]) -> None:
@@ -251,7 +252,7 @@ class _PaymentHistory:
         return replace(fitting[-1], sequence=self._position) if is_unanimous else None
 
     def commit(self) -> Decision:
-        """Return the decision on a payment that a bank has posted."""
+        """Return the decision on a transaction that a bank has posted."""
         bank, entry = next(iter(self.posted.items()))
         transaction = infer_transaction(self._key, {**self.posted, **self._held})
         if transaction.payee == UNKNOWN_USER:
@@ -265,9 +266,9 @@ class _PaymentHistory:
         return Decision(self._position, entry.epoch, transaction, Outcome.COMMITTED, Reason.NONE, at_us, at_us)
 
     def decline(self, currencies: dict[str, str]) -> Decision:
-        """Return the decision on a payment that cannot have committed. ``currencies`` is by bank."""
+        """Return the decision on a transaction that cannot have committed. ``currencies`` is by bank."""
         if self._held:
-            # Two attempts under one id can be different payments, so holds of different epochs do not mix.
+            # Two attempts under one id can be different transactions, so holds of different epochs do not mix.
             transaction = infer_transaction(
                 self._key, self._holds_of(max(hold.epoch for hold in self._held.values()))
             )
@@ -302,9 +303,9 @@ class _NextRecord(Record, frozen=True, order=True):
 def _merge_journals(banks: Sequence[BankRecords]) -> Iterator[tuple[str, Entry | Hold]]:
     """Yield (bank, record) for the entries and holds of all banks, in an order consistent with every journal.
 
-    A payment between two banks is in both journals. The bank that reaches it first waits for the other, so that
-    everything either did earlier comes first. If the other still has the hold, it reaches the payment at the time
-    of that hold. Timestamps order only those records that no journal orders.
+    A transaction between two banks is in both journals. The bank that reaches it first waits for the other, so
+    that everything either did earlier comes first. If the other still has the hold, it reaches the transaction at
+    the time of that hold. Timestamps order only those records that no journal orders.
 
     If a bank received a decision after later ones, the journals disagree and banks wait in a cycle. The payer's
     bank then goes first if possible: its money was available by then, and the payee's only arrives early.
@@ -361,8 +362,8 @@ def _time(record: Entry | Hold | Decision) -> tuple[int, int]:
 def replay(participant: Participant, decision: Decision, recorded: Entry | None) -> bool:
     """Apply a decision to a bank's ledger again, and return whether it is a commit that the bank had lost.
 
-    ``recorded`` is the bank's newest journal entry for the payment, whose accounts must be cached. Holds that have
-    no decision must be aborted first, because their money may have been spent since. Raises `RecoveryError`.
+    ``recorded`` is the bank's newest journal entry for the transaction, whose accounts must be cached. Holds that
+    have no decision must be aborted first, because their money may have been spent since. Raises `RecoveryError`.
     """
     transaction = decision.transaction
     key, epoch, commit = transaction.key, decision.epoch, decision.is_committed

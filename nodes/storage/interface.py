@@ -118,7 +118,7 @@ class GatewayChanges(Record, frozen=True):
 
     decisions: Sequence[Decision] = ()
     contradictions: Sequence[Contradiction] = ()
-    """One with the transaction and the ``received`` text of a stored one is ignored."""
+    """A contradiction is ignored if a stored one has the same attempt and ``received`` text."""
     resolutions: Sequence[Resolution] = ()
     recoveries: Sequence[Recovery] = ()
     chain: ChainPage = ChainPage()
@@ -148,7 +148,7 @@ class Store(ABC):
     """What the stores of the gateway and of a bank have in common: a hash chain over their records."""
 
     commits: int
-    """The number of transactions committed since the store was opened, not counting `fence`."""
+    """The number of database transactions committed since the store was opened, not counting `fence`."""
     holder = ""
     """The fencing token of its lease, if it has one. Only those who can read the database know it."""
 
@@ -212,7 +212,7 @@ class GatewayStore(Store):
 
     @abstractmethod
     async def commit(self, changes: GatewayChanges) -> None:
-        """Write a batch (group commit). A second decision on a payment, or under a sequence, fails it."""
+        """Write a batch (group commit). It fails if a transaction or a sequence already has a decision."""
 
     @abstractmethod
     async def commit_sessions(self, changes: SessionChanges) -> None:
@@ -238,7 +238,7 @@ class GatewayStore(Store):
 
     @abstractmethod
     async def decisions_of(self, payment_id: bytes) -> list[Decision]:
-        """Return the decisions under a payment id, one for each payer or initiator who used it."""
+        """Return the decisions under a payment id, one for each initiator who used it."""
 
     @abstractmethod
     async def read_decisions(self, after: int, until: int) -> list[Decision]:
@@ -284,7 +284,7 @@ class GatewayStore(Store):
 
     @abstractmethod
     async def newest_committed(self, bank: str) -> AttemptKey | None:
-        """Return a bank's newest committed transaction, or None if the last 10,000 decisions have none."""
+        """Return a bank's newest committed attempt, or None if the last 10,000 decisions have none."""
 
     @abstractmethod
     async def counters(self) -> Counters:
@@ -341,7 +341,7 @@ class BankStore(Store):
     async def commit(self, changes: LedgerChanges, chain: ChainPage) -> None:
         """Write a batch (group commit).
 
-        An overdrawn customer fails it, and so does a second hold of a payment or a second entry of a transaction.
+        An overdrawn customer fails it, and so does a second hold of a transaction or a second entry of an attempt.
         """
 
     @abstractmethod
@@ -370,7 +370,7 @@ class BankStore(Store):
 
     @abstractmethod
     async def entries_of(self, payment_id: bytes) -> list[Entry]:
-        """Return every journal entry of a payment id, by payer and epoch."""
+        """Return every journal entry of a payment id, by initiator and epoch."""
 
     @abstractmethod
     async def read_entries(self, after: int, until: int) -> list[Entry]:
@@ -382,7 +382,7 @@ class BankStore(Store):
 
     @abstractmethod
     async def newest_posted(self) -> AttemptKey | None:
-        """Return the newest transaction that moved money, or None if the last 10,000 entries have none."""
+        """Return the newest committed attempt, or None if the last 10,000 entries have none."""
 
 
 class Follower(ABC):
@@ -466,7 +466,7 @@ class Database(ABC):
 
     @abstractmethod
     def has_payments(self) -> bool:
-        """Return whether a bank's ledger has a committed payment, beyond its opening balances."""
+        """Return whether a bank's ledger has a committed transaction, beyond its opening balances."""
 
     @abstractmethod
     def unknown_banks_with_payments(self, known: Collection[str]) -> list[str]:

@@ -145,12 +145,12 @@ def votes_to_proto(votes: Sequence[Vote]) -> pb.Votes:
 
 def votes_from_proto(message: pb.Votes) -> list[Vote]:
     """Decode votes. An unknown kind counts as no. Raises `ProtocolError`."""
-    ids, payers, epochs, kinds, reasons = _columns(
+    ids, initiators, epochs, kinds, reasons = _columns(
         message.payment_ids, message.payers, message.epochs, message.kinds, message.reasons
     )
     known_kinds = map(_VOTE_KINDS.get, kinds, repeat(VoteKind.NO))
     known_reasons = map(_REASONS.get, reasons, repeat(Reason.ABORTED_BY_BANK))
-    return list(map(Vote, ids, payers, epochs, known_kinds, known_reasons))
+    return list(map(Vote, ids, initiators, epochs, known_kinds, known_reasons))
 
 
 def decisions_to_proto(decisions: Sequence[DecisionMessage]) -> pb.Decisions:

@@ -129,7 +129,7 @@ def _validate_time(at_us: int) -> None:
 
 def _validate_transfer(record: Entry | Hold) -> None:
     _validate_currencies("transactions", [record.currency])
-    kind, payer = record.kind, record.initiator
+    kind, initiator = record.kind, record.initiator
     sides = (
         _account_type(record.debit_account, record.currency),
         _account_type(record.credit_account, record.currency),
@@ -144,8 +144,8 @@ def _validate_transfer(record: Entry | Hold) -> None:
         (record.reference is not None) == (kind in _FOLLOWUPS)
         and (record.expires_at_us > 0) == (kind is Kind.AUTHORIZATION)
         and (record.released_minor == 0 or (record.released_minor > 0 and kind is Kind.CAPTURE))
-        and (payer == BY_GATEWAY) == (kind is Kind.EXPIRY)
-        and ((payer == BY_OPERATOR) == (kind in _OPERATORS_SIDES) or kind is Kind.VOID)
+        and (initiator == BY_GATEWAY) == (kind is Kind.EXPIRY)
+        and ((initiator == BY_OPERATOR) == (kind in _OPERATORS_SIDES) or kind is Kind.VOID)
     )
     if not has_terms:
         raise ProtocolError("transactions: must have the initiator and the fields of their kind")

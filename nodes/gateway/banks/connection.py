@@ -3,7 +3,7 @@
 Each attempt uses a new channel, so it reaches a bank that came back with another address or certificate.
 
 When certificates change, a new stream is opened before the old one is closed, and takes over between two batches.
-The protocol treats this like any reconnect: the bank lists its in-doubt transactions, and the gateway resends what
+The protocol treats this like any reconnect: the bank lists its in-doubt attempts, and the gateway resends what
 the bank has not answered. Messages that arrive on both streams are idempotent.
 """
 

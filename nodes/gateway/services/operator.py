@@ -1,4 +1,4 @@
-"""The service for operators: payment traces and searches, snapshots, totals and in-doubt transactions."""
+"""The service for operators: payment traces and searches, snapshots, totals and in-doubt attempts."""
 
 import time
 from collections.abc import Mapping
@@ -63,10 +63,10 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         responses, errors = await fan_out(
             self._engine.banks.sorted_connections(), lambda connection: connection.get_transactions(payment_id)
         )
-        # Read again: a payment may have been decided while the banks were queried.
+        # Read again: a transaction may have been decided while the banks were queried.
         traces = await self._engine.query(lambda state: _traces(state, payment_id, viewer))
-        for payer, trace in traces.items():
-            trace.banks.extend(_bank_traces(responses, errors, payer))
+        for initiator, trace in traces.items():
+            trace.banks.extend(_bank_traces(responses, errors, initiator))
         return pb.TracePaymentResponse(
             traces=traces.values() if viewer == BY_OPERATOR else map(_for_customer, traces.values())
         )
@@ -99,7 +99,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         responses, errors = await fan_out(self._engine.banks.sorted_connections(), lambda each: each.get_totals())
         return pb.CollectTotalsResponse(banks=responses.values(), unavailable_banks=errors.keys())
 
-    # -- what the console does by itself, once the interceptors have authorized and recorded it
+    # -- what the console does by itself, once the interceptors have checked access and recorded it
 
     async def AuthorizeOverview(
         self, request: pb.AuthorizeOverviewRequest, context: Context
@@ -115,12 +115,12 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         await self._engine.confirm_lease()
         return pb.AuthorizeChaosResponse()
 
-    # -- in-doubt transactions --------------------------------------------------
+    # -- in-doubt attempts ------------------------------------------------------
 
     async def GetInDoubtStatus(
         self, request: pb.GetInDoubtStatusRequest, context: Context
     ) -> pb.GetInDoubtStatusResponse:
-        """Explain how the gateway would respond to an inquiry about each transaction."""
+        """Explain how the gateway would respond to an inquiry about each attempt."""
         keys = keys_from_request(request.transactions)
 
         async def explain(state: GatewayState) -> list[str]:
@@ -145,7 +145,8 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
             for bank, record in records.items()
             if record and states[bank] is not AttemptState.ABORTED
         }
-        # A decision has one set of terms. A compromised bank must not get its own recorded as another bank's debt.
+        # A decision has one set of terms. A compromised bank must not get its own terms recorded as another bank's
+        # debt.
         if request.commit and len({_terms(bank, hold) for bank, hold in holds.items()}) > 1:
             message = f"{' and '.join(holds)} report different amounts or terms, so it can only be aborted"
             raise FailedPrecondition(message)
@@ -166,7 +167,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         return pb.ResolveInDoubtResponse()
 
     async def _participant_records(self, bank: str, key: AttemptKey) -> dict[str, bank_pb2.BankTransaction | None]:
-        """Return each participant's record of a transaction that ``bank`` has prepared."""
+        """Return each participant's record of an attempt that ``bank`` has prepared."""
         if bank not in self._engine.banks.connections:
             raise NotFound(f"there is no bank {bank[:40]!r}")
         prepared = await self._bank_record(bank, key)
@@ -187,16 +188,16 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
 
 
 def _terms(bank: str, hold: Hold) -> tuple[object, ...]:
-    """Return what the holds of one transaction have in common at both of its banks."""
+    """Return what the holds of one attempt have in common at both of its banks."""
     banks = (counterparty_bank(each) or bank for each in (hold.debit_account, hold.credit_account))
     amounts = hold.amount_minor, hold.released_minor, hold.currency
     return *banks, *amounts, hold.kind, hold.reference, hold.expires_at_us
 
 
 async def _traces(state: GatewayState, payment_id: bytes, viewer: str) -> dict[str, pb.PaymentTrace]:
-    """Return the gateway's part of the trace of each decided or in-flight payment with an id, by initiator.
+    """Return the gateway's part of the trace of each decided or in-flight transaction with an id, by initiator.
 
-    ``viewer`` is `BY_OPERATOR`, or the customer to whose payments the result is restricted.
+    ``viewer`` is `BY_OPERATOR`, or the customer to whose transactions the result is restricted.
     """
     resolutions = {each.attempt: f"{each.actor}: {each.reason}" for each in await state.store.resolutions()}
     pending = [each for each in state.coordinator.in_flight.values() if each.transaction.payment_id == payment_id]
@@ -237,17 +238,17 @@ def _for_customer(trace: pb.PaymentTrace) -> pb.PaymentTrace:
     _CUSTOMER_FIELDS.MergeMessage(trace, shown)
     for bank in trace.banks:
         copy = shown.banks.add(bank=bank.bank, error=bank.error and "it does not respond")
-        for transaction in bank.transactions:
-            _CUSTOMER_BANK_FIELDS.MergeMessage(transaction, copy.transactions.add())
+        for record in bank.transactions:
+            _CUSTOMER_BANK_FIELDS.MergeMessage(record, copy.transactions.add())
     return shown
 
 
 def _bank_traces(
-    responses: Mapping[str, bank_pb2.GetTransactionsResponse], errors: Mapping[str, str], payer: str
+    responses: Mapping[str, bank_pb2.GetTransactionsResponse], errors: Mapping[str, str], initiator: str
 ) -> list[pb.BankTrace]:
-    """Return the banks that have records of this payer, and the unavailable banks, ordered by name."""
+    """Return the banks that have records of this initiator, and the unavailable banks, ordered by name."""
     traces = [pb.BankTrace(bank=bank, error=error) for bank, error in errors.items()]
     for bank, response in responses.items():
-        if transactions := [record for record in response.transactions if record.key.payer == payer]:
+        if transactions := [record for record in response.transactions if record.key.payer == initiator]:
             traces.append(pb.BankTrace(bank=bank, transactions=transactions))
     return sorted(traces, key=lambda trace: trace.bank)

@@ -87,7 +87,7 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
         self._sessions = sessions
         self._engine = engine
         self._audit = audit
-        self._user_windows = WeakValueDictionary[str, _Window]()
+        self._user_windows = WeakValueDictionary[str, _FlowWindow]()
         self._stream_readers: set[asyncio.Task[None]] = set()
         self._stopping = asyncio.Event()
 
@@ -118,7 +118,7 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
         self, request_iterator: AsyncIterator[pb.PayManyRequest], context: Context
     ) -> AsyncIterator[pb.PayManyResponse]:
         """Start payments as they arrive, and send their results in batches as they are decided."""
-        user_window = self._user_windows.setdefault(current_principal().user, _Window())
+        user_window = self._user_windows.setdefault(current_principal().user, _FlowWindow())
         stream = _PaymentStream(self._sessions, self._engine, self._audit, user_window, self._stopping)
         reader = asyncio.create_task(stream.read(request_iterator))
         self._stream_readers.add(reader)
@@ -165,7 +165,7 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
         return pb.AuthorizeResponse(**await self._submit(transaction))
 
     async def Capture(self, request: pb.CaptureRequest, context: Context) -> pb.CaptureResponse:
-        """Take all or a part of an authorization in favor of the user, and release the rest."""
+        """Capture all or a part of an authorization whose payee is the user, and release the rest."""
         amount_minor = request.amount_minor if request.HasField("amount_minor") else None
         original, payment_id = await self._find_original(Kind.CAPTURE, request, amount_minor)
         return pb.CaptureResponse(
@@ -173,7 +173,7 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
         )
 
     async def Void(self, request: pb.VoidRequest, context: Context) -> pb.VoidResponse:
-        """Release an authorization in favor of the user."""
+        """Void an authorization whose payee is the user."""
         original, payment_id = await self._find_original(Kind.VOID, request, None)
         void = void_of(original, payment_id, current_principal().user, request.memo)
         return pb.VoidResponse(**await self._submit(void))
@@ -201,7 +201,7 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
     # -- queries ----------------------------------------------------------------
 
     async def GetPayment(self, request: pb.GetPaymentRequest, context: Context) -> pb.GetPaymentResponse:
-        """Return one payment that the user sent or received.
+        """Return one transaction that the user sent or received.
 
         A client may conclude from NOT_FOUND that it can pay again. That code therefore takes all earlier requests
         into account, and is not returned while the gateway's records are in question.
@@ -214,7 +214,7 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
         return pb.GetPaymentResponse(payment=payment)
 
     async def ListPayments(self, request: pb.ListPaymentsRequest, context: Context) -> pb.ListPaymentsResponse:
-        """Return a page of the user's payments, newest first."""
+        """Return a page of the user's transactions, newest first."""
         user = resolve_subject(self._audit, request.user)
         size = min(request.page_size, _PAGE_SIZE_MAX) if request.page_size > 0 else _PAGE_SIZE_DEFAULT
 
@@ -231,7 +231,7 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
         return await self._engine.query(read_page)
 
 
-class _Window:
+class _FlowWindow:
     """Flow control for streams. It closes at `STREAM_WINDOW` payments, and opens again at half of that."""
 
     def __init__(self) -> None:
@@ -266,7 +266,7 @@ class _PaymentStream:
         sessions: SessionManager,
         engine: PaymentEngine,
         audit: PaymentAuditLog,
-        user_window: _Window,
+        user_window: _FlowWindow,
         stopping: asyncio.Event,
     ) -> None:
         self._caller = current_caller()
@@ -276,7 +276,7 @@ class _PaymentStream:
         self._audit = audit
         self._user_window = user_window
         self._stopping = stopping
-        self._window = _Window()
+        self._window = _FlowWindow()
         self._results: BatchQueue[_Result | None] = BatchQueue()
         """None marks the end of the requests."""
 
@@ -350,12 +350,12 @@ class _PaymentStream:
 
 
 async def _find_payment(state: GatewayState, payment_id: bytes, user: str, payer: str) -> pb.Payment:
-    """Return a payment that ``user`` sent or received, from ``payer`` unless that is empty. Raises `RpcError`."""
+    """Return a transaction that ``user`` sent or received, from ``payer`` if that is given. Raises `RpcError`."""
     coordinator = state.coordinator
     pending = coordinator.in_flight.get((payment_id, user))
     if pending is not None and payer in ("", pending.transaction.payer):
         return payment_to_proto(pending, user)
-    # The user's own payment first: somebody who paid the user may have used the same id.
+    # The user's own transaction first: somebody who paid the user may have used the same id.
     for decision in sorted(
         await state.store.decisions_of(payment_id), key=lambda each: each.transaction.initiator != user
     ):

@@ -160,9 +160,11 @@ def _summary(window: Window) -> pb.Window:
 
 def _report(window: Window) -> pb.Window:
     sums = defaultdict[tuple[str, str], Counter[str]](Counter)
-    for payer, flows in window.flows.items():
-        for payee, flow in flows.items():
-            for bank, side in [(payer, "within")] if payer == payee else [(payer, "out"), (payee, "in")]:
+    for payer_bank, flows in window.flows.items():
+        for payee_bank, flow in flows.items():
+            for bank, side in (
+                [(payer_bank, "within")] if payer_bank == payee_bank else [(payer_bank, "out"), (payee_bank, "in")]
+            ):
                 sums[bank, flow.currency].update({f"{side}_count": flow.count, side: flow.gross_minor})
     message = _summary(window)
     for (bank, currency), each in sorted(sums.items()):

@@ -51,7 +51,8 @@ class Submitter:
     async def find_original(self, kind: Kind, key: IdempotencyKey, original_id: str, payer: str) -> Transaction:
         """Return what a follow-up of ``kind`` under ``key`` refers to. Raises `RpcError`.
 
-        The initiator in ``key`` must be its payee or `BY_OPERATOR`. ``payer`` may be empty if the id is unique.
+        The initiator in ``key`` must be the original's payee or `BY_OPERATOR`. ``payer`` may be empty if only one
+        payer has used the id.
         """
         payment_id, payer = payment_id_from_request(original_id, "original_id"), fold_user(payer)
         if payer and not is_user_name(payer):
@@ -91,7 +92,7 @@ async def _find_original(
         raise invalid_fields(
             ("original_payer", f"is required, because {shown} was used by {', '.join(payers[:5])}")
         )
-    # The user's own capture first, as in GetPayment: its payer may have used the same id for a larger amount.
+    # The user's own capture first, as in GetPayment: the payer may have used the same id for a larger amount.
     return max(
         found,
         key=lambda each: (

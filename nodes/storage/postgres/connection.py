@@ -140,7 +140,7 @@ class Connection:
         """Return the rows of a statement with the placeholders $1, $2 and so on. Raises `DatabaseError`.
 
         Without ``prepare`` and parameters, it may be several statements. They are sent as one message and run
-        as one transaction, which needs nothing more from this process in order to end.
+        as one database transaction, which needs nothing more from this process in order to end.
         """
         timeout_s = self.timeout_s + sum([len(each) for each in parameters if type(each) is str]) / _BYTES_PER_S
         async with self._lock:

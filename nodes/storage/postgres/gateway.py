@@ -92,7 +92,7 @@ SELECT payment_id, coalesce(nullif(initiator, ''), payer), epoch
 FROM (SELECT * FROM decision WHERE sequence > $2 AND sequence <= $3 ORDER BY sequence DESC OFFSET 0) AS decision
 WHERE outcome = 2 AND $1 IN (payer_bank, payee_bank) LIMIT 1
 """
-"""The newest committed transaction of a bank within a range of sequences."""
+"""The newest committed attempt of a bank within a range of sequences."""
 _EPOCHS = """
 SELECT coalesce((
     SELECT epoch FROM decision

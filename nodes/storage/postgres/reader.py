@@ -73,7 +73,7 @@ async def bank_records(connection: Connection, bank: str) -> BankRecords:
 
 
 async def _begin_snapshot(connection: Connection, node: str) -> str:
-    """Begin a transaction in which all reads see the same state, and return the name of the database's node."""
+    """Begin a database transaction in which all reads see the same state, and return the name of its node."""
     location, (owner, version) = connection.location, await schema.read_owner(connection, node)
     if not owner:
         raise DatabaseError(

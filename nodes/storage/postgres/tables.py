@@ -90,7 +90,7 @@ class Table(Columns[Stored]):
             " WHERE reference_id = ANY ($1::bytea[]) AND reference_id IS NOT NULL AND outcome <> 3 GROUP BY 1, 2",
             array({payment_id for payment_id, _ in references}, "bytea"),
         )
-        found = {(id_, payer): Followups(Kind(kind), int(total)) for id_, payer, kind, total in rows}
+        found = {(id_, initiator): Followups(Kind(kind), int(total)) for id_, initiator, kind, total in rows}
         return {key: found[key] for key in references if key in found}
 
 

@@ -16,7 +16,7 @@ _KEY = attrgetter("payment_id", "initiator")
 
 
 class HoldTable:
-    """The table hold_batch of one database. Call `add` and `remove` within a transaction."""
+    """The table hold_batch of one database. Call `add` and `remove` within a database transaction."""
 
     def __init__(self, connection: apsw.Connection) -> None:
         self._execute = connection.execute
