@@ -289,15 +289,19 @@ def coalesce(batches: Sequence[Batch]) -> list[pb.TransactRequest]:
 
 
 def _pack(batches: Sequence[Batch]) -> list[pb.TransactRequest]:
+    """Split the items into requests. No prepare precedes a decision, whose money it may need."""
     prepares = [prepare for batch in batches for prepare in batch.prepares]
     decisions = [decision for batch in batches for decision in batch.decisions]
+    epoch, size = prepares[0].epoch if prepares else 0, _MESSAGE_ITEMS_MAX
     requests = []
-    for start in range(0, max(len(prepares), len(decisions)), _MESSAGE_ITEMS_MAX):
-        request = pb.TransactRequest(epoch=prepares[0].epoch if prepares else 0)
+    for start in range(0, len(decisions), size):
+        requests.append(pb.TransactRequest(epoch=epoch))
         # Copying takes half as long as passing a message to the constructor.
-        if part := prepares[start : start + _MESSAGE_ITEMS_MAX]:
-            request.prepares.CopyFrom(prepares_to_proto(part))
-        if decided := decisions[start : start + _MESSAGE_ITEMS_MAX]:
-            request.decisions.CopyFrom(decisions_to_proto(decided))
-        requests.append(request)
+        requests[-1].decisions.CopyFrom(decisions_to_proto(decisions[start : start + size]))
+    for start in range(0, len(prepares), size):
+        if (
+            start or not decisions
+        ):  # The first share a request with the last decisions, which a bank applies first.
+            requests.append(pb.TransactRequest(epoch=epoch))
+        requests[-1].prepares.CopyFrom(prepares_to_proto(prepares[start : start + size]))
     return requests

@@ -53,11 +53,12 @@ def test_batches_are_coalesced_up_to_a_barrier(batches, shapes):
     assert list(map(shape, coalesce(batches))) == shapes
 
 
-def test_a_large_batch_is_split_and_its_barrier_sent_last(monkeypatch):
+def test_a_large_batch_is_split_with_its_decisions_first_and_its_barrier_last(monkeypatch):
     monkeypatch.setattr(stream_module, "_MESSAGE_ITEMS_MAX", 2)
     requests = coalesce([decisions(1, 2), payment(3), payment(4), payment(5), barrier(6)])
-    assert list(map(shape, requests)) == [([1, 2], 0, 0), ([3, 4], 0, 0), ([5], 7, 6)]
-    assert [(len(request.prepares.payment_ids), request.epoch) for request in requests] == [(2, 1), (1, 1), (0, 1)]
+    assert list(map(shape, requests)) == [([1, 2], 0, 0), ([3, 4], 0, 0), ([5], 0, 0), ([], 7, 6)]
+    assert [len(request.prepares.payment_ids) for request in requests] == [0, 0, 2, 1]
+    assert {request.epoch for request in requests} == {1}
     assert requests[-1].retain_state
 
 
