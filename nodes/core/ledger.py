@@ -37,6 +37,7 @@ from interbank.money import format_amount
 from nodes.core.models import (
     ENDINGS,
     RELEASES,
+    STATUS_CHANGES,
     TRANSFERS,
     AttemptRecord,
     IdempotencyKey,
@@ -65,6 +66,7 @@ _STATUS_AFTER = {
     Kind.UNFREEZE: AccountStatus.ACTIVE,
     Kind.CLOSE: AccountStatus.CLOSED,
 }
+assert _STATUS_AFTER.keys() == STATUS_CHANGES
 
 
 class Account(Struct, gc=False):

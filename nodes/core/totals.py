@@ -78,7 +78,8 @@ class Totals(Struct):
                 self._reserve(transaction, amount_minor)
             elif kind in ENDINGS:
                 self._reserve(transaction, -amount_minor - transaction.released_minor)
-            if not _is_cleared(kind):
+            # A tampered decision, which the audit must report, can have any number as its kind.
+            if not isinstance(kind, Kind) or not _is_cleared(kind):
                 return
         payer_bank, payee_bank, net_debit = transaction.payer_bank, transaction.payee_bank, self.net_debit
         if payer_bank != payee_bank:

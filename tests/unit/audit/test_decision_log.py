@@ -57,6 +57,7 @@ ACCOUNTS = [
 ]
 TAMPERINGS = [
     *((node, statement, "double entry", message) for node, statement, message in ACCOUNTS),
+    ("gateway", "UPDATE decision SET kind = 99 WHERE sequence = 1", "chain", "records 1 to 1 were altered"),
     ("ICICI", "UPDATE account SET reserved = 0", "reservation", "alice has ₹0.00 reserved; its open authorizations are ₹0.70"),
     ("gateway", f"UPDATE decision SET outcome = 3 WHERE {VOID}", "reservation", "its open authorizations are ₹1.20"),
     ("HDFC", f"UPDATE journal SET released_minor = 1 WHERE {CAPTURE}", "atomicity", "releasing ₹0.01; the decision was"),
