@@ -81,10 +81,14 @@ The rest has a stand-in, and is tested in tests/unit and tests/integration:
     requests of other kinds     kinds.py builds them with `nodes.core.followups`; validation does not run
     expiry and settlement       `Gateway.expire` and `Gateway.settle` replace their loops; the rules are real
     token verification          `bank._has_consent` replaces `nodes.bank.consent`; the rule is real
+    taking a snapshot           `Gateway.start_snapshot` replaces `SnapshotManager`; the barrier is real
     a bank's handshake          `Gateway.start_handshake` and `bank.compare` replace CompareHeads
     when a bank inquires        `Bank.ask` replaces `nodes.bank.gateway_client`
     PostgreSQL and its store    database.py, over the SQLite store; the lease's timer is real
     the election, forwarding    replicas.py; a forwarded call is a message that is delayed or lost
+
+No bank is faulty and no operator resolves an attempt, except in test_lost_disks.py. The guards against a
+malformed response or a diverged bank are therefore tested only in tests/unit and tests/integration.
 
 HOW TO READ THE LOG. Each line of ``--log`` has the time in ms, the event and its subject. #01 is a payment id.
 

@@ -1,5 +1,6 @@
 """The gateway as a simulated process. It loses its memory when it crashes."""
 
+import asyncio
 from collections import defaultdict
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -51,6 +52,7 @@ BOOTED_MS = 7_000_000
 """The monotonic clock at the beginning of a schedule, when the wall clock is at 0."""
 STARTED = "started"
 """The label of a request whose payment was in flight or decided when it arrived."""
+_TIMER_SLACK_MS = 2
 _SOME_TIME = datetime(2026, 1, 1, tzinfo=UTC)
 
 
@@ -86,6 +88,8 @@ class Engine(PaymentEngine):
         super().__init__(gateway.state, counters, record=_record_nothing, report=lambda _: None)
         self._queue = cast(Any, gateway)
         self._gateway, self._world = gateway, world
+        self._timer: tuple[float, Callable[[], None]] | None = None
+        """When the engine wants to be woken, in monotonic milliseconds, and how."""
         self.on_result: Callable[[gateway_batch.BatchResult], None]
         """Receives the result of a step, and passes it to `dispatch`."""
 
@@ -102,8 +106,30 @@ class Engine(PaymentEngine):
     def _send(self, events: list[gateway_batch.Event], result: gateway_batch.BatchResult) -> None:
         self.on_result(result)
 
+    async def _step(self, events: list[gateway_batch.Event]) -> None:
+        """Take a step, and check that a timer would cause the next one at the earliest deadline."""
+        if self._timer and self._timer[0] <= BOOTED_MS + self._world.now_ms:
+            (_, fire), self._timer = self._timer, None
+            fire()
+        await super()._step(events)
+        if (deadline_ms := self.coordinator.next_deadline_ms()) is not None:
+            latest_ms = max(deadline_ms, BOOTED_MS + self._world.now_ms) + _TIMER_SLACK_MS
+            require(self._timer and self._timer[0] <= latest_ms, "I10 a timer awaits each deadline", deadline_ms)
+
     def _schedule_deadline(self) -> None:
-        """Set no timer: the gateway takes a step whenever the world's clock advances."""
+        outer = asyncio._get_running_loop()
+        asyncio._set_running_loop(cast(Any, SimpleNamespace(call_later=self._set_timer)))
+        try:
+            super()._schedule_deadline()
+        finally:
+            asyncio._set_running_loop(outer)
+
+    def _set_timer(self, delay_s: float, fire: Callable[[], None]) -> object:
+        self._timer = BOOTED_MS + self._world.now_ms + delay_s * 1000, fire
+        return self._timer
+
+    def _tick(self) -> None:
+        """Queue nothing: the gateway takes a step whenever the world's clock advances."""
 
 
 async def _record_nothing(*_: object) -> None:
@@ -129,8 +155,8 @@ class Gateway(Process):
         self.coordinator.connected.update(dict.fromkeys(BANKS, False))
         self.coordinator.limiter.users, self.coordinator.limiter.caps = world.limits
         self.rule_checks = GatewayRuleChecks(self.coordinator, world)
-        self._stream_checks = StreamChecks(self)
-        self._engine = engine = Engine(self, world)
+        self._stream_checks = StreamChecks(self, world.disks[GATEWAY])
+        self.engine = engine = Engine(self, world)
         self.divergence, self.barrier = engine.divergence, engine.snapshots
         self.connections: dict[str, StreamConnection | BareConnection] = {}
         for bank in BANKS:
@@ -350,13 +376,13 @@ class Gateway(Process):
             self._requests_processed += requests
             self.inquiring += inquiries
             output = self._output = _Output([], [])
-            self._engine.dispatch(events, result)
+            self.engine.dispatch(events, result)
             self._output = None
             self._stream_checks.check_all_sent()
             self._transmit(output, result)
 
-        self._engine.on_result = send
-        await self._engine._step(events)
+        self.engine.on_result = send
+        await self.engine._step(events)
 
     def _transmit(self, output: _Output, result: gateway_batch.BatchResult) -> None:
         """Let the output of a step leave the process, unless that crashes first."""

@@ -5,7 +5,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from nodes.core import consent
-from nodes.core.models import AttemptKey, Consent, Prepare, Transaction
+from nodes.core.models import AttemptKey, Consent, Kind, Prepare, Transaction
 from nodes.gateway.banks.stream import Batch
 from tests.simulation.simulator.bank import TOKEN_EXPIRES_US
 from tests.simulation.simulator.events import ALWAYS, SOMETIMES, BaseEvents, WeightedEvent
@@ -20,7 +20,12 @@ def send_prepare(world: World, bank: str, transaction: Transaction, order: Conse
     if not has_consent:
         world.observer.unauthorized.add(AttemptKey(*transaction.key, epoch))
     batch = Batch([Prepare(transaction, epoch, order)], [], None)  # type: ignore[arg-type]
-    world.network.send(GATEWAY, bank, "receive", (epoch, batch))
+    gateway, is_plain = world.gateway, transaction.kind is Kind.PAYMENT and not transaction.other_initiator
+    # A forgery of another kind may be malformed, for which a bank would end the stream before it checks consent.
+    if world.has_streams and is_plain and gateway and gateway.connections[bank].is_connected:
+        gateway.connections[bank].transmit(replace(batch, head=gateway.engine._durable_head))
+    else:
+        world.network.send(GATEWAY, bank, "receive", (epoch, batch))
 
 
 class NodeFaults:

@@ -272,6 +272,8 @@ class LivenessPhase:
         gateway = self._world.gateway
         if gateway is None or not self._world.has_streams:
             return
+        flushing = [bank for bank, connection in gateway.connections.items() if connection.flushes]
+        require(not flushing, "I23 every flush ends", flushing)
         if gateway.is_snapshotting:
             pending = gateway.barrier.pending_banks
             require(not pending, "I23 a barrier is answered unless its stream breaks", pending)

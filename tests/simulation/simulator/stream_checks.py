@@ -5,8 +5,9 @@ from typing import TYPE_CHECKING
 from nodes.core.models import AttemptKey, DecisionMessage
 from nodes.gateway.banks.stream import Batch
 from nodes.gateway.batch import BatchResult, Connected, Event
+from tests.simulation.simulator.disk import Disk
 from tests.simulation.simulator.network import BANKS
-from tests.simulation.simulator.oracle import require
+from tests.simulation.simulator.oracle import read_head, require
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.gateway import Gateway
@@ -15,8 +16,8 @@ if TYPE_CHECKING:
 class StreamChecks:
     """The checks of one epoch."""
 
-    def __init__(self, gateway: "Gateway") -> None:
-        self._gateway = gateway
+    def __init__(self, gateway: "Gateway", disk: Disk) -> None:
+        self._gateway, self._disk = gateway, disk
         self._unsent: dict[str, set[DecisionMessage]] = {bank: set() for bank in BANKS}
         self._unanswered: dict[str, list[AttemptKey]] = {}
         """What each bank listed as in doubt while presumed abort was suspended."""
@@ -40,6 +41,8 @@ class StreamChecks:
         """Check a batch that the engine hands to a connection."""
         is_early = any(isinstance(each, Connected) and each.bank == bank for each in self._gateway.inbox)
         require(not is_early, "I23 a stream starts with the decisions on what its bank has in doubt", batch)
+        is_durable = self._gateway.is_deposed or batch.head.number <= read_head(self._disk).number
+        require(is_durable, "I9 a bank is sent only a durable chain head", batch.head)
         self._unsent[bank].difference_update(batch.decisions)
 
     def check_all_sent(self) -> None:

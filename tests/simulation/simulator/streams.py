@@ -124,6 +124,8 @@ class StreamConnection(BankConnection):
         super().__init__(bank, cast(Any, None), engine, _NO_LOG, token_keys=tuple, epoch=engine.epoch)
         self._world = world
         self._calls: list[TransactCall] = []
+        self.flushes = 0
+        """How many flushes have begun and not ended."""
         self._replacement: tuple[BankStream, pb.TransactResponse]
 
     def open(self) -> None:
@@ -162,12 +164,21 @@ class StreamConnection(BankConnection):
         for call in self._calls:
             call.cancel()
 
+    def check_lingering(self) -> None:
+        """Check, after the timers have fired, that whatever is queued waits only for the bank."""
+        is_stuck = self._stream and self._stream._queue and not self._stream._is_due
+        require(not is_stuck, "I23 no decision lingers beyond its timer", self.name)
+
     async def check_flush(self) -> None:
         """Flush the stream, as a query of a balance does. The bank must then have posted every earlier commit."""
         world, stream = self._world, self._stream
         committed = {*committed_transactions(world.observer.decided.values(), self.name)}
         if stream is not None:
-            await stream.flush()
+            self.flushes += 1
+            try:
+                await stream.flush()
+            finally:
+                self.flushes -= 1
             # Unlike the real one, a simulated handshake can replace a stream that has not had its first batch.
             if stream is self._stream:
                 held = [each for each in read_holds(world.disks[self.name]) if each.attempt in committed]

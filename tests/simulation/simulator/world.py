@@ -41,6 +41,8 @@ OPENING_MINOR = 300
 _OPENING_MINOR = dict.fromkeys(USERS, OPENING_MINOR)
 _LOW_BALANCE_MAX = 350
 """The maximum balance in some worlds: one of the smaller payments fits, two do not."""
+_SPLIT_EVERY = 7
+"""In one world of this many, a request of a real stream holds only one prepare and one decision."""
 _GRACE_EVERY = 11
 """In one plain world of this many, a new gateway suspends presumed abort until it has checked all banks.
 
@@ -139,6 +141,8 @@ class World:
         """The nodes' disks in the middle of the safety phase, if ``is_copied``."""
         try:
             self._adapt_engine(has_grace=not is_mixed and seed % _GRACE_EVERY == 5)
+            if seed % _SPLIT_EVERY == 4:
+                self.set_constant(stream, "_MESSAGE_ITEMS_MAX", 1)
             self._start_nodes(is_replicated)
         except BaseException:
             self.end()
@@ -295,6 +299,8 @@ class World:
             self.loop.run_ready()
             if node == GATEWAY and not self.happens(0.3):
                 self.loop.fire_timers()
+                for connection in self.gateway.connections.values() if self.gateway else ():
+                    connection.check_lingering()
 
     def end_process(self, process: Gateway | Bank) -> None:
         """End the term of a process, which may be deposed."""
