@@ -1,5 +1,8 @@
 """``python -m nodes.http_api``."""
 
-from nodes.http_api.main import main
+from nodes.common.startup import quick_imports
+
+with quick_imports():
+    from nodes.http_api.main import main
 
 main()

@@ -15,6 +15,7 @@ from typing import NoReturn
 import click
 
 from interbank import __version__
+from nodes.common.startup import quick_imports
 from orchestrator.output.errors import FAILED, INTERRUPTED, OK, STATUS_UNKNOWN
 
 COMMANDS = {
@@ -88,7 +89,8 @@ def main() -> None:
     is_status = next((arg for arg in sys.argv[1:] if not arg.startswith("-")), "") == "status"
     failure_code = STATUS_UNKNOWN if is_status else FAILED
     try:
-        code = cluster.main(prog_name="cluster", standalone_mode=False, color=color)
+        with quick_imports():  # a command imports what it needs as it runs
+            code = cluster.main(prog_name="cluster", standalone_mode=False, color=color)
     except click.UsageError as error:
         error.show()
         _exit_with_error(error.format_message(), STATUS_UNKNOWN if is_status else error.exit_code)

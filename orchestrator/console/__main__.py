@@ -1,5 +1,8 @@
 """``python -m orchestrator.console``."""
 
-from orchestrator.console.main import main
+from nodes.common.startup import quick_imports
+
+with quick_imports():
+    from orchestrator.console.main import main
 
 main()

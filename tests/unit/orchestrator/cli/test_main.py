@@ -54,6 +54,8 @@ def test_help_imports_only_click_and_the_list_of_commands():
     ours = {
         "interbank",  # for its version
         "nodes",
+        "nodes.common",
+        "nodes.common.startup",
         "orchestrator",
         "orchestrator.cli",
         "orchestrator.cli.main",

@@ -1,0 +1,32 @@
+"""Shortens the start of a program, most of which is spent on imports."""
+
+import gc
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+_COLLECT_AFTER = 200_000
+"""More objects than the imports of a node create. By default, the collector runs after 700 to 2,000."""
+
+
+@contextmanager
+def quick_imports() -> Iterator[None]:
+    """Make the imports in this block about a quarter cheaper. Only for the entry point of a program.
+
+    Modules live as long as the process, so the garbage collector hardly runs in the block. Afterwards it ignores
+    what exists by then, also in the collections at the exit.
+    """
+    # structlog and httpx import rich if they can, for output that we never ask of them. Ours is for terminals.
+    hides_rich = "rich" not in sys.modules and not (os.isatty(1) or os.isatty(2))
+    if hides_rich:
+        sys.modules["rich"] = None  # type: ignore[assignment]  # makes its import fail
+    thresholds = gc.get_threshold()
+    gc.set_threshold(_COLLECT_AFTER)
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.set_threshold(*thresholds)
+        if hides_rich:
+            del sys.modules["rich"]
