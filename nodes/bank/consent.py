@@ -15,9 +15,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from nodes.core.consent import TokenClaims, has_consent
 from nodes.core.models import BY_OPERATOR, Prepare
 from nodes.core.validation import ProtocolError
+from nodes.security.roles import Role
 from nodes.security.signing_keys import key_id, public_key_from_pem
 from nodes.security.tokens import LEEWAY_S, decode_token
-from nodes.security.users import Role
 
 _CACHED_TOKENS_MAX = 10_000
 _US_PER_S = 1_000_000

@@ -9,12 +9,13 @@ from collections.abc import AsyncIterator, Mapping
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Annotated, NamedTuple
+from typing import Any, NamedTuple
 
-import pydantic
+import msgspec
 
 from interbank.money import EXPONENTS, format_amount
 from interbank.names import USER_NAME_RULE, is_user_name
+from interbank.sanitize import escape_unprintable
 from nodes.bank import batch
 from nodes.bank.engine import BankEngine
 from nodes.common.errors import ConfigError, ConfigIssue
@@ -34,33 +35,34 @@ class OpeningAccounts(NamedTuple):
     opening_minor: Mapping[str, int]
 
 
-def _validate_currency(currency: str) -> str:
-    if currency not in EXPONENTS:
-        raise ValueError(f"{currency!r} is not an ISO 4217 code")
-    return currency
+class _AccountsFile(msgspec.Struct, forbid_unknown_fields=True):
+    currency: str
+    accounts: dict[str, Any]
+    """`_find_issue` checks these, because msgspec's errors do not name the key."""
 
 
-def _validate_user(user: str) -> str:
-    if not is_user_name(user):
-        raise ValueError(f"{user!r} is not a valid user name: {USER_NAME_RULE}")
-    return user
-
-
-class _AccountsFile(pydantic.BaseModel, strict=True, extra="forbid"):
-    currency: Annotated[str, pydantic.AfterValidator(_validate_currency)]
-    accounts: dict[Annotated[str, pydantic.AfterValidator(_validate_user)], pydantic.NonNegativeInt]
+def _find_issue(file: _AccountsFile) -> ConfigIssue | None:
+    if file.currency not in EXPONENTS:
+        return ConfigIssue("currency", f"{file.currency!r} is not an ISO 4217 code")
+    for user, minor in file.accounts.items():
+        if not is_user_name(user):
+            return ConfigIssue("accounts", f"{user!r} is not a valid user name: {USER_NAME_RULE}")
+        if type(minor) is not int or minor < 0:
+            return ConfigIssue(f"accounts.{user}", "must be a whole number of minor units, and not negative")
+    return None
 
 
 def load_accounts(path: Path) -> OpeningAccounts:
     """Read and validate an accounts file; raises `ConfigError`."""
+    # Not with pydantic, whose import would take a sixth of a bank's start.
     try:
-        file = _AccountsFile.model_validate_json(path.read_bytes())
+        file = msgspec.json.decode(path.read_bytes(), type=_AccountsFile)
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}; `cluster up` writes it") from error
-    except pydantic.ValidationError as error:
-        first = error.errors()[0]
-        issue = ConfigIssue(".".join(map(str, first["loc"][:2])), first["msg"].removeprefix("Value error, "))
-        raise ConfigError(issue.format(path)) from error
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+        raise ConfigError(f"{path}: {escape_unprintable(str(error))}") from error
+    if issue := _find_issue(file):
+        raise ConfigError(issue.format(path))
     if sum(file.accounts.values()) > BALANCE_MAX:
         raise ConfigError(f"{path}: accounts: the opening balances add up to more than a ledger can hold")
     return OpeningAccounts(file.currency, file.accounts)

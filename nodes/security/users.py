@@ -16,7 +16,6 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from decimal import Decimal
-from enum import IntEnum
 from pathlib import Path
 from typing import Annotated, Literal, TypeVar
 
@@ -29,6 +28,7 @@ from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError, ConfigIssue, TransientError
 from nodes.core.limits import UserLimits
 from nodes.security.passwords import validate_password_hash
+from nodes.security.roles import Role
 
 _Value = TypeVar("_Value")
 
@@ -49,14 +49,6 @@ _MESSAGES = {
     "literal_error": "must be customer, operator or auditor",
 }
 """By the type of pydantic's error, whose own messages use Python's terms."""
-
-
-class Role(IntEnum):
-    """What a user may do. The values are those of interbank.v1.Role."""
-
-    CUSTOMER = 1
-    OPERATOR = 2
-    AUDITOR = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,7 +172,7 @@ _Iban = Annotated[str, AfterValidator(_validate_iban)]
 
 
 class _Schema(BaseModel):
-    # Banks import this module only for `Role`, so the validators are built on first use.
+    # Some programs import this module and read no users, so the validators are built on first use.
     model_config = ConfigDict(strict=True, extra="forbid", hide_input_in_errors=True, defer_build=True)
 
 

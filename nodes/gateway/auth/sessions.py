@@ -41,8 +41,9 @@ from nodes.security.passwords import (
     validate_new_password,
     verify_password,
 )
+from nodes.security.roles import Role
 from nodes.security.tokens import LIFETIME_S_MAX, TokenError, TokenIssuer
-from nodes.security.users import Role, User
+from nodes.security.users import User
 from nodes.storage.interface import Session, SessionChanges
 
 _Result = TypeVar("_Result")

@@ -28,7 +28,7 @@ from nodes.gateway.services.transactions import describe_payment
 from nodes.gateway.snapshots import SnapshotUnavailable
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, NotFound, PermissionDenied, Unavailable, invalid_fields
-from nodes.security.users import Role
+from nodes.security.roles import Role
 from nodes.telemetry.audit_log import AuditLog
 from nodes.telemetry.logs import describe
 from nodes.wire.codec import head_to_proto, hold_from_proto, key_from_proto, reference_to_proto

@@ -76,9 +76,10 @@ from nodes.rpc.interceptors.logging import LoggingInterceptor
 from nodes.rpc.node_service import NodeService
 from nodes.rpc.server import ServiceRegistry
 from nodes.security.passwords import hash_password
+from nodes.security.roles import Role
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
-from nodes.security.users import Role, User
+from nodes.security.users import User
 from nodes.storage.interface import Counters
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.gateway import SqliteGatewayStore

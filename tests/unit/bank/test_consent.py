@@ -11,9 +11,9 @@ from nodes.bank.consent import TokenVerifier
 from nodes.core.consent import fingerprint
 from nodes.core.models import Consent
 from nodes.core.validation import ProtocolError
+from nodes.security.roles import Role
 from nodes.security.signing_keys import RetiredKey, TokenKeys, public_key_to_pem
 from nodes.security.tokens import TokenIssuer
-from nodes.security.users import Role
 from tests.support.prepares import altered, make_prepare
 
 NOW = 1_800_000_000

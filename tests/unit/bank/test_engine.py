@@ -17,9 +17,9 @@ from nodes.bank.service import BankService
 from nodes.core.consent import fingerprint
 from nodes.core.models import Consent, DecisionMessage, Kind, Reason, VoteKind
 from nodes.core.validation import ProtocolError
+from nodes.security.roles import Role
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
-from nodes.security.users import Role
 from nodes.wire.codec import (
     decisions_to_proto,
     head_from_proto,

@@ -18,9 +18,10 @@ from nodes.gateway.auth.sessions import SessionManager
 from nodes.rpc.context import Caller
 from nodes.rpc.errors import ResourceExhausted, RpcError, Unauthenticated, Unavailable
 from nodes.security.passwords import hash_password
+from nodes.security.roles import Role
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
-from nodes.security.users import Role, User
+from nodes.security.users import User
 from nodes.storage.interface import GatewayStore, SessionChanges
 from tests.support.timing import Clock, run_ready_tasks, until
 

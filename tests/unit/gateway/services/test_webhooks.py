@@ -11,7 +11,8 @@ from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.services.webhooks import WebhookService
 from nodes.rpc.context import forwarded_host, set_caller
 from nodes.rpc.interceptors.base import current_call
-from nodes.security.users import Role, User
+from nodes.security.roles import Role
+from nodes.security.users import User
 from tests.unit.gateway.support import ALICE
 
 USER = User("alice", Role.CUSTOMER, "hash", {})
