@@ -162,7 +162,8 @@ ClientName = Annotated[
 
 
 class _Section(BaseModel):
-    model_config = ConfigDict(extra="forbid", frozen=True)
+    # Only the whole file is validated, so building a validator for each section would only delay every command.
+    model_config = ConfigDict(extra="forbid", frozen=True, defer_build=True)
 
 
 class LimitsConfig(_Section):

@@ -5,20 +5,21 @@ from functools import cache
 
 from nodes.common.errors import ConfigError, ConfigIssue
 from nodes.security.passwords import verify_password
-from nodes.security.users import Role, User, parse_users, read_users_file
+from nodes.security.roles import Role
+from nodes.security.users import User, parse_users, read_users_file
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.output.errors import CommandError
 
 _UNKNOWN_BANK = "which is not a bank in cluster.yaml: correct the name, remove the account, or add the bank there"
-_DEMO_SALTS = {
-    "alice": "wV9m2hG5t8z0MFeuJRJ9jQ",
-    "bob": "vRSNFYN8+hTDaywq7Jky7Q",
-    "charlie": "B2iY4Sv8nIAUyJst/Y8pYQ",
-    "dave": "lCB+moh7mnmmfgwzJ0iOwg",
-    "eve": "yYjO8ZJFvTzGyd26XfafQQ",
+_DEMO_HASHES = {
+    "alice": "$argon2id$v=19$m=19456,t=2,p=1$wV9m2hG5t8z0MFeuJRJ9jQ$8KJA8D0n+nCcOBOeNjxd1ib1X7d+fii+tOVuEsCnBoU",
+    "bob": "$argon2id$v=19$m=19456,t=2,p=1$vRSNFYN8+hTDaywq7Jky7Q$2+MWhJWMpNXSM2D8YL8WkEusTEiZocBVXQxBTmFN6iU",
+    "charlie": "$argon2id$v=19$m=19456,t=2,p=1$B2iY4Sv8nIAUyJst/Y8pYQ$QTPjYaCHdK7JU+ajgvf1ecCLH6WZKWrkNdza9HZ+csw",
+    "dave": "$argon2id$v=19$m=19456,t=2,p=1$lCB+moh7mnmmfgwzJ0iOwg$1Iv+r0ID7qg+XJnKgJE5wfz6G1mG/BBkUEkUrYoy+EI",
+    "eve": "$argon2id$v=19$m=19456,t=2,p=1$yYjO8ZJFvTzGyd26XfafQQ$lvn+s1LnlkJgz9ML7gfMfYksuN+Yk4KrpXtLNEZog6Y",
 }
-"""The salts in the supplied users.json. In a checkout, that file may have been edited since."""
+"""The hashes in the supplied users.json. In a checkout, that file may have been edited since."""
 _FIRST_USERS = 10
 """How many users are checked for a demo password whoever they are. Each check takes about 20 ms."""
 _NAMES_SHOWN = 10
@@ -69,13 +70,17 @@ def find_demo_passwords(config: ClusterConfig, *, enabling: str = "") -> dict[st
     for index, user in enumerate(read_users(config)):
         if user.is_disabled and user.name != enabling:
             continue
-        names = [name for name, salt in _DEMO_SALTS.items() if salt in user.password_hash]
-        if index < _FIRST_USERS or user.name in _DEMO_SALTS or user.role is not Role.CUSTOMER:
+        names = [name for name, known in _DEMO_HASHES.items() if _salt(known) in user.password_hash]
+        if index < _FIRST_USERS or user.name in _DEMO_HASHES or user.role is not Role.CUSTOMER:
             names.append(user.name)
         for name in names:
-            if verify(f"{name}123", user.password_hash):
+            if user.password_hash == _DEMO_HASHES.get(name) or verify(f"{name}123", user.password_hash):
                 found[user.name] = f"{name}123"
     return found
+
+
+def _salt(password_hash: str) -> str:
+    return password_hash.split("$")[-2]
 
 
 def refuse_demo_passwords(config: ClusterConfig, *, is_export: bool = False, enabling: str = "") -> None:

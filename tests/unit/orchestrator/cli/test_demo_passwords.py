@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from nodes.security.passwords import hash_password
+from nodes.security.passwords import hash_password, verify_password
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import init_folder
-from orchestrator.config.users import find_demo_passwords
+from orchestrator.config.users import _DEMO_HASHES, find_demo_passwords
 
 BANKS = "banks: {HDFC: {address: 'localhost:1'}, ICICI: {address: 'localhost:2'}, SBI: {address: 'localhost:3'}}"
 PUBLIC = "console: {listen: 0.0.0.0}"
@@ -91,3 +91,7 @@ def test_a_demo_password_is_found_late_in_the_file_and_under_another_name(tmp_pa
         rows.append({"name": name, "role": role, "password_hash": hash_password(f"{name}123")})
     users.write_text(json.dumps({"users": rows}))
     assert list(find_demo_passwords(load_config(config))) == [each["name"] for each in rows[11:]]
+
+
+def test_the_hashes_that_are_recognized_without_hashing_are_those_of_the_demo_passwords():
+    assert all(verify_password(f"{name}123", known) for name, known in _DEMO_HASHES.items())
