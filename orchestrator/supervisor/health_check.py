@@ -40,8 +40,11 @@ from orchestrator.proxy.addresses import split_address
 from orchestrator.supervisor.control import Message
 
 _STARTUP_INTERVAL_S = 0.05
-_STARTUP_PERIOD_S = 10.0
-"""A new node is polled at the startup interval until it is ready, but for no longer than this."""
+_STARTUP_SHARE = 0.1
+"""The checks of a node that has not been ready yet are this share of its age apart, or the startup interval.
+
+On a busy machine, more checks would only take the processor from the nodes that are starting.
+"""
 _CHECK_TIMEOUT_S = 1.0
 _HTTP_TIMEOUT_S = 3.0
 _CALL_TIMEOUT_S = 60.0
@@ -122,6 +125,7 @@ class _HttpProbe:
     def __init__(self, target: Message, get_tls: Callable[[], Tls]) -> None:
         self._target = target
         self._get_tls = get_tls
+        self._loaded: tuple[Tls, ssl.SSLContext] | None = None
 
     async def check(self) -> Message:
         """Return ``responder`` and ``health``, or ``error``."""
@@ -137,12 +141,17 @@ class _HttpProbe:
     async def close(self) -> None:
         """Nothing stays open."""
 
-    async def _get(self) -> bytes:
-        tls, context, name = self._get_tls(), None, None
-        if self._target["url"].startswith("https:"):
+    def _context(self) -> ssl.SSLContext:
+        tls = self._get_tls()
+        if self._loaded is None or self._loaded[0] is not tls:
             context = ssl.create_default_context(cadata=tls.ca_pem.decode())
             context.load_cert_chain(tls.files.certificate, tls.files.key)
-            name = "localhost"
+            self._loaded = tls, context
+        return self._loaded[1]
+
+    async def _get(self) -> bytes:
+        is_secure = self._target["url"].startswith("https:")
+        context, name = (self._context(), "localhost") if is_secure else (None, None)
         host, port = split_address(self._target["address"])
         reader, writer = await asyncio.open_connection(host, port, ssl=context, server_hostname=name)
         with closing(writer):
@@ -230,7 +239,7 @@ def _sanitize(text: str) -> str:
 
 async def _poll(node: str, target: Message, get_tls: Callable[[], Tls], interval_s: float) -> None:
     probe = (_HttpProbe if "url" in target else HealthProbe)(target, get_tls)
-    startup_until_s = time.monotonic() + _STARTUP_PERIOD_S
+    first_s, is_starting = time.monotonic(), True
     try:
         while True:
             started_s = time.monotonic()
@@ -241,9 +250,10 @@ async def _poll(node: str, target: Message, get_tls: Callable[[], Tls], interval
                     result["error"] = f"the operator cannot call, because {problem}"
                 result["is_certificate_error"] = bool(problem or _VALIDITY_ERROR.search(result["error"]))
             elif result["health"]["is_ready"]:
-                startup_until_s = 0.0
+                is_starting = False
             click.echo(json.dumps({"node": node, "instance": target["instance"], **result}))
-            period_s = _STARTUP_INTERVAL_S if started_s < startup_until_s else interval_s
+            startup_period_s = max(_STARTUP_INTERVAL_S, (started_s - first_s) * _STARTUP_SHARE)
+            period_s = min(startup_period_s, interval_s) if is_starting else interval_s
             await asyncio.sleep(started_s + period_s - time.monotonic())
     finally:
         await probe.close()
