@@ -68,7 +68,8 @@ def wait_for_payments(page):
 
 @pytest.mark.slow
 def test_a_click_kills_a_bank_in_the_middle_of_a_payment_and_the_load_outlives_faults(cluster, open_page):
-    page = open_page(cluster, "dave")
+    # Without a graphics card, the moving dots would take more of the processor than the whole cluster.
+    page = open_page(cluster, "dave", reduced_motion="reduce")
     switch = page.get_by_role("switch", name="Demo load")
     expect(switch).not_to_be_checked()
     switch.click()
@@ -98,13 +99,14 @@ def test_a_click_kills_a_bank_in_the_middle_of_a_payment_and_the_load_outlives_f
     cluster.shell("alice", "logout everywhere")
     button(page, "Kill gateway").press("Enter")
     expect(page.locator("#events")).to_contain_text(re.compile(r"gateway\s*terminated"))
-    expect(page.locator("#ledgers")).to_contain_text(
-        re.compile("add up, as of.*38,000.00 INR.*after the last fault", re.S)
-    )
     wait_for_payments(page)
     expect(page.locator(".clients")).to_contain_text("per second")
     switch.click()
     expect(page.locator(".clients")).to_contain_text("Idle")
+    # Only now, because under load a busy machine misses health checks, and each of those is a later fault.
+    expect(page.locator("#ledgers")).to_contain_text(
+        re.compile("add up, as of.*38,000.00 INR.*after the last fault", re.S)
+    )
     expect(page.locator("#warnings")).not_to_contain_text("demo load")
     assert_accessible(page)
     balances = cluster.shell_json("bob", "balance")["balances"]
