@@ -8,7 +8,7 @@ import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from tests.support.running_cluster import RunningCluster
-from tests.support.tools import require_programs
+from tests.support.tools import skip_for_lack_of
 
 _TIMEOUT_MS = 30_000
 
@@ -16,11 +16,14 @@ _TIMEOUT_MS = 30_000
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
     """Playwright keeps an event loop running in this thread, so asynchronous tests need another module."""
-    require_programs("chromium")
+    # The shell is the same engine without the browser's own interface, which costs more than the pages do.
+    program = shutil.which("chromium-headless-shell") or shutil.which("chromium")
+    if program is None:
+        skip_for_lack_of("chromium-headless-shell or chromium on the PATH")
     expect.set_options(timeout=_TIMEOUT_MS)
     with (
         sync_playwright() as playwright,
-        playwright.chromium.launch(executable_path=shutil.which("chromium")) as browser,
+        playwright.chromium.launch(executable_path=program) as browser,
     ):
         yield browser
 
