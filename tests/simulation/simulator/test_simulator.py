@@ -17,11 +17,71 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 _SEEDS = [seed for seed in range(6000) if seed < 750 or seed % PLAIN_EVERY == 0]
 """The rare rows of the state tables need many plain schedules."""
 _REPLAYED = 150
+_SITUATIONS = (
+    "arm crash gateway",
+    "arm crash alice",
+    "crash gateway before answering a client",
+    "crash gateway before sending to a bank",
+    "crash gateway before answering an inquiry",
+    "crash HDFC before answering",
+    "wait gateway before commit",
+    "wait gateway after load_decisions",
+    "wait HDFC before load_accounts",
+    "crash gateway before commit",
+    "crash gateway after commit",
+    "crash HDFC before commit",
+    "crash HDFC after commit",
+    "before sending",
+    "down gateway",
+    "pause or resume gateway",
+    "partition or heal",
+    "break",
+    "suspend",
+    "reuse id",
+    "cancel",
+    "VoteKind.NO",
+    "commit=True",
+    "commit=False",
+    "request snapshot True",
+    "taken",
+    "is unavailable",
+    "disconnected",
+    "the snapshot was aborted",
+    "inquire during snapshot",
+    "wait gateway after fence",
+    "wait gateway-1 after begin_epoch",
+    "write gateway lost",
+    "write HDFC unacknowledged",
+    "late write gateway",
+    "failover gateway takes back True",
+    "failover ICICI takes back False",
+    "down deposed gateway",
+    "down deposed HDFC",
+    "resign",
+    "wait gateway after load_followups",
+    "wait HDFC before load_followups",
+    "scenario: reach deadline",
+    "scenario: empty and close",
+    "forge",
+)
+"""Each must occur in the log of some schedule."""
 
 
 @pytest.fixture(scope="module")
-def results():
-    return [run_schedule(seed, is_observed=True) for seed in _SEEDS]
+def survey():
+    """Return the result of each schedule, and the situations that are in none of their logs."""
+    results, missing = [], list(_SITUATIONS)
+    for seed in _SEEDS:
+        log: list[str] = []
+        results.append(run_schedule(seed, log if missing else None, is_observed=True))
+        text = "\n".join(log)
+        missing = [situation for situation in missing if situation not in text]
+    return results, missing
+
+
+@pytest.fixture
+def results(survey):
+    return survey[0]
 
 
 def test_no_schedule_violates_an_invariant(results):
@@ -88,62 +148,12 @@ def test_snapshots_are_taken_during_faults(results):
     assert sum(result.snapshots > 1 for result in results) > 100, "the last one is taken in the liveness phase"
 
 
-def test_a_log_does_not_change_the_schedule(results):
+def test_a_log_does_not_change_the_schedule():
     log: list[str] = []
-    assert run_schedule(7, log, is_observed=True)._replace(cpu_s=results[7].cpu_s) == results[7]
-    assert len(log) == results[7].events
+    result = run_schedule(7, is_observed=True)
+    assert run_schedule(7, log, is_observed=True)._replace(cpu_s=result.cpu_s) == result
+    assert len(log) == result.events
 
 
-def test_schedules_reach_all_intended_situations():
-    channels: list[str] = []
-    for seed in (*range(1, 600, PLAIN_EVERY), *range(0, 3000, PLAIN_EVERY)):
-        run_schedule(seed, channels)
-    text = "\n".join(channels)
-    for needed in (
-        "arm crash gateway",
-        "arm crash alice",
-        "crash gateway before answering a client",
-        "crash gateway before sending to a bank",
-        "crash gateway before answering an inquiry",
-        "crash HDFC before answering",
-        "wait gateway before commit",
-        "wait gateway after load_decisions",
-        "wait HDFC before load_accounts",
-        "crash gateway before commit",
-        "crash gateway after commit",
-        "crash HDFC before commit",
-        "crash HDFC after commit",
-        "before sending",
-        "down gateway",
-        "pause or resume gateway",
-        "partition or heal",
-        "break",
-        "suspend",
-        "reuse id",
-        "cancel",
-        "VoteKind.NO",
-        "commit=True",
-        "commit=False",
-        "request snapshot True",
-        "taken",
-        "is unavailable",
-        "disconnected",
-        "the snapshot was aborted",
-        "inquire during snapshot",
-        "wait gateway after fence",
-        "wait gateway-1 after begin_epoch",
-        "write gateway lost",
-        "write HDFC unacknowledged",
-        "late write gateway",
-        "failover gateway takes back True",
-        "failover ICICI takes back False",
-        "down deposed gateway",
-        "down deposed HDFC",
-        "resign",
-        "wait gateway after load_followups",
-        "wait HDFC before load_followups",
-        "scenario: reach deadline",
-        "scenario: empty and close",
-        "forge",
-    ):
-        assert needed in text, needed
+def test_schedules_reach_all_intended_situations(survey):
+    assert survey[1] == []
