@@ -31,7 +31,7 @@ from orchestrator.chaos.harness.cluster import ClusterHandle, ClusterSpec, TempC
 from orchestrator.chaos.harness.generator import SLOTS_PER_S, CallStyle, GeneratorConfig, LoadGenerator, Window
 from orchestrator.chaos.harness.report import percentile, render_page
 from orchestrator.chaos.harness.workload import COMMITTED
-from orchestrator.config.paths import POSTGRES, WEB
+from orchestrator.config.paths import POSTGRES, WEB, ClusterFolder
 from orchestrator.ops.admin_client import connect_member
 from orchestrator.ops.audit import audit_files, audit_running, bank_databases
 from orchestrator.output.errors import CommandError
@@ -134,13 +134,16 @@ def make_loads(
 
 
 @contextmanager
-def bench_cluster(load: BenchLoad, parent: Path, settings: str = "") -> Iterator[TempCluster]:
+def bench_cluster(
+    load: BenchLoad, parent: Path, settings: str = "", configure: Callable[[ClusterFolder], None] = lambda _: None
+) -> Iterator[TempCluster]:
     """Provide a serving temporary cluster with the payees and the earlier payments that the load needs.
 
-    ``settings`` are additional lines of cluster.yaml.
+    ``settings`` are additional lines of cluster.yaml. ``configure`` may change its files before they are read.
     """
     spec = load.cluster_spec
     with TempCluster(replace(spec, settings=f"{spec.settings}\n{settings}"), parent) as cluster:
+        configure(cluster.folder)
         cluster.up(before_start=lambda: _preload(cluster, load))
         yield cluster
 

@@ -9,6 +9,7 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from threading import Event
+from typing import Any
 
 import click
 import httpx
@@ -20,7 +21,7 @@ from orchestrator.chaos.harness.generator import CallStyle
 from orchestrator.config.ports import reserve_port
 from orchestrator.ops.admin_client import connect_gateway
 from orchestrator.output.errors import CommandError
-from tests.benchmarks.features import reconfigured
+from tests.benchmarks.features import edited_by
 from tests.benchmarks.slices import (
     Slice,
     System,
@@ -125,13 +126,14 @@ def _compare_rates(
 def main(payments: int, rounds: int, slice_s: float, scratch: Path) -> None:
     """Print the time of each page, and the payment rate with five open screens and without, in Markdown."""
     address = f"localhost:{reserve_port()}"
-    with bench_cluster(replace(_BATCH, history=payments), scratch) as cluster, ExitStack() as stack:
-        with reconfigured(cluster) as (config, users):
-            config |= {"demo": True, "console": {"address": address}}
-            password_hash = users[0]["password_hash"]
-            users += [
-                {"name": role, "role": role, "password_hash": password_hash} for role in (_OPERATOR, _AUDITOR)
-            ]
+
+    def add_console(config: Any, users: Any) -> None:
+        config |= {"demo": True, "console": {"address": address}}
+        password_hash = users[0]["password_hash"]
+        users += [{"name": role, "role": role, "password_hash": password_hash} for role in (_OPERATOR, _AUDITOR)]
+
+    load = replace(_BATCH, history=payments)
+    with bench_cluster(load, scratch, configure=edited_by(add_console)) as cluster, ExitStack() as stack:
         with connect_gateway(cluster.config) as operator, cluster.connect(_CUSTOMER) as payer:
             operator.close_window(1, "benchmark")
             payment_id = payer.pay(f"{_CUSTOMER}@BANK01", "payee-0@BANK02", "1.00", "INR").payment_id

@@ -5,7 +5,7 @@ import json
 import math
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from pathlib import Path
@@ -22,6 +22,7 @@ from orchestrator.chaos.bench import BenchLoad, bench_cluster
 from orchestrator.chaos.harness.cluster import ClusterHandle
 from orchestrator.chaos.harness.generator import CallStyle, LoadGenerator, Samples
 from orchestrator.chaos.harness.workload import COMMITTED
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.admin_client import connect_gateway
 from orchestrator.output.errors import CommandError
 from tests.benchmarks.slices import System, alternate, audit, errors_as_messages, median, median_ratio, node_pids
@@ -50,12 +51,13 @@ class _Options:
 
 
 def _limits(options: _Options) -> Lines:
-    with bench_cluster(_BATCH, options.scratch) as cluster:
-        with reconfigured(cluster) as (config, users):
-            for bank in config["banks"].values():
-                bank["net_debit_cap"] = _NEVER_REACHED
-            for user in users:
-                user["limits"] = {"per_payment": _NEVER_REACHED, "per_day": _NEVER_REACHED}
+    def add_limits(config: Any, users: Any) -> None:
+        for bank in config["banks"].values():
+            bank["net_debit_cap"] = _NEVER_REACHED
+        for user in users:
+            user["limits"] = {"per_payment": _NEVER_REACHED, "per_day": _NEVER_REACHED}
+
+    with bench_cluster(_BATCH, options.scratch, configure=edited_by(add_limits)) as cluster:
         lines, committed = _compare("limits and caps", cluster, options)
         status = cluster.leader_status("gateway").gateway
         if not (status.net_debit_caps and status.daily_limits):
@@ -66,10 +68,12 @@ def _limits(options: _Options) -> Lines:
 
 def _watchers(options: _Options) -> Lines:
     names = [f"watcher-{number}" for number in range(options.watchers)]
-    with bench_cluster(_BATCH, options.scratch) as cluster:
-        with reconfigured(cluster) as (config, users):
-            config["gateway"]["limits"] = {"max_concurrent_calls": len(names) + 256}
-            users += [users[0] | {"name": name, "accounts": {}} for name in names]
+
+    def add_watchers(config: Any, users: Any) -> None:
+        config["gateway"]["limits"] = {"max_concurrent_calls": len(names) + 256}
+        users += [users[0] | {"name": name, "accounts": {}} for name in names]
+
+    with bench_cluster(_BATCH, options.scratch, configure=edited_by(add_watchers)) as cluster:
         with ExitStack() as stack:
             tls, streams = cluster.load_tls(), []
             gateway = Identity(tls.identity.cluster, PeerKind.GATEWAY)
@@ -150,17 +154,17 @@ async def _authorize(cluster: ClusterHandle, count: int, deadline_s: float, fini
         await asyncio.gather(*(authorize() for _ in range(_UNARY.callers)))
 
 
-@contextmanager
-def reconfigured(cluster: ClusterHandle) -> Iterator[tuple[Any, Any]]:
-    """Provide the contents of cluster.yaml and the users, and restart the cluster with the changes to them."""
-    config_file, users_file = cluster.folder.config, cluster.config.users
-    config, users = yaml.safe_load(config_file.read_text()), json.loads(users_file.read_text())
-    yield config, users["users"]
-    cluster.down()
-    config_file.write_text(yaml.safe_dump(config))
-    users_file.write_text(json.dumps(users))
-    del cluster.config
-    cluster.up()
+def edited_by(edit: Callable[[Any, Any], None]) -> Callable[[ClusterFolder], None]:
+    """Return a ``configure`` for `bench_cluster`. ``edit`` changes the contents of cluster.yaml and the users."""
+
+    def configure(folder: ClusterFolder) -> None:
+        users_file = folder.root / "users.json"
+        config, users = yaml.safe_load(folder.config.read_text()), json.loads(users_file.read_text())
+        edit(config, users["users"])
+        folder.config.write_text(yaml.safe_dump(config))
+        users_file.write_text(json.dumps(users))
+
+    return configure
 
 
 def _compare(title: str, cluster: ClusterHandle, options: _Options) -> tuple[list[list[str]], int]:

@@ -23,8 +23,8 @@ def run(python, module, options):
     # Not pytest's folder, which the user postgres cannot enter.
     with tempfile.TemporaryDirectory() as scratch:
         Path(scratch).chmod(0o711)
-        small = ["--rounds", "1", "--slice", "0.3", "--scratch", scratch]
-        command = [python, "-m", f"tests.benchmarks.{module}", *options.split(), *small]
+        small = ["--rounds", "1", "--slice", "0.1", "--scratch", scratch]
+        command = [python, "-m", f"tests.benchmarks.{module}", *small, *options.split()]
         env = environment(PYTHONPATH=f"{ROOT}:{ROOT}/client")
         done = subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True, check=False, timeout=400)
         assert done.returncode == 0, done.stderr
@@ -41,7 +41,8 @@ def test_the_peers_serve_plain_calls_and_batches_and_the_empty_server_also_the_l
 
 
 def test_a_checkout_is_compared_with_another():
-    assert run(sys.executable, "checkouts", ". --load batch-64")[0] == ["batches of 64"]
+    # Unlike the other slices, this one does not wait for the payments in flight.
+    assert run(sys.executable, "checkouts", ". --load batch-64 --slice 0.3")[0] == ["batches of 64"]
 
 
 def test_a_history_is_compared_with_none_and_each_node_has_its_peak_memory():
