@@ -1,4 +1,7 @@
-"""`cluster chaos` injects faults into a real cluster: the payments that they affect notice, and all heals."""
+"""`cluster chaos` injects faults into a real cluster: the payments that they affect notice, and all heals.
+
+The ordinary run of `cluster demo` is an example of the README, which test_docs.py checks.
+"""
 
 import json
 import signal
@@ -116,6 +119,18 @@ def test_a_failpoint_that_is_not_reached_is_reported_and_disarmed(cluster):
     assert first == f"SBI will crash when it reaches bank.vote.after-send, which happens {scenario}"
     assert last == f"SBI did not reach bank.vote.after-send within 0.1 s; that happens {scenario}"
     assert list((cluster.folder / "state" / "failpoints").iterdir()) == []
+
+
+def test_the_demo_ignores_the_password_of_another_user_in_the_environment(cluster):
+    assert "the gateway has decided: committed" in cluster.run("demo", password="that of eve").stdout
+
+
+def test_a_demo_that_is_killed_leaves_no_bank_paused(cluster):
+    with cluster.begin("demo", stdout=subprocess.PIPE) as demo:
+        assert any("ICICI is paused" in line for line in demo.stdout)
+        demo.kill()
+    wait_until(lambda: "by chaos" not in cluster.nodes()["ICICI"]["reason"], "the bank resumes")
+    wait_until(lambda: is_settled(cluster), "the demo's payment is posted")
 
 
 def write_schedule(path, for_s, *steps):

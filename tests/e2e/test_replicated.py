@@ -5,16 +5,21 @@ import json
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
+from hashlib import sha256
 from subprocess import PIPE
 
 import psutil
 import pytest
+from click.testing import CliRunner
 
 from interbank import AsyncClient, Client
+from orchestrator.cli.users import user
+from orchestrator.ops.admin_client import connect_gateway
 from tests.support.replicated import ReplicatedCluster
 from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.slow
+PASSWORD = "correct horse battery"
 
 
 @pytest.fixture(scope="module")
@@ -49,13 +54,6 @@ def test_logs_of_a_node_are_those_of_all_its_replicas(cluster):
         assert {json.loads(line)["node"] for line in lines} == expected
 
 
-def test_a_killed_leader_is_replaced_and_restarted(cluster):
-    leader = cluster.leader("gateway")
-    os.kill(pid := pids(cluster)[leader], signal.SIGKILL)
-    wait_until(lambda: pids(cluster)[leader] != pid and cluster.leader("gateway"), "another process leads")
-    pay_once_all_are_ready(cluster)
-
-
 async def test_both_clients_repeat_a_capture_and_a_refund_until_a_killed_leader_is_replaced(cluster):
     options = cluster.config.addresses["gateway"], cluster.config.folder.certs, "shell"
     cluster.shell("alice", "authorize bob@ICICI 5 from HDFC id reserved", "pay bob@ICICI 3 from HDFC id paid")
@@ -63,9 +61,10 @@ async def test_both_clients_repeat_a_capture_and_a_refund_until_a_killed_leader_
         async with AsyncClient(*options) as client:
             blocking.login("bob", "bob123")
             await client.login("bob", "bob123")
-            os.kill(pids(cluster)[cluster.leader("gateway")], signal.SIGKILL)
+            os.kill(killed := pids(cluster)[cluster.leader("gateway")], signal.SIGKILL)
             results = await asyncio.gather(asyncio.to_thread(blocking.refund, "paid"), client.capture("reserved"))
     assert [each.moved_minor for each in results] == [300, 500]
+    wait_until(lambda: killed not in pids(cluster).values(), "the supervisor has noticed")
     pay_once_all_are_ready(cluster)
 
 
@@ -85,6 +84,44 @@ def test_restart_takes_the_leader_last_and_no_payment_fails(cluster, node):
             assert list(pool.map(pay_during_restart, range(4))) == [{"committed"}] * 4
             assert [json.loads(line)["node"] == leader for line in restart.stdout] == [False, True]
     assert restart.returncode == 0
+
+
+def test_a_new_user_is_usable_at_once_and_a_deposit_survives_a_failover(cluster, monkeypatch):
+    """docs/accounts.md shows the rest of `cluster user` and `cluster account`."""
+    # In this process, so that the nodes get no extra time from a command that exits and another that starts.
+    add = ["add", "frank", "--account", "hdfc=5", "-o", "json", "-f", str(cluster.folder / "cluster.yaml")]
+    added = CliRunner().invoke(user, add, input=PASSWORD)
+    with connect_gateway(cluster.config) as gateway:
+        assert gateway.status().users_digest == sha256(cluster.config.users.read_bytes()).hexdigest()
+        assert gateway.list_accounts(user="frank").accounts
+    assert json.loads(added.stdout) == {"user": "frank", "change": "added", "notes": []}
+    balance = "shell", "-u", "frank", "-e", "balance"
+    assert "₹5.00" in cluster.run(*balance, password=PASSWORD).stdout
+
+    deposit = "account", "deposit", "frank@HDFC", "10", "--id", "slip-1", "--reason", "cash", "-o", "json"
+    os.kill(cluster.nodes()[cluster.leader("gateway")]["pid"], signal.SIGKILL)
+    results = [json.loads(cluster.run(*deposit).stdout) for _ in range(2)]
+    assert [(each["outcome"], each["replayed"]) for each in results] == [
+        ("committed", False),
+        ("committed", True),
+    ]
+    [listed] = json.loads(cluster.run("account", "ls", "--of", "frank", "-o", "json").stdout)["accounts"]
+    assert (listed["account"], listed["status"], listed["posted_minor"]) == ("frank@HDFC", "active", 1500)
+
+    cluster.run("user", "disable", "frank")
+    assert "wrong" in cluster.run(*balance, password=PASSWORD, expect=1).stderr
+
+    listed_users = cluster.config.users.read_text()
+    cluster.config.users.write_text(json.dumps({"users": json.loads(listed_users)["users"][:-1]}))
+    assert "frank@HDFC belongs to" in CliRunner().invoke(user, add, input=PASSWORD).exception.args[0]
+    cluster.config.users.write_text(listed_users)
+
+    cluster.config.users.chmod(0o666)  # the gateway refuses such a file
+    monkeypatch.setattr("orchestrator.ops.users._APPLY_TIMEOUT_S", 0.5)
+    refused = CliRunner().invoke(user, ["disable", "charlie", *add[-2:]])
+    cluster.config.users.chmod(0o600)
+    assert "has not applied it" in str(refused.exception)
+    pay_once_all_are_ready(cluster)
 
 
 def test_without_the_database_nodes_are_unready_and_none_is_restarted(cluster):
