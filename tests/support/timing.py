@@ -9,10 +9,12 @@ _TIMEOUT_S = 60.0
 
 def wait_until(condition: Callable[[], object], what: str, within_s: float = _TIMEOUT_S) -> None:
     """Poll until ``condition``; fail with ``what`` if it takes too long."""
-    deadline_s = time.monotonic() + within_s
+    started_s = time.monotonic()
     while not condition():
-        assert time.monotonic() < deadline_s, f"timed out after {within_s} s waiting for: {what}"
-        time.sleep(0.01)
+        waited_s = time.monotonic() - started_s
+        assert waited_s < within_s, f"timed out after {within_s} s waiting for: {what}"
+        # Most conditions ask a node, and would take the processor from what they wait for.
+        time.sleep(min(max(0.01, waited_s / 10), 0.1))
 
 
 async def until(condition: Callable[[], object]) -> None:
