@@ -97,7 +97,10 @@ class Edge:
 
 @pytest.fixture(scope="module")
 def edge(tmp_path_factory):
-    with RunningCluster(tmp_path_factory.mktemp("cluster")) as cluster, Edge(cluster).running() as edge:
+    with (
+        RunningCluster(tmp_path_factory.mktemp("cluster"), has_sbi=False) as cluster,
+        Edge(cluster).running() as edge,
+    ):
         yield edge
 
 
@@ -223,7 +226,7 @@ def test_envoys_monitoring_serves_the_metric_of_the_alert_and_no_commands(edge):
 
 @pytest.mark.slow
 def test_a_stolen_key_of_the_proxy_is_locked_out_on_both_sides_and_replaced(tmp_path):
-    with RunningCluster(tmp_path) as cluster:
+    with RunningCluster(tmp_path, has_sbi=False) as cluster:
         edge = Edge(cluster)
         with edge.running():
             assert cluster.run("certs", "revoke", "proxy").stderr.startswith("proxy is revoked")
@@ -243,7 +246,7 @@ def test_a_stolen_key_of_the_proxy_is_locked_out_on_both_sides_and_replaced(tmp_
 
 @pytest.mark.slow
 def test_envoy_uses_every_replica_and_payments_continue_when_the_leader_is_lost(tmp_path):
-    with ReplicatedCluster(tmp_path, lease_duration="3s") as cluster:
+    with ReplicatedCluster(tmp_path, lease_duration="3s", has_sbi=False) as cluster:
         path, port = tmp_path / "cluster.yaml", reserve_port()
         monitored = rf"replicas: [{{address: '\1', monitoring: 'localhost:{port}'}},"
         path.write_text(re.sub(r"(?<=\n  )replicas: \[(\S+),", monitored, path.read_text(), count=1))

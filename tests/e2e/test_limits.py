@@ -26,7 +26,7 @@ async def pay_until_rejected(cluster):
 
 
 def test_a_client_over_its_rate_limit_is_told_when_to_retry_and_the_operator_sees_it(tmp_path):
-    with RunningCluster(tmp_path) as cluster:
+    with RunningCluster(tmp_path, has_sbi=False) as cluster:
         config = tmp_path / "cluster.yaml"
         config.write_text(re.sub("# limits: .*", "limits: {rate_limit: 5}", config.read_text()))
         cluster.run("up")

@@ -84,7 +84,7 @@ def test_an_address_of_another_machine_fails_doctor_and_up_with_the_remedy(tmp_p
 
 @pytest.mark.parametrize("is_test", [False, True], ids=["directly", "through-the-proxy"])
 def test_a_cluster_works_behind_addresses_that_its_own_host_cannot_reach(tmp_path, is_test):
-    with RunningCluster(tmp_path, is_test=is_test) as cluster:
+    with RunningCluster(tmp_path, is_test=is_test, has_sbi=False) as cluster:
         set_address(cluster, "50052", f"Pay_1.invalid.:443\n  listen: 0.0.0.0:{cluster.gateway_port}")
         set_address(cluster, "60051", f"hdfc.invalid:443\n    listen: '[::]:{reserve_port()}'")
         assert "cluster.yaml" not in cluster.run("up").stderr  # no drift
@@ -130,7 +130,7 @@ def test_a_reader_of_json_logs_cannot_stop_payments(tmp_path, reader):
     os.set_blocking(write_fd, False)
     os.write(write_fd, bytes(1024 * 1024))  # as much as fits
     os.set_blocking(write_fd, True)
-    with RunningCluster(tmp_path) as cluster, open(read_fd, "rb") as pipe:  # noqa: PTH123
+    with RunningCluster(tmp_path, has_sbi=False) as cluster, open(read_fd, "rb") as pipe:  # noqa: PTH123
         with cluster.begin("up", "--foreground", "--json-logs", stdout=write_fd) as daemon:
             os.close(write_fd)
             if reader == "closed":

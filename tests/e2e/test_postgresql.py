@@ -54,7 +54,7 @@ def test_the_guide_works_as_shown(postgres, tmp_path, monkeypatch):
 def test_a_migrated_gateway_keeps_its_sessions_and_results_and_can_be_recovered(postgres, tmp_path):
     database = postgres.create_database()
     migrate = "migrate", "gateway", "--to", database.url, "--password-file", str(postgres.password_file)
-    with RunningCluster(tmp_path) as cluster:
+    with RunningCluster(tmp_path, has_sbi=False) as cluster:
         cluster.run("up")
         with connect(load_config(tmp_path / "cluster.yaml")) as client:
             client.login("alice", "alice123")
@@ -131,7 +131,7 @@ def test_doctor_and_up_name_a_pooler_in_transaction_mode(postgres, tmp_path):
 def test_a_publication_stops_no_node_and_whatever_does_is_shown(postgres, tmp_path):
     databases = {name: postgres.create_database() for name in ("gateway", "HDFC", "api")}
     refuse = "CREATE TRIGGER broken BEFORE {} EXECUTE FUNCTION refuse_change()"
-    with RunningCluster(tmp_path, is_web=True) as cluster:
+    with RunningCluster(tmp_path, is_web=True, has_sbi=False) as cluster:
 
         def require_shown(cause):
             wait_until(lambda: cause in cluster.run("status", expect=None).stdout, f"the status has {cause!r}")

@@ -101,7 +101,6 @@ def test_a_recovered_gateway_keeps_its_declines_windows_and_payment_files(cluste
 
     config = cluster.folder / "cluster.yaml"
     uncapped = config.read_text()
-    cluster.run("down")
     config.write_text(uncapped.replace("  ICICI:\n", "  ICICI:\n    net_debit_cap: 800\n"))
     cluster.run("up")
     cluster.shell("alice", pay(10))

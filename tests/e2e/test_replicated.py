@@ -24,7 +24,7 @@ PASSWORD = "correct horse battery"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with ReplicatedCluster(tmp_path_factory.mktemp("replicated"), lease_duration="3s") as cluster:
+    with ReplicatedCluster(tmp_path_factory.mktemp("replicated"), lease_duration="3s", has_sbi=False) as cluster:
         cluster.run("up", "--wait", "55s")
         yield cluster
 

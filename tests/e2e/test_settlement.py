@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 def test_windows_close_on_the_schedule_of_cluster_yaml(tmp_path):
-    with RunningCluster(tmp_path) as cluster:
+    with RunningCluster(tmp_path, has_sbi=False) as cluster:
         with (tmp_path / "cluster.yaml").open("a") as config:
             config.write("settlement: {close_every: 1s}\n")
         cluster.run("up")

@@ -77,7 +77,9 @@ def receiver():
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory, receiver):
-    with ReplicatedCluster(tmp_path_factory.mktemp("traces"), is_web=True, lease_duration="5s") as cluster:
+    with ReplicatedCluster(
+        tmp_path_factory.mktemp("traces"), is_web=True, lease_duration="5s", has_sbi=False
+    ) as cluster:
         cluster.run(
             "up",
             OTEL_EXPORTER_OTLP_ENDPOINT=f"http://127.0.0.1:{receiver.server_port}",
@@ -229,7 +231,7 @@ def test_the_api_passes_on_a_traceparent_and_ignores_a_malformed_one(cluster, re
 
 @pytest.mark.slow
 def test_a_bank_that_hangs_has_an_error_and_then_aborts(receiver, tmp_path):
-    with RunningCluster(tmp_path) as cluster:
+    with RunningCluster(tmp_path, has_sbi=False) as cluster:
         with (tmp_path / "cluster.yaml").open("a") as config:
             config.write("\nliveness: {hung_after: 1m}\n")
         endpoint = f"http://127.0.0.1:{receiver.server_port}/v1/traces"
@@ -251,7 +253,7 @@ def test_a_bank_that_hangs_has_an_error_and_then_aborts(receiver, tmp_path):
 
 
 def test_a_shutdown_exports_the_spans_that_are_still_queued(receiver, tmp_path):
-    with RunningCluster(tmp_path) as cluster:
+    with RunningCluster(tmp_path, has_sbi=False) as cluster:
         endpoint = f"http://127.0.0.1:{receiver.server_port}"
         cluster.run("up", OTEL_EXPORTER_OTLP_ENDPOINT=endpoint, OTEL_BSP_SCHEDULE_DELAY="1000000")
         with (
@@ -266,7 +268,7 @@ def test_a_shutdown_exports_the_spans_that_are_still_queued(receiver, tmp_path):
 
 @pytest.mark.slow
 def test_a_collector_that_never_answers_harms_neither_payments_nor_the_shutdown(tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as silent, RunningCluster(tmp_path) as cluster:
+    with socket.create_server(("127.0.0.1", 0)) as silent, RunningCluster(tmp_path, has_sbi=False) as cluster:
         endpoint = f"http://127.0.0.1:{silent.getsockname()[1]}"
         cluster.run("up", OTEL_EXPORTER_OTLP_ENDPOINT=endpoint, OTEL_EXPORTER_OTLP_TIMEOUT="1000")
         with Client(f"localhost:{cluster.gateway_port}", tmp_path / "certs", "shell") as client:

@@ -27,7 +27,7 @@ PUBLIC_URL = "https://pay.example.org"
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     """Start a cluster whose console listens on all interfaces, while another program has the API's port."""
-    with RunningCluster(tmp_path_factory.mktemp("web"), is_web=True) as cluster:
+    with RunningCluster(tmp_path_factory.mktemp("web"), is_web=True, has_sbi=False) as cluster:
         config, port = cluster.folder / "cluster.yaml", cluster.ports["5080"]
         keys = f"  listen: 0.0.0.0\n  public_url: {PUBLIC_URL}\n  trusted_proxies: [127.0.0.1/32]\n"
         config.write_text(config.read_text().replace(f":{port}\n", f":{port}\n{keys}"))
@@ -131,8 +131,10 @@ def test_processes_whose_certificates_expire_say_so_and_recover_without_a_restar
     assert "its certificate expired at" in response.text
     for member in config.web_members:  # Kubernetes would not restart them either
         subprocess.run([sys.executable, *Process(member, [], {}, None, None).web_liveness_probe[1:]], check=True)
-    while time.monotonic() < hung_at_s:
-        assert all_expired()
+    wait_until(
+        lambda: not all_expired() or time.monotonic() > hung_at_s, "the time in which a node counts as hung"
+    )
+    assert all_expired()
     cluster.run("certs", "renew")
     wait_until(lambda: all(each["is_ready"] for each in cluster.nodes().values()), "all serve again")
     assert [each["pid"] for each in cluster.nodes().values()] == [each["pid"] for each in before.values()]

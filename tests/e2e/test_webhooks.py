@@ -58,7 +58,7 @@ class Customer(httpx.Client):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with RunningCluster(tmp_path_factory.mktemp("cluster"), is_web=True) as cluster:
+    with RunningCluster(tmp_path_factory.mktemp("cluster"), is_web=True, has_sbi=False) as cluster:
         with (cluster.folder / "cluster.yaml").open("a") as config:
             config.write("clients: [stolen]\n")
         cluster.run("up")

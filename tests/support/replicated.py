@@ -8,7 +8,7 @@ from orchestrator.config.paths import init_folder
 from orchestrator.config.ports import assign_free_ports
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.postmaster import find_programs
-from tests.support.running_cluster import RunningCluster
+from tests.support.running_cluster import RunningCluster, remove_sbi
 from tests.support.tools import skip_for_lack_of
 
 
@@ -16,7 +16,13 @@ class ReplicatedCluster(RunningCluster):
     """``run("up")`` starts it, and as a context manager it is stopped at the end. Skips without PostgreSQL."""
 
     def __init__(
-        self, folder: Path, *, is_test: bool = False, is_web: bool = False, lease_duration: str = "1.5s"
+        self,
+        folder: Path,
+        *,
+        is_test: bool = False,
+        is_web: bool = False,
+        has_sbi: bool = True,
+        lease_duration: str = "1.5s",
     ) -> None:
         try:
             find_programs()
@@ -30,6 +36,8 @@ class ReplicatedCluster(RunningCluster):
         if is_web:
             text = re.sub(r"# (?=demo: |webhooks: )", "", text)
         path.write_text(text.replace("# profile: standard", "profile: test") if is_test else text)
+        if not has_sbi:
+            remove_sbi(folder)
         self.config = load_config(path)
         if is_web:
             self.api_url, self.console_url = (each.url for each in self.config.web.values())

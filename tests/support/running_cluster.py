@@ -43,14 +43,24 @@ def _handle(folder: Path, password: str = "") -> ClusterHandle:
     return ClusterHandle(ClusterFolder(folder), password, _LIFELINE.read_fd)
 
 
+def remove_sbi(folder: Path) -> None:
+    """Take the third bank out of a new cluster's files. Each process that is not started saves half a second."""
+    config, users = folder / "cluster.yaml", json.loads((folder / "users.json").read_text())
+    config.write_text(re.sub(r"(?m)^  SBI:\n(    .*\n)+", "", config.read_text()))
+    for user in users["users"]:
+        user.get("accounts", {}).pop("SBI", None)
+    (folder / "users.json").write_text(json.dumps(users, indent=2))
+
+
 class RunningCluster:
     """A folder made by `cluster init`, in which `run` runs commands. ``is_test`` selects ``profile: test``.
 
     With ``is_web`` it has the checkout's cluster.yaml: the API at ``api_url``, the console at ``console_url``,
-    ``demo: true`` and webhooks to loopback. As a context manager, it stops the cluster at the end.
+    ``demo: true`` and webhooks to loopback. Without ``has_sbi`` it has only HDFC and ICICI. As a context manager,
+    it stops the cluster at the end.
     """
 
-    def __init__(self, folder: Path, *, is_test: bool = False, is_web: bool = False) -> None:
+    def __init__(self, folder: Path, *, is_test: bool = False, is_web: bool = False, has_sbi: bool = True) -> None:
         self.folder = folder
         config, _ = init_folder(folder, has_web=False)
         defaults = ("50052", "60051", "60052", "60053", *(("5443", "5080", "8000") if is_web else ()))
@@ -59,6 +69,8 @@ class RunningCluster:
         text = re.sub(r"(?<=localhost:)\d+", lambda port: self.ports.get(port[0], port[0]), template)
         text = text.replace("# allow_demo_passwords: false", "allow_demo_passwords: true")
         config.write_text(text.replace("# profile: standard", "profile: test") if is_test else text)
+        if not has_sbi:
+            remove_sbi(folder)
         self.gateway_port = int(self.ports["50052"])
         if is_web:
             self.api_url = f"https://localhost:{self.ports['5443']}"
