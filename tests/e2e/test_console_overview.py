@@ -61,9 +61,14 @@ def post(page, action):
 def wait_for_payments(page):
     """Return once every worker of the load could have paid again."""
     committed = page.locator("#summary p", has_text="Committed").locator("strong")
-    expect(committed).to_have_text(re.compile(r"\d"))
-    target = int(committed.inner_text().replace(",", "")) + 35
-    wait_until(lambda: int(re.sub(r"\D", "", committed.inner_text()) or 0) > target, "more payments")
+    counts = []
+
+    def has_grown():
+        if digits := re.sub(r"\D", "", committed.inner_text()):  # none while the gateway misses a health check
+            counts.append(int(digits))
+        return counts and counts[-1] > counts[0] + 35
+
+    wait_until(has_grown, "more payments")
 
 
 @pytest.mark.slow
@@ -85,8 +90,7 @@ def test_a_click_kills_a_bank_in_the_middle_of_a_payment_and_the_load_outlives_f
     payment = open_page(cluster, "dave", hits.first.get_attribute("href"))
 
     def shows_outage(url):
-        payment.goto(url)
-        expect(payment.locator("main")).to_contain_text("Demo load")
+        payment.goto(url)  # an error page, if a node is slow to answer
         return payment.locator("main svg .outage").count() > 0
 
     # The list may begin with a payment that ICICI had posted, and whose answer was still on its way.
@@ -94,6 +98,7 @@ def test_a_click_kills_a_bank_in_the_middle_of_a_payment_and_the_load_outlives_f
         lambda: any(map(shows_outage, hits.evaluate_all("links => links.map(link => link.href)"))),
         "a payment that the kill has interrupted",
     )
+    expect(payment.locator("main")).to_contain_text("Demo load")
     payment.close()
 
     cluster.shell("alice", "logout everywhere")
