@@ -3,6 +3,8 @@ SHELL := /bin/bash
 PY := .venv/bin/python
 # As in ./cluster.
 export PIP_USER := 0
+# Many container images set this. Each of pytest's workers would compile all tests again in every run.
+unexport PYTHONDONTWRITEBYTECODE
 PYTEST := $(PY) -m pytest -n 3 --dist loadfile --no-loadscope-reorder
 PROTO_PY := .venv-proto/bin/python
 COMPILE = uv pip compile --universal --generate-hashes --python-version 3.11 --no-header --no-annotate \
