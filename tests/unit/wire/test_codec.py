@@ -9,13 +9,13 @@ from nodes.wire import codec
 from tests.support.prepares import altered, make_prepare
 
 KEY = bytes(16), "bob"
-AUTHORIZATION = Consent("token", 7, 8)
+CONSENT = Consent("token", 7, 8)
 
 
 def test_prepares_keep_everything_but_their_memos():
     terms = {"kind": Kind.CAPTURE, "reference": KEY, "other_initiator": "bob", "is_remainder": True}
     terms |= {"expires_at_us": 5, "released_minor": 6}
-    prepares = [make_prepare(**each, authorization=AUTHORIZATION, memo="rent") for each in ({}, terms, {})]
+    prepares = [make_prepare(**each, consent=CONSENT, memo="rent") for each in ({}, terms, {})]
     sent = codec.prepares_to_proto(prepares).SerializeToString()
     assert b"rent" not in sent
     assert codec.prepares_from_proto(pb.Prepares.FromString(sent), 1) == [
