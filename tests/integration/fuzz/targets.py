@@ -216,7 +216,7 @@ class Transactions(RpcTarget):
                 {},
                 {"kind": Kind.AUTHORIZATION, "expires_at_us": 1},
                 {"kind": Kind.REFUND, **reference},
-                {"kind": Kind.CAPTURE, "initiator": "bob", **reference},
+                {"kind": Kind.CAPTURE, "other_initiator": "bob", **reference},
             ]
         )
         prepare = make_prepare(

@@ -308,7 +308,7 @@ def test_the_column_of_a_later_field_has_the_default_of_that_field(request, post
     """Otherwise migrating would change the old records, and their node would refuse them as tampered with."""
     location = request.getfixturevalue(fixture).location
     first, *later = (file.read_text() for file in schema.migrations(fixture))
-    with postgres.connect(location) as old, old.attempt(force_rollback=True):
+    with postgres.connect(location) as old, old.transaction(force_rollback=True):
         old.execute(f"CREATE SCHEMA old; SET search_path = old, interbank; {first}")
         columns = ", ".join(column.name for column in old.execute(f"TABLE {table}").description)
         old.execute(f"INSERT INTO {table} SELECT {columns} FROM interbank.{table}; {' '.join(later)}")

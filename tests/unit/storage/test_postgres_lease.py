@@ -143,7 +143,7 @@ async def test_a_deposed_bank_writes_nothing(postgres, location, replicas, no_re
 
 async def test_a_write_that_began_during_a_takeover_writes_nothing(postgres, location, replicas, no_renewals):
     old = await replicas.lead(location)
-    with postgres.connect(location) as successor, successor.attempt():
+    with postgres.connect(location) as successor, successor.transaction():
         successor.execute("UPDATE lease SET holder = 'successor'")
         writing = commit(old, 1)
         await until(lambda: writing.done() or postgres.sql(WAITS.format("transactionid")))
