@@ -230,8 +230,8 @@ def down(ctx: click.Context, *, wipe: bool, yes: bool, output: str, folder: Clus
       cluster down --wipe         also delete the databases, certificates and logs
     """
     from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.config.lock import cluster_lock
     from orchestrator.supervisor.down import wipe_cluster
-    from orchestrator.supervisor.lock import cluster_lock
 
     if wipe and yes:
         require_here(ctx, folder, "to delete")

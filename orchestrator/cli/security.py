@@ -132,8 +132,8 @@ def rotate(
       cluster certs rotate --tokens --overlap 0s
     """
     from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.config.lock import cluster_lock
     from orchestrator.pki import rotation
-    from orchestrator.supervisor.lock import cluster_lock
 
     if is_authority + is_token_key + (bool(names) or revokes_older) > 1:
         raise click.UsageError("--ca, --tokens and certificates (NODE, --revoke) cannot be combined")
@@ -174,9 +174,9 @@ def renew(*, output: str, folder: ClusterFolder) -> None:
       cluster certs renew
     """
     from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.config.lock import cluster_lock
     from orchestrator.pki.authority import require_usable_authority
     from orchestrator.pki.certificates import renew_leaves
-    from orchestrator.supervisor.lock import cluster_lock
 
     config = load_config(folder.config)
     with cluster_lock(folder.state):
@@ -208,8 +208,8 @@ def revoke(*, name: str, wait_s: float, output: str, folder: ClusterFolder) -> N
       cluster certs revoke client/till     one that was issued by hand
     """
     from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.config.lock import cluster_lock
     from orchestrator.pki.revocation import resolve_identity, revoke_all
-    from orchestrator.supervisor.lock import cluster_lock
 
     config = load_config(folder.config)
     require_certificates(folder)

@@ -19,12 +19,12 @@ from nodes.common.location import PostgresLocation
 from nodes.security.signing_keys import retired_keys_path
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, Member, ReplicaConfig
 from orchestrator.config.files import atomic_write
+from orchestrator.config.lock import cluster_lock
 from orchestrator.config.paths import API, CONSOLE, WEB
 from orchestrator.config.users import ensure_accounts
 from orchestrator.ops.export import require_private
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.proxy.addresses import GATEWAY, split_address
-from orchestrator.supervisor.lock import cluster_lock
 from orchestrator.supervisor.planner import bank_list, caps_file, node_command
 from orchestrator.supervisor.up import refresh
 

@@ -23,6 +23,7 @@ from nodes.core.records import BankRecords, ClientReceipt, GatewayRecords
 from nodes.core.validation import format_payment_id, parse_payment_id
 from nodes.storage import database_at
 from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.lock import cluster_read_lock
 from orchestrator.ops.admin_client import connect_bank, connect_gateway
 from orchestrator.ops.drift import check_drift
 from orchestrator.ops.status import describe_nodes, is_down
@@ -31,7 +32,6 @@ from orchestrator.output.formats import pluralize
 from orchestrator.output.local_time import to_local
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor import postgres
-from orchestrator.supervisor.lock import cluster_read_lock
 
 _ATTEMPTS = 3
 _TIME_MAX_S = 10**11

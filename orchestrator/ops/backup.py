@@ -22,6 +22,7 @@ from nodes.storage.copy import copy_node
 from nodes.storage.webhooks import copy_webhooks
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
+from orchestrator.config.lock import cluster_read_lock
 from orchestrator.config.paths import API, README, ClusterFolder
 from orchestrator.ops.audit import (
     audit_files,
@@ -36,7 +37,6 @@ from orchestrator.output.errors import CommandError, errors_with_path, sigterm_a
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor import postgres
 from orchestrator.supervisor.control import is_responding
-from orchestrator.supervisor.lock import cluster_read_lock
 
 _INCONSISTENT = "no backup was made, because the databases are inconsistent"
 _ATTEMPTS = 3

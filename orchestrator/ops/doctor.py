@@ -11,6 +11,7 @@ from interbank.tls import CertificateError, check_key_permissions
 from nodes.common.errors import ConfigError
 from nodes.storage.interface import DatabaseError
 from orchestrator.config.cluster_yaml import ClusterConfig, load_config
+from orchestrator.config.lock import LockHeld, file_lock, is_held
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import bind_error
 from orchestrator.config.users import find_demo_passwords, read_users, refuse_demo_passwords
@@ -20,7 +21,6 @@ from orchestrator.output.errors import CommandError
 from orchestrator.pki.certificates import RENEWAL_WINDOW, list_certificates
 from orchestrator.supervisor import preflight
 from orchestrator.supervisor.control import Nodes, SupervisorTimeout
-from orchestrator.supervisor.lock import LockHeld, file_lock, is_held
 from orchestrator.supervisor.postmaster import find_programs
 
 DISK_FULL = 16 * 1024**2

@@ -28,6 +28,7 @@ from nodes.storage.copy import copy_node, read_node
 from nodes.storage.interface import Database, DatabaseError, DatabaseInUse, SchemaVersionError, SessionChanges
 from nodes.storage.webhooks import copy_webhooks
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, load_config
+from orchestrator.config.lock import cluster_lock, is_held
 from orchestrator.config.paths import API, ClusterFolder
 from orchestrator.config.users import ensure_accounts, read_users
 from orchestrator.ops.audit import bank_databases
@@ -35,7 +36,6 @@ from orchestrator.ops.backup import audit_copy, copy_configuration, copy_file, r
 from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor import postgres
-from orchestrator.supervisor.lock import cluster_lock, is_held
 from orchestrator.supervisor.process import module_command
 
 

@@ -13,11 +13,11 @@ from interbank import OutcomeUnknown, Unavailable
 from nodes.security.users import parse_users, read_users_file
 from orchestrator.config.cluster_yaml import ClusterConfig, export_hint
 from orchestrator.config.files import atomic_write
+from orchestrator.config.lock import cluster_lock
 from orchestrator.config.users import ensure_accounts, read_users, refuse_demo_passwords
 from orchestrator.ops.admin_client import connect_gateway, connect_member
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.control import is_responding
-from orchestrator.supervisor.lock import cluster_lock
 
 _APPLY_TIMEOUT_S = 60.0
 _POLL_INTERVAL_S = 0.1

@@ -37,6 +37,7 @@ from interbank.names import match_name
 from nodes.common.failpoints import enable_failpoints, failpoint
 from nodes.common.platform import avoid_child_watcher_threads
 from nodes.common.tasks import cancel_all
+from orchestrator.config.lock import LockHeld, file_lock
 from orchestrator.config.paths import POSTGRES, WEB
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.faults import ANY
@@ -44,7 +45,6 @@ from orchestrator.supervisor.control import Message, program_fingerprint
 from orchestrator.supervisor.control_server import Responses, serve_control_socket
 from orchestrator.supervisor.events import HISTORY_MAX, EventRecorder, RecordEvent, SupervisorEvent
 from orchestrator.supervisor.fault_leases import HEARTBEAT_S, FaultLeases
-from orchestrator.supervisor.lock import LockHeld, file_lock
 from orchestrator.supervisor.node import HealthMonitor, ManagedNode, PostgresNode, RemoteNode
 from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.process import Lifeline, child_environment, trim_output

@@ -9,10 +9,10 @@ from pathlib import Path
 import psutil
 
 from nodes.common.failpoints import failpoint
+from orchestrator.config.lock import POLL_INTERVAL_S, is_held, owner_pid
 from orchestrator.config.paths import README, ClusterFolder
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.control import Nodes, SupervisorNotRunning, SupervisorTimeout, stream_command
-from orchestrator.supervisor.lock import POLL_INTERVAL_S, is_held, owner_pid
 
 _RESPONSE_TIMEOUT_S = 3.0
 _STOP_TIMEOUT_S = 60.0

@@ -24,11 +24,11 @@ from nodes.common.platform import fsync_directory
 from nodes.storage.provisioning import provisioning_script
 from orchestrator.config.cluster_yaml import ClusterConfig, role_name
 from orchestrator.config.files import atomic_write
+from orchestrator.config.lock import POLL_INTERVAL_S
 from orchestrator.config.paths import POSTGRES, ClusterFolder
 from orchestrator.output.errors import CommandError
 from orchestrator.pki import x509
 from orchestrator.supervisor.control import is_responding
-from orchestrator.supervisor.lock import POLL_INTERVAL_S
 from orchestrator.supervisor.planner import postgres_command
 from orchestrator.supervisor.postmaster import find_programs, read_state
 from orchestrator.supervisor.process import module_command, open_output

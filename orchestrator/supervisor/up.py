@@ -17,6 +17,7 @@ from interbank.names import match_name
 from nodes.common.failpoints import failpoint
 from orchestrator.config.cluster_yaml import ClusterConfig, export_hint, load_config
 from orchestrator.config.files import atomic_write
+from orchestrator.config.lock import POLL_INTERVAL_S, cluster_lock, is_held, owner_pid
 from orchestrator.config.paths import POSTGRES, WEB, ClusterFolder
 from orchestrator.config.ports import BindError, bind_error, reserve_port
 from orchestrator.config.users import ensure_accounts, read_users
@@ -42,7 +43,6 @@ from orchestrator.supervisor.control import (
     wait_for_nodes,
 )
 from orchestrator.supervisor.daemon import EventListener, supervise
-from orchestrator.supervisor.lock import POLL_INTERVAL_S, cluster_lock, is_held, owner_pid
 from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.planner import addable_banks, bank_list, caps_file, have_caps_changed, make_plan
 from orchestrator.supervisor.postgres import ensure_databases

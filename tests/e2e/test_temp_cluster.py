@@ -6,7 +6,7 @@ from contextlib import suppress
 import psutil
 import pytest
 
-from orchestrator.supervisor.lock import owner_pid
+from orchestrator.config.lock import owner_pid
 from tests.support.processes import command_line, is_alive, processes_of
 from tests.support.running_cluster import DEADLINE_S, begin
 from tests.support.timing import wait_until

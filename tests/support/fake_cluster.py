@@ -9,11 +9,11 @@ from pathlib import Path
 
 import psutil
 
+from orchestrator.config.lock import owner_pid
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
 from orchestrator.supervisor.control import Node, fetch_nodes, is_responding, require_nodes, send_command
 from orchestrator.supervisor.down import stop_cluster
-from orchestrator.supervisor.lock import owner_pid
 from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.restart_policy import RestartPolicy
 from tests.support.timing import wait_until

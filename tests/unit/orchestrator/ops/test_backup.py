@@ -21,6 +21,7 @@ from nodes.storage import database_at
 from nodes.storage.interface import GatewayChanges, SchemaVersionError, Session, SessionChanges
 from orchestrator.cli.backup import restore
 from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.lock import file_lock
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops import backup as backup_module
 from orchestrator.ops import restore as restore_module
@@ -28,7 +29,6 @@ from orchestrator.ops.audit import read_stopped
 from orchestrator.ops.backup import relative_users_path, take_backup
 from orchestrator.ops.restore import recover_node, restore_backup
 from orchestrator.output.errors import CommandError
-from orchestrator.supervisor.lock import file_lock
 from orchestrator.supervisor.preflight import require_databases
 from tests.support.databases import alter
 from tests.support.every_kind import assert_behaves_like, write_history

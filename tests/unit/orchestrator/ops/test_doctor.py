@@ -14,13 +14,13 @@ from click.testing import CliRunner
 from nodes.security.passwords import hash_password
 from orchestrator.cli.monitoring import doctor
 from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.lock import file_lock
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
 from orchestrator.config.users import ensure_accounts
 from orchestrator.ops import doctor as checks
 from orchestrator.ops.doctor import run_checks
 from orchestrator.pki.certificates import ensure_certificates
-from orchestrator.supervisor.lock import file_lock
 from tests.unit.orchestrator.described import node
 
 HASH = hash_password("a long one")

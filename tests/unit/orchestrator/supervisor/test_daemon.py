@@ -11,10 +11,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from orchestrator.config.lock import is_held
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor import daemon
 from orchestrator.supervisor.control import stream_command
-from orchestrator.supervisor.lock import is_held
 from tests.support.fake_cluster import POLICY, TIMEOUT_S
 from tests.support.processes import is_alive
 from tests.support.timing import until, wait_until
