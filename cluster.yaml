@@ -90,6 +90,10 @@ console:
 # Whether the cluster may be exported, or accept logins from other hosts, while that file has demo passwords.
 # allow_demo_passwords: false
 
+# How long the compressed archives of transactions.json and the audit logs are kept, such as 400d. Databases keep
+# every payment whatever this says.
+# retention: forever
+
 # How the supervisor restarts nodes that have exited.
 # restart:
 #   backoff: 100ms                 # before the first restart; doubles each time, with jitter

@@ -108,7 +108,7 @@ class Bank(Node[BankStore]):
         """Saves parsing an unchanged file again. It can take 100 MB, so the first reload drops it."""
         self._currency, self._customers = "", 0
         log = open_event_log(options.log, options.name)
-        self._audit = AuditLog(options.audit)
+        self._audit = AuditLog(options.audit, options.retention_days)
         server = NodeServer(options.listen, tls, log, denied=self._audit.deny)
         super().__init__(options.name, options, server, log, _SERVICES)
 

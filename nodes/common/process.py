@@ -122,6 +122,7 @@ class NodeOptions(ProcessOptions, DatabaseOptions):
     monitoring: str | None
     lease_duration: float
     audit: Path
+    retention_days: int | None
     failpoints: Path | None
 
     def require_reachable(self, caller: str, what: str) -> None:
@@ -191,6 +192,11 @@ node_options = combine_options(
         help="How long the leader may be silent before this replica takes over.",
     ),
     click.option("--audit", type=FILE, required=True, help="Audit log (JSON lines)."),
+    click.option(
+        "--retention-days",
+        type=click.IntRange(min=1),
+        help="Delete archives of the audit log and the transaction log at this age. By default, never.",
+    ),
     click.option("--failpoints", type=FILE, help="Trigger file for failpoints. For test clusters only."),
 )
 

@@ -193,8 +193,8 @@ class Gateway(Node[GatewayStore]):
         self._webhooks: WebhookService | None = None
         log = open_event_log(options.log, "gateway")
         self._tracer = _create_tracer(tls.identity.cluster, log)
-        self._transaction_log = TransactionLog(options.transactions)
-        self._audit = PaymentAuditLog(options.audit)
+        self._transaction_log = TransactionLog(options.transactions, options.retention_days)
+        self._audit = PaymentAuditLog(options.audit, options.retention_days)
         server = NodeServer(
             options.listen,
             tls,

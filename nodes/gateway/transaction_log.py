@@ -4,11 +4,14 @@ The file is a view of the database for people and their tools, not a second sour
 and no payment waits for it. Missing lines are restored from the database, at start-up and after a failed write.
 A torn last line is truncated. A file that belongs to another database is renamed, never overwritten.
 
-Each replica has a complete file. A follower reads the decisions from the database.
+A full file is archived (`nodes.telemetry.archives`), and the log continues where its newest file ends.
+
+Each replica has a complete log. A follower reads the decisions from the database.
 """
 
 import os
 import time
+from collections import deque
 from collections.abc import Collection
 from contextlib import suppress
 from io import FileIO
@@ -22,6 +25,7 @@ from nodes.core.models import Decision, Kind, Outcome, Reason, Transaction
 from nodes.core.settlement import window_number
 from nodes.core.validation import ValidationError, format_payment_id, parse_payment_id
 from nodes.storage.interface import Follower, GatewayStore
+from nodes.telemetry import archives
 from nodes.telemetry.logs import format_time
 
 _PAYMENT = Kind.PAYMENT
@@ -37,11 +41,13 @@ _encode_lines = msgspec.json.Encoder().encode_lines
 class TransactionLog:
     """The file at ``path``. Call `open` before the engine runs, and then `append` from the engine's task."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, retention_days: int | None = None) -> None:
         self.error = ""
         """Why the file cannot be written at present; empty if it can."""
         self._path = path
+        self._archiver = archives.Archiver(path, retention_days)
         self._file: FileIO | None = None
+        self._size = 0
         self._last_sequence: int | None = None
         """That of the last line; None if the file must be examined first."""
         self._is_behind = True
@@ -83,13 +89,27 @@ class TransactionLog:
 
     def close(self) -> None:
         """Close the file."""
+        self._archiver.close()
+        self._close_file()
+
+    def _close_file(self) -> None:
         if self._file is not None:
             self._file.close()
 
+    def _open_file(self) -> None:
+        self._close_file()
+        descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self._file, self._size = FileIO(descriptor, "ab"), os.fstat(descriptor).st_size
+
     def _write(self, decisions: Collection[Decision]) -> None:
-        assert self._file is not None
         lines = [_to_line(decision) for decision in decisions]
         data = _encode_lines(lines)
+        # Before a write and not after it, so that the current file shows where the log ends.
+        if data and self._size >= archives.MAX_BYTES:
+            self._archiver.rotate()
+            self._open_file()
+        assert self._file is not None
+        self._size += len(data)
         while data:
             data = data[self._file.write(data) :]
         if lines:
@@ -98,11 +118,10 @@ class TransactionLog:
     async def _catch_up(self, store: GatewayStore | Follower) -> None:
         """Append one chunk of the decisions that the file lacks."""
         if self._last_sequence is None:
-            self.close()
+            self._close_file()
             self._path.parent.mkdir(parents=True, exist_ok=True)
             self._last_sequence = await self._recover(store)
-            descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
-            self._file = FileIO(descriptor, "ab")
+            self._open_file()
         missing = await store.read_decisions(self._last_sequence, self._last_sequence + _CHUNK_LINES)
         if missing and isinstance(store, GatewayStore):
             await store.fence()  # a successor's decisions may not be durable yet
@@ -110,15 +129,30 @@ class TransactionLog:
         self._is_behind, self.error = len(missing) == _CHUNK_LINES, ""
 
     async def _recover(self, store: GatewayStore | Follower) -> int:
-        """Return the sequence number of the file's last line. Rename a file that belongs to another database."""
-        if not self._path.exists() or not self._path.stat().st_size:
-            return 0
-        sequence, payment_id = _truncate_torn_tail(self._path) or (0, b"")
-        # The sequence number alone is not enough: a restored database may have another payment under it.
-        if any(decision.sequence == sequence for decision in await store.decisions_of(payment_id)):
-            return sequence
-        self._path.rename(self._path.with_name(f"{self._path.name}.set-aside-{time.time_ns()}"))
+        """Return the sequence number of the log's last line. Set aside the files of another database.
+
+        After a restore, those are only the files that end after the backup.
+        """
+        for file in reversed(archives.list_files(self._path)):
+            if file != self._path:
+                last = _last_line(file)
+            elif file.stat().st_size:
+                last = _truncate_torn_tail(file)
+            else:
+                continue
+            sequence, payment_id = last or (0, b"")
+            # The sequence number alone is not enough: a restored database may have another payment under it.
+            if any(decision.sequence == sequence for decision in await store.decisions_of(payment_id)):
+                return sequence
+            self._archiver.set_aside(file)
         return 0
+
+
+def _last_line(archive: Path) -> tuple[int, bytes] | None:
+    """Return the last line of an archive parsed; None if it is torn, or the archive cannot be read."""
+    with suppress(OSError):
+        return _parse_line(b"".join(deque(archives.read_lines(archive), maxlen=1)))
+    return None
 
 
 def _truncate_torn_tail(path: Path) -> tuple[int, bytes] | None:

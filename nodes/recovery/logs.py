@@ -22,6 +22,7 @@ from nodes.core.hash_chain import HASH_BYTES
 from nodes.core.models import LOST_MEMO, Decision, Kind, Outcome, Reason, Transaction
 from nodes.core.records import RegisteredFile
 from nodes.core.settlement import Debt, Window
+from nodes.telemetry.archives import list_logs, read_log
 
 T = TypeVar("T")
 
@@ -78,13 +79,13 @@ class _Action(Struct):
 
 
 class GatewayLogs:
-    """The logs in the ``folders`` of a gateway or its replicas, including files that were rotated or set aside.
+    """The logs in the ``folders`` of a gateway or its replicas, including archives and files that were set aside.
 
-    The methods raise OSError. They skip a line that cannot be read, and count it in ``damaged`` under its file.
+    The methods raise OSError. They skip a line that cannot be read, and count it in ``damaged`` under its log.
     """
 
     def __init__(self, folders: Iterable[Path] = ()) -> None:
-        paths = sorted(path for folder in folders for path in folder.iterdir())
+        paths = sorted(path for folder in folders for path in list_logs(folder))
         self.transaction_logs = [path for path in paths if path.name.startswith("transactions.json")]
         self.audit_logs = [path for path in paths if path.name.startswith("audit.log")]
         self.damaged = Counter[str]()
@@ -114,13 +115,11 @@ class GatewayLogs:
         return sorted((each for each in actions if each.action == action), key=attrgetter("at"))
 
     def _read(self, path: Path, parse: Callable[[bytes], T], marker: bytes = b"") -> Iterator[T]:
-        with path.open("rb") as file:
-            for line in file:
-                try:
-                    if marker in line:
-                        yield parse(line)
-                except (DecodeError, KeyError, ValueError):
-                    self.damaged[str(path)] += 1
+        for line in read_log(path, marker):
+            try:
+                yield parse(line)
+            except (DecodeError, KeyError, ValueError):
+                self.damaged[str(path)] += 1
 
 
 def _parse_action(text: bytes) -> _Action:

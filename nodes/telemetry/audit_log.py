@@ -1,7 +1,7 @@
 """The audit log: a permanent record of who did what at a node, and who was denied what, as JSON lines.
 
 Each line has the time (``at``), the caller's ``certificate`` and ``thumbprint``, the ``user`` if there is one, and
-the ``action``. Lines are not synced to disk. A full file is renamed and never deleted.
+the ``action``. Lines are not synced to disk. A full file is archived (`nodes.telemetry.archives`).
 
 Only denials are rate limited, for each certificate and user, because anybody can cause any number of them. The
 next denial that is written says how many were ``suppressed``.
@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from nodes.common.limits import LeakyBuckets
+from nodes.telemetry import archives
 from nodes.telemetry.log_file import LogFile
 from nodes.telemetry.logs import format_time, truncate
 
-_MAX_BYTES = 64 * 1024 * 1024
 _DENIAL_BURST = 1000
 _DENIALS_PER_S = 1.0
 _CALLERS_TRACKED = 1000
@@ -48,8 +48,11 @@ class Denial(NamedTuple):
 class AuditLog:
     """The audit log of one node, for one event loop. The constructor raises `ConfigError`."""
 
-    def __init__(self, path: Path, *, clock: Callable[[], float] = time.time) -> None:
-        self._file = LogFile(path, _MAX_BYTES, keep_all=True)
+    def __init__(
+        self, path: Path, retention_days: int | None = None, *, clock: Callable[[], float] = time.time
+    ) -> None:
+        self._archiver = archives.Archiver(path, retention_days)
+        self._file = LogFile(path, archives.MAX_BYTES, rotate=self._archiver.rotate)
         self._clock = clock
         self._pending: list[str] = []
         self._denials = LeakyBuckets(clock, leak_rate=_DENIALS_PER_S, max_keys=_CALLERS_TRACKED)
@@ -98,6 +101,7 @@ class AuditLog:
         """Write the queued lines, and close the file."""
         self.flush()
         self._file.close()
+        self._archiver.close()
 
     def _now(self) -> str:
         """Return the current time as the value of ``at``."""

@@ -10,6 +10,7 @@ and stat the file each time, which costs more than the rest of a line.
 
 import os
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
@@ -27,20 +28,19 @@ _open_files: "WeakSet[LogFile]" = WeakSet()
 class LogFile:
     """Appends lines to ``path``, which only its owner may read. For one writer.
 
-    A file that would exceed ``max_bytes`` becomes ``path.1``, and the oldest of five such backups is deleted. With
-    ``keep_all`` it is renamed to ``path.<Unix time in ns>`` instead, and nothing is deleted. The constructor
-    raises `ConfigError`; no method raises.
+    A file that would exceed ``max_bytes`` becomes ``path.1``, and the oldest of five such backups is deleted,
+    unless ``rotate`` moves it elsewhere instead. The constructor raises `ConfigError`; no method raises.
     """
 
-    def __init__(self, path: Path, max_bytes: int = _MAX_BYTES, *, keep_all: bool = False) -> None:
+    def __init__(
+        self, path: Path, max_bytes: int = _MAX_BYTES, *, rotate: Callable[[], None] | None = None
+    ) -> None:
         self.error = ""
         """Why lines cannot be written now; empty if they can."""
         self._path = path
         self._max_bytes = max_bytes
         self._next_check_s = 0.0
-        self._rotation = RotatingFileHandler(path, backupCount=1 if keep_all else _BACKUP_COUNT, delay=True)
-        if keep_all:
-            self._rotation.namer = lambda _: f"{path}.{time.time_ns()}"
+        self._move_away = rotate or RotatingFileHandler(path, backupCount=_BACKUP_COUNT, delay=True).doRollover
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             self._open()
@@ -101,7 +101,7 @@ class LogFile:
         # After a failure, the next attempt comes when as much has been written again.
         self._size = 0
         try:
-            self._rotation.doRollover()
+            self._move_away()
             self._reopen()
         except OSError as error:
             print_error(f"warning: cannot rotate the log {self._path} ({error.strerror}): it keeps growing")

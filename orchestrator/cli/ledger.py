@@ -6,7 +6,6 @@ import time
 from collections.abc import Iterable
 from contextlib import nullcontext
 from datetime import UTC, datetime
-from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -133,15 +132,9 @@ def payment_ls(*, count: int, user: str, output: str, folder: ClusterFolder) -> 
       cluster payment ls
       cluster payment ls --of alice -n 1000
     """
-    from orchestrator.ops.logs import read_reversed
+    from orchestrator.ops.payments import read_latest
 
-    # Each replica writes a complete log, but that of a stopped one lacks the end.
-    path = max(folder.transaction_logs(), key=lambda path: path.stat().st_mtime, default=None)
-    account = f'"{user}@' if user else ""
-    lines = read_reversed(path, "gateway", needle=account) if path else ()
-    # Filtering is much faster than parsing. The last line may be incomplete.
-    matching = (line.fields for line in lines if account in line.text and line.text.endswith("}"))
-    payments = list(islice(matching, count))
+    payments = read_latest(folder, count, user)
     if output == "json":
         click.echo(json.dumps({"payments": payments}, indent=2))
         return

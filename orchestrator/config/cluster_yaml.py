@@ -77,6 +77,14 @@ def _parse_rate_limit(value: object) -> int | None:
     return None if value == "off" else _parse_count(value)
 
 
+def _parse_retention(value: object) -> int | None:
+    if value == "forever":
+        return None
+    if not (isinstance(value, str) and re.fullmatch("[1-9][0-9]{0,4}d", value)):
+        raise ValueError(f"{value!r} is not a number of days; write 400d, or forever")
+    return int(value[:-1])
+
+
 def _parse_times(value: object) -> str:
     times: list[object] = value if isinstance(value, list) and value else [value]
     for each in times:
@@ -364,6 +372,8 @@ class ClusterConfig(_Section):
     console: ConsoleConfig | None = None
     clients: tuple[ClientName, ...] = ()
     users: Annotated[Path, BeforeValidator(_validate_path)] = Path("users.json")
+    retention: Annotated[int | None, BeforeValidator(_parse_retention)] = None
+    """The days for which archives of the transaction log and the audit logs are kept; None for ever."""
     settlement: SettlementConfig = SettlementConfig()
     envoy: EnvoyConfig = EnvoyConfig()
     restart: RestartConfig = RestartConfig()

@@ -12,7 +12,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from enum import Enum, auto
-from mmap import ACCESS_READ, mmap
 from operator import attrgetter, itemgetter
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -25,6 +24,7 @@ from interbank.v1.operator_pb2 import BankTrace, PaymentTrace
 from nodes.core.models import BY_OPERATOR, ORDERED_BY_PAYER, STATUS_CHANGES, TRANSFERS, Kind, Outcome, Reason
 from nodes.core.records import GATEWAY
 from nodes.core.validation import format_payment_id
+from nodes.telemetry.archives import list_logs, read_log
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.ops.admin_client import NO_RESPONSE, connect_gateway, query_banks
 from orchestrator.ops.logs import LogFilter, LogLine, read_last
@@ -181,8 +181,7 @@ def _records_of(payer: str, banks: Sequence[BankTrace]) -> Iterator[BankTrace]:
 def audit_log_events(logs: Path, payment_id: str) -> dict[str, list[TimelineEvent]]:
     """Return each user's requests for a payment. Of the repeats in one session, only the first is returned."""
     # Each replica of the gateway has the entries of the times at which it was the leader.
-    paths = [*logs.glob("audit.log*"), *logs.glob(f"{GATEWAY}-*/audit.log*")]
-    files = sorted(paths, key=lambda path: path.stat().st_mtime)
+    files = [log for folder in (logs, *logs.glob(f"{GATEWAY}-*")) for log in list_logs(folder, "audit.log")]
     first_requests: dict[str, Mapping[str, Any]] = {}
     for line in sorted(_search(files, payment_id), key=itemgetter("at")):
         if line["action"] in _REQUESTS and line.get("payment_id") == payment_id:
@@ -204,13 +203,9 @@ def _describe_session(files: Sequence[Path], token_id: str) -> str:
 
 
 def _search(files: Sequence[Path], needle: str) -> Iterator[Mapping[str, Any]]:
-    """Yield the JSON lines that contain ``needle``, without splitting the millions of others."""
-    for path in (path for path in files if path.stat().st_size):
-        with path.open("rb") as file, mmap(file.fileno(), 0, access=ACCESS_READ) as data:
-            end = 0
-            while (at := data.find(needle.encode(), end)) >= 0 and (end := data.find(b"\n", at)) >= 0:
-                with suppress(ValueError):  # A full disk can tear a line.
-                    yield json.loads(data[data.rfind(b"\n", 0, at) + 1 : end])
+    for line in (line for log in files for line in read_log(log, needle.encode())):
+        with suppress(ValueError):  # A full disk can tear a line.
+            yield json.loads(line)
 
 
 def read_node_events(logs: Path) -> list[TimelineEvent]:

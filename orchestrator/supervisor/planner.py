@@ -106,6 +106,7 @@ def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -
         return _web_command(config, folder, member, flags)
     flags |= {
         "audit": folder.audit_log(member.name),
+        **({"retention_days": config.retention} if config.retention else {}),
         **({"failpoints": folder.failpoint_file(member.node)} if config.is_test else {}),
     }
     if member.node == GATEWAY:

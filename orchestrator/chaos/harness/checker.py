@@ -22,6 +22,7 @@ from nodes.core.ledger import Account, post_to
 from nodes.core.models import Kind, Outcome
 from nodes.core.records import BankRecords, GatewayRecords
 from nodes.core.settlement import Positions, check_positions, sum_paid_in
+from nodes.telemetry.archives import read_log
 from nodes.wire.codec import positions_from_proto
 from orchestrator.chaos.harness import kinds
 from orchestrator.chaos.harness.cluster import ClusterHandle, poll
@@ -178,7 +179,7 @@ def _unrequested(
 
 def _log_differences(gateway: GatewayRecords, path: Path) -> Iterator[str]:
     """Yield the first line of a transactions.json that is missing, surplus, or not the decision of that number."""
-    lines = map(json.loads, path.read_bytes().splitlines() if path.exists() else ())
+    lines = map(json.loads, read_log(path))
     logged = ((line["sequence"], line["payment_id"], line["outcome"]) for line in lines)
     decided = (
         (each.sequence, str(UUID(bytes=each.transaction.payment_id)), each.outcome.name.lower())

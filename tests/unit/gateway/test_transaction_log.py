@@ -2,6 +2,7 @@
 
 import json
 import resource
+from contextlib import closing
 
 import pytest
 from msgspec.structs import replace
@@ -10,6 +11,9 @@ from nodes.common.errors import ConfigError
 from nodes.core.models import Decision, Kind, Outcome, Reason, Transaction
 from nodes.gateway import transaction_log
 from nodes.gateway.transaction_log import TransactionLog
+from nodes.telemetry import archives
+from nodes.telemetry.archives import list_archives, list_logs, read_log
+from tests.support.archives import archive_now
 from tests.support.processes import file_size_limit
 from tests.unit.gateway.support import store_decisions
 
@@ -41,7 +45,7 @@ async def sequences_after_start(path, store, *new):
         await store_decisions(store, decisions(*new))
         await file.append(decisions(*new), store)
     file.close()
-    return [json.loads(line)["sequence"] for line in path.read_text().splitlines()]
+    return [json.loads(line)["sequence"] for line in read_log(path)]
 
 
 async def test_the_line_of_a_payment_has_parties_amount_outcome_reason_and_times(path, store):
@@ -162,3 +166,45 @@ async def test_a_file_that_cannot_be_written_at_startup_is_named(path, store):
     path.parent.write_text("in the way of its folder")
     with pytest.raises(ConfigError, match=r"cannot write .*transactions\.json"):
         await TransactionLog(path).open(store)
+
+
+async def test_a_full_file_is_archived_and_the_log_continues_after_a_restart(path, store, monkeypatch):
+    monkeypatch.setattr(archives, "MAX_BYTES", 500)
+    with closing(TransactionLog(path)) as log:
+        await log.open(store)
+        for sequence in range(1, 6):
+            await store_decisions(store, decisions(sequence))
+            await log.append(decisions(sequence), store)
+    assert (len(list_archives(path)), json.loads(path.read_text())["sequence"]) == (2, 5)
+    assert await sequences_after_start(path, store, 6) == [1, 2, 3, 4, 5, 6]
+
+
+@pytest.mark.parametrize("is_created", [True, False])
+async def test_after_a_crash_during_a_rotation_no_line_is_missing_or_repeated(path, store, is_created):
+    await sequences_after_start(path, store, 1, 2)
+    archive_now(path)
+    if is_created:
+        path.touch()
+    await store_decisions(store, decisions(3))
+    assert await sequences_after_start(path, store) == [1, 2, 3]
+    assert list_logs(path.parent) == [path]
+
+
+async def test_archives_that_were_moved_away_are_not_written_again(path, store):
+    await sequences_after_start(path, store, 1, 2)
+    archive_now(path)
+    await sequences_after_start(path, store, 3)
+    next(path.parent.glob("*.zst")).unlink()
+    assert await sequences_after_start(path, store, 4) == [3, 4]
+
+
+async def test_a_restore_sets_aside_only_the_archives_that_end_after_its_backup(path, store, open_store):
+    for sequences in ((1, 2), (3, 4)):
+        await sequences_after_start(path, store, *sequences)
+        archive_now(path)
+    await sequences_after_start(path, store, 5)
+    restored = await open_store("restored")
+    await store_decisions(restored, decisions(1, 2, 3))
+    assert await sequences_after_start(path, restored) == [1, 2, 3]
+    aside = [json.loads(line)["sequence"] for log in list_logs(path.parent)[1:] for line in read_log(log)]
+    assert sorted(aside) == [3, 4, 5]

@@ -18,6 +18,7 @@ from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.batch import close_window
 from nodes.gateway.transaction_log import TransactionLog
 from nodes.recovery.rules import RecoveryError
+from tests.support.archives import archive_now
 from tests.support.every_kind import authorization, close, new_id, payment, settle
 from tests.support.in_process_cluster import InProcessCluster, complete
 from tests.support.recovery import open_store, rebuild_gateway
@@ -53,11 +54,13 @@ class LoggingCluster:
     def windows(self):
         return [replace(each, entry=0) for each in self.nodes.gateway.windows.closed.values()]
 
-    def recover(self, edit=lambda text: text):
+    def recover(self, edit=lambda text: text, *, is_archived=False):
         """Lose the database, or start once on the old copy, which sets the log aside. Then recover and start."""
         nodes, path = self.nodes, self.nodes.paths["gateway"]
         self.write_log(nodes.gateway.store)
         self.log.write_text(edit(self.log.read_text()))
+        if is_archived:
+            archive_now(self.log)
         nodes.stop(flush_checkpoints=False)
         path.unlink()
         if self.old_copy.exists():
@@ -95,8 +98,8 @@ def test_every_decline_stays_final_with_its_reason_through_two_recoveries(cluste
     ]
     reasons = [nodes.submit(each, unavailable="HDFC").decision.reason for each in requests]
     assert len(set(reasons) - {Reason.NONE}) == len(requests)
-    for _ in range(2):
-        assert cluster.recover().damaged_lines == {}
+    for is_archived in (True, False):
+        assert cluster.recover(is_archived=is_archived).damaged_lines == {}
         answers = [cluster.nodes.submit(each) for each in requests]
         assert [(each.replayed, each.decision.reason) for each in answers] == [(True, each) for each in reasons]
     assert cluster.nodes.submit(replace(requests[0], amount_minor=1)) == IdempotencyConflict("amount_minor")

@@ -4,7 +4,7 @@ import pytest
 
 from interbank.names import Identity, PeerKind
 from nodes.rpc.context import Caller
-from nodes.telemetry import audit_log
+from nodes.telemetry import archives
 from nodes.telemetry.audit_log import AuditLog
 from tests.support.logs import DENIAL, read_lines
 
@@ -56,12 +56,11 @@ async def test_a_clock_set_back_hides_no_denials(audit, tmp_path, clock):
     assert len(read_lines(tmp_path)) == 2
 
 
-async def test_a_full_file_is_rotated_and_none_is_ever_deleted(tmp_path, clock, monkeypatch):
-    monkeypatch.setattr(audit_log, "_MAX_BYTES", 1000)
+async def test_a_full_file_is_archived_and_no_line_is_lost(tmp_path, clock, monkeypatch):
+    monkeypatch.setattr(archives, "MAX_BYTES", 1000)
     audit = AuditLog(tmp_path / "audit.log", clock=clock)
     for _ in range(50):
         audit.record(BANK, "register", address="localhost:1")
     audit.close()
-    files = list(tmp_path.iterdir())
-    assert len(files) > 5
-    assert sum(len(file.read_text().splitlines()) for file in files) == 50
+    assert len(archives.list_archives(tmp_path / "audit.log")) > 4
+    assert len(list(archives.read_log(tmp_path / "audit.log"))) == 50

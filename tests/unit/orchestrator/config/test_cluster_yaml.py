@@ -210,6 +210,7 @@ def test_a_bank_may_be_called_no(read):
             "banks.HDFC.address: port 1001 is also the port of gateway.address",
         ),
         (MINIMAL + "gateway: {payment_timeout: 12:30}", "gateway.payment_timeout: '12:30' is not a duration"),
+        (MINIMAL + "retention: 400", "retention: '400' is not a number of days; write 400d, or forever"),
         (MINIMAL + "time_zone: India", "time_zone: 'India' is not an IANA time zone"),
         (MINIMAL + "time_zone: ../passwd", "time_zone: '../passwd' is not an IANA time zone"),
         ("banks: {A: {address: h:1, net_debit_cap: -1}}", "banks.A.net_debit_cap: '-1' is not an amount"),

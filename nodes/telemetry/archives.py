@@ -1,0 +1,180 @@
+"""The archives of the permanent logs, transactions.json and the audit logs: making them, and reading them.
+
+A full log is renamed to ``<name>.<Unix time in ns>``, and a thread then replaces that with ``<name>.<time>.zst``.
+An archive may be in either form at any moment, so it is always named without the suffix, and the readers here
+open whichever file exists.
+
+The format is Zstandard (RFC 8878). gzip would add several percent to the processor time of a batched payment.
+"""
+
+import os
+import re
+import shutil
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from io import BufferedIOBase
+from pathlib import Path
+
+from nodes.common.errors import print_error
+from nodes.common.platform import fsync, fsync_directory
+
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
+
+MAX_BYTES = 64 * 1024 * 1024
+"""The size at which a log is archived."""
+_SUFFIX = ".zst"
+_ARCHIVE = re.compile(r"(?P<log>.+)\.(?P<time_ns>[0-9]{19})")
+_OPTIONS: dict[int, int] = {
+    zstd.CompressionParameter.compression_level: 1,
+    zstd.CompressionParameter.checksum_flag: 1,
+}
+_BLOCK_BYTES = 4 * 1024 * 1024
+_DAY_NS = 86_400 * 10**9
+_EXPIRY_INTERVAL_S = 3600.0
+_RETRY_INTERVAL_S = 60.0
+
+
+class Archiver:
+    """Compresses the archives of the log at ``path``, and deletes those that are ``retention_days`` old.
+
+    It also completes what an earlier process has left. For the one process that writes the log.
+    """
+
+    def __init__(self, path: Path, retention_days: int | None = None) -> None:
+        self._path = path
+        self._retention_days = retention_days
+        self._lock = threading.Lock()
+        """Keeps an archive from being set aside while its compressed copy takes its place."""
+        self._wake = threading.Event()
+        self._is_closed = False
+        self._newest_ns = 0
+        # A daemon, because the log of an earlier version may take minutes, and the next process starts again.
+        threading.Thread(target=self._run, name="archiver", daemon=True).start()
+
+    def rotate(self) -> None:
+        """Make the current file an archive. The caller must open a new one. Raises OSError."""
+        newest_ns = self._newest_ns or max(map(_archived_at_ns, list_archives(self._path)), default=0)
+        self._newest_ns = max(time.time_ns(), newest_ns + 1)  # in order, even if the clock is set back
+        self._path.rename(f"{self._path}.{self._newest_ns}")
+        self._wake.set()
+
+    def set_aside(self, file: Path) -> None:
+        """Take the current file or an archive out of the log, and keep it for ever. Raises OSError."""
+        target = f"{self._path}.set-aside-{time.time_ns()}"
+        with self._lock:
+            for suffix in ("", _SUFFIX):
+                with suppress(FileNotFoundError):
+                    Path(f"{file}{suffix}").rename(f"{target}{suffix}")
+
+    def close(self) -> None:
+        """Stop after the archive that is being compressed, without waiting for it."""
+        self._is_closed = True
+        self._wake.set()
+
+    def _run(self) -> None:
+        while not self._is_closed:
+            interval_s = _EXPIRY_INTERVAL_S
+            try:
+                for archive in list_archives(self._path):
+                    self._tidy(archive)
+            except OSError as error:
+                print_error(f"warning: cannot compress or delete the archives of {self._path}: {error.strerror}")
+                interval_s = _RETRY_INTERVAL_S
+            self._wake.wait(interval_s)
+            self._wake.clear()
+
+    def _tidy(self, archive: Path) -> None:
+        if self._retention_days and time.time_ns() - _archived_at_ns(archive) > self._retention_days * _DAY_NS:
+            for suffix in ("", _SUFFIX):
+                Path(f"{archive}{suffix}").unlink(missing_ok=True)
+        elif not self._is_closed:
+            with suppress(FileNotFoundError):  # it is already compressed, or has been set aside
+                self._compress(archive)
+
+    def _compress(self, archive: Path) -> None:
+        partial = archive.with_name(f".{self._path.name}.part")
+        with archive.open("rb") as source:
+            try:
+                with open(partial, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
+                    with zstd.open(file, "wb", options=_OPTIONS) as compressing:
+                        shutil.copyfileobj(source, compressing, _BLOCK_BYTES)
+                    file.flush()
+                    fsync(file.fileno())
+                with self._lock:
+                    if archive.exists():
+                        partial.replace(f"{archive}{_SUFFIX}")
+                        fsync_directory(archive.parent)
+                        archive.unlink()
+            finally:
+                partial.unlink(missing_ok=True)
+
+
+def list_archives(log: Path) -> list[Path]:
+    """Return the archives of the log at ``log``, oldest first."""
+    found = {name for name in _list_names(log.parent) if _log_of(name) == log.name != name}
+    return [log.with_name(name) for name in sorted(found)]
+
+
+def list_logs(folder: Path, prefix: str = "") -> list[Path]:
+    """Return the logs in a folder whose names start with ``prefix``. A file that was set aside counts as a log."""
+    return [folder / name for name in sorted(set(map(_log_of, _list_names(folder)))) if name.startswith(prefix)]
+
+
+def list_files(log: Path) -> list[Path]:
+    """Return the archives of a log, oldest first, and then its current file if it has one."""
+    has_current = log.exists() or Path(f"{log}{_SUFFIX}").exists()
+    return list_archives(log) + [log] * has_current
+
+
+def read_log(log: Path, needle: bytes = b"") -> Iterator[bytes]:
+    """Like `read_lines`, for all files of a log, oldest first. Only one file is open at a time."""
+    for file in list_files(log):
+        yield from read_lines(file, needle)
+
+
+def read_lines(file: Path, needle: bytes = b"") -> Iterator[bytes]:
+    """Yield the lines of one file that contain ``needle``, with their line breaks. The last may have none.
+
+    Raises OSError, also if an archive is damaged.
+    """
+    with _open(file) as stream:
+        while block := stream.read(_BLOCK_BYTES) + stream.readline():
+            end = 0
+            while end < len(block) and (at := block.find(needle, end)) >= 0:
+                start, end = block.rfind(b"\n", 0, at) + 1, block.find(b"\n", at) + 1 or len(block)
+                yield block[start:end]
+
+
+@contextmanager
+def _open(file: Path) -> Iterator[BufferedIOBase]:
+    stream: BufferedIOBase
+    try:
+        stream = file.open("rb")
+    except FileNotFoundError:
+        stream = zstd.ZstdFile(f"{file}{_SUFFIX}")
+    try:
+        with stream:
+            yield stream
+    except (zstd.ZstdError, EOFError) as error:
+        raise OSError(f"{file}{_SUFFIX} is damaged ({error}): put a copy back, or move it away") from error
+
+
+def _list_names(folder: Path) -> list[str]:
+    with suppress(FileNotFoundError, NotADirectoryError):
+        return [path.name.removesuffix(_SUFFIX) for path in folder.iterdir()]
+    return []
+
+
+def _log_of(name: str) -> str:
+    match = _ARCHIVE.fullmatch(name)
+    return match["log"] if match else name
+
+
+def _archived_at_ns(archive: Path) -> int:
+    return int(archive.suffix[1:])
