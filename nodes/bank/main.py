@@ -128,6 +128,7 @@ class Bank(Node[BankStore]):
         gateway = GatewayClient(self._options.gateway, self._server, engine, log)
         service = BankService(name, engine, gateway)
         running = term.spawn(engine.run())
+        term.spawn(self._disk.run(service.set_disk_full))
         await self._provision(engine)
         term.describe = partial(self._describe_ledger, engine, service, gateway)
         term.watch.add(partial(self._reload_accounts, engine), self._options.accounts)

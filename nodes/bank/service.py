@@ -41,11 +41,21 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
         self._gateway = gateway
         self._streams: dict[_ResponseQueue, int] = {}
         """The open streams, each with the epoch that the gateway stated for it."""
-        self._is_closing = False
+        self._is_closing = self._is_disk_full = False
 
     def is_connected(self) -> bool:
         """Return whether the gateway has a stream open."""
         return bool(self._streams)
+
+    def set_disk_full(self, is_full: bool) -> None:
+        """Ask the gateway to stop or to resume starting transactions with this bank.
+
+        A bank may only respond, except in the opening message. So this ends the streams, and the gateway opens
+        another.
+        """
+        self._is_disk_full = is_full
+        for responses in self._streams:
+            responses.put(None)
 
     async def close_streams(self) -> None:
         """Wait for the gateway's last decisions, and then close its streams, which it would keep open."""
@@ -67,18 +77,21 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
             other.put(None)
         self._streams[responses] = epoch
         self.first_connected.set()
-        sent_count = 0
+        sent_count, is_disk_full = 0, self._is_disk_full
         try:
             async for queued in responses.batches():
                 self._refuse_deposed(epoch)
                 if ready := [response for response in queued if response is not None]:
                     sent_count += len(ready)
                     merged = merge_responses(ready)
+                    merged.is_disk_nearly_full = is_disk_full
                     yield merged
                     if merged.votes.payment_ids:
                         failpoint("bank.vote.after-send")
                     elif merged.acked_number and not merged.HasField("snapshot"):
                         failpoint("bank.entry.after-confirm")
+                if is_disk_full != self._is_disk_full:
+                    return
                 # There is one response for each request, plus the opening message.
                 if self._is_closing or (reader.done() and sent_count > reader.result()):
                     return

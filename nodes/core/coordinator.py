@@ -78,6 +78,7 @@ from nodes.core.models import (
     Vote,
     VoteKind,
 )
+from nodes.core.records import GATEWAY
 from nodes.core.settlement import Windows, debt_of
 from nodes.core.totals import Totals
 
@@ -134,6 +135,12 @@ class Overloaded(Record, frozen=True):
     """The transaction was not started, because too many are in flight, in total or at one of its banks."""
 
 
+class DiskFull(Record, frozen=True):
+    """The transaction was not started, because the disk of ``node``, the gateway or a bank, is nearly full."""
+
+    node: str
+
+
 class RecordConflict(Record, frozen=True):
     """The record that ``bank`` has of this transaction contradicts the gateway's. An operator must resolve it."""
 
@@ -141,7 +148,7 @@ class RecordConflict(Record, frozen=True):
     """None if a recovery found the transaction in doubt at all of its banks."""
 
 
-Answer = Decided | IdempotencyConflict | BankUnavailable | BankUnknown | Overloaded | RecordConflict
+Answer = Decided | IdempotencyConflict | BankUnavailable | BankUnknown | Overloaded | DiskFull | RecordConflict
 """The result of a transaction request."""
 
 Reply = Callable[[list[tuple["Request", Answer]]], None]
@@ -245,6 +252,7 @@ class Coordinator:
         """Transactions whose outcome must not be reported, each with its `RecordConflict.bank`."""
         self.may_lack_records = False
         """Whether the database may be stale, so that an attempt without a decision may have committed."""
+        self._full_disks: set[str] = set()
         self._timeout_ms = timeout_ms
         self._capacity = capacity
         self._bank_capacity = bank_capacity
@@ -266,6 +274,13 @@ class Coordinator:
         for contradiction in contradictions:
             self.unresolved.add(contradiction.attempt)
             self.contradicted[contradiction.key] = None
+
+    def set_disk_full(self, node: str, is_full: bool) -> None:
+        """Stop or resume starting transactions that ``node``, a bank or `GATEWAY`, would have to record."""
+        if is_full:
+            self._full_disks.add(node)
+        else:
+            self._full_disks.discard(node)
 
     def set_clock(self, monotonic_ms: int, wall_us: int) -> None:
         """Set the time of this batch: ``monotonic_ms`` for deadlines, ``wall_us`` for records."""
@@ -479,6 +494,8 @@ class Coordinator:
         payer_bank, payee_bank = transaction.payer_bank, transaction.payee_bank
         if not (self.connected.get(payer_bank) and self.connected.get(payee_bank)):
             return self._missing_bank(transaction)
+        if self._full_disks and (nodes := self._full_disks & {GATEWAY, payer_bank, payee_bank}):
+            return DiskFull(min(nodes))
         is_full = (
             len(self.in_flight) >= self._capacity
             or len(self._awaited[payer_bank]) >= self._bank_capacity

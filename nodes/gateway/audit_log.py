@@ -4,8 +4,11 @@ A payment's line is written before the payment can be decided, because buffered 
 iteration of the event loop. The outcome is in the database, under the same payment id.
 """
 
-from collections.abc import Iterable
-from functools import cached_property
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from datetime import datetime
+from pathlib import Path
 
 from cachetools import TTLCache
 from msgspec import to_builtins
@@ -25,7 +28,26 @@ _READS_TRACKED = 10_000
 
 
 class PaymentAuditLog(AuditLog):
-    """An audit log with records for payments."""
+    """An audit log with records for payments. A file beside it has the time of the last backup."""
+
+    def __init__(
+        self, path: Path, retention_days: int | None = None, *, clock: Callable[[], float] = time.time
+    ) -> None:
+        super().__init__(path, retention_days, clock=clock)
+        self._recent_reads: TTLCache[tuple[str, str, str], None] = TTLCache(_READS_TRACKED, _REPEATED_READ_S)
+        self.last_backup_s = 0
+        """As Unix time; 0 if none is known."""
+        self._last_backup_file = path.with_name("last-backup")
+        with suppress(OSError, ValueError):
+            self.last_backup_s = int(datetime.fromisoformat(self._last_backup_file.read_text()).timestamp())
+
+    def record_backup(self, caller: Actor) -> None:
+        """Record that a backup has been completed."""
+        self.record(caller, "backup")
+        self.last_backup_s = int(self._clock())
+        with suppress(OSError):  # at worst, an alert asks for another backup
+            self._last_backup_file.touch(mode=0o600)
+            self._last_backup_file.write_text(self._now())
 
     def record_payments(self, caller: Caller, payments: Iterable[Transaction]) -> None:
         """Record that ``caller`` requested payments. Call this before they are queued in the engine."""
@@ -66,10 +88,6 @@ class PaymentAuditLog(AuditLog):
             self._recent_reads[read] = None
         rpc, host = call.method.rpartition("/")[2], peer_host(call.context)
         self.record(caller, "read" if is_read else "request", rpc=rpc, request=request, host=host)
-
-    @cached_property
-    def _recent_reads(self) -> TTLCache[tuple[str, str, str], None]:
-        return TTLCache(_READS_TRACKED, _REPEATED_READ_S)
 
     def record_closing(self, caller: Actor, window: Window) -> None:
         """Record that a window is being closed, with its report, from which `nodes.recovery` restores it."""

@@ -10,6 +10,7 @@ from nodes.core.coordinator import (
     Answer,
     BankUnavailable,
     BankUnknown,
+    DiskFull,
     IdempotencyConflict,
     Overloaded,
     PendingAttempt,
@@ -114,6 +115,9 @@ def rejection_error(answer: Answer) -> RpcError:
             return NotFound(message, [(field, message)])
         case BankUnavailable(bank):
             message = f"{bank} is unavailable; the payment was not started, retry with the same id"
+            return Unavailable(message, retry_after_s=RETRY_AFTER_S)
+        case DiskFull(node):
+            message = f"{node} is short of disk space; the payment was not started, retry with the same id"
             return Unavailable(message, retry_after_s=RETRY_AFTER_S)
         case Overloaded():
             message = "too many payments are in flight; retry later with the same id"

@@ -41,6 +41,7 @@ from nodes.common.process import (
     run_node,
 )
 from nodes.common.tasks import cancel_all
+from nodes.core.records import GATEWAY
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.auth.users import load_users, load_users_incrementally
@@ -265,6 +266,7 @@ class Gateway(Node[GatewayStore]):
             self._limits.apply_to(state.coordinator.limiter)
             self._server.on_renewal = banks.renew
             running = term.spawn(engine.run())
+            term.spawn(self._disk.run(partial(state.coordinator.set_disk_full, GATEWAY)))
             await banks.start(self._options.banks)
             background = [term.spawn(component.run()) for component in (term.watch, balance_monitor)]
             background.append(term.spawn(expire_authorizations(engine)))
@@ -332,6 +334,7 @@ class Gateway(Node[GatewayStore]):
         super()._describe(status)
         self._limits.describe(status)
         status.users_digest, status.caps_digest = self._users_digest, self._limits.caps_digest
+        status.last_backup_at.FromSeconds(self._audit.last_backup_s)
         status.certificate.token_key = self._issuer.key_id
         status.warnings.extend(filter(None, [self._transaction_log.error]))
 

@@ -10,6 +10,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from pathlib import Path
 from typing import Any, Generic, TypeVar, cast
 
 from interbank.v1 import operator_pb2 as pb
@@ -27,6 +28,7 @@ from nodes.rpc.node_service import NodeService
 from nodes.rpc.server import AddToServer, NodeServer
 from nodes.storage import database_at
 from nodes.storage.interface import Database, DatabaseError, Follower, LeaseLost, Store
+from nodes.telemetry.disk import DiskMonitor
 from nodes.telemetry.logs import EventLog
 from nodes.telemetry.monitoring import serve_monitoring
 
@@ -70,6 +72,8 @@ class Node(ABC, Generic[NodeStore]):
         self._address = options.advertise or options.listen
         self._monitoring = options.monitoring
         self._lease_duration_s = options.lease_duration
+        folder = options.database.parent if isinstance(options.database, Path) else None
+        self._disk = DiskMonitor(folder, options.audit.parent, log)
         self._term: Term | None = None
         self._servicers: dict[AddToServer, object] = {}
         self._router: Router | None = None
@@ -104,6 +108,7 @@ class Node(ABC, Generic[NodeStore]):
 
     def _describe(self, status: pb.GetStatusResponse) -> None:
         """Fill in the status."""
+        self._disk.describe(status)
         if self._router is not None:
             status.replica.CopyFrom(self._replica)
         refusal = self._refusal if time.monotonic() < self._refusal_until_s else ""

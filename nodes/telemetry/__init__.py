@@ -1,1 +1,1 @@
-"""What a node records about itself: the event log, the audit log and metrics."""
+"""What a node records about itself: the event log, the audit log, their archives, disk space and metrics."""

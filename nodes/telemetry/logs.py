@@ -6,6 +6,7 @@ Every line has ``ts``, ``level``, ``event`` and ``node``. A line written while a
 
 import json
 import logging
+import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -27,10 +28,12 @@ from interbank.v1 import access_pb2
 from nodes.core.models import Contradiction
 from nodes.core.validation import format_payment_id
 from nodes.telemetry.log_file import LogFile
+from nodes.telemetry.log_stream import LogStream
 
 EventLog: TypeAlias = FilteringBoundLogger
 """A structlog logger: ``log.info("event_name", key=value)``, also ``warning``, ``error`` and ``critical``."""
 
+STDOUT = Path("-")
 _MASK = "***"
 _UUID_BYTES = 16
 _TEXT_MAX = 256
@@ -38,8 +41,10 @@ _ENCODER = msgspec.json.Encoder(enc_hook=str)
 
 
 def open_event_log(path: Path, node: str) -> EventLog:
-    """Return the log of ``node``, which writes to a rotating file at ``path``. Raises `ConfigError`."""
-    return event_log(cast(BinaryIO, LogFile(path))).bind(node=node)
+    """Return the log of ``node``, which writes to a rotating file or to `STDOUT`. Raises `ConfigError`."""
+    return event_log(cast(BinaryIO, LogStream(sys.stdout.fileno()) if path == STDOUT else LogFile(path))).bind(
+        node=node
+    )
 
 
 def event_log(file: BinaryIO) -> EventLog:

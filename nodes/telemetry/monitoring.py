@@ -36,6 +36,9 @@ METRICS = {
     "authority_expiry_seconds": "Unix time at which the certificate authority expires.",
     "client_certificate_expiry_seconds": "Unix time at which the certificate of a recent caller expires.",
     "warnings": "Problems that need an operator; `cluster status` marks them with !.",
+    "disk_free_bytes": "Free space on the fuller of the disks with the SQLite database and the permanent logs.",
+    "disk_size_bytes": "The size of that disk.",
+    "last_backup_seconds": "Unix time of the last backup that this replica was told of; 0 if there is none.",
     "gateway_epoch": "The epoch. It increases with each start or failover of the gateway.",
     "gateway_bank_connected": "Whether the gateway is connected to the bank, according to the gateway.",
     "payments_total": "Payments with a final outcome.",
@@ -68,6 +71,11 @@ def status_samples(status: GetStatusResponse) -> Iterator[Sample]:
     yield "warnings", {}, len(status.warnings)
     if status.HasField("replica"):
         yield "node_leases_taken_total", {}, status.replica.leases_taken
+    if status.disk_size_bytes:
+        yield "disk_free_bytes", {}, status.disk_free_bytes
+        yield "disk_size_bytes", {}, status.disk_size_bytes
+    if status.HasField("last_backup_at"):
+        yield "last_backup_seconds", {}, status.last_backup_at.seconds
     if status.certificate.HasField("not_after"):
         yield "node_certificate_expiry_seconds", {}, status.certificate.not_after.seconds
     if status.certificate.HasField("authority_not_after"):

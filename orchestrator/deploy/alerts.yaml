@@ -58,6 +58,16 @@ groups:
         expr: envoy_server_days_until_first_cert_expiring{job="interbank"} < 30
         labels: {severity: warning}
         annotations: {summary: "Envoy's certificate expires within 30 days. Run `cluster export envoy`."}
+      - alert: InterbankDiskFillingUp
+        expr: interbank_disk_free_bytes < 0.15 * interbank_disk_size_bytes
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "A disk of {{ $labels.node }} is 85 % full. Enlarge it, or move archives of the logs away."}
+      - alert: InterbankBackupOverdue
+        expr: time() - max by (cluster) (interbank_last_backup_seconds) > 2 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "No backup has been taken for two days. Run `cluster backup`."}
       - alert: InterbankNeedsAttention
         expr: interbank_warnings > 0
         for: 5m

@@ -1,7 +1,7 @@
 """What all deployment targets share: each process's command line and files, and the folder of an export.
 
-A deployed process reads its keys and lists from one folder, and writes its database and logs to another. Its
-command line is the supervisor's, with the paths moved into these two.
+A deployed process reads its keys and lists from one folder, and writes its database and its permanent logs to
+another. Its command line is the supervisor's, with the paths moved into these two, and its request log on stdout.
 """
 
 import json
@@ -17,11 +17,13 @@ from pydantic import BaseModel
 
 from nodes.common.location import PostgresLocation
 from nodes.security.signing_keys import retired_keys_path
+from nodes.telemetry.logs import STDOUT
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, Member, ReplicaConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.config.lock import cluster_lock
 from orchestrator.config.paths import API, CONSOLE, WEB
 from orchestrator.config.users import ensure_accounts
+from orchestrator.deploy.dashboard import dashboard
 from orchestrator.ops.export import require_private
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.proxy.addresses import GATEWAY, split_address
@@ -157,6 +159,7 @@ def describe_process(config: ClusterConfig, member: Member, subfolder: str = "")
         name = Path(argument).name.replace(member.name, node)  # the pods of a StatefulSet share their arguments
         return moved.get(argument, str(data_path / name) if is_output else argument)
 
+    moved[str(folder.logs / f"{member.name}.log")] = str(STDOUT)
     _, *arguments = node_command(config, folder, replace(member, is_local=False))
     if node == API and config.api and config.api.address != member.config.address:
         arguments += ["--host", split_address(config.api.address)[0]]  # its name among the containers
@@ -191,13 +194,14 @@ def render(template: str, **context: object) -> bytes:
     return _TEMPLATES.get_template(f"{template}.j2").render(context).encode()
 
 
-def prometheus_files(config: ClusterConfig, targets: list[str]) -> Files:
-    """Return the alert rules, and a Prometheus configuration that scrapes these ``host:port`` addresses."""
+def monitoring_files(config: ClusterConfig, targets: list[str]) -> Files:
+    """Return the alert rules, the dashboard, and a Prometheus configuration that scrapes these addresses."""
     job = {"job_name": "interbank", "static_configs": [{"targets": targets, "labels": {"cluster": config.name}}]}
     settings = {"global": {"scrape_interval": "15s"}, "rule_files": ["alerts.yaml"], "scrape_configs": [job]}
     return {
         "prometheus.yaml": yaml.safe_dump(settings).encode(),
         "alerts.yaml": Path(__file__).with_name("alerts.yaml").read_bytes(),
+        "grafana-dashboard.json": json.dumps(dashboard(), indent=2).encode(),
     }
 
 

@@ -23,8 +23,8 @@ from orchestrator.config.paths import API, CONSOLE
 from orchestrator.deploy.processes import (
     Files,
     describe_process,
+    monitoring_files,
     prepare_sources,
-    prometheus_files,
     relocate,
     render,
     replace_nodes,
@@ -79,7 +79,7 @@ def export_systemd(config: ClusterConfig, target: Path, python: str) -> None:
         if monitoring := member.config.monitoring:
             host = member.config.address.rpartition(":")[0]
             targets.append(re.sub(r"^(0\.0\.0\.0|\[::\])", host, monitoring))
-    write_export(target, files | prometheus_files(config, targets))
+    write_export(target, files | monitoring_files(config, targets))
     _remove_operator_key(target / CONSOLE / "files")
 
 
@@ -203,4 +203,4 @@ def _containerize(config: ClusterConfig, hosts: dict[str, str]) -> tuple[Cluster
 
 def _scrape(config: ClusterConfig, members: list[Member]) -> Files:
     hosts = (split_address(member.config.address)[0] for member in members)
-    return prometheus_files(config, [f"{host}:{_MONITORING_PORT}" for host in hosts])
+    return monitoring_files(config, [f"{host}:{_MONITORING_PORT}" for host in hosts])

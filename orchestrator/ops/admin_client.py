@@ -93,6 +93,10 @@ class AdminClient(Connection):
         request = operator_pb2.CreateSnapshotRequest(retain_state=retain_state)
         return self._call(lambda: self._operator.CreateSnapshot, request, timeout=_SLOW_CALL_TIMEOUT_S)
 
+    def record_backup(self) -> None:
+        """Tell the gateway that a backup has been completed."""
+        self._call(lambda: self._operator.RecordBackup, operator_pb2.RecordBackupRequest())
+
     def collect_totals(self) -> operator_pb2.CollectTotalsResponse:
         """Return the totals of every bank's ledger."""
         request = operator_pb2.CollectTotalsRequest()

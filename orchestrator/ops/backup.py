@@ -13,6 +13,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from zoneinfo import ZoneInfo
 
+from interbank import ClientError
 from nodes.audit.checks import AuditReport, audit
 from nodes.audit.reconcile import summarize_findings
 from nodes.common.platform import fsync, fsync_directory
@@ -24,6 +25,7 @@ from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.config.lock import cluster_read_lock
 from orchestrator.config.paths import API, README, ClusterFolder
+from orchestrator.ops.admin_client import connect_gateway
 from orchestrator.ops.audit import (
     audit_files,
     bank_databases,
@@ -69,6 +71,10 @@ def take_backup(config: ClusterConfig, target: Path) -> AuditReport:
         _fsync_tree(staging.root)
         staging.root.replace(target)
         fsync_directory(target.parent)
+    if is_responding(config.folder.control_socket):
+        # The backup is good even if the gateway is of an earlier version, or has just gone down.
+        with suppress(ClientError), connect_gateway(config) as gateway:
+            gateway.record_backup()
     return report
 
 

@@ -5,13 +5,12 @@ what has been rotated away twice. Once the reader is gone, the logs remain in th
 """
 
 import json
-import os
-import select
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from nodes.telemetry.log_stream import write_all
 from orchestrator.ops.logs import LogFilter, LogFollower, LogLine
 from orchestrator.supervisor.daemon import EventListener
 from orchestrator.supervisor.events import SupervisorEvent
@@ -55,10 +54,4 @@ def stream_json_logs(logs: Path, descriptor: int) -> Iterator[EventListener]:
 def _write_line(descriptor: int, line: LogLine) -> None:
     fields = {"time": line.time, **line.fields}
     fields["node"] = fields.get("node") or line.node
-    # Not through sys.stdout, whose lock a blocked thread would hold while the interpreter exits.
-    data = json.dumps(fields).encode() + b"\n"
-    while data:
-        try:
-            data = data[os.write(descriptor, data) :]
-        except BlockingIOError:
-            select.select([], [descriptor], [])
+    write_all(descriptor, json.dumps(fields).encode() + b"\n")

@@ -60,8 +60,10 @@ def _status_to_proto(node: Node, nodes: Nodes) -> GetStatusResponse:
     """Rebuild the status that the health checker has validated, with the warnings that `cluster status` adds."""
     counters = dict(node["counters"])
     status = {
-        "is_ready": node["is_ready"],
-        "replica": node["replica"],
+        **{
+            key: node[key]
+            for key in ("is_ready", "replica", "disk_free_bytes", "disk_size_bytes", "last_backup_at")
+        },
         "certificate": {
             "not_after": node["certificate_ends_at"] or None,
             "authority_not_after": node["certificate"].get("authority_ends_at"),

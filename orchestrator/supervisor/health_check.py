@@ -192,8 +192,12 @@ def _status_from_proto(status: operator_pb2.GetStatusResponse | None, role: str)
         "warnings": [_sanitize(warning) for warning in status.warnings[:_WARNINGS_MAX]],
         "users_digest": _sanitize(status.users_digest),
         "caps_digest": _sanitize(status.caps_digest),
+        "disk_free_bytes": status.disk_free_bytes,
+        "disk_size_bytes": status.disk_size_bytes,
         "checked_at": time.time(),
     }
+    if role == "gateway" and status.HasField("last_backup_at"):
+        health["last_backup_at"] = status.last_backup_at.ToJsonString()
     if status.HasField("replica"):
         leader_address = _sanitize(status.replica.leader_address)
         health["replica"] = {"is_leader": status.replica.is_leader, "leader_address": leader_address}

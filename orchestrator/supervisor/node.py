@@ -63,6 +63,9 @@ class Health:
     """The fields of ``ReplicaStatus``; None unless the node's database is PostgreSQL."""
     users_digest: str = ""
     caps_digest: str = ""
+    disk_free_bytes: int = 0
+    disk_size_bytes: int = 0
+    last_backup_at: str | None = None
     checked_at: float = 0.0
     """When the node reported this, as Unix time."""
 
@@ -82,6 +85,9 @@ class Health:
             "replica": self.replica,
             "users_digest": self.users_digest,
             "caps_digest": self.caps_digest,
+            "disk_free_bytes": self.disk_free_bytes,
+            "disk_size_bytes": self.disk_size_bytes,
+            "last_backup_at": self.last_backup_at,
             "checked_at": self.checked_at,
             "is_responding": self.is_responding,
             "is_ready": self.is_ready,

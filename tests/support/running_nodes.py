@@ -5,7 +5,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from pathlib import Path
@@ -90,11 +90,11 @@ class RunningNodes:
         for name in names or ("gateway", *BANKS):
             self.wait_ready(name)
 
-    def spawn(self, name: str, *extra_options: str) -> subprocess.Popen[bytes]:
-        """Start one node's process without waiting."""
+    def spawn(self, name: str, *extra_options: str, prefix: Sequence[str] = ()) -> subprocess.Popen[bytes]:
+        """Start one node's process without waiting. ``prefix`` is a command that executes it."""
         program = "nodes.gateway" if node_of(name) == "gateway" else "nodes.bank"
         environment = {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'client'}"}
-        command = [sys.executable, "-m", program, *self.options(name), *extra_options]
+        command = [*prefix, sys.executable, "-m", program, *self.options(name), *extra_options]
         with (self.folder / f"{name}.stderr").open("ab") as stderr:
             process = subprocess.Popen(command, env=environment, stderr=stderr)
         self.processes[name] = process

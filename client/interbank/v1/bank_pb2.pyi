@@ -375,8 +375,13 @@ class TransactResponse(google.protobuf.message.Message):
     CONTRADICTIONS_FIELD_NUMBER: builtins.int
     HEAD_FIELD_NUMBER: builtins.int
     SNAPSHOT_FIELD_NUMBER: builtins.int
+    IS_DISK_NEARLY_FULL_FIELD_NUMBER: builtins.int
     acked_number: builtins.int
     """Cumulative acknowledgement: all requests up to this number are applied and durable."""
+    is_disk_nearly_full: builtins.bool
+    """Whether the bank asks the gateway to start no new transaction with it. This holds for the
+    whole stream, so the bank ends the stream when it changes.
+    """
     @property
     def votes(self) -> Global___Votes: ...
     @property
@@ -404,9 +409,10 @@ class TransactResponse(google.protobuf.message.Message):
         contradictions: collections.abc.Iterable[Global___Contradiction] | None = ...,
         head: Global___ChainHead | None = ...,
         snapshot: Global___BankSnapshot | None = ...,
+        is_disk_nearly_full: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["head", b"head", "snapshot", b"snapshot", "votes", b"votes"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["acked_number", b"acked_number", "contradictions", b"contradictions", "head", b"head", "in_doubt", b"in_doubt", "snapshot", b"snapshot", "votes", b"votes"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["acked_number", b"acked_number", "contradictions", b"contradictions", "head", b"head", "in_doubt", b"in_doubt", "is_disk_nearly_full", b"is_disk_nearly_full", "snapshot", b"snapshot", "votes", b"votes"]) -> None: ...
 
 Global___TransactResponse: typing_extensions.TypeAlias = TransactResponse
 

@@ -24,6 +24,26 @@ else:
 DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
 
 @typing.final
+class RecordBackupRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+Global___RecordBackupRequest: typing_extensions.TypeAlias = RecordBackupRequest
+
+@typing.final
+class RecordBackupResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+Global___RecordBackupResponse: typing_extensions.TypeAlias = RecordBackupResponse
+
+@typing.final
 class AuthorizeOverviewRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -100,6 +120,9 @@ class GetStatusResponse(google.protobuf.message.Message):
     REPLICA_FIELD_NUMBER: builtins.int
     USERS_DIGEST_FIELD_NUMBER: builtins.int
     CAPS_DIGEST_FIELD_NUMBER: builtins.int
+    DISK_FREE_BYTES_FIELD_NUMBER: builtins.int
+    DISK_SIZE_BYTES_FIELD_NUMBER: builtins.int
+    LAST_BACKUP_AT_FIELD_NUMBER: builtins.int
     name: builtins.str
     role: builtins.str
     """"gateway" or "bank"."""
@@ -125,6 +148,9 @@ class GetStatusResponse(google.protobuf.message.Message):
     """
     caps_digest: builtins.str
     """Gateway only: a hash of the net debit caps in force. Replicas should agree on it too."""
+    disk_free_bytes: builtins.int
+    """The fuller of the disks that have the node's SQLite database and its permanent logs."""
+    disk_size_bytes: builtins.int
     @property
     def started_at(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
     @property
@@ -147,6 +173,10 @@ class GetStatusResponse(google.protobuf.message.Message):
     def replica(self) -> Global___ReplicaStatus:
         """Absent if the node's database is SQLite. A follower has no `detail`."""
 
+    @property
+    def last_backup_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """Gateway only: when this replica last received RecordBackup; the Unix epoch if it never has."""
+
     def __init__(
         self,
         *,
@@ -167,9 +197,12 @@ class GetStatusResponse(google.protobuf.message.Message):
         replica: Global___ReplicaStatus | None = ...,
         users_digest: builtins.str = ...,
         caps_digest: builtins.str = ...,
+        disk_free_bytes: builtins.int = ...,
+        disk_size_bytes: builtins.int = ...,
+        last_backup_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["bank", b"bank", "certificate", b"certificate", "detail", b"detail", "gateway", b"gateway", "replica", b"replica", "started_at", b"started_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "caps_digest", b"caps_digest", "certificate", b"certificate", "commits", b"commits", "detail", b"detail", "gateway", b"gateway", "instance", b"instance", "is_ready", b"is_ready", "name", b"name", "not_ready_reason", b"not_ready_reason", "pid", b"pid", "rejections", b"rejections", "replica", b"replica", "role", b"role", "started_at", b"started_at", "users_digest", b"users_digest", "version", b"version", "warnings", b"warnings"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["bank", b"bank", "certificate", b"certificate", "detail", b"detail", "gateway", b"gateway", "last_backup_at", b"last_backup_at", "replica", b"replica", "started_at", b"started_at"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "caps_digest", b"caps_digest", "certificate", b"certificate", "commits", b"commits", "detail", b"detail", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "gateway", b"gateway", "instance", b"instance", "is_ready", b"is_ready", "last_backup_at", b"last_backup_at", "name", b"name", "not_ready_reason", b"not_ready_reason", "pid", b"pid", "rejections", b"rejections", "replica", b"replica", "role", b"role", "started_at", b"started_at", "users_digest", b"users_digest", "version", b"version", "warnings", b"warnings"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["detail", b"detail"]) -> typing.Literal["gateway", "bank"] | None: ...
 
 Global___GetStatusResponse: typing_extensions.TypeAlias = GetStatusResponse

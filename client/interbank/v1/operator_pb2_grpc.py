@@ -141,6 +141,11 @@ class OperatorServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_operator__pb2.CollectTotalsRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_operator__pb2.CollectTotalsResponse.FromString,
                 _registered_method=True)
+        self.RecordBackup = channel.unary_unary(
+                '/interbank.v1.OperatorService/RecordBackup',
+                request_serializer=interbank_dot_v1_dot_operator__pb2.RecordBackupRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_operator__pb2.RecordBackupResponse.FromString,
+                _registered_method=True)
         self.AuthorizeOverview = channel.unary_unary(
                 '/interbank.v1.OperatorService/AuthorizeOverview',
                 request_serializer=interbank_dot_v1_dot_operator__pb2.AuthorizeOverviewRequest.SerializeToString,
@@ -204,6 +209,13 @@ class OperatorServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RecordBackup(self, request, context):
+        """Records in the audit log, and for monitoring, that a backup has been completed.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def AuthorizeOverview(self, request, context):
         """Succeeds if the user may see the nodes' status, which the console collects once for all viewers.
         """
@@ -250,6 +262,11 @@ def add_OperatorServiceServicer_to_server(servicer, server):
                     servicer.CollectTotals,
                     request_deserializer=interbank_dot_v1_dot_operator__pb2.CollectTotalsRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_operator__pb2.CollectTotalsResponse.SerializeToString,
+            ),
+            'RecordBackup': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecordBackup,
+                    request_deserializer=interbank_dot_v1_dot_operator__pb2.RecordBackupRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_operator__pb2.RecordBackupResponse.SerializeToString,
             ),
             'AuthorizeOverview': grpc.unary_unary_rpc_method_handler(
                     servicer.AuthorizeOverview,
@@ -425,6 +442,33 @@ class OperatorService(object):
             '/interbank.v1.OperatorService/CollectTotals',
             interbank_dot_v1_dot_operator__pb2.CollectTotalsRequest.SerializeToString,
             interbank_dot_v1_dot_operator__pb2.CollectTotalsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RecordBackup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.OperatorService/RecordBackup',
+            interbank_dot_v1_dot_operator__pb2.RecordBackupRequest.SerializeToString,
+            interbank_dot_v1_dot_operator__pb2.RecordBackupResponse.FromString,
             options,
             channel_credentials,
             insecure,

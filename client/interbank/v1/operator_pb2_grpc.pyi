@@ -181,6 +181,22 @@ _OperatorServiceCollectTotalsType = typing_extensions.TypeVar(
     ],
 )
 
+_OperatorServiceRecordBackupType = typing_extensions.TypeVar(
+    '_OperatorServiceRecordBackupType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.RecordBackupRequest,
+        interbank.v1.operator_pb2.RecordBackupResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.RecordBackupRequest,
+        interbank.v1.operator_pb2.RecordBackupResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.RecordBackupRequest,
+        interbank.v1.operator_pb2.RecordBackupResponse,
+    ],
+)
+
 _OperatorServiceAuthorizeOverviewType = typing_extensions.TypeVar(
     '_OperatorServiceAuthorizeOverviewType',
     grpc.UnaryUnaryMultiCallable[
@@ -213,7 +229,7 @@ _OperatorServiceAuthorizeChaosType = typing_extensions.TypeVar(
     ],
 )
 
-class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _OperatorServiceSearchPaymentsType, _OperatorServiceCreateSnapshotType, _OperatorServiceGetInDoubtStatusType, _OperatorServiceResolveInDoubtType, _OperatorServiceCollectTotalsType, _OperatorServiceAuthorizeOverviewType, _OperatorServiceAuthorizeChaosType]):
+class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _OperatorServiceSearchPaymentsType, _OperatorServiceCreateSnapshotType, _OperatorServiceGetInDoubtStatusType, _OperatorServiceResolveInDoubtType, _OperatorServiceCollectTotalsType, _OperatorServiceRecordBackupType, _OperatorServiceAuthorizeOverviewType, _OperatorServiceAuthorizeChaosType]):
     """Served by the gateway."""
 
     @typing.overload
@@ -241,6 +257,10 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.operator_pb2.CollectTotalsRequest,
             interbank.v1.operator_pb2.CollectTotalsResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.RecordBackupRequest,
+            interbank.v1.operator_pb2.RecordBackupResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.operator_pb2.AuthorizeOverviewRequest,
@@ -279,6 +299,10 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
             interbank.v1.operator_pb2.CollectTotalsResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.RecordBackupRequest,
+            interbank.v1.operator_pb2.RecordBackupResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.operator_pb2.AuthorizeOverviewRequest,
             interbank.v1.operator_pb2.AuthorizeOverviewResponse,
         ],
@@ -315,6 +339,9 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
     CollectTotals: _OperatorServiceCollectTotalsType
     """Returns the totals of every bank, to check that no money was created or lost."""
 
+    RecordBackup: _OperatorServiceRecordBackupType
+    """Records in the audit log, and for monitoring, that a backup has been completed."""
+
     AuthorizeOverview: _OperatorServiceAuthorizeOverviewType
     """Succeeds if the user may see the nodes' status, which the console collects once for all viewers."""
 
@@ -345,6 +372,10 @@ OperatorServiceAsyncStub: typing_extensions.TypeAlias = OperatorServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.operator_pb2.CollectTotalsRequest,
         interbank.v1.operator_pb2.CollectTotalsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.RecordBackupRequest,
+        interbank.v1.operator_pb2.RecordBackupResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.operator_pb2.AuthorizeOverviewRequest,
@@ -415,6 +446,14 @@ class OperatorServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.operator_pb2.CollectTotalsResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.CollectTotalsResponse]]:
         """Returns the totals of every bank, to check that no money was created or lost."""
+
+    @abc.abstractmethod
+    def RecordBackup(
+        self,
+        request: interbank.v1.operator_pb2.RecordBackupRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.operator_pb2.RecordBackupResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.RecordBackupResponse]]:
+        """Records in the audit log, and for monitoring, that a backup has been completed."""
 
     @abc.abstractmethod
     def AuthorizeOverview(

@@ -19,6 +19,7 @@ from nodes.core.heuristic import (
 )
 from nodes.core.ledger import Hold, counterparty_bank
 from nodes.core.models import BY_OPERATOR, AttemptKey, Decision
+from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.banks.connection import fan_out
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import keys_from_request, payment_id_from_request, payment_to_proto
@@ -29,7 +30,6 @@ from nodes.gateway.snapshots import SnapshotUnavailable
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, NotFound, PermissionDenied, Unavailable, invalid_fields
 from nodes.security.roles import Role
-from nodes.telemetry.audit_log import AuditLog
 from nodes.telemetry.logs import describe
 from nodes.wire.codec import head_to_proto, hold_from_proto, key_from_proto, reference_to_proto
 
@@ -43,7 +43,7 @@ _CUSTOMER_BANK_FIELDS = FieldMask(paths=["key", "state", "reason", "at_us", "hel
 class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
     """Implements the OperatorService of operator.proto."""
 
-    def __init__(self, engine: PaymentEngine, audit: AuditLog) -> None:
+    def __init__(self, engine: PaymentEngine, audit: PaymentAuditLog) -> None:
         self._engine = engine
         self._audit = audit
 
@@ -100,6 +100,11 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         return pb.CollectTotalsResponse(banks=responses.values(), unavailable_banks=errors.keys())
 
     # -- what the console does by itself, once the interceptors have checked access and recorded it
+
+    async def RecordBackup(self, request: pb.RecordBackupRequest, context: Context) -> pb.RecordBackupResponse:
+        """Note that a backup has been completed, for the alert on its age."""
+        self._audit.record_backup(current_caller())
+        return pb.RecordBackupResponse()
 
     async def AuthorizeOverview(
         self, request: pb.AuthorizeOverviewRequest, context: Context

@@ -400,6 +400,7 @@ def all_targets() -> list[Target]:
         RpcTarget(
             "OperatorService/AuthorizeChaos", CONSOLE, lambda _: operator_pb2.AuthorizeChaosRequest(action="kill")
         ),
+        RpcTarget("OperatorService/RecordBackup", OPERATOR, lambda _: operator_pb2.RecordBackupRequest()),
         RpcTarget("OperatorService/CollectTotals", OPERATOR, lambda _: operator_pb2.CollectTotalsRequest()),
         RpcTarget(
             "OperatorService/CreateSnapshot",

@@ -1,12 +1,19 @@
-"""A node whose disk is full exits so that it is restarted, and serves again once there is space."""
+"""A node refuses new payments while its disk is nearly full, exits if it is full, and resumes by itself."""
 
+import os
+import shutil
+import subprocess
 import time
+from pathlib import Path
 
+import grpc
 import pytest
 
+from interbank.v1.payment_pb2 import OUTCOME_COMMITTED
 from nodes.common.failpoints import Trigger, arm_failpoint
 from nodes.common.process import EXIT_TEMPFAIL
 from tests.support.running_nodes import DEADLINE_S, RunningNodes
+from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
@@ -49,3 +56,54 @@ def test_a_full_disk_makes_a_node_exit_with_a_clear_message_at_startup_and_later
         paying.cancel()
     assert nodes.stderr(name).startswith(f"{message}fatal: FullError: ")
     nodes.start(name)
+
+
+@pytest.fixture
+def small_disk(tmp_path):
+    """Mount a file system of 64 MiB, in the mount namespace of a process that ends with the test."""
+    (mount_point := tmp_path / "disk").mkdir()
+    script = f"mount -t tmpfs -o size=64m none {mount_point} && echo mounted && cat"
+    command = ["unshare", "--mount", "sh", "-c", script]
+    if not shutil.which("unshare"):
+        pytest.skip("needs unshare")
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+        if not holder.stdout.readline():
+            pytest.skip("needs the right to mount a file system")
+        yield holder.pid, mount_point
+
+
+@pytest.mark.parametrize("name", ["gateway", "HDFC"])
+def test_a_node_whose_disk_is_nearly_full_refuses_new_payments_until_there_is_space(nodes, small_disk, name):
+    pid, mount_point = small_disk
+    inside = ["nsenter", f"--target={pid}", "--mount"]
+    nodes.spawn(name, f"--database={mount_point / 'node.db'}", prefix=inside)
+    nodes.start(*{"gateway", "HDFC", "ICICI", "SBI"} - {name})
+    nodes.wait_ready(name)
+    filler = Path(f"/proc/{pid}/root{mount_point}/filler")
+
+    def leave_free(mib):
+        filler.unlink(missing_ok=True)
+        with filler.open("wb") as file:
+            os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(filler).free - mib * 2**20)
+
+    def try_to_pay():
+        try:
+            return "paid" if caller.pay("bob@HDFC", 1).payment.outcome == OUTCOME_COMMITTED else "declined"
+        except grpc.RpcError as error:
+            return f"{error.code().name}: {error.details()}"
+
+    with nodes.client() as caller:
+        wait_until(lambda: try_to_pay() == "paid", "a payment")
+        earlier = caller.pay("bob@HDFC", 1).payment
+        leave_free(5)
+        refusal = f"UNAVAILABLE: {name} is short of disk space; the payment was not started"
+        wait_until(lambda: try_to_pay().startswith(refusal), "a refusal")
+        assert "they resume once 10 MiB are free" in nodes.status(name).warnings[0]
+        assert caller.pay("bob@HDFC", 1, payment_id=earlier.payment_id).payment == earlier
+        if name == "HDFC":
+            assert caller.pay("charlie@SBI", 1).payment.outcome == OUTCOME_COMMITTED
+        report = nodes.audit()
+        assert (report.findings, report.in_doubt) == ([], 0)
+        filler.unlink()
+        wait_until(lambda: try_to_pay() == "paid", "a payment")
+    assert (nodes.processes[name].poll(), list(nodes.status(name).warnings)) == (None, [])

@@ -9,6 +9,7 @@ from nodes.core.coordinator import (
     BankUnknown,
     Coordinator,
     Decided,
+    DiskFull,
     Effects,
     IdempotencyConflict,
     Overloaded,
@@ -287,6 +288,20 @@ def test_no_payment_starts_beyond_capacity():
     gateway.begin()
     effects = gateway.begin(replace(PAYMENT, payment_id=b"z" * 16), "second")
     assert only_answer(effects) == ("second", Overloaded())
+
+
+@pytest.mark.parametrize("node", ["gateway", PAYMENT.payer_bank, PAYMENT.payee_bank])
+def test_a_nearly_full_disk_stops_new_payments_but_neither_those_in_flight_nor_retries(node):
+    gateway, other = Gateway(), replace(PAYMENT, payment_id=b"z" * 16)
+    gateway.begin()
+    gateway.coordinator.set_disk_full(node, True)
+    assert only_answer(gateway.begin(other)) == ("caller", DiskFull(node))
+    for bank in PAYMENT.banks:
+        gateway.vote(bank, VoteKind.YES)
+    assert only_answer(gateway.begin())[1].decision.is_committed
+    gateway.coordinator.set_disk_full(node, False)
+    gateway.coordinator.set_disk_full("ANOTHER", True)
+    assert gateway.begin(other).prepares
 
 
 def test_retries_are_answered_even_at_capacity():

@@ -14,6 +14,7 @@ from nodes.telemetry.metrics import BUCKETS_MS
 from nodes.telemetry.monitoring import METRICS, status_samples
 from orchestrator import deploy
 from orchestrator.config.paths import ClusterFolder
+from orchestrator.deploy.dashboard import dashboard
 from orchestrator.ops import metrics
 from orchestrator.supervisor.control import SupervisorTimeout
 from orchestrator.supervisor.health_check import _status_from_proto
@@ -31,6 +32,9 @@ GATEWAY = GetStatusResponse(
         "caller_expiries": {"client/till": 80_000},
     },
     warnings=["users.json is invalid"],
+    disk_free_bytes=300,
+    disk_size_bytes=1_000,
+    last_backup_at={"seconds": 70_000},
     rejections=[{"identity": "client/till", "limit": "rate_limit", "count": 9}],
     gateway={
         "epoch": 4,
@@ -90,6 +94,9 @@ def test_the_leader_reports_payments_durations_and_money(scrape):
         "node_leader": 1,
         "node_leases_taken_total": 2,
         "warnings": 1,
+        "disk_free_bytes": 300,
+        "disk_size_bytes": 1_000,
+        "last_backup_seconds": 70_000,
         "gateway_epoch": 4,
         "gateway_bank_connected HDFC": 1,
         "gateway_bank_connected SBI": 0,
@@ -171,7 +178,31 @@ def test_the_nodes_serve_every_metric_that_is_described_or_that_an_alert_names()
     assert set(METRICS) - served == {"payment_seconds"}  # a histogram's samples have suffixes
 
 
+def test_each_query_of_the_dashboard_finds_data_in_what_the_nodes_serve(tmp_path):
+    series = [
+        {"series": f"interbank_{name}{{{', '.join(pairs)}}}", "values": f"{float(value)}+{abs(float(value))}x10"}
+        for status in (GATEWAY, BANK)
+        for name, labels, value in status_samples(status)
+        if (
+            pairs := [
+                f'{k}="{v}"' for k, v in {"cluster": "c", "node": status.WhichOneof("detail"), **labels}.items()
+            ]
+        )
+    ]
+    queries = [
+        target["expr"].replace("$cluster", "c").replace("$__rate_interval", "5m")
+        for panel in dashboard()["panels"]
+        for target in panel["targets"]
+    ]
+    found = [{"labels": "{}", "value": 1}]
+    cases = [{"expr": f"count({each}) > bool 0", "eval_time": "10m", "exp_samples": found} for each in queries]
+    tests = [{"interval": "1m", "input_series": series, "promql_expr_test": cases}]
+    (tmp_path / "tests.yaml").write_text(yaml.safe_dump({"tests": tests}))
+    promtool("test", "rules", str(tmp_path / "tests.yaml"))
+
+
 EXPIRIES = [f"{31 * 86_400}x10"], [f"{29 * 86_400}x10"]
+LIMITS = "interbank_net_debit_cap_minor", "interbank_disk_size_bytes"
 # For each alert: a metric, and its values for two processes, by the minute, when all is well and when it is not.
 CASES = {
     "NoLeader": ("interbank_node_leader", ["0x10", "1x8 0 1"], ["0x10", "1x7 0x2"]),
@@ -187,6 +218,8 @@ CASES = {
     "ClientCertificateExpiring": ("interbank_client_certificate_expiry_seconds", *EXPIRIES),
     "AuthorityExpiring": ("interbank_authority_expiry_seconds", *EXPIRIES),
     "ProxyCertificateExpiring": ("envoy_server_days_until_first_cert_expiring", ["31x10"], ["29x10"]),
+    "DiskFillingUp": ("interbank_disk_free_bytes", ["150x8 10 10"], ["149x10"]),
+    "BackupOverdue": ("interbank_last_backup_seconds", ["-999999x10", "-86400x10"], ["-172800x10"]),
     "NeedsAttention": ("interbank_warnings", ["0x8 1 1"], ["1x10"]),
 }
 
@@ -199,7 +232,7 @@ def test_each_alert_fires_for_its_fault_and_not_for_an_ordinary_failover(tmp_pat
             "input_series": [
                 {"series": f'{each}{{job="interbank", node="HDFC", instance="{number}"}}', "values": values}
                 for number, own in enumerate(series)
-                for each, values in ((metric, own), ("interbank_net_debit_cap_minor", "1000x10"))
+                for each, values in ((metric, own), *((limit, "1000x10") for limit in LIMITS))
             ],
             "promql_expr_test": [
                 {

@@ -1,0 +1,60 @@
+"""The free space of a node's disks, and whether it is enough to take on new payments.
+
+A node that cannot commit must exit, and then keeps money on hold. So it refuses new payments while it still has a
+reserve, with which it finishes those in flight, and answers retries and queries.
+"""
+
+import asyncio
+import shutil
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from interbank.v1.operator_pb2 import GetStatusResponse
+from nodes.telemetry.logs import EventLog
+
+_MIB = 1024 * 1024
+_RESERVE_MAX_BYTES = 128 * _MIB
+_RESERVE_SHARE = 0.1
+_RESUME_FACTOR = 1.5
+"""Payments resume only with this many reserves free, so that they do not stop again at once."""
+_INTERVAL_S = 0.25
+
+
+class DiskMonitor:
+    """Watches the disks of the folders ``logs`` and ``database``. The latter is None for a database server."""
+
+    def __init__(self, database: Path | None, logs: Path, log: EventLog) -> None:
+        self._database = database
+        self._logs = logs
+        self._log = log
+        self._warning = ""
+
+    async def run(self, on_change: Callable[[bool], None]) -> None:
+        """Tell ``on_change`` whenever the database's disk becomes nearly full, or has space again."""
+        while self._database is not None:
+            with suppress(OSError):  # the store reports a disk that fails
+                was_full, self._warning = bool(self._warning), self._diagnose(self._database)
+                if bool(self._warning) != was_full:
+                    self._log.warning("disk_recovered" if was_full else "disk_nearly_full", details=self._warning)
+                    on_change(not was_full)
+            await asyncio.sleep(_INTERVAL_S)
+
+    def describe(self, status: GetStatusResponse) -> None:
+        """Fill in the space of the fullest disk, and any warning."""
+        status.warnings.extend(filter(None, [self._warning]))
+        with suppress(OSError):
+            usages = [shutil.disk_usage(path) for path in (self._database, self._logs) if path]
+            fullest = min(usages, key=lambda usage: usage.free / max(1, usage.total))
+            status.disk_free_bytes, status.disk_size_bytes = fullest.free, fullest.total
+
+    def _diagnose(self, folder: Path) -> str:
+        usage = shutil.disk_usage(folder)
+        reserve = min(_RESERVE_MAX_BYTES, usage.total * _RESERVE_SHARE)
+        needed = reserve * _RESUME_FACTOR
+        if usage.free >= (needed if self._warning else reserve):
+            return ""
+        return (
+            f"the disk of {folder} is nearly full, so new payments are refused:"
+            f" they resume once {needed / _MIB:,.0f} MiB are free"
+        )
