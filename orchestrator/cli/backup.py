@@ -53,7 +53,13 @@ def backup(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
         f"{target} has {payments}, money {describe_money(report)}; all records agree.",
         "It contains keys and password hashes: protect it like the cluster itself. It does not contain logs.",
     ]
-    if not relative_users_path(config):
+    if config.deployment and config.api:
+        lines.append("It does not contain the webhook endpoints: back up the database of the API separately.")
+    if config.deployment and config.deployment.is_operator_copy:
+        lines[1] = (
+            "It contains password hashes, but no keys, users or logs: restore it in the cluster's own folder."
+        )
+    elif not relative_users_path(config):
         lines.append(f"It does not contain {config.users} either, which is outside the cluster's folder.")
     print_result(output, "\n".join(lines), backup=str(target), decisions=report.decisions, entries=report.entries)
 
@@ -99,7 +105,7 @@ def restore(ctx: click.Context, *, source: Path, output: str, folder: ClusterFol
     if ClusterFolder(source).database(API).exists():
         lines.append("Webhook endpoints are those of the backup: users must repeat later deletions and rotations.")
     lines += (f"The previous data of {node} is in {place}." for node, place in previous_databases.items())
-    lines.append(f"The previous files are in {previous_files}. Next: `cluster up`.")
+    lines.append(f"The previous files are in {previous_files}. {_next_step(folder)}")
     print_result(
         output,
         "\n".join(lines),
@@ -167,7 +173,18 @@ def recover(
             f"{node} runs on another host: stop it, delete state/{node}.db-wal there if it exists, and move"
             f" {files.get(node, folder.database(node))} to state/ there before you start it."
         )
+    if config.deployment and not dry_run:
+        lines.append(_next_step(folder))
     print_result(output, "\n".join(lines), **result)
+
+
+def _next_step(folder: ClusterFolder) -> str:
+    if not folder.read_deployment():
+        return "Next: `cluster up`."
+    return (
+        "The deployed nodes do not have the new SQLite files or settings yet. While they are stopped, export"
+        " again, put each new state/NODE.db into its node's data folder, and delete NODE.db-wal there."
+    )
 
 
 def _require_node(node: str, known: Collection[str]) -> None:
@@ -269,6 +286,6 @@ def migrate(
         f"The previous file is {previous}.",
         f"Add this to {node} in {folder.config}:" if to_add else f"{folder.config_name} is updated.",
         *(f"  {setting}" for setting in to_add),
-        f"Next: `cluster export {node}`." if node in config.remote_banks else "Next: `cluster up`.",
+        f"Next: `cluster export {node}`." if node in config.remote_banks else _next_step(folder),
     ]
     print_result(output, "\n".join(lines), node=node, previous_file=str(previous), settings_to_add=to_add)

@@ -10,7 +10,7 @@ import click
 
 from interbank.names import fold_node, match_name
 from orchestrator.cli.options import Group, complete_node, folder_option, output_option
-from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.paths import ClusterFolder, Deployment
 from orchestrator.output.console import print_result
 
 if TYPE_CHECKING:
@@ -126,6 +126,30 @@ def envoy(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
     print_result(output, message, written=str(target))
 
 
+@export.command()
+@_target_argument
+@output_option
+@folder_option
+def operator(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
+    """Write a folder from which another host can operate the cluster into DIR (default: ./operator).
+
+    DIR receives cluster.yaml, and the operator's certificate and key, but no other key and no users.
+
+    \b
+    Examples:
+      cluster export operator && cd operator && cluster status
+    """
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.ops.export import export_operator
+
+    target = target or Path("operator")
+    export_operator(load_config(folder.config), target)
+    message = (
+        f"Wrote {target}, which has the operator's private key. Copy it to your host, and run commands in it."
+    )
+    print_result(output, message, written=str(target))
+
+
 def _load_exportable(folder: ClusterFolder) -> "ClusterConfig":
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.config.users import refuse_demo_passwords
@@ -139,9 +163,11 @@ def _deploy(
     write: "Callable[[ClusterConfig, Path], None]", folder: ClusterFolder, target: Path, output: str, advice: str
 ) -> None:
     from orchestrator.deploy.processes import list_omissions
+    from orchestrator.ops.export import mark_deployed
 
     config = _load_exportable(folder)
     write(config, target)
+    mark_deployed(folder, Deployment(str(click.get_current_context().command.name)))
     notes = list(list_omissions(config))
     message = "\n".join([f"Wrote {target}, which has private keys. {advice}", *notes])
     print_result(output, message, written=str(target), notes=notes)

@@ -125,16 +125,21 @@ payment.add_command(payment_void)
 def payment_ls(*, count: int, user: str, output: str, folder: ClusterFolder) -> None:
     """List the latest payments, including declined ones, even while the cluster is down.
 
-    All kinds are listed. For a settlement, the table shows which bank paid which outside the cluster.
+    All kinds are listed. For a settlement, the table shows which bank paid which outside the cluster. A deployed
+    cluster must be running.
 
     \b
     Examples:
       cluster payment ls
       cluster payment ls --of alice -n 1000
     """
-    from orchestrator.ops.payments import read_latest
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.ops.payments import fetch_latest, read_latest
 
-    payments = read_latest(folder, count, user)
+    is_deployed = folder.read_deployment()
+    payments = (
+        fetch_latest(load_config(folder.config), count, user) if is_deployed else read_latest(folder, count, user)
+    )
     if output == "json":
         click.echo(json.dumps({"payments": payments}, indent=2))
         return

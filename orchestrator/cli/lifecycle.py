@@ -76,6 +76,7 @@ def init(*, folder: Path, free_ports: bool, replicated: bool, no_web: bool, outp
     "--wait", "wait_s", type=DURATION, default="30s", help=f"How long to wait for the nodes. {_WAIT_DEFAULT}"
 )
 @click.option("--dry-run", is_flag=True, help="Only validate the configuration, and show what would be started.")
+@click.option("--force", is_flag=True, help="Start here although the cluster was exported, and forget the export.")
 @click.option("--lifeline-fd", type=int, hidden=True, help="Stop the cluster when this pipe is closed.")
 @output_option
 def up(
@@ -85,6 +86,7 @@ def up(
     json_logs: bool,
     wait_s: float,
     dry_run: bool,
+    force: bool,
     lifeline_fd: int | None,
     output: str,
 ) -> None:
@@ -116,6 +118,14 @@ def up(
     from orchestrator.supervisor.preflight import require_databases
     from orchestrator.supervisor.up import bring_up, run_in_foreground
 
+    if not dry_run and (deployment := folder.read_deployment()):
+        if not force:
+            raise CommandError(
+                f"this cluster was exported for {deployment.target}, so `up` would start a second one with the"
+                " same keys: `cluster status` shows the first; if that does not run, `cluster up --force` starts"
+                " it here"
+            )
+        folder.deployment_marker.unlink()
     config = load_config(folder.config)
     enable_failpoints(folder.failpoint_file("up") if config.is_test else None)
     require_databases(config)

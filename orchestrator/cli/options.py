@@ -18,6 +18,19 @@ from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import parse_duration
 
 _SUMMARY_MAX = 1000
+_NETWORK_COMMANDS = (
+    "status",
+    "doctor",
+    "metrics",
+    "audit",
+    "payment",
+    "indoubt",
+    "account",
+    "settlement",
+    "backup",
+)
+"""These need only the operator's certificate and the nodes' addresses."""
+_SUPERVISOR_COMMANDS = ("ps", "logs", "events", "restart", "chaos", "down")
 
 
 class Duration(click.ParamType[float]):
@@ -99,6 +112,24 @@ def require_folder(file: Path) -> ClusterFolder:
     return folder
 
 
+def _open_folder(ctx: click.Context, _: click.Parameter, file: Path) -> ClusterFolder:
+    """Return the folder, unless the command would address a cluster that does not run there."""
+    folder, command = require_folder(file), ctx.find_root().invoked_subcommand
+    if (deployment := folder.read_deployment()) is None:
+        return folder
+    if deployment.is_operator_copy and command not in _NETWORK_COMMANDS:
+        raise CommandError(
+            f"`cluster {command}` needs the cluster's own folder, but {folder.root} has only the operator's"
+            f" certificate; these work here: {', '.join(_NETWORK_COMMANDS)}"
+        )
+    if command in _SUPERVISOR_COMMANDS:
+        raise CommandError(
+            f"`cluster {command}` needs the supervisor, but this cluster was exported for {deployment.target}: use"
+            f" its tools, or delete {folder.deployment_marker} if nothing runs there"
+        )
+    return folder
+
+
 def _require_owner(directory: Path) -> None:
     """Reject another user's cluster, whose nodes could not read the files that root writes there.
 
@@ -175,10 +206,10 @@ FILE: dict[str, Any] = {
 }
 """The settings of every option that names cluster.yaml."""
 
-folder_option = click.option("-f", "--file", "folder", callback=lambda _, __, file: require_folder(file), **FILE)
+folder_option = click.option("-f", "--file", "folder", callback=_open_folder, **FILE)
 """``--file FILE``; the command receives its `ClusterFolder` as ``folder``."""
 
-long_folder_option = click.option("--file", "folder", callback=lambda _, __, file: require_folder(file), **FILE)
+long_folder_option = click.option("--file", "folder", callback=_open_folder, **FILE)
 """The same for commands whose ``-f`` means ``--follow``."""
 
 bank_files_option = click.option(

@@ -161,6 +161,7 @@ def rotate(
                 raise
             if revokes_older:
                 _print_steps(rotation.revoke_older(folder, leaves, rollout), output)
+    _fail_if_deployed(config)
 
 
 @certs.command()
@@ -185,7 +186,9 @@ def renew(*, output: str, folder: ClusterFolder) -> None:
         for change in renew_leaves(config):
             has_changes = True
             print_result(output, f"certificates: {change}", certificate=change.path.stem, reason=change.reason)
-    if not has_changes:
+    if has_changes:
+        _fail_if_deployed(config)
+    else:
         click.echo("certificates: all are usable, and none expires within 30 days", err=True)
 
 
@@ -216,6 +219,7 @@ def revoke(*, name: str, wait_s: float, output: str, folder: ClusterFolder) -> N
     identity = resolve_identity(config, name)
     with cluster_lock(folder.state):
         before = revoke_all(folder, identity)
+        _fail_if_deployed(config)
         _rollout(config, wait_s).wait_revoked(identity, before)
     name = identity.name or identity.path
     message = f"{identity.path} is revoked; `cluster certs rotate {name}` issues a new certificate"
@@ -233,6 +237,14 @@ def _rollout(config: "ClusterConfig", wait_s: float, *, is_resumable: bool = Fal
             return []
 
     return Rollout(config, list_nodes, timeout_s=wait_s, is_resumable=is_resumable)
+
+
+def _fail_if_deployed(config: "ClusterConfig") -> None:
+    """Report a change as incomplete if the nodes do not read this folder."""
+    from orchestrator.config.cluster_yaml import delivery_hint
+
+    if config.deployment:
+        raise CommandError(f"the change is made here, but is not in force: {delivery_hint(config.deployment)}")
 
 
 def _print_steps(steps: "Iterator[RotationStep]", output: str) -> None:

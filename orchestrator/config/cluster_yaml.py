@@ -36,7 +36,7 @@ from interbank.names import (
 from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError
 from nodes.common.location import Location, PostgresLocation, parse_postgres_url
-from orchestrator.config.paths import API, CONSOLE, POSTGRES, ClusterFolder
+from orchestrator.config.paths import API, CONSOLE, POSTGRES, ClusterFolder, Deployment
 from orchestrator.config.strict_yaml import KeyPath, YamlDocument
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import parse_duration
@@ -246,7 +246,8 @@ class Member:
     node: str
     config: ProcessConfig
     is_local: bool
-    """Whether this host starts it."""
+    """Whether this host starts it, unless it is deployed."""
+    is_deployed: bool = False
 
     @property
     def is_replica(self) -> bool:
@@ -256,7 +257,9 @@ class Member:
     @property
     def address(self) -> str:
         """Where this host reaches it."""
-        return self.config.local_address if self.is_local else self.config.address
+        # A deployed process that listens on loopback is reached through a published or forwarded port.
+        is_here = not self.is_deployed or _LOOPBACK_HOST.fullmatch(split_address(self.config.listen_address)[0])
+        return self.config.local_address if self.is_local and is_here else self.config.address
 
 
 class GatewayConfig(_NodeConfig):
@@ -379,15 +382,21 @@ class ClusterConfig(_Section):
     restart: RestartConfig = RestartConfig()
     liveness: LivenessConfig = LivenessConfig()
     _folder: ClusterFolder = PrivateAttr()
+    _deployment: Deployment | None = PrivateAttr()
 
     def model_post_init(self, folder: ClusterFolder) -> None:
         """Take the folder from the validation context."""
-        self._folder = folder
+        self._folder, self._deployment = folder, folder.read_deployment()
 
     @property
     def folder(self) -> ClusterFolder:
         """The paths of the cluster."""
         return self._folder
+
+    @property
+    def deployment(self) -> Deployment | None:
+        """Where the nodes run, if not under this folder's supervisor."""
+        return self._deployment
 
     @property
     def is_test(self) -> bool:
@@ -408,7 +417,13 @@ class ClusterConfig(_Section):
     def web_members(self) -> list[Member]:
         """The processes of `web`, which are not among `members`."""
         return [
-            Member(name, name, ProcessConfig(address=each.address, listen=each.listen_address), True)
+            Member(
+                name,
+                name,
+                ProcessConfig(address=each.address, listen=each.listen_address),
+                True,
+                bool(self.deployment),
+            )
             for name, each in self.web.items()
         ]
 
@@ -448,9 +463,9 @@ class ClusterConfig(_Section):
         config = self.nodes[node]
         is_local = node == GATEWAY or self.banks[node].runs == "here"
         return [
-            Member(f"{node}-{number}", node, replica, is_local and replica.runs == "here")
+            Member(f"{node}-{number}", node, replica, is_local and replica.runs == "here", bool(self.deployment))
             for number, replica in enumerate(config.replicas, 1)
-        ] or [Member(node, node, config, is_local)]
+        ] or [Member(node, node, config, is_local, bool(self.deployment))]
 
     def database(self, node: str, folder: ClusterFolder | None = None) -> Location:
         """Return where one of `stores` keeps its data, if its files are in ``folder`` (default: the cluster's)."""
@@ -512,7 +527,7 @@ class ClusterConfig(_Section):
     def links(self) -> tuple[Link, ...]:
         """The connections that pass through the fault proxy; only a test cluster that has been up has any."""
         try:
-            proxies = json.loads(self.folder.links.read_bytes()) if self.is_test else {}
+            proxies = json.loads(self.folder.links.read_bytes()) if self.is_test and not self.deployment else {}
         except (FileNotFoundError, ValueError):  # `up` writes it
             return ()
         return tuple(
@@ -538,6 +553,11 @@ def role_name(node: str) -> str:
 def export_hint(name: str) -> str:
     """Return the advice for getting new files to a remote bank or replica."""
     return f"{name} runs elsewhere: run `cluster export {name}` and copy the result to its host"
+
+
+def delivery_hint(deployment: Deployment) -> str:
+    """Return the advice for getting new files to the nodes of a deployment."""
+    return f"run `cluster export {deployment.target}` again, and deliver its files as before"
 
 
 def require_test_profile(config: ClusterConfig, feature: str) -> None:

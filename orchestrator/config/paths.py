@@ -3,12 +3,15 @@
 Names of banks and clients are safe in paths, because `interbank.names` permits only a few characters in them.
 """
 
+import json
 import os
 import re
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from interbank.names import is_bank_name
+from orchestrator.config.lock import is_held
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY
 
@@ -24,6 +27,14 @@ README = "README.md"
 _TEMPLATES = (CONFIG_NAME, "users.json")
 _DEMO_SETTING = re.compile(r"^( *)(?=demo: true|webhooks: )", re.MULTILINE)
 _WEB_SECTION = re.compile(r"(?<=\n\n)(#.*\n)*(api|console):\n( .*\n)+\n")
+
+
+class Deployment(NamedTuple):
+    """What runs the nodes in place of this folder's supervisor, such as ``systemd``."""
+
+    target: str
+    is_operator_copy: bool = False
+    """Whether the folder is from `cluster export operator`, and so has no other keys and no users."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,6 +201,20 @@ class ClusterFolder:
     def supervisor_lock(self) -> Path:
         """The lock that the daemon holds while it runs."""
         return self.state / "supervisor.lock"
+
+    @property
+    def deployment_marker(self) -> Path:
+        """The `Deployment`, as an export records it."""
+        return self.state / "deployment.json"
+
+    def read_deployment(self) -> Deployment | None:
+        """Return where the nodes run. None if the folder was not exported, or its supervisor still runs."""
+        if not self.deployment_marker.is_file() or is_held(self.supervisor_lock):
+            return None
+        try:
+            return Deployment(**json.loads(self.deployment_marker.read_bytes()))
+        except (ValueError, TypeError):
+            raise CommandError(f"{self.deployment_marker} is damaged: delete it, and export again") from None
 
     @property
     def control_socket(self) -> Path:

@@ -127,6 +127,16 @@ class AdminClient(Connection):
         request = operator_pb2.TracePaymentRequest(payment_id=payment_id)
         return self._call(lambda: self._operator.TracePayment, request)
 
+    def search_payments(self, **conditions: Any) -> Iterator[operator_pb2.FoundPayment]:
+        """Yield the decisions, newest first. ``conditions`` are fields of `SearchPaymentsRequest`."""
+        request = operator_pb2.SearchPaymentsRequest(**conditions)
+        while True:
+            page = self._call(lambda: self._operator.SearchPayments, request, timeout=_SLOW_CALL_TIMEOUT_S)
+            yield from page.payments
+            if not page.next_before:
+                return
+            request.before = page.next_before
+
     def list_windows(self) -> Iterator[settlement_pb2.Window]:
         """Yield all settlement windows, newest first, without their reports."""
         request = settlement_pb2.ListWindowsRequest(page_size=100)
@@ -198,18 +208,18 @@ class AdminClient(Connection):
 
 def connect_gateway(config: ClusterConfig) -> AdminClient:
     """Return a client of the gateway. Raises if the operator's certificate is missing or unusable."""
-    return AdminClient(config.addresses["gateway"], _load_operator_tls(config.folder))
+    return AdminClient(config.addresses["gateway"], load_operator_tls(config.folder))
 
 
 def connect_bank(config: ClusterConfig, name: str) -> AdminClient:
     """Return a client of a bank. Raises if the operator's certificate is missing or unusable."""
-    return AdminClient(config.addresses[name], _load_operator_tls(config.folder), name)
+    return AdminClient(config.addresses[name], load_operator_tls(config.folder), name)
 
 
 def connect_member(config: ClusterConfig, member: Member) -> AdminClient:
     """Return a client of one process, for its own status. Raises like `connect_gateway`."""
     bank = member.node if member.node in config.banks else None
-    return AdminClient(member.address, _load_operator_tls(config.folder), bank)
+    return AdminClient(member.address, load_operator_tls(config.folder), bank)
 
 
 def query_banks(
@@ -238,7 +248,8 @@ def query_banks(
     return results, errors
 
 
-def _load_operator_tls(folder: ClusterFolder) -> Tls:
+def load_operator_tls(folder: ClusterFolder) -> Tls:
+    """Return the operator's certificate. Raises if it is missing or unusable."""
     require_certificates(folder)
     files = TlsFiles(folder.ca_certificate, folder.certificate("operator"), folder.key("operator"), folder.revoked)
     return load_tls(files, kind=PeerKind.OPERATOR)

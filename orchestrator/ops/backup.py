@@ -8,7 +8,7 @@ import asyncio
 import os
 import shutil
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from zoneinfo import ZoneInfo
@@ -65,17 +65,21 @@ def take_backup(config: ClusterConfig, target: Path) -> AuditReport:
             shutil.rmtree(staging.root, ignore_errors=True)
             _copy_cluster(config, staging)
             report = audit_copy(staging, config)
-            if not (report.findings and is_responding(config.folder.control_socket)):
+            if not (report.findings and _is_running(config)):
                 break
         require_clean(report, _INCONSISTENT)
         _fsync_tree(staging.root)
         staging.root.replace(target)
         fsync_directory(target.parent)
-    if is_responding(config.folder.control_socket):
+    if _is_running(config):
         # The backup is good even if the gateway is of an earlier version, or has just gone down.
         with suppress(ClientError), connect_gateway(config) as gateway:
             gateway.record_backup()
     return report
+
+
+def _is_running(config: ClusterConfig) -> bool:
+    return bool(config.deployment) or is_responding(config.folder.control_socket)
 
 
 def _require_unused(target: Path) -> None:
@@ -105,16 +109,16 @@ def _copy_cluster(config: ClusterConfig, staging: ClusterFolder) -> None:
     folder = config.folder
     staging.root.mkdir(mode=0o700)
     staging.state.mkdir(mode=0o700)
-    with cluster_read_lock(folder.state), postgres.running(config):
+    with cluster_read_lock(folder.state), nullcontext() if config.deployment else postgres.running(config):
         if folder.outbox.exists():
             # The outbox is copied first, so that the snapshot contains every outcome in it.
             with open_outbox(folder.outbox) as outbox:
                 outbox.copy_to(staging.outbox)
         # So are the webhooks, so that it contains the event of every cursor. The file outlasts `api:`.
         webhooks = database_at(config.database(API) if config.api else folder.database(API))
-        if webhooks.exists():
+        if not config.deployment and webhooks.exists():  # only a deployed API itself can reach its store
             asyncio.run(copy_webhooks(webhooks, database_at(staging.database(API))))
-        if is_responding(folder.control_socket):
+        if _is_running(config):
             source = read_running(config, include_passwords=True)
         elif config.remote_banks:
             raise CommandError(
@@ -130,7 +134,10 @@ def _copy_cluster(config: ClusterConfig, staging: ClusterFolder) -> None:
                     f" {', '.join(running)}: run `cluster up` first"
                 )
             _copy_records(gateway, banks, staging, ZoneInfo(config.time_zone))
-        copy_configuration(config, staging)
+        if config.deployment and config.deployment.is_operator_copy:
+            atomic_write(staging.config, folder.config.read_bytes())
+        else:
+            copy_configuration(config, staging)
 
 
 def _copy_records(

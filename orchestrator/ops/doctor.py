@@ -4,6 +4,7 @@ import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -15,6 +16,7 @@ from orchestrator.config.lock import LockHeld, file_lock, is_held
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import bind_error
 from orchestrator.config.users import find_demo_passwords, read_users, refuse_demo_passwords
+from orchestrator.ops.admin_client import load_operator_tls
 from orchestrator.ops.drift import check_drift
 from orchestrator.ops.status import describe_nodes, exit_code, is_down, list_warnings, summarize
 from orchestrator.output.errors import CommandError
@@ -56,10 +58,14 @@ def run_checks(folder: ClusterFolder) -> Iterator[CheckResult]:
         "postgres": _check_programs,
         "nodes": _check_cluster,
     }
+    if config.deployment:
+        own = ["operator"] if config.deployment.is_operator_copy else ["users", "certificates"]
+        checks["operator"] = _check_operator
+        checks = {name: checks[name] for name in own} | {"nodes": lambda _: _check_nodes(describe_nodes(folder))}
     for name, check in checks.items():
         try:
             yield from check(config)
-        except (OSError, CommandError, SupervisorTimeout) as error:  # the other checks still run
+        except (OSError, CommandError, CertificateError, SupervisorTimeout) as error:  # the other checks still run
             yield CheckResult(name, "fail", str(error))
 
 
@@ -120,6 +126,16 @@ def _check_certificates(config: ClusterConfig) -> Iterator[CheckResult]:
         if key.exists() and check_key_permissions(key, key.stat()):
             advice = "`cluster down`, then `cluster up` corrects that; mount a secret with mode 0440"
             yield CheckResult("keys", "fail", f"{key} can be read by other users", advice)
+
+
+def _check_operator(config: ClusterConfig) -> Iterator[CheckResult]:
+    left = load_operator_tls(config.folder).not_after - datetime.now(UTC)
+    detail, advice = f"operator: {left.days} days left", "renew it in the cluster's folder, and export it again"
+    yield (
+        CheckResult("certificates", "warn", detail, advice)
+        if left < RENEWAL_WINDOW
+        else CheckResult("certificates", "ok", detail)
+    )
 
 
 def _check_ports(config: ClusterConfig) -> Iterator[CheckResult]:

@@ -12,7 +12,9 @@ _ADD = "`cluster up` starts it while the others keep running"
 
 
 def check_drift(config: ClusterConfig, nodes: Nodes) -> Iterator[str]:
-    """Yield the differences in nodes and settings."""
+    """Yield the differences in nodes and settings. Only a supervisor knows them."""
+    if config.deployment:
+        return
     running = {node["name"]: node for node in nodes}
     members = {member.name: member for member in config.members}
     for name, address in (

@@ -1,9 +1,10 @@
 """Exports a remote bank or replica: its keys, accounts or users, and start script, in a folder for its host.
 
 The folder has the layout of a cluster's, so the bank runs with the same flags as a local one. The bank keeps its
-database and logs there, and a later export leaves them alone.
+database and logs there, and a later export leaves them alone. An operator's folder has the same layout.
 """
 
+import json
 import os
 import shlex
 from pathlib import Path
@@ -11,7 +12,7 @@ from pathlib import Path
 from nodes.security.signing_keys import retired_keys_path
 from orchestrator.config.cluster_yaml import ClusterConfig, Member
 from orchestrator.config.files import atomic_write
-from orchestrator.config.paths import ClusterFolder, require_certificates
+from orchestrator.config.paths import ClusterFolder, Deployment, has_content, require_certificates
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.authority import load_authority, load_trusted
 from orchestrator.pki.certificates import diagnose_leaf, list_leaves
@@ -61,6 +62,30 @@ def export_bank(config: ClusterConfig, name: str, target: Path) -> Path:
     script = target / "start"
     atomic_write(script, _start_script(config, remote[name]).encode(), mode=0o700)
     return script
+
+
+def export_operator(config: ClusterConfig, target: Path) -> None:
+    """Write the addresses and the operator's certificate into ``target``. Raises `CommandError`."""
+    source, export = config.folder, ClusterFolder(target)
+    require_certificates(source)
+    earlier = export.read_deployment()
+    if has_content(target) and not (earlier and earlier.is_operator_copy):
+        raise CommandError(
+            f"{target} is neither empty nor an earlier export for the operator: choose another folder"
+        )
+    paths = source.ca_certificate, source.revoked, source.key("operator"), source.certificate("operator")
+    files = {target / path.relative_to(source.root): path.read_bytes() for path in paths}
+    target.mkdir(mode=0o700, parents=True, exist_ok=True)
+    require_private(target)
+    mark_deployed(export, Deployment(config.deployment.target if config.deployment else "supervisor", True))
+    export.certs.mkdir(mode=0o700, exist_ok=True)
+    for path, content in {**files, export.config: source.config.read_bytes()}.items():
+        atomic_write(path, content)
+
+
+def mark_deployed(folder: ClusterFolder, deployment: Deployment) -> None:
+    """Make the commands in ``folder`` ask the nodes instead of a supervisor."""
+    atomic_write(folder.deployment_marker, json.dumps(deployment._asdict()).encode())
 
 
 def require_private(directory: Path) -> None:

@@ -2,10 +2,16 @@
 
 import json
 from collections import deque
+from itertools import islice
 from typing import Any
 
+from interbank.v1.operator_pb2 import FoundPayment
+from nodes.core.models import Kind, Outcome, Reason
 from nodes.telemetry.archives import list_files, read_lines
+from nodes.telemetry.logs import format_time
+from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.paths import ClusterFolder
+from orchestrator.ops.admin_client import connect_gateway
 
 
 def read_latest(folder: ClusterFolder, count: int, user: str = "") -> list[dict[str, Any]]:
@@ -20,3 +26,34 @@ def read_latest(folder: ClusterFolder, count: int, user: str = "") -> list[dict[
         if len(lines) == count:
             break
     return list(map(json.loads, lines))
+
+
+def fetch_latest(config: ClusterConfig, count: int, user: str = "") -> list[dict[str, Any]]:
+    """Like `read_latest`, but from the gateway, and without the epoch and the terms of follow-ups.
+
+    A user's payments are those of their history, which lacks the declined ones to them. Raises `ClientError`.
+    """
+    with connect_gateway(config) as gateway:
+        return list(map(_to_line, islice(gateway.search_payments(user=user, page_size=min(count, 500)), count)))
+
+
+def _to_line(found: FoundPayment) -> dict[str, Any]:
+    payment = found.payment
+    line = {
+        "sequence": found.sequence,
+        "payment_id": payment.payment_id,
+        "kind": Kind(payment.kind).name.lower(),
+        "payer": payment.payer_account,
+        "payee": payment.payee_account,
+        "amount_minor": payment.amount_minor,
+        "currency": payment.currency,
+        "outcome": Outcome(payment.outcome).name.lower(),
+        "reason": Reason(payment.reason).name.lower() if payment.reason else None,
+        "created_at": format_time(payment.created_at.ToMicroseconds()),
+        "decided_at": format_time(payment.decided_at.ToMicroseconds()),
+    }
+    if Kind(payment.kind) is Kind.SETTLEMENT:
+        line["debtor"], line["creditor"] = (
+            each.partition("@")[2] for each in (payment.payee_account, payment.payer_account)
+        )
+    return line

@@ -45,6 +45,11 @@ _STATE = re.compile(rf"(?<=  )(?:{'|'.join(_STATE_COLORS)})\b")
 
 def describe_nodes(folder: ClusterFolder) -> Nodes:
     """Return the status of every node. Without a supervisor, the local nodes of cluster.yaml are STOPPED."""
+    if folder.read_deployment():
+        from orchestrator.config.cluster_yaml import load_config
+        from orchestrator.ops.deployment import probe_nodes
+
+        return probe_nodes(load_config(folder.config))
     try:
         return fetch_nodes(folder.control_socket)
     except SupervisorNotRunning:
@@ -189,8 +194,10 @@ def _hints(nodes: Nodes) -> Iterator[str]:
     if any(node["faults"] for node in nodes):
         yield "chaos ls"
     if not all(node["is_ready"] for node in nodes):
-        yield "events -f"
-    yield "indoubt ls" if _is_in_doubt_too_long(nodes) else "shell"
+        yield "doctor" if nodes[0]["state"] == "DEPLOYED" else "events -f"
+    if _is_in_doubt_too_long(nodes):
+        yield "indoubt ls"
+    yield "audit" if nodes[0]["state"] == "DEPLOYED" else "shell"
 
 
 # Output
@@ -286,7 +293,7 @@ def _status_row(node: Node, in_doubt: int) -> dict[str, str]:
         "pid": str(node["pid"]) if has_process else "-",
         "port": node["address"].rpartition(":")[2],
         "uptime": _format_uptime(_uptime_s(node)) if has_process else "-",
-        "restarts": str(node["restarts"]),
+        "restarts": "-" if node["state"] == "DEPLOYED" else str(node["restarts"]),
         "cpu": f"{node['cpu_percent']:.1f}%" if has_process else "-",
         "rss": f"{node['rss_bytes'] / 2**20:.0f} MB" if has_process else "-",
         "cert": "revoked" if _is_revoked(node) else validity,

@@ -11,7 +11,7 @@ import msgspec
 
 from interbank import OutcomeUnknown, Unavailable
 from nodes.security.users import parse_users, read_users_file
-from orchestrator.config.cluster_yaml import ClusterConfig, export_hint
+from orchestrator.config.cluster_yaml import ClusterConfig, delivery_hint, export_hint
 from orchestrator.config.files import atomic_write
 from orchestrator.config.lock import cluster_lock
 from orchestrator.config.users import ensure_accounts, read_users, refuse_demo_passwords
@@ -57,7 +57,7 @@ def write_user(config: ClusterConfig, name: str, fields: Mapping[str, object], *
 
 def _refuse_reused_name(config: ClusterConfig, name: str) -> None:
     """Ledgers know users by name, so a new user would get the money and the history of a removed one."""
-    if not is_responding(config.folder.control_socket):
+    if not (config.deployment or is_responding(config.folder.control_socket)):
         return
     with suppress(Unavailable, OutcomeUnknown), connect_gateway(config) as gateway:
         if accounts := gateway.list_accounts(user=name).accounts:
@@ -70,8 +70,14 @@ def _refuse_reused_name(config: ClusterConfig, name: str) -> None:
 def wait_until_applied(config: ClusterConfig, user: str, banks: Collection[str] = ()) -> list[str]:
     """Wait until this host's gateways have loaded users.json, and its ``banks`` have an account of ``user``.
 
-    Returns a note for each node that has yet to apply the change. Raises `CommandError` on a timeout.
+    Returns a note for each node that has yet to apply the change. Raises `CommandError` on a timeout, and for a
+    deployment, whose nodes do not read this folder.
     """
+    if config.deployment:
+        raise CommandError(
+            f"{config.users.name} is changed, but the change is not in force: {delivery_hint(config.deployment)};"
+            " `cluster status` shows when the gateway has it"
+        )
     remote = [each for each in config.members if each.node in ("gateway", *banks) and not each.is_local]
     notes = [export_hint(member.name) for member in remote]
     if not is_responding(config.folder.control_socket):

@@ -47,6 +47,7 @@ On a busy machine, more checks would only take the processor from the nodes that
 """
 _CHECK_TIMEOUT_S = 1.0
 _HTTP_TIMEOUT_S = 3.0
+_ONCE_TIMEOUT_S = 5.0
 _CALL_TIMEOUT_S = 60.0
 _RESPONSE_MAX_BYTES = 2 * 1024 * 1024
 """Enough for 30,000 revocations, which every node reports."""
@@ -239,6 +240,19 @@ def _counters_from_proto(status: operator_pb2.GetStatusResponse, role: str) -> M
 
 def _sanitize(text: str) -> str:
     return escape_unprintable(text[:_TEXT_MAX])
+
+
+async def check_once(target: Message, tls: Tls) -> Message:
+    """Return the result of one check of ``target``, which may take a few seconds to connect and to respond."""
+    probe = (_HttpProbe if "url" in target else HealthProbe)(target, lambda: tls)
+    try:
+        deadline_s = time.monotonic() + _ONCE_TIMEOUT_S
+        while (result := await probe.check()).get("error", "").startswith("timed out"):
+            if time.monotonic() >= deadline_s:
+                return {"error": f"timed out after {_ONCE_TIMEOUT_S:g} s"}
+        return result
+    finally:
+        await probe.close()
 
 
 async def _poll(node: str, target: Message, get_tls: Callable[[], Tls], interval_s: float) -> None:

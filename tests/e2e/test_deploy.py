@@ -24,7 +24,7 @@ import yaml
 
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
-from tests.support.running_cluster import DEADLINE_S, ROOT, RunningCluster, environment
+from tests.support.running_cluster import DEADLINE_S, ROOT, RunningCluster, call, environment
 from tests.support.timing import wait_until
 from tests.support.tools import require_programs, skip_for_lack_of
 
@@ -245,6 +245,31 @@ def assert_web_serves(source, console_scheme):
         assert "ICICI" in http.get(f"{console}/payments/{paid.json()['id']}").text
 
 
+def assert_can_be_operated(source, elsewhere, stop_icici):
+    source.run("export", "operator", str(elsewhere))
+    assert [path.name for path in elsewhere.rglob("*.key")] == ["operator.key"]
+
+    def operate(*arguments, expect=0):
+        done = call(elsewhere, *arguments)
+        assert done.returncode == expect, done.stdout + done.stderr
+        return done.stdout + done.stderr
+
+    assert "7 of 7 serving" in operate("status")
+    assert "operator: 364 days left" in operate("doctor")
+    assert re.search(r"alice@HDFC +bob@ICICI +₹1.00 +committed", operate("payment", "ls", "--of", "bob"))
+    assert "has 2 payments" in operate("backup", "saved")
+    assert re.search(r"interbank_last_backup_seconds\S* 1", operate("metrics"))
+    assert "has only the operator's certificate" in operate("user", "disable", "alice", expect=1)
+    assert "would start a second one" in source.run("up", expect=1).stderr
+    assert "not in force" in source.run("user", "disable", "alice", expect=1).stderr
+    assert "not in force" in source.run("certs", "revoke", "shell", expect=1).stderr
+    stop_icici()
+    status = source.run("status", expect=2 + 16).stdout
+    assert "gateway-2: the latest changes to users.json are not in force" in status
+    assert "HDFC-1: the latest revocations are not in force" in status
+    assert "cluster up" not in status
+
+
 @pytest.mark.parametrize(
     "start",
     [
@@ -278,7 +303,7 @@ def test_the_exported_command_lines_make_a_cluster_that_pays_and_passes_an_audit
         return re.sub("|".join(map(re.escape, mapping)), lambda match: mapping[match[0]], text)
 
     with ExitStack() as stack:
-        children = []
+        children, stdout = [], stack.enter_context((tmp_path / "stdout").open("ab"))
         for node in nodes:
             for folder in node.mounts.values():
                 folder.mkdir(exist_ok=True)
@@ -289,7 +314,9 @@ def test_the_exported_command_lines_make_a_cluster_that_pays_and_passes_an_audit
                 file = Path(flag(arguments, "--file"))
                 assert not load_config(file).demo
                 file.write_text(translate(node, file.read_text()))
-            children.append(stack.enter_context(process(sys.executable, *arguments, env=environment(), cwd="/")))
+            children.append(
+                stack.enter_context(process(sys.executable, *arguments, env=environment(), cwd="/", stdout=stdout))
+            )
 
         def passes_probe(node):
             assert [child.poll() for child in children] == [None] * (len(MEMBERS) + len(WEB))
@@ -308,6 +335,12 @@ def test_the_exported_command_lines_make_a_cluster_that_pays_and_passes_an_audit
         targets = yaml.safe_load(scraping.read_text())["scrape_configs"][0]["static_configs"][0]["targets"]
         metrics = "".join(fetch(f"{names.get(target, target)}/metrics") for target in targets)
         assert len(re.findall(r"^interbank_node_ready\S* 1", metrics, re.MULTILINE)) == len(MEMBERS)
+        assert '"event":"rpc"' in (tmp_path / "stdout").read_text()
+        if start is start_systemd:
+            icici = next(child for child in children if "ICICI" in child.args)
+            assert_can_be_operated(source, tmp_path / "elsewhere", lambda: (icici.kill(), icici.wait()))
+        else:
+            assert "7 of 7 serving" in source.run("status").stdout
 
 
 # What an export contains
@@ -358,7 +391,7 @@ def test_a_second_export_has_renewed_certificates_revocations_and_new_accounts(t
     before = {path.name: path.read_bytes() for path in files.iterdir()}
     (tmp_path / "certs/bank/ICICI.crt").unlink()
     (tmp_path / "users.json").write_text((tmp_path / "users.json").read_text().replace('"bob"', '"robert"'))
-    source.run("certs", "revoke", "shell")
+    source.run("certs", "revoke", "shell", expect=1)
     source.export("compose")
     changed = {name for name, content in before.items() if (files / name).read_bytes() != content}
     assert changed == {"ICICI.crt", "ICICI.key", "revoked.json", "accounts.json"}
@@ -462,7 +495,7 @@ def kubectl(exported, tmp_path):
     (tmp_path / "tokens.csv").write_text("token,admin,admin,system:masters\n")
     pair = exported / "certs/gateway/gateway"  # any will do
 
-    def call(*arguments):
+    def ask(*arguments):
         server = (f"--server=https://127.0.0.1:{port}", "--token=token", "--insecure-skip-tls-verify")
         return run("kubectl", *server, *arguments, env={"PATH": os.environ["PATH"], "HOME": str(tmp_path)})
 
@@ -479,8 +512,8 @@ def kubectl(exported, tmp_path):
             cwd=tmp_path,
         ) as server,
     ):  # fmt: skip
-        wait_until(lambda: server.poll() is not None or not call("get", "--raw=/readyz").returncode, "the API")
-        yield call
+        wait_until(lambda: server.poll() is not None or not ask("get", "--raw=/readyz").returncode, "the API")
+        yield ask
 
 
 @pytest.mark.slow

@@ -1,0 +1,55 @@
+"""The status of a deployed cluster. No supervisor watches it, so each process is asked directly."""
+
+import asyncio
+from collections.abc import Iterator
+from dataclasses import replace
+from hashlib import sha256
+
+from interbank.tls import Tls
+from orchestrator.config.cluster_yaml import ClusterConfig, Member, delivery_hint
+from orchestrator.config.paths import WEB
+from orchestrator.ops.admin_client import load_operator_tls
+from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.supervisor.control import Node, Nodes
+from orchestrator.supervisor.health_check import check_once
+from orchestrator.supervisor.node import Health
+from orchestrator.supervisor.plan import NodeSpec
+
+
+def probe_nodes(config: ClusterConfig) -> Nodes:
+    """Return the status of every process, as the supervisor would, in the state DEPLOYED.
+
+    Raises if the operator's certificate is missing or unusable.
+    """
+    tls = load_operator_tls(config.folder)
+
+    async def probe_all() -> Nodes:
+        return await asyncio.gather(*(_probe(config, each, tls) for each in config.members + config.web_members))
+
+    return asyncio.run(probe_all())
+
+
+async def _probe(config: ClusterConfig, member: Member, tls: Tls) -> Node:
+    assert config.deployment is not None
+    role = "bank" if member.node in config.banks else member.node
+    spec = NodeSpec(member.name, role, member.address, [], replica_of=member.node if member.is_replica else "")
+    target = {"role": role, "node": member.node, "address": member.address, "instance": ""}
+    if role in WEB:
+        is_container = config.deployment.target in ("compose", "kubernetes")  # where the console always has TLS
+        target["url"] = f"https://{member.address}" if is_container else config.web[role].url
+    result = await check_once(target, tls)
+    health = Health(reason=result["error"]) if "error" in result else Health(True, **result["health"])
+    if health.is_responding and role not in WEB and not config.deployment.is_operator_copy:
+        hint = delivery_hint(config.deployment)
+        stale = [f"{each}: {hint}" for each in _undelivered(config, member, health, tls)]
+        health = replace(health, warnings=health.warnings + stale)
+    return {**health.describe(spec), "state": "DEPLOYED"}
+
+
+def _undelivered(config: ClusterConfig, member: Member, health: Health, tls: Tls) -> Iterator[str]:
+    """Yield the changes of access that were made in the cluster's folder, and are not in force at a process."""
+    if member.node == GATEWAY and health.users_digest != sha256(config.users.read_bytes()).hexdigest():
+        yield f"the latest changes to {config.users.name} are not in force"
+    known = health.certificate["revoked"]
+    if any(since > known.get(identity.uri, 0) for identity, since in tls.revoked.items()):
+        yield "the latest revocations are not in force"
