@@ -43,11 +43,12 @@ def backup(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
     """
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.audit import describe_money
-    from orchestrator.ops.backup import relative_users_path, take_backup
+    from orchestrator.ops.backup import announce_backup, relative_users_path, take_backup
 
     config = load_config(folder.config)
     target = (target or folder.root / "backups" / f"{datetime.now(UTC):%Y-%m-%dT%H-%M-%SZ}").absolute()
     report = take_backup(config, target)
+    announce_backup(config)
     payments = pluralize(report.decisions, "payment")
     lines = [
         f"{target} has {payments}, money {describe_money(report)}; all records agree.",
@@ -101,6 +102,10 @@ def restore(ctx: click.Context, *, source: Path, output: str, folder: ClusterFol
         lines.append(
             "Access that was withdrawn after the backup is valid again: repeat each `cluster certs revoke` and"
             " each change to users.json first."
+        )
+    if folder.read_deployment():
+        lines.append(
+            "If the gateway is on SQLite, passwords that users changed after the backup are reset to the old ones."
         )
     if ClusterFolder(source).database(API).exists():
         lines.append("Webhook endpoints are those of the backup: users must repeat later deletions and rotations.")
@@ -156,10 +161,12 @@ def recover(
       cluster recover gateway --reason "restored the copy of last night"
     """
     from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.ops.audit import refuse_stale_files
     from orchestrator.ops.restore import recover_node
 
     config, files = load_config(folder.config), dict(bank_files)
     _require_node(node, config.nodes)
+    refuse_stale_files(config)
     result = recover_node(config, node, files, actor=actor, reason=reason, dry_run=dry_run)
     counts = f"{result['committed']:,} committed and {result['declined']:,} declined payments"
     previous = f"; the previous database is {result['previous_file']}" if result["previous_file"] else ""
@@ -173,8 +180,6 @@ def recover(
             f"{node} runs on another host: stop it, delete state/{node}.db-wal there if it exists, and move"
             f" {files.get(node, folder.database(node))} to state/ there before you start it."
         )
-    if config.deployment and not dry_run:
-        lines.append(_next_step(folder))
     print_result(output, "\n".join(lines), **result)
 
 
@@ -268,7 +273,7 @@ def migrate(
     """
     from nodes.common.location import parse_postgres_url
     from orchestrator.config.cluster_yaml import SUPERVISED, load_config
-    from orchestrator.ops.audit import describe_money
+    from orchestrator.ops.audit import describe_money, refuse_stale_files
     from orchestrator.ops.migrate import migrate_node
 
     try:
@@ -277,6 +282,7 @@ def migrate(
         raise click.UsageError(f"--to {error}") from None
     config = load_config(folder.config)
     _require_node(node, config.stores)
+    refuse_stale_files(config)
     report, previous, to_add = migrate_node(config, node, url, password_file, dict(bank_files))
     moved = "its webhook endpoints, deliveries and attempts"
     if report is not None:

@@ -169,6 +169,10 @@ def _deploy(
     write(config, target)
     mark_deployed(folder, Deployment(str(click.get_current_context().command.name)))
     notes = list(list_omissions(config))
+    if not folder.read_deployment():
+        notes.append(
+            "The cluster still runs here. Once it has stopped, only `cluster up --force` starts it here again."
+        )
     message = "\n".join([f"Wrote {target}, which has private keys. {advice}", *notes])
     print_result(output, message, written=str(target), notes=notes)
 

@@ -5,7 +5,8 @@ import os
 import shlex
 import signal
 import sys
-from contextlib import nullcontext, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -118,14 +119,8 @@ def up(
     from orchestrator.supervisor.preflight import require_databases
     from orchestrator.supervisor.up import bring_up, run_in_foreground
 
-    if not dry_run and (deployment := folder.read_deployment()):
-        if not force:
-            raise CommandError(
-                f"this cluster was exported for {deployment.target}, so `up` would start a second one with the"
-                " same keys: `cluster status` shows the first; if that does not run, `cluster up --force` starts"
-                " it here"
-            )
-        folder.deployment_marker.unlink()
+    if not dry_run:
+        click.get_current_context().with_resource(_taking_back(folder, force=force))
     config = load_config(folder.config)
     enable_failpoints(folder.failpoint_file("up") if config.is_test else None)
     require_databases(config)
@@ -146,6 +141,28 @@ def up(
             click.echo(_next_steps(is_new), err=True)
             _warn_if_insecure(config)
         sys.exit(code)
+
+
+@contextmanager
+def _taking_back(folder: ClusterFolder, *, force: bool) -> Iterator[None]:
+    """Forget that the cluster was exported, unless it then fails to start here."""
+    from orchestrator.config.files import atomic_write
+
+    if (deployment := folder.read_deployment()) is None:
+        yield
+        return
+    if not force:
+        raise CommandError(
+            f"this cluster was exported for {deployment.target}, so `up` would start a second one with the same"
+            " keys: `cluster status` shows the first; if that does not run, `cluster up --force` starts it here"
+        )
+    marker = folder.deployment_marker.read_bytes()
+    folder.deployment_marker.unlink()
+    try:
+        yield
+    except (Exception, KeyboardInterrupt):
+        atomic_write(folder.deployment_marker, marker)
+        raise
 
 
 def _is_default_wait() -> bool:

@@ -145,14 +145,14 @@ def rotate(
     with cluster_lock(folder.state):
         rollout = _rollout(config, wait_s, is_resumable=is_authority)
         if is_authority:
-            _print_steps(rotation.rotate_authority(config, rollout), output)
+            _print_steps(rotation.rotate_authority(config, rollout), output, config)
         elif is_token_key:
             overlap_s = _DEFAULT_OVERLAP_S if overlap_s is None else overlap_s
-            _print_steps(rotation.rotate_token_key(folder, overlap_s, rollout), output)
+            _print_steps(rotation.rotate_token_key(folder, overlap_s, rollout), output, config)
         else:
             leaves = rotation.select_leaves(config, names)
             try:
-                _print_steps(rotation.rotate_leaves(config, leaves, rollout), output)
+                _print_steps(rotation.rotate_leaves(config, leaves, rollout), output, config)
             except CommandError as error:
                 if revokes_older:
                     error.add_note(
@@ -160,7 +160,7 @@ def rotate(
                     )
                 raise
             if revokes_older:
-                _print_steps(rotation.revoke_older(folder, leaves, rollout), output)
+                _print_steps(rotation.revoke_older(folder, leaves, rollout), output, config)
     _fail_if_deployed(config)
 
 
@@ -247,9 +247,10 @@ def _fail_if_deployed(config: "ClusterConfig") -> None:
         raise CommandError(f"the change is made here, but is not in force: {delivery_hint(config.deployment)}")
 
 
-def _print_steps(steps: "Iterator[RotationStep]", output: str) -> None:
+def _print_steps(steps: "Iterator[RotationStep]", output: str, config: "ClusterConfig") -> None:
     for step in steps:
-        print_result(output, step.message, certificate=step.certificate, serial=step.serial, step=step.message)
+        message = f"once delivered: {step.message}" if config.deployment else step.message
+        print_result(output, message, certificate=step.certificate, serial=step.serial, step=message)
 
 
 def _describe_use(row: "CertificateStatus", served: str | None) -> str:

@@ -22,7 +22,7 @@ from nodes.core.models import Outcome
 from nodes.core.records import BankRecords, ClientReceipt, GatewayRecords
 from nodes.core.validation import format_payment_id, parse_payment_id
 from nodes.storage import database_at
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
 from orchestrator.config.lock import cluster_read_lock
 from orchestrator.ops.admin_client import connect_bank, connect_gateway
 from orchestrator.ops.drift import check_drift
@@ -104,8 +104,19 @@ def _subject(finding: Finding) -> tuple[object, ...]:
 
 def audit_stopped(config: ClusterConfig, bank_files: Mapping[str, Path], outbox: Path) -> AuditReport:
     """Audit a stopped cluster, and keep it from starting meanwhile. See `bank_databases` for ``bank_files``."""
+    refuse_stale_files(config)
     with cluster_read_lock(config.folder.state), postgres.running(config):
         return audit_files(config.database(GATEWAY), bank_databases(config, bank_files), read_receipts(outbox))
+
+
+def refuse_stale_files(config: ClusterConfig) -> None:
+    """Raise `CommandError` if deployed nodes have files of their own. Those here are from before the export."""
+    if config.deployment and any(node.database in ("", SUPERVISED) for node in config.stores.values()):
+        raise CommandError(
+            f"the databases are with the deployed nodes, and any in {config.folder.state} are out of date: stop"
+            " the nodes, copy their databases into it and the gateway's logs into logs/, delete"
+            f" {config.folder.deployment_marker.name} in it, and repeat this command; then export again"
+        )
 
 
 def audit_files(

@@ -71,11 +71,15 @@ def take_backup(config: ClusterConfig, target: Path) -> AuditReport:
         _fsync_tree(staging.root)
         staging.root.replace(target)
         fsync_directory(target.parent)
+    return report
+
+
+def announce_backup(config: ClusterConfig) -> None:
+    """Tell a running gateway of a completed backup, for the alert on its age."""
     if _is_running(config):
         # The backup is good even if the gateway is of an earlier version, or has just gone down.
         with suppress(ClientError), connect_gateway(config) as gateway:
             gateway.record_backup()
-    return report
 
 
 def _is_running(config: ClusterConfig) -> bool:

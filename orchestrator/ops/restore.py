@@ -73,12 +73,13 @@ def restore_backup(folder: ClusterFolder, path: Path) -> RestoreResult:
         for each in (backup, folder):
             _require_current_schema(each, config.banks)
         is_new = not folder.has_certificates
-        gateway: Location = folder.database(GATEWAY)
+        gateway: Location | None = folder.database(GATEWAY)
         if not is_new:
             current = load_config(folder.config)
             _require_banks(current, config)
             server.enter_context(postgres.running(current))
-            gateway = current.database(GATEWAY)
+            # A file here is from before the export, and its passwords may be older than the backup's.
+            gateway = None if current.deployment and not current.gateway.database else current.database(GATEWAY)
         staging = ClusterFolder(folder.state / "restored", folder.config_name)
         try:
             _copy_databases(backup, staging)
@@ -141,7 +142,7 @@ def _copy_databases(backup: ClusterFolder, staging: ClusterFolder) -> None:
         copy_file(path, staging.state / path.name)
 
 
-async def _prepare_databases(staging: ClusterFolder, banks: Iterable[str], current: Location) -> None:
+async def _prepare_databases(staging: ClusterFolder, banks: Iterable[str], current: Location | None) -> None:
     """End all sessions, take over the current passwords if they are readable, and leave each database in one file.
 
     A backup has neither sessions nor WAL files, but a copy of the folder of killed nodes has both.
@@ -154,9 +155,10 @@ async def _prepare_databases(staging: ClusterFolder, banks: Iterable[str], curre
         await _open_and_close(database_at(staging.database(bank)), bank)
     async with await database_at(staging.database(GATEWAY)).open_gateway() as store:
         changes = SessionChanges(ended=[session.token_id for session in await store.sessions()])
-        with suppress(DatabaseError), database_at(current).read_gateway() as records:
-            overrides = {**dict.fromkeys(await store.password_overrides()), **records.password_overrides}
-            changes = SessionChanges(ended=changes.ended, overrides=overrides)
+        if current is not None:
+            with suppress(DatabaseError), database_at(current).read_gateway() as records:
+                overrides = {**dict.fromkeys(await store.password_overrides()), **records.password_overrides}
+                changes = SessionChanges(ended=changes.ended, overrides=overrides)
         await store.commit_sessions(changes)
 
 

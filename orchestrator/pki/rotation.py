@@ -83,7 +83,7 @@ class Rollout:
 
     ``list_nodes`` returns nothing while the cluster is down. A stopped local node is not awaited, since it starts
     with the new files. A bank or replica on another host is always awaited. With ``is_resumable``, the error for
-    one of those asks to repeat the command.
+    one of those asks to repeat the command. A deployment is never awaited: it gets its files from the next export.
     """
 
     def __init__(
@@ -97,6 +97,7 @@ class Rollout:
         self._folder = config.folder
         self._members = config.members + config.web_members
         self._remote = [member.name for member in config.remote_members]
+        self._is_deployed = config.deployment is not None
         self._list_nodes = list_nodes
         self._timeout_s = timeout_s
         self._resume = _RUN_AGAIN if is_resumable else ""
@@ -148,7 +149,7 @@ class Rollout:
         return [member.name for member in self._members if node in (None, member.node)]
 
     def _wait(self, names: Iterable[str], is_done: Callable[[NodeReport], bool], problem: str) -> None:
-        for name in names:
+        for name in () if self._is_deployed else names:
             is_remote = name in self._remote
             advice = export_hint(name) + self._resume if is_remote else f"see `cluster doctor`{_RUN_AGAIN}"
             deadline_s = time.monotonic() + self._timeout_s

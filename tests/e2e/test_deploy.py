@@ -419,6 +419,20 @@ def test_a_database_that_the_target_cannot_use_is_an_error_and_nothing_is_export
 
 
 @pytest.mark.slow
+def test_an_exported_folder_uses_no_stale_database_and_stays_exported_if_it_cannot_start(tmp_path):
+    source = Source(tmp_path)
+    source.config["gateway"] = source.config["gateway"]["replicas"][0]
+    source.config["banks"]["HDFC"] = {**source.config["banks"]["HDFC"]["replicas"][0], "runs": "elsewhere"}
+    source.export("systemd")
+    assert "are out of date" in source.run("recover", "ICICI", "--reason", "lost", expect=1).stderr
+    rotated = source.run("certs", "rotate", "HDFC", "--revoke", expect=1)
+    assert "once delivered: HDFC: all older certificates are revoked" in rotated.stderr
+    (tmp_path / "users.json").write_text("{")
+    assert "users.json" in source.run("up", "--force", expect=1).stderr
+    assert "would start a second one" in source.run("up", expect=1).stderr
+
+
+@pytest.mark.slow
 def test_an_export_warns_of_data_that_it_leaves_behind_and_leaves_out_a_remote_bank(tmp_path):
     source = Source(tmp_path)
     source.config["banks"]["HDFC"]["runs"] = "elsewhere"

@@ -88,20 +88,20 @@ def test_a_node_whose_disk_is_nearly_full_refuses_new_payments_until_there_is_sp
 
     def try_to_pay():
         try:
-            return "paid" if caller.pay("bob@HDFC", 1).payment.outcome == OUTCOME_COMMITTED else "declined"
+            return "paid" if caller.pay("bob@HDFC", 1).outcome == OUTCOME_COMMITTED else "declined"
         except grpc.RpcError as error:
             return f"{error.code().name}: {error.details()}"
 
     with nodes.client() as caller:
         wait_until(lambda: try_to_pay() == "paid", "a payment")
-        earlier = caller.pay("bob@HDFC", 1).payment
+        earlier = caller.pay("bob@HDFC", 1)
         leave_free(5)
         refusal = f"UNAVAILABLE: {name} is short of disk space; the payment was not started"
         wait_until(lambda: try_to_pay().startswith(refusal), "a refusal")
         assert "they resume once 10 MiB are free" in nodes.status(name).warnings[0]
-        assert caller.pay("bob@HDFC", 1, payment_id=earlier.payment_id).payment == earlier
+        assert caller.pay("bob@HDFC", 1, payment_id=earlier.payment_id).decided_at == earlier.decided_at
         if name == "HDFC":
-            assert caller.pay("charlie@SBI", 1).payment.outcome == OUTCOME_COMMITTED
+            assert caller.pay("charlie@SBI", 1).outcome == OUTCOME_COMMITTED
         report = nodes.audit()
         assert (report.findings, report.in_doubt) == ([], 0)
         filler.unlink()

@@ -35,7 +35,7 @@ def cluster_that(tmp_path, monkeypatch):
     banks = ", ".join(f"{name}: {{address: localhost:{port}}}" for port, name in enumerate(BANKS, 1))
     (tmp_path / "cluster.yaml").write_text(f"banks: {{{banks}}}")
     tls = SimpleNamespace(identity=Identity("test", PeerKind.OPERATOR))
-    monkeypatch.setattr("orchestrator.ops.admin_client._load_operator_tls", lambda _: tls)
+    monkeypatch.setattr("orchestrator.ops.admin_client.load_operator_tls", lambda _: tls)
     monkeypatch.setattr(AdminClient, "_open", lambda _: None)
     monkeypatch.setattr(AdminClient, "close", lambda _: None)
 
