@@ -11,6 +11,7 @@ from interbank.names import Identity, PeerKind
 from interbank.resolver import resolve
 from interbank.tls import Tls, dial
 from interbank.v1 import (
+    account_pb2_grpc,
     feed_pb2_grpc,
     file_pb2_grpc,
     operator_pb2_grpc,
@@ -32,6 +33,7 @@ class Stubs:
         self.payments = payment_pb2_grpc.PaymentServiceStub(channel)
         self.feed = feed_pb2_grpc.FeedServiceStub(channel)
         self.operator = operator_pb2_grpc.OperatorServiceStub(channel)
+        self.accounts = account_pb2_grpc.AccountServiceStub(channel)
         self.settlement = settlement_pb2_grpc.SettlementServiceStub(channel)
         self.files = file_pb2_grpc.FileServiceStub(channel)
         self.webhooks = webhook_pb2_grpc.WebhookServiceStub(channel)

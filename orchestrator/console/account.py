@@ -30,7 +30,7 @@ from interbank.models import (
 from interbank.v1 import feed_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.http_server.problems import to_problem
-from orchestrator.console.pages import live, page, render
+from orchestrator.console.pages import live, page, redirect, render
 from orchestrator.console.sessions import CurrentSession, Session
 from orchestrator.console.state import Console, CurrentConsole
 
@@ -43,7 +43,7 @@ async def account(
 ) -> Response:
     """Show balances, the form to pay, and the page of the history that follows the token ``after``."""
     if session.role == "auditor" and not user:
-        return page(request, "account_choice.html.j2")
+        return redirect("/accounts")
     activity = await _read_activity(console, session, user, after)
     return page(request, "account.html.j2", payment_id=new_payment_id(), **activity)
 

@@ -20,13 +20,23 @@ from nodes.http_server.server import WebOptions, WebServer, web_options
 from orchestrator.chaos.harness.report import STATIC_FOLDER
 from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.config.users import read_users, users_with_demo_password
-from orchestrator.console import account, chaos, overview, payments, security, sessions, settlement, webhooks
+from orchestrator.console import (
+    account,
+    accounts,
+    chaos,
+    overview,
+    payments,
+    security,
+    sessions,
+    settlement,
+    webhooks,
+)
 from orchestrator.console.demo_load import DemoLoad
 from orchestrator.console.monitor import Monitor
 from orchestrator.console.pages import respond_with_error
 from orchestrator.console.state import Console
 
-_SCREENS = (overview, chaos, sessions, security, account, webhooks, settlement, payments)
+_SCREENS = (overview, chaos, sessions, security, account, webhooks, accounts, settlement, payments)
 
 
 @dataclass(frozen=True, kw_only=True)

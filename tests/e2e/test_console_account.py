@@ -1,4 +1,4 @@
-"""The console's sessions, the customer's screen and Settlement, in a browser."""
+"""The console's sessions, the customer's screen, Accounts and Settlement, in a browser."""
 
 import csv
 import os
@@ -9,6 +9,7 @@ import ssl
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from subprocess import PIPE, STDOUT
+from urllib.parse import parse_qsl
 from uuid import uuid4
 
 import httpx
@@ -129,9 +130,9 @@ def test_every_route_refuses_an_anonymous_caller_and_an_invented_token(cluster):
 @pytest.mark.parametrize(
     ("user", "allowed"),
     [
-        ("alice", r"GET /$|\w+ /account|GET /payments/1"),
+        ("alice", r"GET /$|\w+ /account\b|GET /payments/1"),
         ("eve", r"GET /(?!chaos|account/webhooks)"),
-        ("dave", r"\w+ /(?!account)|GET /account/payments"),
+        ("dave", r"\w+ /(?!account\b)|GET /account/payments"),
     ],
 )
 def test_every_route_refuses_other_roles_and_a_missing_csrf_token(cluster, user, allowed):
@@ -299,7 +300,9 @@ def test_an_auditor_pages_through_a_history_and_downloads_a_statement(cluster, o
         send(api, "/payments", "charlie@ICICI", "alice@ICICI", 1, f"=tea {number}")
     page = open_page(cluster, "eve", "/account")
     assert_finished(page)
-    page.get_by_role("link", name="charlie").click()
+    page.get_by_role("link", name="charlie@ICICI").click()
+    assert page.locator("main form").count() == 0
+    page.get_by_role("link", name="History and statements").click()
     expect(page.locator("td.memo")).to_have_text([f"=tea {number}" for number in range(20, 0, -1)])
     assert page.locator("main form").count() == 0
     page.get_by_role("link", name="Older").click()
@@ -470,3 +473,62 @@ def test_a_page_says_when_it_has_lost_the_console_the_api_or_the_gateway(cluster
     cluster.run("chaos", "pause", "gateway", "--hold")
     expect(deliveries.get_by_text("The HTTP API is unavailable")).to_be_visible()
     expect(page.locator("#connection")).to_contain_text("This page is not current: the gateway")
+
+
+# -- Accounts -------------------------------------------------------------------
+
+
+def confirm(page, reason):
+    page.get_by_label("Reason").fill(reason)
+    button(page, "Confirm").click()
+
+
+def test_an_operator_finds_an_account_and_a_deposit_sent_again_is_made_once(cluster, open_page, api):
+    page = open_page(cluster, "dave", "/accounts?q=Charlie&bank=sbi")
+    expect(page.get_by_role("rowheader")).to_have_text(["charlie@SBI"])
+    assert_finished(page)
+    page.get_by_role("link", name="charlie@SBI").click()
+    page.get_by_label("Amount").fill("1.234")
+    button(page, "Deposit…").click()
+    expect(page.locator(".notice.red")).to_be_visible()
+    page.get_by_label("Amount").fill("12.5")
+    button(page, "Deposit…").click()
+    expect(page.get_by_role("heading", name="Deposit ₹12.50 into charlie@SBI")).to_be_visible()
+    assert_finished(page)
+    with page.expect_request(lambda request: request.method == "POST") as sent:
+        confirm(page, HOSTILE)
+    expect(page.locator("#receipt")).to_have_text("Deposited ₹12.50 into charlie@SBI")
+    form = dict(parse_qsl(sent.value.post_data))
+    assert "Deposited" in page.request.post(sent.value.url, form=form).text()
+    assert "sent before" in page.request.post(sent.value.url, form=form | {"amount": "99"}).text()
+    deposits = [each for each in api("charlie", "/payments")["data"] if each["kind"] == "deposit"]
+    assert [(each["amount_minor"], each["memo"]) for each in deposits] == [("1250", HOSTILE)]
+
+
+def test_an_operator_freezes_and_unfreezes_and_a_decline_is_explained(cluster, open_page):
+    page = open_page(cluster, "dave", "/accounts/charlie@SBI?verb=withdraw&amount=9999999")
+    confirm(page, "cash")
+    expect(page.locator(".answer")).to_contain_text("Declined: the available balance is less than that.")
+    page.goto("/accounts/charlie@SBI?verb=close")
+    confirm(page, "moved abroad")
+    expect(page.locator(".answer")).to_contain_text("Declined: the account is not empty")
+    page.get_by_role("link", name="Back").click()
+    for label, is_frozen in (("Freeze…", True), ("Unfreeze…", False)):
+        button(page, label).click()
+        confirm(page, "case 12")
+        page.get_by_role("link", name="Done").click()
+        assert ("/accounts/charlie@SBI" in page.request.get("/accounts?status=frozen").text()) == is_frozen
+
+
+def test_a_deposit_with_an_unknown_outcome_says_so_and_is_safe_to_send_again(cluster, open_page, api):
+    page = open_page(cluster, "dave", "/accounts/bob@HDFC?verb=deposit&amount=1")
+    point = "gateway.decision.before-dispatch"
+    with cluster.begin("chaos", "crash", "gateway", "--at", point, stdout=PIPE, stderr=STDOUT) as crash:
+        assert "will crash" in crash.stdout.readline()
+        confirm(page, "slip 17")
+        crash.communicate()
+    expect(page.locator(".answer")).to_contain_text("The outcome is unknown")
+    wait_until(lambda: page.request.get("/accounts/bob@HDFC").ok, "the console has reconnected")
+    button(page, "Confirm").click()
+    expect(page.locator("#receipt")).to_contain_text("Deposited")
+    assert outcomes(api, "slip 17", "bob") == ["committed"]

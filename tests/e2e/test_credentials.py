@@ -13,7 +13,15 @@ from google.protobuf import descriptor_pool
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
 from interbank import PaymentRequest
-from interbank.v1 import bank_pb2, bank_pb2_grpc, operator_pb2, payment_pb2, registry_pb2, settlement_pb2
+from interbank.v1 import (
+    account_pb2,
+    bank_pb2,
+    bank_pb2_grpc,
+    operator_pb2,
+    payment_pb2,
+    registry_pb2,
+    settlement_pb2,
+)
 from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, encode_forwarded_certificate
 from orchestrator.chaos.harness.cluster import ClusterHandle
 from orchestrator.config.paths import ClusterFolder
@@ -124,7 +132,7 @@ def test_an_operators_token_acts_only_through_the_console_and_under_its_own_name
             call(shell, *close, log_in(shell, "dave")),
             call(proxy, *close, token, as_console),
             call(console, *close, log_in(console, "eve")),
-            call(console, "AccountService/ChangeAccount", token=token),
+            call(console, "AccountService/VoidAuthorization", token=token),
             call(console, "OperatorService/CreateSnapshot", retain, token),
         ]
         assert refused == [CODE.PERMISSION_DENIED] * 5
@@ -132,6 +140,33 @@ def test_an_operators_token_acts_only_through_the_console_and_under_its_own_name
         assert (
             settlement_pb2.CloseWindowResponse.FromString(call(console, *close, token)).window.closed_by == "dave"
         )
+
+
+def test_only_an_operator_changes_an_account_and_a_declared_actor_is_ignored(cluster):
+    terms = {"account": "charlie@SBI", "amount_minor": 1, "currency": "INR", "memo": "cash"}
+    order = account_pb2.ChangeAccountRequest(
+        payment_id=str(uuid4()), kind="TRANSACTION_KIND_DEPOSIT", actor="eve", **terms
+    )
+    change, query = ("AccountService/ChangeAccount", order), account_pb2.ListAccountsRequest(bank="SBI")
+    with dial(cluster, "console") as console:
+        charlie, dave, eve = (log_in(console, user) for user in ("charlie", "dave", "eve"))
+        refused = [
+            call(console, *change, charlie),
+            call(console, *change, eve),
+            call(console, "AccountService/ListAccounts", query, charlie),
+        ]
+        assert refused == [CODE.PERMISSION_DENIED] * 3
+        assert b"charlie@SBI" in call(console, "AccountService/ListAccounts", query, eve)
+        assert not account_pb2.ChangeAccountResponse.FromString(call(console, *change, dave)).replayed
+        trace = operator_pb2.TracePaymentRequest(payment_id=order.payment_id)
+        traced = call(console, "OperatorService/TracePayment", trace, eve)
+    [trace] = operator_pb2.TracePaymentResponse.FromString(traced).traces
+    assert (trace.actor, trace.payment.outcome) == ("dave", payment_pb2.OUTCOME_COMMITTED)
+    assert audited(
+        cluster, action="deposit", payment_id=order.payment_id, user="dave", actor="dave", reason="cash"
+    )
+    assert audited(cluster, action="denied", rpc="ChangeAccount", user="eve")
+    assert audited(cluster, action="read", rpc="ListAccounts", user="eve")
 
 
 def test_reads_actions_and_refusals_are_recorded_with_the_persons_name(cluster, visit):

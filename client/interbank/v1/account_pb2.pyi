@@ -41,7 +41,7 @@ class ChangeAccountRequest(google.protobuf.message.Message):
     currency: builtins.str
     """The account's currency, for every kind."""
     actor: builtins.str
-    """The person who acts, as a user name."""
+    """The person who acts, as a user name. With a token it is ignored, and the token's user acts."""
     memo: builtins.str
     """Why; required. The account's owner sees that of a deposit or a withdrawal."""
     def __init__(

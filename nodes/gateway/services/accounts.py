@@ -12,8 +12,8 @@ from nodes.core.models import BY_GATEWAY, BY_OPERATOR, STATUS_CHANGES, THE_BANK,
 from nodes.core.validation import ValidationError, validate_followup
 from nodes.gateway.codec import payment_id_from_request, payment_to_proto, rejection_error
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.services.transactions import Submitter
-from nodes.rpc.context import Context
+from nodes.gateway.services.transactions import Submitter, actor_of
+from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import invalid_fields
 
 _FUNDING = frozenset({Kind.DEPOSIT, Kind.WITHDRAWAL})
@@ -29,6 +29,7 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
 
     async def ChangeAccount(self, request: pb.ChangeAccountRequest, context: Context) -> pb.ChangeAccountResponse:
         """Deposit into an account, withdraw from it, or change its status."""
+        request.actor = actor_of(current_caller(), request.actor)
         transaction = _parse_change(request)
         if transaction.payer_bank not in (*self._engine.banks.connections, *self._engine.banks.unregistered()):
             raise rejection_error(BankUnknown(transaction.payer_bank, "account"))

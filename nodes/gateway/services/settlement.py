@@ -17,7 +17,7 @@ from nodes.core.settlement import Debt, Window
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.batch import GatewayState, close_window, store_window
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.services.transactions import Submitter
+from nodes.gateway.services.transactions import Submitter, actor_of
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, NotFound, RpcError, Unavailable, invalid_fields
 
@@ -110,9 +110,8 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
 
 
 def _attribute_and_validate(request: pb.CloseWindowRequest | pb.SettleWindowRequest) -> None:
-    """Make the user of a token the request's actor. Only the operator's certificate may declare one."""
-    if principal := current_caller().principal:
-        request.actor = principal.user
+    """Set the request's actor, and validate it and the number."""
+    request.actor = actor_of(current_caller(), request.actor)
     if not request.number:
         raise invalid_fields(("number", "must be the number of a window"))
     if not is_user_name(request.actor):

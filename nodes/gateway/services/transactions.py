@@ -13,7 +13,7 @@ from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import payment_id_from_request, payment_to_proto, rejection_error
 from nodes.gateway.engine import PaymentEngine
-from nodes.rpc.context import current_caller, current_principal
+from nodes.rpc.context import Caller, current_caller, current_principal
 from nodes.rpc.errors import RETRY_AFTER_S, NotFound, PermissionDenied, Unavailable, invalid_fields
 from nodes.security.tokens import TokenIssuer
 from nodes.storage.interface import GatewayStore
@@ -24,6 +24,11 @@ _STATE_AFTER = {
     Kind.VOID: pb.AUTHORIZATION_STATE_VOIDED,
     Kind.EXPIRY: pb.AUTHORIZATION_STATE_EXPIRED,
 }
+
+
+def actor_of(caller: Caller, declared: str) -> str:
+    """Return who acts as the operator: the user of the token. Only the operator's certificate may declare one."""
+    return caller.principal.user if caller.principal else declared
 
 
 class Submitter:

@@ -1,0 +1,164 @@
+"""The Accounts screen: every account with its balance and status, and the changes that an operator orders.
+
+As on a customer's screen, the form contains the id of its transaction, so sending it again changes nothing more.
+"""
+
+import shlex
+from typing import Annotated, Literal
+from urllib.parse import urlencode
+
+from fastapi import APIRouter, Form, Query, Request, Response
+from pydantic import BaseModel, BeforeValidator
+
+from interbank import (
+    ClientError,
+    InvalidArgument,
+    NotFound,
+    PaymentView,
+    PermissionDenied,
+    Unauthenticated,
+    Unavailable,
+)
+from interbank.connection import ATTEMPT_TIMEOUT_S
+from interbank.models import Balance, new_payment_id
+from interbank.money import parse_amount
+from interbank.names import fold_bank, split_account
+from interbank.v1 import account_pb2 as pb
+from interbank.v1.payment_pb2 import AccountStatus, TransactionKind
+from nodes.http_server.problems import to_problem
+from orchestrator.console.pages import page
+from orchestrator.console.sessions import CurrentSession
+from orchestrator.console.state import CurrentConsole
+
+_PAGE_SIZE = 50
+
+router = APIRouter(prefix="/accounts")
+
+
+class _Search(BaseModel):
+    """The query of the screen. ``q`` is a user or an account, and ``after`` a page token."""
+
+    q: Annotated[str, BeforeValidator(str.strip)] = ""
+    bank: Annotated[str, BeforeValidator(fold_bank)] = ""
+    status: Literal["", "active", "frozen", "closed"] = ""
+    after: str = ""
+
+
+@router.get("")
+async def list_accounts(
+    request: Request, console: CurrentConsole, session: CurrentSession, search: Annotated[_Search, Query()]
+) -> Response:
+    """Show a page of accounts."""
+    user, bank = split_account(search.q) or (search.q, search.bank)
+    query = pb.ListAccountsRequest(
+        user=user,
+        bank=bank,
+        status=AccountStatus.Value(f"ACCOUNT_STATUS_{search.status.upper() or 'UNSPECIFIED'}"),
+        # The size counts the accounts examined, of which few may have the status.
+        page_size=0 if search.status else _PAGE_SIZE,
+        page_token=search.after,
+    )
+    try:
+        listed = await session.call(console, lambda gateway: gateway.accounts.ListAccounts, query)
+    except InvalidArgument as error:
+        return page(request, "accounts.html.j2", 400, search=search, error=error.message)
+    return page(
+        request,
+        "accounts.html.j2",
+        search=search,
+        balances=[*map(Balance.from_proto, listed.accounts)],
+        unavailable_banks=listed.unavailable_banks,
+        next_query=listed.next_page_token and urlencode(search.model_dump() | {"after": listed.next_page_token}),
+    )
+
+
+class _Change(BaseModel):
+    """A change of an account. ``verb`` is that of `cluster account`."""
+
+    verb: Literal["", "deposit", "withdraw", "freeze", "unfreeze", "close"] = ""
+    amount: str = ""
+
+    def amount_minor(self, currency: str) -> int:
+        """Return the amount, which is 0 for a change of status. Raises `InvalidArgument`."""
+        if self.verb not in ("deposit", "withdraw"):
+            return 0
+        try:
+            amount_minor = parse_amount(self.amount, currency)
+        except ValueError as error:
+            raise InvalidArgument(str(error)) from error
+        if not amount_minor:
+            raise InvalidArgument("the amount must be more than 0")
+        return amount_minor
+
+
+@router.get("/{account}")
+async def show_account(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    account: str,
+    change: Annotated[_Change, Query()],
+) -> Response:
+    """Show an account and, with a change, what that will do and the form that orders it."""
+    user, _, bank = account.partition("@")
+    query = pb.ListAccountsRequest(user=user, bank=bank, page_size=1)
+    listed = await session.call(console, lambda gateway: gateway.accounts.ListAccounts, query)
+    if listed.unavailable_banks:
+        raise Unavailable(f"{listed.unavailable_banks[0]} is unavailable, so this account cannot be shown")
+    balance = next((Balance.from_proto(each) for each in listed.accounts if each.account == account), None)
+    if balance is None:
+        raise NotFound("there is no such account")
+    context = {"balance": balance, "change": change}
+    try:
+        amount_minor = change.amount_minor(balance.currency)
+    except InvalidArgument as error:
+        return page(request, "accounts_details.html.j2", 400, error=error.message, **context)
+    return page(
+        request, "accounts_details.html.j2", 200, amount_minor=amount_minor, payment_id=new_payment_id(), **context
+    )
+
+
+class _Order(_Change):
+    """The fields of the form. It has no actor, because the gateway takes that from the token."""
+
+    payment_id: str
+    reason: str = ""
+
+
+@router.post("/{account}")
+async def change_account(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    account: str,
+    order: Annotated[_Order, Form()],
+) -> Response:
+    """Make one attempt. A receipt replaces the form; any other answer replaces only its message and its id."""
+    kind = {"": "unspecified", "withdraw": "withdrawal"}.get(order.verb, order.verb)
+    try:
+        change = pb.ChangeAccountRequest(
+            payment_id=order.payment_id,
+            kind=TransactionKind.Value(f"TRANSACTION_KIND_{kind.upper()}"),
+            account=account,
+            amount_minor=order.amount_minor(console.config.currency),
+            currency=console.config.currency,
+            memo=order.reason,
+        )
+        response = await session.call(
+            console, lambda gateway: gateway.accounts.ChangeAccount, change, ATTEMPT_TIMEOUT_S
+        )
+    except (Unauthenticated, PermissionDenied):
+        raise
+    except ClientError as error:
+        problem = to_problem(error)
+        context = {"problem": problem, "is_unknown": error.may_have_moved, "payment_id": order.payment_id}
+        return page(request, "accounts_answer.html.j2", problem.status, **context)
+    result = PaymentView.from_proto(response.payment)
+    if result.outcome == "declined":
+        return page(request, "accounts_answer.html.j2", 402, declined=result, payment_id=new_payment_id())
+    amount = [str(result.amount)] if result.amount_minor else []
+    options = "--id", result.payment_id, "--reason", order.reason, "--by", session.user
+    command = shlex.join(["./cluster", "account", order.verb, account, *amount, *options])
+    receipt = page(request, "accounts_receipt.html.j2", account=account, result=result, command=command)
+    receipt.headers.update({"HX-Retarget": "closest form", "HX-Reswap": "outerHTML"})
+    return receipt
