@@ -135,6 +135,10 @@ class DecisionFilter(Record, frozen=True):
     outcome: int = 0
     kind: int = 0
     bank: str = ""
+    decided_from_us: int = 0
+    decided_before_us: int = 0
+    amount_minor: int = 0
+    end_to_end_id: str = ""
 
 
 class Counters(Record, frozen=True):

@@ -1,15 +1,22 @@
 """The Payments screen, and the page of one payment."""
 
 import asyncio
+import csv
+import io
+from collections.abc import Iterable
 from contextlib import suppress
+from datetime import UTC, date, datetime, time, timedelta
 from typing import Annotated, Any, Literal
 from urllib.parse import urlencode
+from zoneinfo import ZoneInfo
 
 from fastapi import APIRouter, Depends, Query, Request, Response
 from pydantic import BaseModel, BeforeValidator, Field
 
 from interbank import NotFound, OutcomeUnknown, Unavailable
+from interbank.money import format_amount, parse_amount
 from interbank.names import fold_bank, fold_user, is_payment_id, is_user_name, payment_id_from_key, split_account
+from interbank.sanitize import escape_formula
 from interbank.v1 import operator_pb2
 from nodes.core.models import Kind, Outcome, Reason
 from nodes.http_server.problems import invalid_request
@@ -20,11 +27,18 @@ from orchestrator.console.state import Console, CurrentConsole
 from orchestrator.ops.explain import Evidence, conclude, make_timeline, read_node_events
 
 _PAGE_SIZE = 25
+_EXPORT_PAGE_SIZE, _EXPORT_PAGES_MAX = 500, 20
+_CSV_HEADER = "time payment_id initiator kind outcome reason payer payee amount currency end_to_end_id memo"
 _KINDS, _OUTCOMES, _REASONS = (
     {each.value: each.name.lower() for each in kind} for kind in (Kind, Outcome, Reason)
 )
 _NAMES = {"kinds": _KINDS, "outcomes": _OUTCOMES, "reasons": _REASONS}
 _Number = Annotated[int, BeforeValidator(lambda text: text or 0), Field(ge=0, lt=2**63)]
+_Text = Annotated[str, BeforeValidator(str.strip)]
+_Day = Annotated[
+    Annotated[date, Field(ge=date(1970, 1, 1), lt=date(9999, 1, 1))] | None,
+    BeforeValidator(lambda text: text or None),
+]
 
 router = APIRouter(prefix="/payments")
 
@@ -33,13 +47,20 @@ router = APIRouter(prefix="/payments")
 
 
 class Search(BaseModel):
-    """The query of the screen. ``q`` is a payment id, an idempotency key, a user, an account or a bank."""
+    """The query of the screen. ``q`` is a payment id, an idempotency key, a user, an account or a bank.
 
-    q: Annotated[str, BeforeValidator(str.strip)] = ""
+    The days ``first`` and ``last`` are inclusive, and in the cluster's time zone.
+    """
+
+    q: _Text = ""
     outcome: Literal["", "committed", "declined"] = ""
     kind: Annotated[str, Field(pattern=f"^({'|'.join(_KINDS.values())})?$")] = ""
     bank: Annotated[str, BeforeValidator(fold_bank)] = ""
     window: _Number = 0
+    first: _Day = None
+    last: _Day = None
+    amount: _Text = ""
+    end_to_end_id: _Text = ""
     before: _Number = 0
 
     def query(self, **changes: object) -> str:
@@ -72,16 +93,73 @@ async def watch_payments(
     return await live(request, fragment)
 
 
-async def _search(console: Console, session: Session, search: Search) -> dict[str, Any]:
-    """Return the context of the table. A text that is both a name and a key finds the payments of both."""
-    filters: dict[str, Any] = {
+@router.get("/export")
+async def export_payments(
+    console: CurrentConsole, session: CurrentSession, search: Annotated[Search, Query()]
+) -> Response:
+    """Download the result as CSV. If the search was cut short, the file's name and its last row say so."""
+    rows: list[operator_pb2.FoundPayment] = []
+    for _ in range(_EXPORT_PAGES_MAX):
+        found = await _search(console, session, search, _EXPORT_PAGE_SIZE)
+        search = search.model_copy(update={"before": found["next_before"]})
+        # An older match by key is left to the page on which it belongs.
+        rows += [each for each in found["rows"] if each.sequence >= search.before]
+        if not search.before:
+            break
+    rest = f"/payments/export?{search.query()}" if search.before else ""
+    text = await asyncio.to_thread(_to_csv, rows, ZoneInfo(console.config.time_zone), rest)
+    headers = {"Content-Disposition": f'attachment; filename="payments{"-truncated" if rest else ""}.csv"'}
+    return Response(text, headers=headers, media_type="text/csv")
+
+
+def _to_csv(rows: Iterable[operator_pb2.FoundPayment], zone: ZoneInfo, rest: str) -> str:
+    """Return decisions as CSV (RFC 4180). ``rest`` is the path of the export that continues it, if any."""
+    writer = csv.writer(text := io.StringIO())
+    writer.writerow(_CSV_HEADER.split())
+    for row in rows:
+        it = row.payment
+        at = it.decided_at.ToDatetime(UTC).astimezone(zone).isoformat(timespec="seconds")
+        state = _KINDS[it.kind], _OUTCOMES[it.outcome], _REASONS[it.reason] if it.reason else ""
+        amount = format_amount(it.amount_minor, it.currency).replace(",", ""), it.currency
+        cells = at, it.payment_id, row.initiator, *state, it.payer_account, it.payee_account, *amount
+        writer.writerow(map(escape_formula, (*cells, it.end_to_end_id, it.memo)))
+    if rest:
+        writer.writerow([f"Truncated: older payments may match. Continue at {rest}"])
+    return text.getvalue()
+
+
+def _filters(console: Console, search: Search) -> dict[str, Any]:
+    """Return the fields of `SearchPaymentsRequest` that do not depend on ``q``. Raises `Problem`."""
+
+    def midnight_us(day: date) -> int:
+        return int(datetime.combine(day, time(), ZoneInfo(console.config.time_zone)).timestamp()) * 1_000_000
+
+    try:
+        amount_minor = parse_amount(search.amount, console.config.currency) if search.amount else 0
+    except ValueError as error:
+        raise invalid_request(("amount", str(error))) from error
+    if search.amount and not amount_minor:  # which would match every amount
+        raise invalid_request(("amount", "must be more than 0"))
+    if search.first and search.last and search.last < search.first:
+        raise invalid_request(("last", "must not be before the first day"))
+    return {
         "outcome": Outcome[search.outcome.upper()] if search.outcome else 0,
         "kind": Kind[search.kind.upper()] if search.kind else 0,
         "bank": search.bank,
         "window": search.window,
+        "decided_from_us": midnight_us(search.first) if search.first else 0,
+        "decided_before_us": midnight_us(search.last + timedelta(days=1)) if search.last else 0,
+        "amount_minor": amount_minor,
+        "end_to_end_id": search.end_to_end_id,
         "before": search.before,
-        "page_size": _PAGE_SIZE,
     }
+
+
+async def _search(
+    console: Console, session: Session, search: Search, page_size: int = _PAGE_SIZE
+) -> dict[str, Any]:
+    """Return the context of the table. A text that is both a name and a key finds the payments of both."""
+    filters: dict[str, Any] = _filters(console, search) | {"page_size": page_size}
     user, bank = split_account(search.q) or (fold_user(search.q), "")
     if fold_bank(search.q) in console.config.banks:
         user, bank = "", fold_bank(search.q)

@@ -1,5 +1,6 @@
 """The Payments screen and a payment's page, in a browser, for each role and through real faults."""
 
+import csv
 import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -152,9 +153,34 @@ def test_a_customer_does_not_see_why_an_account_was_frozen(cluster, open_page, c
     assert "suspicious" not in page.content()
 
 
+def test_a_payment_is_found_without_its_id_and_exported_without_formulas(cluster, open_page, clients):
+    paid = clients.alice.pay("alice@ICICI", "alice@SBI", "9.87", "INR", memo="=cmd()", end_to_end_id="+INV 7")
+    page = open_page(cluster, "eve", "/payments?amount=9.87&end_to_end_id=%2BINV+7&first=2020-01-01&last=")
+    expect(amounts(page)).to_have_text(["₹9.87"])
+
+    def export(path):
+        return list(csv.DictReader(page.request.get(path).text().splitlines()))
+
+    [row] = export(page.get_by_role("link", name="Download CSV").get_attribute("href"))
+    assert (row["payment_id"], row["amount"]) == (paid.payment_id, "9.87")
+    assert (row["memo"], row["end_to_end_id"]) == ("'=cmd()", "'+INV 7")
+    day = row["time"][:10]
+    assert export(f"/payments/export?amount=9.87&first={day}&last={day}") == [row]
+    assert export("/payments/export?last=2020-01-01") == export("/payments/export?first=2999-01-01") == []
+
+
 def test_bad_input_gets_a_clear_error(cluster, open_page):
     get = open_page(cluster, "dave", "/payments").request.get
-    for path in ("?kind=gift", "?outcome=pending", "?window=-1", f"?before={2**64}", "?bank=%00", "/rent"):
+    for path in (
+        "?kind=gift",
+        "?outcome=pending",
+        "?window=-1",
+        f"?before={2**64}",
+        "?bank=%00",
+        "?amount=0",
+        "?last=9999-12-31",
+        "/rent",
+    ):
         assert get(f"/payments{path}").status == 400, path
     for path in ("?window=99", f"/{new_payment_id()}"):
         assert get(f"/payments{path}").status == 404, path

@@ -631,6 +631,10 @@ class SearchPaymentsRequest(google.protobuf.message.Message):
     WINDOW_FIELD_NUMBER: builtins.int
     BEFORE_FIELD_NUMBER: builtins.int
     PAGE_SIZE_FIELD_NUMBER: builtins.int
+    DECIDED_FROM_US_FIELD_NUMBER: builtins.int
+    DECIDED_BEFORE_US_FIELD_NUMBER: builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
+    END_TO_END_ID_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     user: builtins.str
     """The decisions in this user's history, which lacks the declined payments to the user."""
@@ -644,6 +648,13 @@ class SearchPaymentsRequest(google.protobuf.message.Message):
     """The cursor: only decisions with a lower sequence."""
     page_size: builtins.int
     """50 when 0; at most 500."""
+    decided_from_us: builtins.int
+    """Decided at or after the first time, and before the second, as Unix time in microseconds."""
+    decided_before_us: builtins.int
+    amount_minor: builtins.int
+    """The exact amount."""
+    end_to_end_id: builtins.str
+    """The payer's reference, as in PayRequest. It must be complete and exact."""
     def __init__(
         self,
         *,
@@ -655,8 +666,12 @@ class SearchPaymentsRequest(google.protobuf.message.Message):
         window: builtins.int = ...,
         before: builtins.int = ...,
         page_size: builtins.int = ...,
+        decided_from_us: builtins.int = ...,
+        decided_before_us: builtins.int = ...,
+        amount_minor: builtins.int = ...,
+        end_to_end_id: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "before", b"before", "kind", b"kind", "outcome", b"outcome", "page_size", b"page_size", "payment_id", b"payment_id", "user", b"user", "window", b"window"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "bank", b"bank", "before", b"before", "decided_before_us", b"decided_before_us", "decided_from_us", b"decided_from_us", "end_to_end_id", b"end_to_end_id", "kind", b"kind", "outcome", b"outcome", "page_size", b"page_size", "payment_id", b"payment_id", "user", b"user", "window", b"window"]) -> None: ...
 
 Global___SearchPaymentsRequest: typing_extensions.TypeAlias = SearchPaymentsRequest
 

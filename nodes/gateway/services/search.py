@@ -7,6 +7,7 @@ else through the log, in steps of a few milliseconds between two batches, and re
 from functools import partial
 
 from interbank.names import is_bank_name, is_user_name
+from interbank.sanitize import validate_memo
 from interbank.v1 import operator_pb2 as pb
 from nodes.core.models import BY_OPERATOR, Decision
 from nodes.gateway.batch import GatewayState
@@ -27,6 +28,10 @@ async def search_payments(engine: PaymentEngine, request: pb.SearchPaymentsReque
     for field, is_valid in (("user", is_user_name), ("bank", is_bank_name)):
         if (name := getattr(request, field)) and not is_valid(name):
             raise invalid_fields((field, f"must be empty or the name of a {field}"))
+    try:
+        validate_memo(request.end_to_end_id)
+    except ValueError as error:
+        raise invalid_fields(("end_to_end_id", "must be a short line of text")) from error
     size = min(request.page_size or _PAGE_DEFAULT, _PAGE_MAX)
     found: list[Decision] = []
     before = request.before
@@ -63,7 +68,10 @@ async def _step(
         lowest = read[-1].sequence if len(read) == _HISTORY_STEP else 0
     else:
         lowest = max(after, until - _LOG_STEP) + 1
-        where = DecisionFilter(request.outcome, request.kind, request.bank)
+        period = request.decided_from_us, request.decided_before_us
+        where = DecisionFilter(
+            request.outcome, request.kind, request.bank, *period, request.amount_minor, request.end_to_end_id
+        )
         read = await state.store.search_decisions(lowest - 1, until, where, limit)
     matches = [each for each in read if after < each.sequence <= until and _matches(request, each)]
     return matches, lowest if lowest > after + 1 else 0
@@ -75,5 +83,9 @@ def _matches(request: pb.SearchPaymentsRequest, decision: Decision) -> bool:
     return (
         request.outcome in (0, decision.outcome)
         and request.kind in (0, transaction.kind)
+        and request.decided_from_us <= decision.decided_at_us
+        and (not request.decided_before_us or decision.decided_at_us < request.decided_before_us)
+        and request.amount_minor in (0, transaction.amount_minor)
+        and request.end_to_end_id in ("", transaction.end_to_end_id)
         and any(request.user in ("", user) and request.bank in ("", bank) for user, bank in accounts)
     )

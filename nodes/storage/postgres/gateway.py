@@ -68,7 +68,8 @@ _HISTORY_BEFORE = _HISTORY.format(start="<", stop=">=", order="DESC")
 _HISTORY_AFTER = _HISTORY.format(start=">", stop="<=", order="ASC")
 _SEARCH = """
 WHERE sequence > $1 AND sequence <= $2 AND $3::bigint IN (0, outcome) AND $4::bigint IN (0, kind)
-AND $5::text IN ('', payer_bank, payee_bank) ORDER BY sequence DESC LIMIT $6
+AND $5::text IN ('', payer_bank, payee_bank) AND decided_at_us >= $6 AND ($7::bigint = 0 OR decided_at_us < $7)
+AND $8::bigint IN (0, amount_minor) AND $9::text IN ('', end_to_end_id) ORDER BY sequence DESC LIMIT $10
 """
 _FOLLOWUPS = """
 WHERE reference_id = $1 AND reference_payer BETWEEN $2 AND $2 AND outcome <> 3

@@ -62,8 +62,9 @@ SELECT coalesce((
 """
 """It excludes heuristic decisions, whose epoch can be ahead of the gateway's."""
 _SEARCH = """
-WHERE sequence > ? AND sequence <= ? AND ? IN (0, outcome) AND ? IN (0, kind) AND ? IN ('', payer_bank, payee_bank)
-ORDER BY sequence DESC LIMIT ?
+WHERE sequence > ?1 AND sequence <= ?2 AND ?3 IN (0, outcome) AND ?4 IN (0, kind)
+AND ?5 IN ('', payer_bank, payee_bank) AND decided_at_us >= ?6 AND (?7 = 0 OR decided_at_us < ?7)
+AND ?8 IN (0, amount_minor) AND ?9 IN ('', end_to_end_id) ORDER BY sequence DESC LIMIT ?10
 """
 _DUE = """
 WHERE sequence IN (

@@ -236,6 +236,7 @@ OPERATORS: list[tuple[str, Attack, Any]] = [
     ("a reference of two lines", settle(reference="a\nb"), INVALID),
     ("a search for no user", search(user="a\0"), INVALID),
     ("a search for no bank", search(bank="a\0"), INVALID),
+    ("a search for no end-to-end id", search(end_to_end_id="a\0"), INVALID),
     ("a search for no id", search(payment_id="rent"), INVALID),
     ("a search in a future window", search(window=2**64 - 1), NOT_FOUND),
     ("no id", as_operator("OperatorService/TracePayment", operator_pb2.TracePaymentRequest()), INVALID),

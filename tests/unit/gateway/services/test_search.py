@@ -27,7 +27,8 @@ async def service(gateway, monkeypatch):
     monkeypatch.setattr(search, "_LOG_STEP", 2)
     monkeypatch.setattr(search, "_HISTORY_STEP", 2)
     for sequence, (*accounts, reason) in enumerate(LOG, 1):
-        await gateway.record(Transaction(bytes([sequence] * 16), *accounts, 5, "INR", ""), reason)
+        payment = Transaction(bytes([sequence] * 16), *accounts, 5, "INR", "", end_to_end_id=f"INV-{sequence}")
+        await gateway.record(payment, reason)
     gateway.coordinator.totals.sequence = len(LOG)
     gateway.state.windows.record(Window(1, 0, 2, {}, 0))
     return OperatorService(gateway.engine, gateway.audit)
@@ -59,6 +60,17 @@ async def read_pages(service, **fields):
         ({"user": "alice", "kind": Kind.REFUND}, []),
         ({"user": "carol", "window": 1}, [2]),
         ({"user": "carol", "window": 2}, [4]),
+        *(
+            (subject | condition, expected)
+            for subject in ({"window": 1}, {"window": 1, "user": "alice"})
+            for condition, expected in (
+                ({"amount_minor": 5, "decided_from_us": 6, "decided_before_us": 7}, [2, 1]),
+                ({"amount_minor": 6}, []),
+                ({"decided_from_us": 7}, []),
+                ({"decided_before_us": 6}, []),
+                ({"end_to_end_id": "INV-2"}, [2]),
+            )
+        ),
         ({"payment_id": format_payment_id(bytes([3] * 16))}, [3]),
     ],
     ids=str,
