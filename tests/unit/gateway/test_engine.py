@@ -2,7 +2,6 @@
 
 import asyncio
 from functools import partial
-from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -89,7 +88,7 @@ class Gateway:
         for bank in self.banks:
             self.engine.banks.add(bank)
             await self.handshake(bank.name)
-            self.engine.bank_connected(bank.name, SimpleNamespace(in_doubt=()))
+            self.engine.bank_connected(bank.name, pb.TransactResponse())
         await settle(self.engine)
         return self
 
