@@ -166,7 +166,7 @@ def recover(
 
     config, files = load_config(folder.config), dict(bank_files)
     _require_node(node, config.nodes)
-    refuse_stale_files(config)
+    refuse_stale_files(config, needs_logs=node == GATEWAY)
     result = recover_node(config, node, files, actor=actor, reason=reason, dry_run=dry_run)
     counts = f"{result['committed']:,} committed and {result['declined']:,} declined payments"
     previous = f"; the previous database is {result['previous_file']}" if result["previous_file"] else ""

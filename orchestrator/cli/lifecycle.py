@@ -163,6 +163,9 @@ def _taking_back(folder: ClusterFolder, *, force: bool) -> Iterator[None]:
     except (Exception, KeyboardInterrupt):
         atomic_write(folder.deployment_marker, marker)
         raise
+    finally:
+        if not folder.deployment_marker.exists():
+            _warn(f"Commands no longer address {deployment.target}. Export again if the cluster runs there.")
 
 
 def _is_default_wait() -> bool:

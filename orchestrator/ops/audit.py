@@ -109,13 +109,14 @@ def audit_stopped(config: ClusterConfig, bank_files: Mapping[str, Path], outbox:
         return audit_files(config.database(GATEWAY), bank_databases(config, bank_files), read_receipts(outbox))
 
 
-def refuse_stale_files(config: ClusterConfig) -> None:
+def refuse_stale_files(config: ClusterConfig, *, needs_logs: bool = False) -> None:
     """Raise `CommandError` if deployed nodes have files of their own. Those here are from before the export."""
-    if config.deployment and any(node.database in ("", SUPERVISED) for node in config.stores.values()):
+    needs_files = needs_logs or any(node.database in ("", SUPERVISED) for node in config.stores.values())
+    if config.deployment and needs_files:
         raise CommandError(
-            f"the databases are with the deployed nodes, and any in {config.folder.state} are out of date: stop"
-            " the nodes, copy their databases into it and the gateway's logs into logs/, delete"
-            f" {config.folder.deployment_marker.name} in it, and repeat this command; then export again"
+            f"the nodes are deployed, so the files in {config.folder.root} are out of date: stop the nodes, copy"
+            " any databases of theirs into state/ and the gateway's logs into logs/, delete"
+            f" state/{config.folder.deployment_marker.name}, and repeat this command; then export again"
         )
 
 

@@ -77,6 +77,11 @@ def restore_backup(folder: ClusterFolder, path: Path) -> RestoreResult:
         if not is_new:
             current = load_config(folder.config)
             _require_banks(current, config)
+            if current.deployment and any(node.database == SUPERVISED for node in current.stores.values()):
+                raise CommandError(
+                    "`database: supervised` is a container of the deployment, which a restore cannot reach: write"
+                    f" the URL of a PostgreSQL server into {folder.config}, then restore and export again"
+                )
             server.enter_context(postgres.running(current))
             # A file here is from before the export, and its passwords may be older than the backup's.
             gateway = None if current.deployment and not current.gateway.database else current.database(GATEWAY)

@@ -472,6 +472,10 @@ def test_compose_gives_a_supervised_database_a_server_that_only_its_node_can_rea
     shutil.rmtree(tmp_path / "compose")
     source.export("compose")
     assert password_file.read_text() == password, "the server's volume has the first one"
+    (backup := tmp_path / "backup/state").mkdir(parents=True)
+    (backup / "gateway.db").touch()
+    shutil.copy(tmp_path / "cluster.yaml", backup.parent)
+    assert "a restore cannot reach" in source.run("restore", "backup", expect=1).stderr
 
 
 # The targets' own checks
