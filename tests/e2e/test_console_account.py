@@ -455,26 +455,6 @@ def test_a_page_is_live_though_one_of_its_scripts_arrives_late(cluster, open_pag
     expect(page.get_by_role("cell", name="late script")).to_be_visible()
 
 
-def test_a_page_says_when_it_has_lost_the_console_the_api_or_the_gateway(cluster, open_page, api):
-    nodes, page = cluster.nodes(), open_page(cluster, "bob")
-    page.route("**/account/live*", lambda route: route.abort())
-    page.reload()
-    expect(page.locator("#connection")).to_contain_text("The connection to the console is lost")
-    page.unroute_all()
-    expect(page.locator("#connection")).to_be_empty()
-    os.kill(nodes["console"]["pid"], signal.SIGKILL)
-    expect(page.locator("#connection")).to_contain_text("The connection to the console is lost")
-    send(api, "/payments", "alice@HDFC", "bob@HDFC", 1, "meanwhile")
-    expect(page.get_by_role("cell", name="meanwhile")).to_be_visible()
-    expect(page.locator("#connection")).to_be_empty()
-
-    cluster.run("chaos", "pause", "api", "--hold")
-    deliveries = open_page(cluster, "bob", "/account/webhooks")
-    cluster.run("chaos", "pause", "gateway", "--hold")
-    expect(deliveries.get_by_text("The HTTP API is unavailable")).to_be_visible()
-    expect(page.locator("#connection")).to_contain_text("This page is not current: the gateway")
-
-
 # -- Accounts -------------------------------------------------------------------
 
 
@@ -532,3 +512,26 @@ def test_a_deposit_with_an_unknown_outcome_says_so_and_is_safe_to_send_again(clu
     button(page, "Confirm").click()
     expect(page.locator("#receipt")).to_contain_text("Deposited")
     assert outcomes(api, "slip 17", "bob") == ["committed"]
+
+
+# -- Last, because it leaves the API and the gateway paused ---------------------
+
+
+def test_a_page_says_when_it_has_lost_the_console_the_api_or_the_gateway(cluster, open_page, api):
+    nodes, page = cluster.nodes(), open_page(cluster, "bob")
+    page.route("**/account/live*", lambda route: route.abort())
+    page.reload()
+    expect(page.locator("#connection")).to_contain_text("The connection to the console is lost")
+    page.unroute_all()
+    expect(page.locator("#connection")).to_be_empty()
+    os.kill(nodes["console"]["pid"], signal.SIGKILL)
+    expect(page.locator("#connection")).to_contain_text("The connection to the console is lost")
+    send(api, "/payments", "alice@HDFC", "bob@HDFC", 1, "meanwhile")
+    expect(page.get_by_role("cell", name="meanwhile")).to_be_visible()
+    expect(page.locator("#connection")).to_be_empty()
+
+    cluster.run("chaos", "pause", "api", "--hold")
+    deliveries = open_page(cluster, "bob", "/account/webhooks")
+    cluster.run("chaos", "pause", "gateway", "--hold")
+    expect(deliveries.get_by_text("The HTTP API is unavailable")).to_be_visible()
+    expect(page.locator("#connection")).to_contain_text("This page is not current: the gateway")
