@@ -41,7 +41,7 @@ _REASONS = _names(pb.DeclineReason.items(), "DECLINE_REASON_")
 _KINDS = _names(pb.TransactionKind.items(), "TRANSACTION_KIND_")
 _STATES = _names(pb.AuthorizationState.items(), "AUTHORIZATION_STATE_")
 _STATUSES = _names(pb.AccountStatus.items(), "ACCOUNT_STATUS_")
-_TRANSFERS = frozenset({"payment", "refund", "capture", "deposit", "withdrawal", "settlement"})
+_TRANSFERS = frozenset({"payment", "refund", "capture", "deposit", "withdrawal", "settlement", "open"})
 _ADVICE = {
     "not_refundable": "only a committed payment or capture can be refunded; an open authorization can be voided",
     "exceeds_refundable": "look the payment up to see how much is left to refund",

@@ -16,6 +16,7 @@ from nodes.audit.reconcile import Finding, Reconciliation
 from nodes.audit.verify_chain import ChainVerifier, check_peer_checkpoints
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Entry, JournalSums, check_accounts, paid_in_account
+from nodes.core.models import Kind, Outcome
 from nodes.core.records import GATEWAY, BankRecords, ClientReceipt, GatewayRecords, Recovery
 
 
@@ -143,19 +144,25 @@ class _JournalChecker:
         """Check the next page."""
         yield from self.chain.feed(page)
         self._sums.add(page)
+        opens = Kind.OPEN
         for entry in page:
             if not entry.payment_id:
                 yield from self._check_opening(entry)
+            elif entry.kind is opens and entry.outcome == Outcome.COMMITTED:
+                yield from self._check_opened_once(entry)
 
     def _check_opening(self, entry: Entry) -> Iterator[Finding]:
         """Require that an entry without a payment id is the one opening balance of an account."""
         user = entry.initiator
         if (entry.debit_account, entry.credit_account) != (paid_in_account(entry.currency), user):
             yield self._finding(f"entry {entry.sequence} belongs to no payment and opens no account")
-        elif user in self._opened:
-            yield self._finding(f"entry {entry.sequence} opens the account of {user} again")
         else:
-            self._opened.add(user)
+            yield from self._check_opened_once(entry)
+
+    def _check_opened_once(self, entry: Entry) -> Iterator[Finding]:
+        if entry.credit_account in self._opened:
+            yield self._finding(f"entry {entry.sequence} opens the account of {entry.credit_account} again")
+        self._opened.add(entry.credit_account)
 
     def finish(self) -> Iterator[Finding]:
         """Compare the summed balances with the accounts."""

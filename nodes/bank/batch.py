@@ -17,13 +17,24 @@ from interbank.v1 import bank_pb2 as pb
 from nodes.bank.snapshot import AccountsSnapshot
 from nodes.common.failpoints import failpoint
 from nodes.core.hash_chain import ChainHead, HashChain
-from nodes.core.ledger import Hold, Ledger
-from nodes.core.models import AttemptKey, Contradiction, DecisionMessage, Outcome, Prepare, Vote
+from nodes.core.ledger import Entry, Hold, Ledger
+from nodes.core.models import (
+    AttemptKey,
+    Contradiction,
+    DecisionMessage,
+    IdempotencyKey,
+    Kind,
+    Outcome,
+    Prepare,
+    Vote,
+)
 from nodes.core.participant import Participant
 from nodes.core.records import GATEWAY
 from nodes.core.settlement import Clearing, clearing_of
 from nodes.core.validation import IN_DOUBT_MAX
 from nodes.storage.interface import BankStore
+
+_OPEN = Kind.OPEN
 
 StreamWriter = Callable[[pb.TransactResponse], None]
 """Sends a response on the stream that a message came from. Only the engine calls it, after the commit."""
@@ -149,6 +160,7 @@ async def open_accounts(state: BankState, opening_minor: Mapping[str, int], curr
     They form one chain entry, which startup may verify in full, so pass a few thousand at most.
     """
     existing = {account.name for account in await state.store.load_accounts(opening_minor)}
+    existing.update(state.participant.ledger.opening)
     missing = {user: amount_minor for user, amount_minor in opening_minor.items() if user not in existing}
     if missing:
         failpoint("bank.accounts.before-commit")
@@ -200,7 +212,18 @@ async def _load(state: BankState, messages: list[Received], now_us: int) -> None
     if references := {each.reference for each in transactions if each.reference}:
         recorded |= await state.store.load_entries(references)
         followups = await state.store.load_followups(references)
+    if users := [each.payee for each in transactions if each.kind is _OPEN]:
+        recorded |= await _load_for_opening(state, users)
     state.participant.start_batch(recorded, now_us, followups)
+
+
+async def _load_for_opening(state: BankState, users: list[str]) -> dict[IdempotencyKey, Entry]:
+    """Set the ledger's currency, and return the opening balances without a payment id that ``users`` have."""
+    ledger = state.participant.ledger
+    if not ledger.currency:
+        accounts = await state.store.read_accounts("", len(ledger.own_accounts) + 1)
+        ledger.currency = next((each.currency for each in accounts if each.is_customer), "")
+    return {entry.key: entry for entry in await state.store.load_openings(users)}
 
 
 def _apply(participant: Participant, event: StreamOpened | Received) -> Response:

@@ -48,6 +48,8 @@ class LedgerStatus(Record, frozen=True):
     oldest_hold: Hold | None
     own_balances: dict[str, int]
     """The posted balance of each clearing and paid-in account, in minor units."""
+    opened: int
+    """The number of accounts that OPENs have created since the engine started."""
 
 
 class BankEngine:
@@ -173,4 +175,4 @@ def _status_of(state: BankState) -> LedgerStatus:
     ledger = state.participant.ledger
     own_balances = {name: account.posted for name, account in ledger.own_accounts.items()}
     oldest_hold = next(iter(ledger.holds.values()), None)
-    return LedgerStatus(state.store.commits, len(ledger.holds), oldest_hold, own_balances)
+    return LedgerStatus(state.store.commits, len(ledger.holds), oldest_hold, own_balances, ledger.opened)

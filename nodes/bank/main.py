@@ -198,7 +198,7 @@ class Bank(Node[BankStore]):
         if ledger.oldest_hold:
             bank.oldest_in_doubt_ms = max(0, time.time_ns() // 1_000_000 - ledger.oldest_hold.at_us // 1000)
         bank.gateway_is_connected = status.is_ready
-        bank.customers = self._customers
+        bank.customers = self._customers + ledger.opened
         net_due_minor = sum(
             posted_minor
             for name, posted_minor in ledger.own_balances.items()

@@ -143,9 +143,7 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
             user, accounts = request.user, await state.store.load_accounts([request.user])
             if not accounts or not accounts[0].is_customer:
                 return pb.GetBalancesResponse()
-            # No name sorts between this text and the user's. An account that was opened empty has no entry.
-            openings = await state.store.read_openings(f"{user[:-1]}{chr(ord(user[-1]) - 1)}~", 1)
-            opening_minor = sum(entry.amount_minor for entry in openings if entry.initiator == user)
+            opening_minor = sum(entry.amount_minor for entry in await state.store.load_openings([user]))
             return pb.GetBalancesResponse(balances=[self._balance(accounts[0])], opening_minor=opening_minor)
 
         return await self._engine.query(read)

@@ -68,7 +68,9 @@ def _may_order(transaction: Transaction) -> bool:
             return other_initiator in (transaction.payee, BY_OPERATOR)
         case Kind.EXPIRY:
             return other_initiator == BY_GATEWAY
-        case Kind.DEPOSIT | Kind.WITHDRAWAL | Kind.SETTLEMENT | Kind.FREEZE | Kind.UNFREEZE | Kind.CLOSE:
+        case (
+            Kind.DEPOSIT | Kind.WITHDRAWAL | Kind.SETTLEMENT | Kind.FREEZE | Kind.UNFREEZE | Kind.CLOSE | Kind.OPEN
+        ):
             return other_initiator == BY_OPERATOR
         case _:
             assert_never(transaction.kind)

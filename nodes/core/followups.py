@@ -59,6 +59,7 @@ def check_followup(
             | Kind.FREEZE
             | Kind.UNFREEZE
             | Kind.CLOSE
+            | Kind.OPEN
         ):
             return Reason.NOT_AUTHORIZED  # These kinds follow nothing.
         case _:

@@ -22,6 +22,9 @@ Holds are sums, not locks: any number of attempts can hold money of one account 
 stored with the account, so that the database can reject an overdraft too. *incoming* is derived from the holds,
 so that a transaction writes the payee's account only once.
 
+The hold of an OPEN credits an account that does not exist. Posting it creates the account, so an abort has nothing
+to remove, and no reader has anything to hide.
+
 Sources: O'Neil 1986 (escrow); TigerBeetle, two-phase transfers.
 """
 
@@ -50,7 +53,7 @@ from nodes.core.models import (
 BALANCE_MAX = 2**63 - 1
 """The largest balance that a database can store, in minor units."""
 
-_PAYMENT = Kind.PAYMENT
+_PAYMENT, _OPEN = Kind.PAYMENT, Kind.OPEN
 
 
 class AccountStatus(IntEnum):
@@ -115,7 +118,9 @@ class Entry(AttemptRecord, frozen=True):
     """A journal entry: the outcome of an attempt at this bank, written once.
 
     `post_to` gives the effect of a committed entry. A declined one has none, and has a ``reason`` if this bank
-    voted no. An opening balance has an empty payment id, the account's owner as its initiator, and epoch 0.
+    voted no. An opening balance that no OPEN brought has an empty payment id, the account's owner as its
+    initiator, and epoch 0.
+
     ``sequence`` increases without gaps. Times are in microseconds since 1970, by the bank's clock.
     """
 
@@ -187,6 +192,12 @@ class Ledger:
         """The sum of the holds that refer to a transaction, for each transaction that has any."""
         self.closing: set[str] = set()
         """The accounts whose closing is prepared. They accept nothing else."""
+        self.opening: dict[str, str] = {}
+        """The currency of each account whose OPEN is prepared. These accounts do not exist yet."""
+        self.opened = 0
+        """The number of OPENs that this object has posted."""
+        self.currency = ""
+        """That of the customers' accounts, or empty if there are none. Set it before a batch with an OPEN."""
         for hold in self.holds.values():
             self.incoming[hold.credit_account] = self.incoming.get(hold.credit_account, 0) + hold.amount_minor
             self._index(hold, 1)
@@ -233,7 +244,7 @@ class Ledger:
             self._index(hold, 1)
         self.incoming[credit.name] = self.incoming.get(credit.name, 0) + hold.amount_minor
         self.accounts[debit.name] = self._changed[debit.name] = debit
-        if credit.name not in self.accounts:
+        if credit.name not in self.accounts and hold.kind is not _OPEN:
             self.accounts[credit.name] = self._changed[credit.name] = credit
         key = hold.payment_id, hold.initiator
         assert key not in self.holds, "a transaction has at most one hold"
@@ -245,6 +256,10 @@ class Ledger:
 
     def post(self, hold: Hold) -> None:
         """Remove a hold and apply its effect."""
+        if hold.kind is _OPEN:
+            assert hold.credit_account not in self.accounts, "an account is opened once"
+            self.accounts[hold.credit_account] = Account(hold.credit_account, hold.currency)
+            self.currency, self.opened = hold.currency, self.opened + 1
         post_to(self.accounts[hold.debit_account], self.accounts[hold.credit_account], hold)
         self._end_hold(hold)
 
@@ -262,7 +277,9 @@ class Ledger:
         self.own_accounts |= {account.name: account for account in accounts if not account.is_customer}
         if len(self.accounts) > self._CACHED_ACCOUNTS_MAX + 2 * len(self.holds):
             held = {name for hold in self.holds.values() for name in (hold.debit_account, hold.credit_account)}
-            self.accounts = {name: self.accounts[name] for name in held} | self.own_accounts
+            self.accounts = {
+                name: self.accounts[name] for name in held.difference(self.opening)
+            } | self.own_accounts
         return changes
 
     def _index(self, hold: Hold, sign: int) -> None:
@@ -270,19 +287,24 @@ class Ledger:
             self.referring[hold.reference] = held_minor
         if hold.kind is Kind.CLOSE:
             (self.closing.add if sign > 0 else self.closing.discard)(hold.debit_account)
+        elif hold.kind is _OPEN and sign > 0:
+            self.opening[hold.credit_account] = hold.currency
+        elif hold.kind is _OPEN:
+            del self.opening[hold.credit_account]
 
     def _end_hold(self, hold: Hold) -> None:
-        debit, credit = self.accounts[hold.debit_account], self.accounts[hold.credit_account]
+        debit, credit = self.accounts[hold.debit_account], self.accounts.get(hold.credit_account)
         if hold.kind is _PAYMENT:
             debit.held -= hold.amount_minor
         else:
             debit.held -= hold.held_minor
             self._index(hold, -1)
         assert debit.held >= 0, "no more is released than was held"
-        if still_incoming := self.incoming.pop(credit.name, 0) - hold.amount_minor:
-            self.incoming[credit.name] = still_incoming
+        if still_incoming := self.incoming.pop(hold.credit_account, 0) - hold.amount_minor:
+            self.incoming[hold.credit_account] = still_incoming
         self._changed[debit.name] = debit
-        self._changed[credit.name] = credit
+        if credit is not None:  # An aborted OPEN has none.
+            self._changed[credit.name] = credit
         key = hold.payment_id, hold.initiator
         del self.holds[key]
         # A hold that was placed in this batch never reaches the database.
@@ -332,14 +354,17 @@ def check_accounts(
     Without ``journal``, that comparison is skipped. Accounts without holds may be omitted if ``omitted_totals``
     holds their sum, by currency.
     """
-    held, missing = Counter[str](), set(journal or ())
+    held, missing, opening = Counter[str](), set(journal or ()), set[str]()
     for hold in holds:
         held[hold.debit_account] += hold.held_minor
-        missing |= {hold.debit_account, hold.credit_account}
+        missing.add(hold.debit_account)
+        (opening if hold.kind is _OPEN else missing).add(hold.credit_account)
     totals = dict(omitted_totals)
     for account in accounts:
         name = account.name
         missing.discard(name)
+        if name in opening:
+            yield f"account {name} exists, but a hold is about to open it"
         totals[account.currency] = totals.get(account.currency, 0) + account.posted
         if not account.is_customer and not name.endswith(f"/{account.currency}"):
             yield f"account {name} is in {account.currency}"

@@ -60,6 +60,8 @@ class Kind(IntEnum):
     SETTLEMENT     operator         a window's debt   cancels the debt: its payer is the creditor bank
     FREEZE         operator                           changes the status of the payer's account; so do
                                                       UNFREEZE and CLOSE. Their amount is 0.
+    OPEN           operator                           creates the payee's account, and moves the amount,
+                                                      which may be 0, from `THE_BANK` to it
     =============  ===============  ================  ====================================================
     """
 
@@ -75,6 +77,7 @@ class Kind(IntEnum):
     FREEZE = 10
     UNFREEZE = 11
     CLOSE = 12
+    OPEN = 13
 
 
 ORDERED_BY_PAYER = frozenset({Kind.PAYMENT, Kind.REFUND, Kind.AUTHORIZATION})
@@ -82,9 +85,18 @@ RELEASES = frozenset({Kind.VOID, Kind.EXPIRY})
 ENDINGS = RELEASES | {Kind.CAPTURE}
 """The kinds that end an authorization."""
 STATUS_CHANGES = frozenset({Kind.FREEZE, Kind.UNFREEZE, Kind.CLOSE})
-TRANSFERS = frozenset({Kind.PAYMENT, Kind.REFUND, Kind.CAPTURE, Kind.DEPOSIT, Kind.WITHDRAWAL, Kind.SETTLEMENT})
+TRANSFERS = frozenset(
+    {Kind.PAYMENT, Kind.REFUND, Kind.CAPTURE, Kind.DEPOSIT, Kind.WITHDRAWAL, Kind.SETTLEMENT, Kind.OPEN}
+)
 """The kinds that move their amount from the payer to the payee."""
 assert sorted([*TRANSFERS, *RELEASES, *STATUS_CHANGES, Kind.AUTHORIZATION]) == [*Kind], "each kind has one effect"
+
+
+def is_valid_amount(kind: Kind, amount_minor: int) -> bool:
+    """Return whether an amount is positive, except that a status change has 0, and an OPEN may."""
+    if kind in STATUS_CHANGES:
+        return amount_minor == 0
+    return amount_minor >= 0 if kind is Kind.OPEN else amount_minor > 0
 
 
 class Outcome(IntEnum):
@@ -121,6 +133,8 @@ class Reason(IntEnum):
     PAYEE_CANNOT_RECEIVE = 20
     ACCOUNT_NOT_EMPTY = 21
     ALREADY_SETTLED = 22
+    ACCOUNT_EXISTS = 23
+    OPENING_BALANCE_DIFFERS = 24
 
 
 class VoteKind(IntEnum):
@@ -214,10 +228,15 @@ class Decision(Record, frozen=True):
         return self.outcome is Outcome.COMMITTED
 
     def is_visible_to(self, user: str) -> bool:
-        """Return whether ``user`` sees it. Its initiator always does, and its payer and payee if it committed."""
+        """Return whether ``user`` sees it. Its initiator always does, and its payer and payee if it committed.
+
+        No customer sees an OPEN, whose amount is the balance with which the account's statements begin.
+        """
         transaction = self.transaction
         return user == transaction.initiator or (
-            self.is_committed and user in (transaction.payer, transaction.payee)
+            self.is_committed
+            and user in (transaction.payer, transaction.payee)
+            and transaction.kind is not Kind.OPEN
         )
 
 

@@ -65,7 +65,7 @@ from nodes.core.models import (
 
 # In Python 3.11 looking up an enum member costs as much as a function call, and every payment needs these.
 _YES, _COMMITTED, _NO_REASON = VoteKind.YES, Outcome.COMMITTED, Reason.NONE
-_PAYMENT, _ACTIVE = Kind.PAYMENT, AccountStatus.ACTIVE
+_PAYMENT, _OPEN, _ACTIVE = Kind.PAYMENT, Kind.OPEN, AccountStatus.ACTIVE
 
 
 class Participant:
@@ -95,7 +95,10 @@ class Participant:
         now_us: int,
         followups: Mapping[IdempotencyKey, Followups] = MappingProxyType({}),
     ) -> None:
-        """Begin a batch with the newest entry of each key and reference, the time, and the stored follow-ups."""
+        """Begin a batch with the newest entry of each key and reference, the time, and the stored follow-ups.
+
+        For an OPEN, ``recorded`` also has the account's opening balance without a payment id, if there is one.
+        """
         self._recorded, self._followups = dict(recorded), dict(followups)
         self._now_us = now_us
 
@@ -160,7 +163,11 @@ class Participant:
             if hold.debit_account[:1] != "@":
                 return self._vote_no(prepare, Reason.PAYER_ACCOUNT_NOT_FOUND)
             debit = Account(hold.debit_account, hold.currency)
-        if credit is None:
+        if hold.kind is _OPEN:
+            if reason := self._check_opening(hold, credit):
+                return self._vote_no(prepare, reason)
+            credit = Account(hold.credit_account, hold.currency)
+        elif credit is None:
             if hold.credit_account[:1] != "@":
                 return self._vote_no(prepare, Reason.PAYEE_ACCOUNT_NOT_FOUND)
             credit = Account(hold.credit_account, hold.currency)
@@ -172,6 +179,23 @@ class Participant:
             return self._vote_no(prepare, reason)
         ledger.place_hold(hold, debit, credit)
         return Vote(hold.payment_id, hold.initiator, hold.epoch, _YES, _NO_REASON)
+
+    def _check_opening(self, hold: Hold, existing: Account | None) -> Reason:
+        ledger = self.ledger
+        if ledger.currency not in ("", hold.currency):
+            return Reason.CURRENCY_MISMATCH
+        if existing is not None:
+            # This tells the gateway whether an account that release 1.0 opened is the one that it wants.
+            entry = self._recorded.get((b"", existing.name))
+            is_same = hold.amount_minor == (entry.amount_minor if entry else 0)
+            return Reason.ACCOUNT_EXISTS if is_same else Reason.OPENING_BALANCE_DIFFERS
+        # The OPEN in the way may still abort. All that are held have one currency, which becomes the ledger's.
+        if (
+            hold.credit_account in ledger.opening
+            or next(iter(ledger.opening.values()), hold.currency) != hold.currency
+        ):
+            return Reason.ABORTED_BY_BANK
+        return Reason.NONE
 
     def _check_reference(self, prepare: Prepare, hold: Hold) -> Reason:
         transaction, reference = prepare.transaction, hold.reference

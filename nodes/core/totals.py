@@ -110,7 +110,7 @@ def _is_cleared(kind: Kind) -> bool:
             return True
         case Kind.AUTHORIZATION | Kind.VOID | Kind.EXPIRY | Kind.DEPOSIT | Kind.WITHDRAWAL:
             return False
-        case Kind.FREEZE | Kind.UNFREEZE | Kind.CLOSE:
+        case Kind.FREEZE | Kind.UNFREEZE | Kind.CLOSE | Kind.OPEN:
             return False
         case _:
             assert_never(kind)

@@ -33,6 +33,7 @@ from nodes.core.models import (
     Kind,
     Prepare,
     Transaction,
+    is_valid_amount,
 )
 
 EPOCH_MAX = 2**63 - 1
@@ -199,13 +200,14 @@ def validate_prepares(bank: str, prepares: Sequence[Prepare]) -> None:
 def _validate_terms(transaction: Transaction) -> None:
     """Require the fields of the transaction's kind, and no others."""
     kind, amount_minor, released_minor = transaction.kind, transaction.amount_minor, transaction.released_minor
-    is_from_bank = kind in (Kind.DEPOSIT, Kind.SETTLEMENT)
+    is_from_bank = kind in (Kind.DEPOSIT, Kind.OPEN, Kind.SETTLEMENT)
     is_to_bank = kind in (Kind.WITHDRAWAL, Kind.SETTLEMENT) or kind in STATUS_CHANGES
     is_valid = (
         (transaction.payer == THE_BANK if is_from_bank else is_user_name(transaction.payer))
         and (transaction.payee == THE_BANK if is_to_bank else is_user_name(transaction.payee))
         and (is_from_bank == is_to_bank or transaction.payer_bank == transaction.payee_bank)
-        and (amount_minor == 0 if kind in STATUS_CHANGES else 0 < amount_minor <= AMOUNT_MAX)
+        and is_valid_amount(kind, amount_minor)
+        and amount_minor <= AMOUNT_MAX
         and 0 <= released_minor <= (AMOUNT_MAX if kind is Kind.CAPTURE else 0)
         and (transaction.expires_at_us > 0) == (kind is Kind.AUTHORIZATION)
         and (transaction.reference is not None) == (kind in ENDINGS or kind in (Kind.REFUND, Kind.SETTLEMENT))

@@ -1,8 +1,8 @@
 """Rebuilds a bank's ledger from the gateway's decisions.
 
 An old copy, if there is one, becomes the start of the new database, and is kept under another name. Without one,
-the accounts are opened as at the bank's first start. Nothing changes until the whole new database has been written
-and audited.
+the accounts that no OPEN created are opened as at the bank's first start. Nothing changes until the whole new
+database has been written and audited.
 
 The new database is swapped in first, and then the gateway's database records the recovery. After a crash in
 between, the gateway rejects the bank until the same command is run again.
@@ -10,7 +10,7 @@ between, the gateway rejects the bank until the same command is run again.
 
 import time
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import chain
 
@@ -24,7 +24,7 @@ from nodes.bank.provisioning import OpeningAccounts
 from nodes.core.coordinator import Coordinator
 from nodes.core.hash_chain import PeerCheckpoint, check_checkpoint, genesis_head
 from nodes.core.ledger import LedgerChanges
-from nodes.core.models import Decision, IdempotencyKey, Outcome
+from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome
 from nodes.core.records import (
     GATEWAY,
     RECORDS_LOST,
@@ -142,12 +142,19 @@ async def _rebuild(
     is_stale = checkpoint and check_checkpoint(checkpoint, await store.chain_entry(checkpoint.number), GATEWAY)
     state, now_us = await load_state(bank.name, store), time.time_ns() // 1000
     participant, ledger = state.participant, state.participant.ledger
-    # Dated no later than the first payment, because an audit merges all records by time.
-    await open_all_accounts(state, bank.accounts, next((page[0].created_at_us for page in gateway.decisions()), 0))
-    opened, paid_in_minor = await _check_openings(bank, store, confirmed_sequence)
     ended, lost = Counter({Outcome.DECLINED: await _abort_undecided(state, gateway, now_us)}), 0
-    decisions = chain(chain.from_iterable(gateway.decisions()), _heuristic_commits(gateway))
-    for page in pages(decision for decision in decisions if bank.name in decision.transaction.banks):
+    opens = {
+        each.transaction.payee: each
+        for each in _decisions_of(bank.name, gateway)
+        if each.transaction.kind is Kind.OPEN and each.is_committed
+    }
+    others = {user: minor for user, minor in bank.accounts.opening_minor.items() if user not in opens}
+    # Dated no later than the first payment, because an audit merges all records by time.
+    first_us = next((page[0].created_at_us for page in gateway.decisions()), 0)
+    await open_all_accounts(state, OpeningAccounts(bank.accounts.currency, others), first_us)
+    opened, paid_in_minor = await _check_openings(bank, store, confirmed_sequence)
+    paid_in_minor += sum(each.transaction.amount_minor for each in opens.values())
+    for page in pages(_open_before_use(bank.name, _decisions_of(bank.name, gateway), opens)):
         transactions = [decision.transaction for decision in page]
         ledger.cache(await store.load_accounts(participant.missing_accounts(transactions)))
         recorded = await store.load_entries([transaction.key for transaction in transactions])
@@ -169,6 +176,28 @@ async def _rebuild(
         paid_in_minor=paid_in_minor,
         currency=bank.accounts.currency,
     )
+
+
+def _decisions_of(bank: str, gateway: GatewayRecords) -> Iterator[Decision]:
+    decisions = chain(chain.from_iterable(gateway.decisions()), _heuristic_commits(gateway))
+    return (decision for decision in decisions if bank in decision.transaction.banks)
+
+
+def _open_before_use(
+    bank: str, decisions: Iterable[Decision], opens: Mapping[str, Decision]
+) -> Iterator[Decision]:
+    """Yield the decisions, with each user's OPEN in ``opens`` before the first commit that uses its account.
+
+    A recovery of the gateway can put a credit earlier than the payee's bank posted it, and so before the OPEN.
+    """
+    waiting = dict(opens)
+    for decision in decisions:
+        transaction = decision.transaction
+        for user, at in (transaction.payer, transaction.payer_bank), (transaction.payee, transaction.payee_bank):
+            if at == bank and user in waiting and decision.is_committed:
+                yield waiting.pop(user)
+        if decision != opens.get(transaction.payee):
+            yield decision
 
 
 async def _copy_old(bank: LostBank, store: BankStore, gateway: GatewayRecords) -> int:

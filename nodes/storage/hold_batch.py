@@ -10,7 +10,7 @@ from zlib import crc32
 from msgspec import DecodeError, json
 
 from nodes.core.ledger import Hold
-from nodes.core.models import PAYMENT_ID_BYTES, STATUS_CHANGES
+from nodes.core.models import PAYMENT_ID_BYTES, is_valid_amount
 
 _encode = json.Encoder().encode
 _decode = json.Decoder(list[Hold]).decode
@@ -39,10 +39,10 @@ def from_rows(stored: Iterable[tuple[int, str, int]]) -> tuple[dict[int, list[Ho
 
 
 def are_valid(holds: Collection[Hold]) -> bool:
-    """Return whether all have a payment id and a positive amount, or 0 for a status change. No constraint does."""
+    """Return whether all have a payment id and a positive amount, or 0 if their kind may. No constraint does."""
     return not [
         hold
         for hold in holds
-        if (hold.amount_minor <= 0 and (hold.amount_minor or hold.kind not in STATUS_CHANGES))
+        if (hold.amount_minor <= 0 and not is_valid_amount(hold.kind, hold.amount_minor))
         or len(hold.payment_id) != PAYMENT_ID_BYTES
     ]

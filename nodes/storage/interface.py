@@ -232,7 +232,7 @@ class GatewayStore(Store):
 
     @abstractmethod
     async def forget_banks(self, known: Collection[str]) -> list[str]:
-        """Delete the banks that are not in ``known`` and have no committed payment, and return their names."""
+        """Delete the banks that are not in ``known`` and have committed only OPENs, and return their names."""
 
     # -- reads ------------------------------------------------------------------
 
@@ -265,6 +265,10 @@ class GatewayStore(Store):
     @abstractmethod
     async def history_after(self, user: str, after: int, limit: int) -> list[Decision]:
         """Like `history`, but the first ``limit`` decisions above sequence ``after``, oldest first."""
+
+    @abstractmethod
+    async def opens_of(self, user: str) -> list[Decision]:
+        """Return the decisions on OPENs of a user's accounts, oldest first. The user's history has none."""
 
     @abstractmethod
     async def read_followups(self, reference: IdempotencyKey, limit: int) -> list[Decision]:
@@ -381,6 +385,10 @@ class BankStore(Store):
         """Return the journal entries with sequences in (after, until], oldest first."""
 
     @abstractmethod
+    async def load_openings(self, users: Collection[str]) -> list[Entry]:
+        """Return the opening balances of these users that have no payment id, in any order."""
+
+    @abstractmethod
     async def read_openings(self, after: str, limit: int) -> list[Entry]:
         """Return the opening balances of up to ``limit`` users whose names follow ``after``, ordered by name."""
 
@@ -470,11 +478,11 @@ class Database(ABC):
 
     @abstractmethod
     def has_payments(self) -> bool:
-        """Return whether a bank's ledger has a committed transaction, beyond its opening balances."""
+        """Return whether a bank's ledger has a committed transaction, beyond opening its accounts."""
 
     @abstractmethod
     def unknown_banks_with_payments(self, known: Collection[str]) -> list[str]:
-        """Return the registered banks outside ``known`` that have a committed payment at the gateway."""
+        """Return the registered banks outside ``known`` that have committed anything but OPENs."""
 
     @abstractmethod
     async def open_gateway(self) -> GatewayStore:

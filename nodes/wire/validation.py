@@ -13,7 +13,7 @@ from interbank.names import is_bank_name, is_user_name
 from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import payment_pb2
 from nodes.core.ledger import Entry, Hold, clearing_account, counterparty_bank, paid_in_account
-from nodes.core.models import BY_GATEWAY, BY_OPERATOR, ENDINGS, STATUS_CHANGES, Kind, Outcome
+from nodes.core.models import BY_GATEWAY, BY_OPERATOR, ENDINGS, STATUS_CHANGES, Kind, Outcome, is_valid_amount
 from nodes.core.validation import ProtocolError, validate_keys, validate_references
 from nodes.wire.codec import head_from_proto, hold_from_proto, keys_from_proto
 
@@ -22,7 +22,7 @@ _YEAR_9999_US = 253_370_764_800_000_000
 """Python cannot format the year 10000, which rounding or a time zone could reach from late in 9999."""
 _CUSTOMERS_SIDES = {("customer", "customer"), ("customer", "clearing"), ("clearing", "customer")}
 _OPERATORS_SIDES = {
-    Kind.DEPOSIT: {("paid-in", "customer")},
+    **{kind: {("paid-in", "customer")} for kind in (Kind.DEPOSIT, Kind.OPEN)},
     Kind.SETTLEMENT: {("paid-in", "clearing"), ("clearing", "paid-in")},
     **{kind: {("customer", "paid-in")} for kind in (Kind.WITHDRAWAL, *STATUS_CHANGES)},
 }
@@ -136,7 +136,7 @@ def _validate_transfer(record: Entry | Hold) -> None:
     )
     if sides not in _OPERATORS_SIDES.get(kind, _CUSTOMERS_SIDES):
         raise ProtocolError("transactions: must debit and credit the accounts of their kind")
-    if record.amount_minor < 0 or (record.amount_minor == 0) != (kind in STATUS_CHANGES):
+    if not is_valid_amount(kind, record.amount_minor):
         raise ProtocolError("transactions: must have an amount, unless they change an account's status")
     _validate_time(record.expires_at_us)
     validate_references([record.reference] if record.reference else [])

@@ -305,6 +305,8 @@ def describe_transaction(trace: PaymentTrace) -> list[str]:
     if kind is Kind.SETTLEMENT:
         window = int.from_bytes(original.payment_id[:8])
         text = f"window {window}, for which {payee[1:]} paid {payer[1:]} {amount} outside the cluster"
+    elif kind is Kind.OPEN:
+        text = f"{payee} with {amount}"
     lines = [
         text if kind is Kind.PAYMENT else f"{kind.name.lower()} of {payer if kind in STATUS_CHANGES else text}"
     ]
@@ -350,7 +352,7 @@ def conclude(evidence: Evidence) -> str:
 def _conclude_from_trace(evidence: Evidence, trace: PaymentTrace) -> str:
     payment = trace.payment
     heuristic = trace.resolution and f"an operator resolved it ({trace.resolution})"
-    done = "paid" if Kind(payment.kind) in TRANSFERS - {Kind.SETTLEMENT} else "applied"
+    done = "paid" if Kind(payment.kind) in TRANSFERS - {Kind.SETTLEMENT, Kind.OPEN} else "applied"
     if payment.outcome == payment_pb2.OUTCOME_COMMITTED:
         sentence = f"It was {done}: {heuristic or 'all of its banks voted yes, and the gateway decided to commit'}"
         if waiting := _banks_in_state(evidence, _PREPARED):
@@ -393,8 +395,10 @@ def _explain_decline(payment: payment_pb2.Payment) -> str:
         Reason.PAYEE_ACCOUNT_NOT_FOUND: f"{banks[-1]} has no account {payment.payee_account}",
         Reason.CURRENCY_MISMATCH: f"an account is not in {payment.currency}",
         Reason.BALANCE_LIMIT_EXCEEDED: "a balance would have exceeded the maximum",
-        Reason.ABORTED_BY_BANK: "a bank had already recorded this attempt as aborted",
+        Reason.ABORTED_BY_BANK: "a bank had already recorded this attempt as aborted, or another was in doubt",
         Reason.NOT_AUTHORIZED: f"a bank could not verify that {orderer} authorized it",
+        Reason.ACCOUNT_EXISTS: f"{payment.payee_account} already exists",
+        Reason.OPENING_BALANCE_DIFFERS: f"{payment.payee_account} already exists, with another opening balance",
         Reason.ACCOUNT_FROZEN: f"{payment.payer_account} is frozen",
         Reason.ACCOUNT_CLOSED: f"{payment.payer_account} is closed",
         Reason.PAYEE_CANNOT_RECEIVE: f"{payment.payee_account} is frozen or closed",

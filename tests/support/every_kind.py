@@ -37,6 +37,10 @@ def order(kind: Kind, user: str, amount_minor: int = 0) -> Transaction:
     )
 
 
+def opening(user: str, amount_minor: int, bank: str = "SBI") -> Transaction:
+    return replace(order(Kind.DEPOSIT, user, amount_minor), kind=Kind.OPEN, payer_bank=bank, payee_bank=bank)
+
+
 def close(cluster: InProcessCluster):
     return complete(close_window(cluster.gateway, "eve", cluster.now_us))
 
@@ -60,6 +64,7 @@ def write_history(folder: Path) -> SimpleNamespace:
         *(voided, void_of(voided, new_id(), BY_OPERATOR), expired, expiry_of(expired, 2), left_open),
         *(order(Kind.DEPOSIT, "alice", 500), order(Kind.WITHDRAWAL, "bob", 1000), order(Kind.CLOSE, "bob")),
         *(order(kind, "alice") for kind in (Kind.FREEZE, Kind.UNFREEZE, Kind.FREEZE)),
+        opening("carol", 0, "HDFC"),
     ]
     assert all(cluster.submit(each).decision.is_committed for each in committed)
     refused = order(Kind.DEPOSIT, "bob", 5)

@@ -629,7 +629,7 @@ class GetBalancesResponse(google.protobuf.message.Message):
     BALANCES_FIELD_NUMBER: builtins.int
     OPENING_MINOR_FIELD_NUMBER: builtins.int
     opening_minor: builtins.int
-    """The balance with which the account was opened."""
+    """The balance with which the bank itself opened the account. It is 0 if a transaction of the kind OPEN did."""
     @property
     def balances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.payment_pb2.Balance]: ...
     def __init__(

@@ -107,7 +107,9 @@ class _DeclineReasonEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._
     DECLINE_REASON_BALANCE_LIMIT_EXCEEDED: _DeclineReason.ValueType  # 6
     """The payee's balance, or what one bank owes another, would exceed the largest possible balance."""
     DECLINE_REASON_ABORTED_BY_BANK: _DeclineReason.ValueType  # 7
-    """A bank had already recorded an abort for this attempt."""
+    """A bank had already recorded an abort for this attempt, or a transaction in doubt was in its way. The same
+    request under a new id may commit.
+    """
     DECLINE_REASON_NOT_AUTHORIZED: _DeclineReason.ValueType  # 8
     """A bank could not verify that the payer authorized this payment."""
     DECLINE_REASON_NOT_REFUNDABLE: _DeclineReason.ValueType  # 9
@@ -132,6 +134,11 @@ class _DeclineReasonEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._
     DECLINE_REASON_ACCOUNT_NOT_EMPTY: _DeclineReason.ValueType  # 21
     """An account cannot be closed while it has a balance or expects a payment in flight."""
     DECLINE_REASON_ALREADY_SETTLED: _DeclineReason.ValueType  # 22
+    DECLINE_REASON_ACCOUNT_EXISTS: _DeclineReason.ValueType  # 23
+    """These two decline an OPEN of an account that exists, even if it is closed. The first means that the amount
+    is the account's GetBalancesResponse.opening_minor.
+    """
+    DECLINE_REASON_OPENING_BALANCE_DIFFERS: _DeclineReason.ValueType  # 24
 
 class DeclineReason(_DeclineReason, metaclass=_DeclineReasonEnumTypeWrapper): ...
 
@@ -145,7 +152,9 @@ DECLINE_REASON_BANK_UNAVAILABLE: DeclineReason.ValueType  # 5
 DECLINE_REASON_BALANCE_LIMIT_EXCEEDED: DeclineReason.ValueType  # 6
 """The payee's balance, or what one bank owes another, would exceed the largest possible balance."""
 DECLINE_REASON_ABORTED_BY_BANK: DeclineReason.ValueType  # 7
-"""A bank had already recorded an abort for this attempt."""
+"""A bank had already recorded an abort for this attempt, or a transaction in doubt was in its way. The same
+request under a new id may commit.
+"""
 DECLINE_REASON_NOT_AUTHORIZED: DeclineReason.ValueType  # 8
 """A bank could not verify that the payer authorized this payment."""
 DECLINE_REASON_NOT_REFUNDABLE: DeclineReason.ValueType  # 9
@@ -170,6 +179,11 @@ DECLINE_REASON_PAYEE_CANNOT_RECEIVE: DeclineReason.ValueType  # 20
 DECLINE_REASON_ACCOUNT_NOT_EMPTY: DeclineReason.ValueType  # 21
 """An account cannot be closed while it has a balance or expects a payment in flight."""
 DECLINE_REASON_ALREADY_SETTLED: DeclineReason.ValueType  # 22
+DECLINE_REASON_ACCOUNT_EXISTS: DeclineReason.ValueType  # 23
+"""These two decline an OPEN of an account that exists, even if it is closed. The first means that the amount
+is the account's GetBalancesResponse.opening_minor.
+"""
+DECLINE_REASON_OPENING_BALANCE_DIFFERS: DeclineReason.ValueType  # 24
 Global___DeclineReason: typing_extensions.TypeAlias = DeclineReason
 
 class _TransactionKind:
@@ -197,6 +211,8 @@ class _TransactionKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper
     """These three change the status of the payer's account. Their amount is 0."""
     TRANSACTION_KIND_UNFREEZE: _TransactionKind.ValueType  # 11
     TRANSACTION_KIND_CLOSE: _TransactionKind.ValueType  # 12
+    TRANSACTION_KIND_OPEN: _TransactionKind.ValueType  # 13
+    """Creates the payee's account with the amount, which may be 0, as its opening balance. Customers never see it."""
 
 class TransactionKind(_TransactionKind, metaclass=_TransactionKindEnumTypeWrapper):
     """What a transaction is for. An account without a user, such as @HDFC, is the bank itself."""
@@ -220,6 +236,8 @@ TRANSACTION_KIND_FREEZE: TransactionKind.ValueType  # 10
 """These three change the status of the payer's account. Their amount is 0."""
 TRANSACTION_KIND_UNFREEZE: TransactionKind.ValueType  # 11
 TRANSACTION_KIND_CLOSE: TransactionKind.ValueType  # 12
+TRANSACTION_KIND_OPEN: TransactionKind.ValueType  # 13
+"""Creates the payee's account with the amount, which may be 0, as its opening balance. Customers never see it."""
 Global___TransactionKind: typing_extensions.TypeAlias = TransactionKind
 
 class _AuthorizationState:

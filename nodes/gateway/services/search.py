@@ -66,6 +66,8 @@ async def _step(
     elif request.user:
         read = await state.store.history(request.user, until + 1, _HISTORY_STEP)
         lowest = read[-1].sequence if len(read) == _HISTORY_STEP else 0
+        read += [each for each in await state.store.opens_of(request.user) if each.sequence >= lowest]
+        read.sort(key=lambda each: -each.sequence)
     else:
         lowest = max(after, until - _LOG_STEP) + 1
         period = request.decided_from_us, request.decided_before_us

@@ -1,4 +1,4 @@
-"""Account statements: the balance with which a bank opened an account, carried forward through the user's history.
+"""Account statements: the balance with which an account was opened, carried forward through the user's history.
 
 A movement belongs to the period that has its time of decision, so consecutive statements join even if the clock
 was set back. The history is read in blocks, between which payments continue. A full block never changes, so its
@@ -55,6 +55,9 @@ class Statements:
         """Yield a part with the opening balance of each account, and then parts with its movements."""
         currencies = {each.account: each.currency for bank in accounts for each in bank.balances}
         balances = Counter({each.account: bank.opening_minor for bank in accounts for each in bank.balances})
+        for decision in await self._engine.query(lambda state: state.store.opens_of(user)):
+            if decision.is_committed:
+                balances[f"{user}@{decision.transaction.payee_bank}"] += decision.transaction.amount_minor
 
         def begin_part(account: str) -> pb.GetStatementsResponse:
             return pb.GetStatementsResponse(

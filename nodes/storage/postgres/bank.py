@@ -135,6 +135,10 @@ class PostgresBankStore(PostgresStore, BankStore):
     async def read_entries(self, after: int, until: int) -> list[Entry]:
         return await JOURNAL.select_range(self._connection, after, until)
 
+    async def load_openings(self, users: Collection[str]) -> list[Entry]:
+        clauses = "WHERE payment_id = '' AND payer = ANY ($1::text[])"
+        return await JOURNAL.select(self._connection, clauses, array(users))
+
     async def read_openings(self, after: str, limit: int) -> list[Entry]:
         clauses = "WHERE payment_id = '' AND payer > $1 ORDER BY payer LIMIT $2"
         return await JOURNAL.select(self._connection, clauses, after, limit)

@@ -8,7 +8,7 @@ from msgspec.structs import astuple, replace
 from nodes.common.failpoints import failpoint
 from nodes.core.followups import Followups
 from nodes.core.heuristic import Resolution
-from nodes.core.models import AttemptKey, Contradiction, Decision, IdempotencyKey, Outcome
+from nodes.core.models import AttemptKey, Contradiction, Decision, IdempotencyKey, Kind, Outcome
 from nodes.core.records import PasswordOverride, Recovery, RegisteredFile
 from nodes.core.settlement import Window
 from nodes.core.totals import Totals
@@ -58,7 +58,7 @@ WHERE sequence = ANY (ARRAY(
      AND (initiator = '' OR outcome = 2) ORDER BY payer {order}, sequence {order} LIMIT $3)
     UNION ALL
     (SELECT sequence FROM decision WHERE payee {stop} $1 AND (payee, sequence) {start} ($1, $2)
-     AND outcome = 2 ORDER BY payee {order}, sequence {order} LIMIT $3)
+     AND outcome = 2 AND kind <> 13 ORDER BY payee {order}, sequence {order} LIMIT $3)
     UNION ALL
     (SELECT sequence FROM decision WHERE initiator {stop} $1 AND (initiator, sequence) {start} ($1, $2)
      AND initiator <> '' ORDER BY initiator {order}, sequence {order} LIMIT $3)
@@ -91,9 +91,9 @@ _SAVE_TOTALS = "UPDATE totals SET sums = ?, checksum = ? FROM fence"
 _COMMITTED = """
 SELECT payment_id, coalesce(nullif(initiator, ''), payer), epoch
 FROM (SELECT * FROM decision WHERE sequence > $2 AND sequence <= $3 ORDER BY sequence DESC OFFSET 0) AS decision
-WHERE outcome = 2 AND $1 IN (payer_bank, payee_bank) LIMIT 1
+WHERE outcome = 2 AND $1 IN (payer_bank, payee_bank) AND kind <> $4 LIMIT 1
 """
-"""The newest committed attempt of a bank within a range of sequences."""
+"""The newest committed attempt of a bank within a range of sequences, except those of one kind."""
 _EPOCHS = """
 SELECT coalesce((
     SELECT epoch FROM decision
@@ -200,6 +200,11 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
     async def history_after(self, user: str, after: int, limit: int) -> list[Decision]:
         return [] if "\0" in user else await DECISION.select(self._connection, _HISTORY_AFTER, user, after, limit)
 
+    async def opens_of(self, user: str) -> list[Decision]:
+        # Sorted here, because with ORDER BY the planner could walk the primary key.
+        found = await DECISION.select(self._connection, "WHERE kind = 13 AND payee = $1", user)
+        return sorted(found, key=attrgetter("sequence"))
+
     async def read_followups(self, reference: IdempotencyKey, limit: int) -> list[Decision]:
         return await DECISION.select(self._connection, _FOLLOWUPS, *reference, limit)
 
@@ -215,7 +220,7 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
         return windows
 
     async def newest_committed(self, bank: str) -> AttemptKey | None:
-        newest = await self._connection.execute(_COMMITTED, bank, self._told - 10_000, self._told)
+        newest = await self._connection.execute(_COMMITTED, bank, self._told - 10_000, self._told, 0)
         return AttemptKey(*newest[0]) if newest else None
 
     async def counters(self) -> Counters:
@@ -261,11 +266,11 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
 
 
 async def unknown_banks(connection: Connection, known: Collection[str], *, paid: bool) -> list[str]:
-    """Return the registered banks outside ``known`` that have a committed payment, or that have none."""
+    """Return the registered banks outside ``known`` that have committed anything but OPENs, or the others."""
 
     async def has_paid(bank: str) -> bool:
         for until in range(await connection.value("SELECT max(sequence) FROM decision") or 0, 0, -_SCAN_ROWS):
-            if await connection.execute(_COMMITTED, bank, until - _SCAN_ROWS, until):
+            if await connection.execute(_COMMITTED, bank, until - _SCAN_ROWS, until, Kind.OPEN.value):
                 return True
         return False
 

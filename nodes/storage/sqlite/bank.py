@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Self
 
 import apsw
+from msgspec import json
 
 from nodes.common.failpoints import failpoint
 from nodes.core.followups import Followups
@@ -165,6 +166,10 @@ class SqliteBankStore(SqliteStore, BankStore):
             self._connection, "WHERE sequence > ? AND sequence <= ? ORDER BY sequence", after, until
         )
 
+    async def load_openings(self, users: Collection[str]) -> list[Entry]:
+        clauses = "WHERE payment_id = x'' AND payer IN (SELECT value FROM json_each(?))"
+        return JOURNAL.select(self._connection, clauses, json.encode(list(users)).decode())
+
     async def read_openings(self, after: str, limit: int) -> list[Entry]:
         return JOURNAL.select(
             self._connection, "WHERE payment_id = x'' AND payer > ? ORDER BY payer LIMIT ?", after, limit
@@ -176,5 +181,6 @@ class SqliteBankStore(SqliteStore, BankStore):
 
 
 def has_payments(connection: apsw.Connection) -> bool:
-    """Return whether a ledger has a committed payment, beyond its opening balances."""
-    return bool(connection.execute("SELECT 1 FROM journal WHERE payment_id > x'' AND outcome = 2 LIMIT 1").get)
+    """Return whether a ledger has a committed payment, beyond opening its accounts."""
+    query = "SELECT 1 FROM journal WHERE payment_id > x'' AND outcome = 2 AND kind <> 13 LIMIT 1"
+    return bool(connection.execute(query).get)

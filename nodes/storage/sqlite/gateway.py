@@ -213,6 +213,9 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
         found = DECISION.select_in(self._connection, "sequence", self._history.sequences_after(user, after, limit))
         return sorted(found, key=attrgetter("sequence"))
 
+    async def opens_of(self, user: str) -> list[Decision]:
+        return DECISION.select(self._connection, "WHERE kind = 13 AND payee = ? ORDER BY sequence", user)
+
     async def read_followups(self, reference: IdempotencyKey, limit: int) -> list[Decision]:
         return DECISION.select(self._connection, f"WHERE {FOLLOWS} ORDER BY sequence LIMIT ?", *reference, limit)
 
@@ -274,8 +277,10 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
 def unknown_banks(connection: apsw.Connection, known: Collection[str], *, paid: bool) -> list[str]:
     """Return the registered banks outside ``known`` that have a committed payment, or that have none.
 
-    For each of them, this scans the decisions until it finds one.
+    An OPEN is not one. For each bank, this scans the decisions until it finds one.
     """
-    has_paid = "SELECT EXISTS (SELECT 1 FROM decision WHERE ? IN (payer_bank, payee_bank) AND outcome = 2)"
+    has_paid = (
+        "SELECT EXISTS (SELECT 1 FROM decision WHERE ? IN (payer_bank, payee_bank) AND outcome = 2 AND kind <> 13)"
+    )
     unknown = [name for (name,) in connection.execute("SELECT name FROM bank ORDER BY name") if name not in known]
     return [name for name in unknown if connection.execute(has_paid, (name,)).get == paid]

@@ -26,13 +26,14 @@ SELECT coalesce(sum(outcome = 2), 0), coalesce(sum(outcome = 3), 0), coalesce(ma
 _COMPARE_HISTORY_INDEX = """
 WITH progress (until) AS (SELECT max(sequence) FROM history_progress), listed AS (
     SELECT sequence, CASE user WHEN ordered_by THEN 0 WHEN payer THEN 1 ELSE 2 END AS role,
-        (user = ordered_by OR user IN (payer, payee) AND outcome = 2) AND (key > 0 OR value = first_sequence)
-        AS is_right
+        (user = ordered_by OR user IN (payer, payee) AND outcome = 2 AND kind <> 13)
+        AND (key > 0 OR value = first_sequence) AS is_right
     FROM history, json_each(sequences) LEFT JOIN decision ON sequence = value
 )
 SELECT
-    (SELECT coalesce(sum(1 + (outcome = 2) * ((payer <> ordered_by) + (payee NOT IN (payer, ordered_by)))), 0)
-     FROM decision, progress WHERE sequence <= until)
+    (SELECT coalesce(sum(
+        1 + (outcome = 2 AND kind <> 13) * ((payer <> ordered_by) + (payee NOT IN (payer, ordered_by)))
+     ), 0) FROM decision, progress WHERE sequence <= until)
         - count(DISTINCT 3 * sequence + role) FILTER (WHERE is_right AND sequence <= until),
     count(*) FILTER (WHERE is_right IS NOT TRUE)
 FROM listed, progress

@@ -230,7 +230,7 @@ MUTANTS = [
     Mutant(51, "records the time of the posting as that of the hold", participant, "_posted_entry", "hold.at_us", "now_us"),
     # -- the ledger and settlement
     Mutant(3, "debits and does not credit", ledger, "post_to", "credit.posted += amount_minor", "pass"),
-    Mutant(0, "does not reduce incoming", Ledger, "_end_hold", "pop(credit.name, 0) - hold.amount_minor", "pop(credit.name, 0)"),
+    Mutant(0, "does not reduce incoming", Ledger, "_end_hold", "pop(hold.credit_account, 0) - hold.amount_minor", "pop(hold.credit_account, 0)"),
     Mutant(30, "forgets incoming at a restart", Ledger, "__init__", "for hold in self.holds.values():", "for hold in ():"),
     Mutant(3, "does not store a new clearing account", Ledger, "place_hold", "self._changed[credit.name] = ", ""),
     Mutant(3, "debits one unit too little", ledger, "post_to", "debit.posted -= amount_minor", "debit.posted -= amount_minor - 1"),

@@ -74,7 +74,7 @@ TAMPERINGS = [
     ("gateway", "UPDATE decision SET amount_minor = 199 WHERE kind = 9", "window", "window 1 has a debt of ICICI to HDFC of 200 minor units, but 199 were settled"),
     ("gateway", "UPDATE decision SET outcome = 3 WHERE kind = 9", "window", "window 2 has a debt of HDFC to ICICI of 30 minor units, but 0 were settled"),
     ("gateway", "UPDATE decision SET payer_bank = 'SBI' WHERE kind = 9", "window", "it settles no debt of a closed window"),
-    ("gateway", "UPDATE decision SET amount_minor = 21 WHERE amount_minor = 20", "window", "window 3 differs from decisions 22 to 23"),
+    ("gateway", "UPDATE decision SET amount_minor = 21 WHERE amount_minor = 20", "window", "window 3 differs from decisions 23 to 24"),
 ]  # fmt: skip
 
 

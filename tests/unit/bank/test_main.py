@@ -1,11 +1,15 @@
-"""A bank's command line."""
+"""A bank's command line and status."""
 
 from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
 
+from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.bank import main as main_module
+from nodes.bank.batch import Received, process_batch
+from nodes.core.models import DecisionMessage, Prepare
+from tests.support.every_kind import opening
 
 OPTIONS = (
     "--name SBI --gateway pay.example:1 --accounts a --database d --ca c --certificate c --key k --log l --audit a"
@@ -35,3 +39,14 @@ def test_a_bank_with_an_invalid_name_does_not_start(name):
     result = CliRunner().invoke(main_module.main, [*OPTIONS.split(), "--listen=localhost:1", f"--name={name}"])
     assert result.exit_code == 2
     assert "Invalid value for '--name'" in result.output
+
+
+async def test_the_status_counts_a_customer_once_the_open_has_committed(engine):
+    carol, dave, erin = (opening(user, 0, "HDFC") for user in ("carol", "dave", "erin"))
+    decisions = [DecisionMessage(*carol.key, 1, True), DecisionMessage(*dave.key, 1, False)]
+    prepares = [Prepare(each, 1) for each in (carol, dave, erin)]
+    events = [Received(prepares, [True] * 3, [], None), Received([], [], decisions, None)]
+    await engine.query(lambda state: process_batch(state, events, 1, Mock()))
+    bank, status = Mock(_customers=2, _currency="INR"), GetStatusResponse()
+    main_module.Bank._describe_ledger(bank, engine, Mock(is_connected=lambda: True), Mock(), status)
+    assert (status.bank.customers, status.bank.in_doubt) == (3, 1)

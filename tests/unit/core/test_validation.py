@@ -109,6 +109,7 @@ def test_all_violations_are_reported_at_once():
 
 # -- messages between the gateway and a bank ------------------------------------
 
+FROM_BANK = {"payer": "", "payee_bank": "ICICI", "other_initiator": "@operator"}
 PACKED_ID = bytes(range(16))
 
 
@@ -137,6 +138,7 @@ def prepare(epoch: int = 1, **changed) -> Prepare:
             other_initiator="@operator",
         ),
         prepare(kind=Kind.FREEZE, payee="", payee_bank="ICICI", amount_minor=0, other_initiator="@operator"),
+        prepare(kind=Kind.OPEN, payer="", payee_bank="ICICI", amount_minor=0, other_initiator="@operator"),
         prepare(amount_minor=AMOUNT_MAX, epoch=EPOCH_MAX),
     ],
 )
@@ -172,6 +174,10 @@ def test_valid_prepares_are_accepted(good):
         ({"kind": Kind.AUTHORIZATION}, "a transaction"),
         ({"kind": Kind.CAPTURE, "reference": (PACKED_ID, "bob"), "released_minor": -1}, "a transaction"),
         ({"kind": Kind.DEPOSIT, "payer": "", "other_initiator": "@operator"}, "a transaction"),
+        ({"kind": Kind.OPEN, **FROM_BANK, "payee_bank": "HDFC"}, "a transaction"),
+        ({"kind": Kind.OPEN, "payee_bank": "ICICI"}, "a transaction"),
+        ({"kind": Kind.OPEN, **FROM_BANK, "amount_minor": -1}, "a transaction"),
+        ({"kind": Kind.DEPOSIT, **FROM_BANK, "amount_minor": 0}, "a transaction"),
         ({"kind": Kind.FREEZE, "payee": "", "payee_bank": "ICICI"}, "a transaction"),
         ({"kind": Kind.REFUND, "reference": (PACKED_ID, "Bob")}, "reference"),
         ({"payee": "alice", "payee_bank": "ICICI"}, "payee"),

@@ -190,7 +190,7 @@ async def test_every_field_of_an_entry_is_read_back(bank):
 
 
 async def test_every_field_of_a_hold_is_read_back(bank):
-    hold = filled(Hold, debit_account="alice", credit_account="@ICICI/INR", amount_minor=400)
+    hold = filled(Hold, debit_account="alice", credit_account="@ICICI/INR", amount_minor=400, kind=Kind.REFUND)
     await commit_ledger(bank.store, holds=[hold], accounts=RESERVED)
     assert repr(await (await bank.restart()).holds()) == repr([hold])
     await bank.stop()
@@ -423,6 +423,19 @@ async def test_a_removed_bank_is_forgotten_unless_it_took_part_in_a_payment(gate
     assert gateway.database.unknown_banks_with_payments(["HDFC"]) == ["ICICI"]
     assert await (await gateway.restart()).forget_banks(["AXIS"]) == ["SBI"]
     assert list(await (await gateway.restart()).banks()) == ["AXIS", "HDFC", "ICICI"]
+
+
+async def test_an_open_is_neither_in_a_history_nor_a_payment_of_its_bank(gateway):
+    terms = {"kind": Kind.OPEN, "payer": "", "payer_bank": "ICICI", "other_initiator": BY_OPERATOR}
+    opens = [decision(1, Outcome.DECLINED, **terms), decision(2, amount_minor=0, **terms)]
+    await gateway.store.save_bank("ICICI", "localhost:1")
+    await commit_gateway(gateway.store, [*opens, decision(3, payee="carol", **terms)])
+    assert await gateway.store.opens_of("bob") == opens
+    assert await gateway.store.history("bob", END, 9) == await gateway.store.history_after("bob", 0, 9) == []
+    assert await gateway.store.newest_committed("ICICI") is not None
+    await gateway.stop()
+    assert gateway.database.unknown_banks_with_payments([]) == []
+    assert await (await gateway.restart()).forget_banks([]) == ["ICICI"]
 
 
 async def test_a_users_credential_version_is_replaced(gateway):
@@ -683,6 +696,7 @@ async def test_opening_balances_are_read_by_user_and_are_not_payments(bank):
     dave, carol = await open_accounts(bank.store, dave=5, carol=7)
     await commit_ledger(bank.store, entries=[DECLINED])
     assert await bank.store.read_openings("alice", 9) == [carol, dave]
+    assert await bank.store.load_openings(["dave", "nobody"]) == [dave]
     assert [(each.payment_id, each.initiator) for each in await bank.store.read_openings("", 2)] == [
         (b"", "alice"),
         (b"", "carol"),
@@ -694,6 +708,17 @@ async def test_opening_balances_are_read_by_user_and_are_not_payments(bank):
     assert await bank.store.newest_posted() == PAID.attempt
     await bank.stop()
     assert bank.database.has_payments()
+
+
+async def test_an_open_of_nothing_is_held_without_its_account_and_is_not_a_payment(bank):
+    terms = {"debit_account": "@paid-in/INR", "credit_account": "carol", "amount_minor": 0, "kind": Kind.OPEN}
+    await commit_ledger(bank.store, holds=[hold := replace(HOLD, **terms)])
+    assert await (await bank.restart()).holds() == [hold]
+    entries = [replace(PAID, **terms)]
+    await commit_ledger(bank.store, accounts=[Account("carol", "INR")], released=[hold.key], entries=entries)
+    await bank.restart()
+    await bank.stop()
+    assert not bank.database.has_payments()
 
 
 HOLDS = [replace(HOLD, payment_id=n.to_bytes(16), at_us=n, amount_minor=1) for n in range(400)]
@@ -836,7 +861,7 @@ async def test_a_gateway_of_the_first_version_is_upgraded_with_its_records(gatew
     tables = "epoch", "decision", "counters", "chain_entry"
     node = await start(GATEWAY, await create_first_version(gateway, new_database, tamper, tables))
     assert await node.store.history_after("alice", 0, 9) == written
-    await commit_gateway(node.store, [decision(3, kind=Kind.CLOSE, amount_minor=0, other_initiator=BY_OPERATOR)])
+    await commit_gateway(node.store, [decision(3, kind=Kind.OPEN, amount_minor=0, other_initiator=BY_OPERATOR)])
     with pytest.raises(Exception, match=r"(?i)constraint"):
         await commit_gateway(node.store, [replace(written[0], sequence=4)])
     assert await (await node.restart()).counters() == Counters(2, 1)
@@ -848,6 +873,7 @@ async def test_a_ledger_of_the_first_version_is_upgraded_with_its_records(bank, 
     store = (await start("HDFC", await create_first_version(bank, new_database, tamper, tables))).store
     assert (await store.read_entries(1, END), await store.holds()) == (written, [HOLD])
     assert await store.load_accounts(["alice"]) == RESERVED[:1]
+    await commit_ledger(store, entries=[replace(PAID, initiator=BY_OPERATOR, kind=Kind.OPEN, amount_minor=0)])
     with pytest.raises(Exception, match=r"(?i)constraint"):
         await commit_ledger(store, entries=[DECLINED])
 

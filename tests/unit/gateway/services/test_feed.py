@@ -102,6 +102,17 @@ async def test_a_statement_has_the_committed_transfers_of_its_days_with_running_
     assert figures(icici) == (1400, [(-30, 1370), (5, 1375)], 1375)
 
 
+async def test_an_open_is_no_event_and_no_movement_but_the_balance_with_which_statements_begin(gateway, service):
+    terms = {"kind": Kind.OPEN, "other_initiator": BY_OPERATOR}
+    await record(gateway, 2, payment(900, "@ICICI", **terms), Reason.BANK_UNAVAILABLE)
+    await record(gateway, 2, payment(500, "@ICICI", **terms))
+    await record(gateway, 2, payment(5))
+    hdfc, icici = await statements_of(service, 1, 3)
+    assert (figures(hdfc), figures(icici)) == ((0, [], 0), (500, [(5, 505)], 505))
+    events = (await service.ListEvents(pb.ListEventsRequest(), None)).events
+    assert [each.type for each in events] == ["payment.committed"]
+
+
 async def test_consecutive_statements_join_even_if_the_clock_was_set_back(gateway, service):
     for number, day in enumerate([1, 3, 2, 1, 2, 3, 1]):
         await record(gateway, day, payment(2**number))

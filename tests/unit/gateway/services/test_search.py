@@ -9,6 +9,7 @@ from nodes.core.validation import format_payment_id
 from nodes.gateway.services import search
 from nodes.gateway.services.operator import OperatorService
 from nodes.rpc.context import set_caller
+from tests.support.every_kind import opening
 from tests.unit.gateway.support import OPERATOR
 
 LOG = [
@@ -93,3 +94,11 @@ async def test_a_trace_names_the_settlement_window(service):
     for sequence, window in ((2, 1), (3, 2)):
         request = pb.TracePaymentRequest(payment_id=format_payment_id(bytes([sequence] * 16)))
         assert (await service.TracePayment(request, None)).traces[0].window == window
+
+
+async def test_a_search_by_user_finds_the_opens_that_the_users_history_lacks(gateway, service):
+    await gateway.record(opening("bob", 0, "HDFC"))
+    await gateway.record(Transaction(b"x" * 16, "bob", "HDFC", "alice", "SBI", 5, "INR", ""))
+    await gateway.record(opening("bob", 0, "ICICI"), Reason.ACCOUNT_EXISTS)
+    pages = await read_pages(service, user="bob", page_size=2)
+    assert [sequence for page in pages for sequence in page] == [19, 18, 17, *PLAIN, 3]
