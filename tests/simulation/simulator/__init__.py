@@ -7,6 +7,7 @@ run is a *schedule*: a safety phase full of faults, then a liveness phase in whi
 
 One schedule in three is *plain*: it has only payments. The others are *mixed*: they add refunds, authorizations
 with their captures, voids and expiries, deposits, withdrawals, freezes, closures, limits, caps and settlements.
+In some of those, one of the accounts does not exist until an OPEN commits.
 
 WHAT FAILS. Each schedule picks its own rate for each of these faults:
 
@@ -30,7 +31,7 @@ In one out of four, each node has two replicas over a shared database, with thes
 - a write is lost, arrives late, or is visible without being acknowledged; that includes taking the lease
 - a failover takes back unacknowledged writes, and the old primary may keep answering reads
 
-WHAT IS CHECKED. Invariants I1 to I14 and I17 to I23, listed in invariants.py. Each batch of a node is checked
+WHAT IS CHECKED. Invariants I1 to I14 and I17 to I24, listed in invariants.py. Each batch of a node is checked
 before its messages are sent, each reader against the disk, and the disks after each phase. At the end no client
 may be waiting, and no money may be held.
 

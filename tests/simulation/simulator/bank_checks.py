@@ -11,6 +11,7 @@ from nodes.core.models import (
     AttemptKey,
     DecisionMessage,
     IdempotencyKey,
+    Kind,
     Prepare,
     Reason,
     Transaction,
@@ -19,7 +20,7 @@ from nodes.core.models import (
 )
 from tests.simulation.simulator import rules
 from tests.simulation.simulator.bank import TOKEN_EXPIRES_US, Bank
-from tests.simulation.simulator.network import CURRENCIES
+from tests.simulation.simulator.network import CURRENCIES, NEW_USER
 from tests.simulation.simulator.oracle import read_accounts, read_head, read_holds, require, sum_incoming
 from tests.simulation.simulator.rule_checks import BankRuleChecks
 
@@ -125,7 +126,8 @@ class BankBatchChecks(NamedTuple):
         if hold is not None:
             # Check this now: the other bank usually declines an excessive amount too, and then no trace of it is
             # left.
-            accounts = map(self.bank.ledger.accounts.get, (hold.debit_account, hold.credit_account))
+            names = [hold.debit_account] if hold.kind is Kind.OPEN else [hold.debit_account, hold.credit_account]
+            accounts = map(self.bank.ledger.accounts.get, names)
             require(
                 all(map(self._is_within_limits, accounts)), f"I5 {name} places holds only within the limits", hold
             )
@@ -178,12 +180,16 @@ class BankBatchChecks(NamedTuple):
                     (transaction.payee_bank, transaction.payee),
                 )
                 name, user = payer if vote.reason is Reason.PAYER_ACCOUNT_NOT_FOUND else payee
-                return name == bank.name and not any(
-                    user in users and name in banks for users, banks in CURRENCIES.values()
+                # `BankRuleChecks` knows whether the new user's account exists.
+                return (
+                    name == bank.name
+                    and user != NEW_USER
+                    and not any(user in users and name in banks for users, banks in CURRENCIES.values())
                 )
-            case Reason.CURRENCY_MISMATCH:
+            case Reason.CURRENCY_MISMATCH if transaction.kind is not Kind.OPEN:
                 sides = (transaction.payer_bank, transaction.payer), (transaction.payee_bank, transaction.payee)
                 users, _ = CURRENCIES[transaction.currency]
+                users += (NEW_USER,) * (transaction.currency == "INR")
                 return any(name == bank.name and user not in users for name, user in sides)
             case Reason.INSUFFICIENT_FUNDS if (
                 transaction.payer_bank == bank.name and transaction.kind not in rules.ENDED

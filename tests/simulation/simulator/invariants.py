@@ -31,6 +31,7 @@ checks of I4.
     I22  totals and windows follow from the log; a closed window never changes, and each debt is settled once
     I23  a stream starts with the decisions that its bank lacks, and loses no decision or barrier unless it breaks;
          a query of a bank sees every earlier commit; a bank refuses a gateway whose successor is connected
+    I24  an account exists exactly if its opening is posted, and is opened once
 
 The checks in `SAFETY` hold at every moment, and those in `LIVENESS` once faults have stopped and everything is
 delivered. test_invariants.py shows that each of them can fail.
@@ -47,7 +48,7 @@ from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Transacti
 from nodes.core.settlement import Window
 from nodes.core.validation import format_payment_id
 from tests.simulation.simulator import rules
-from tests.simulation.simulator.network import BANKS, CURRENCIES, GATEWAY
+from tests.simulation.simulator.network import BANKS, CURRENCIES, GATEWAY, NEW_USER
 from tests.simulation.simulator.observer import Observer
 from tests.simulation.simulator.oracle import (
     LedgerRows,
@@ -112,7 +113,7 @@ def _check(world: World, invariants: "tuple[Invariant, ...]") -> None:
 def i1_money_is_conserved(evidence: Evidence) -> None:
     """Customers' balances, plus money that has left one bank and not reached the other, equal what was paid in.
 
-    A withdrawal counts as money that has left, and a deposit as the reverse.
+    A withdrawal counts as money that has left, and a deposit or an OPEN as the reverse.
     """
     posted = {name: _posted_keys(ledger_rows) for name, ledger_rows in evidence.banks.items()}
     in_transit = Counter[str]()
@@ -121,12 +122,15 @@ def i1_money_is_conserved(evidence: Evidence) -> None:
             has_left, was_received = (
                 key in posted[bank] for bank in (decision.transaction.payer_bank, decision.transaction.payee_bank)
             )
-            sign = {Kind.DEPOSIT: -was_received, Kind.WITHDRAWAL: has_left}.get(decision.transaction.kind, 0)
+            signs = {Kind.DEPOSIT: -was_received, Kind.OPEN: -was_received, Kind.WITHDRAWAL: has_left}
+            sign = signs.get(decision.transaction.kind, 0)
             if decision.transaction.kind in rules.BETWEEN_CUSTOMERS:
                 sign = has_left - was_received
             in_transit[decision.transaction.currency] += decision.transaction.amount_minor * sign
     for currency, (users, banks) in CURRENCIES.items():
         owned = sum(evidence.banks[bank].accounts[user][0] for bank in banks for user in users)
+        if currency == "INR":
+            owned += sum(evidence.banks[bank].accounts.get(NEW_USER, (0, 0))[0] for bank in banks)
         paid_in = OPENING_MINOR * len(users) * len(banks)
         found = currency, owned, in_transit[currency], paid_in
         require(owned + in_transit[currency] == paid_in, "I1 money is conserved", found)
@@ -342,6 +346,16 @@ def i22_windows_add_up(evidence: Evidence) -> None:
     require(not -unsettled, "I22 a settlement cancels exactly one debt, once", -unsettled)
 
 
+def i24_accounts_exist_once_opened(evidence: Evidence) -> None:
+    """A customer's account is on disk exactly if one committed entry opens it: a hold or an abort leaves none."""
+    for name, ledger_rows in evidence.banks.items():
+        opened = sorted(
+            rules.list_opened(each for each in ledger_rows.journal if each.outcome == Outcome.COMMITTED)
+        )
+        stored = sorted(account for account in ledger_rows.accounts if not account.startswith("@"))
+        require(stored == opened, f"I24 {name} has exactly the accounts that it has opened", (stored, opened))
+
+
 # -- at the end -----------------------------------------------------------------
 
 
@@ -388,6 +402,7 @@ SAFETY: tuple[Invariant, ...] = (
     i19_followups_fit_their_originals,
     i20_accounts_follow_their_entries,
     i22_windows_add_up,
+    i24_accounts_exist_once_opened,
 )
 LIVENESS: tuple[Invariant, ...] = (
     i10_every_commit_is_posted,

@@ -10,11 +10,11 @@ from nodes.core.limits import UserLimits
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, THE_BANK, Consent, Kind, Transaction
 from tests.simulation.simulator import rules
 from tests.simulation.simulator.events import ALWAYS, SOMETIMES, BaseEvents, WeightedEvent
-from tests.simulation.simulator.gateway import Gateway
-from tests.simulation.simulator.network import BANKS, GATEWAY, NODES, USERS
+from tests.simulation.simulator.gateway import TIMEOUT_MS, Gateway
+from tests.simulation.simulator.network import BANKS, CUSTOMERS, GATEWAY, NEW_USER, NODES, USERS
 from tests.simulation.simulator.node_faults import send_prepare
 from tests.simulation.simulator.oracle import read_accounts
-from tests.simulation.simulator.world import World
+from tests.simulation.simulator.world import OPENING_MINOR, World
 
 _AMOUNTS_MINOR = (50, 100, 100, 300)
 _PARTS_MINOR = (None, None, 1, 40, 50, 60, 100, 101)
@@ -30,10 +30,17 @@ class KindEvents:
         self._rng = world.rng
         self._base = base
         self._accounts = [(user, world.rng.choice(BANKS)) for user in world.rng.sample(USERS, 2)]
+        if world.has_opens:
+            self._accounts[1] = NEW_USER, world.rng.choice(BANKS)
 
     def weighted_events(self) -> list[WeightedEvent]:
         """Return what may happen, and how often."""
+        opens: list[WeightedEvent] = [
+            (10, ALWAYS, partial(self._request, self._draw_open)),
+            (4, ALWAYS, self._open_in_doubt),
+        ]
         return [
+            *opens * self._world.has_opens,
             (5, ALWAYS, partial(self._request, self._draw_original)),
             (10, SOMETIMES, partial(self._request, self._draw_refund)),
             (10, SOMETIMES, partial(self._request, self._draw_ending)),
@@ -49,7 +56,9 @@ class KindEvents:
         ]
 
     def begin(self) -> None:
-        """Complete a payment or an authorization, for the follow-ups to refer to."""
+        """Complete a payment or an authorization, for the follow-ups to refer to. An OPEN may come first."""
+        if self._world.has_opens:
+            self._rng.choice((self._open_in_doubt, partial(self._request, self._draw_open)))()
         self._world.callers.submit(self._draw_original())
         self._base.deliver_in_order(*_STAGES)
 
@@ -88,7 +97,7 @@ class KindEvents:
             for each in decisions
             if is_any or (each.is_committed and each.transaction.kind in kinds)
         ]
-        fitting = [each for each in fitting if each.payer in USERS and each.payee in USERS and each.amount_minor]
+        fitting = [each for each in fitting if {each.payer, each.payee} <= {*CUSTOMERS} and each.amount_minor]
         return self._rng.choice(fitting[-2:]) if fitting else None
 
     def _draw_refund(self) -> Transaction:
@@ -105,7 +114,7 @@ class KindEvents:
         return followups.void_of(original, payment_id, self._rng.choice((original.payee, BY_OPERATOR)))
 
     def _by_operator(self, kind: Kind, account: tuple[str, str], amount_minor: int = 0) -> Transaction:
-        payer, payee = (account, (THE_BANK, account[1]))[:: -1 if kind is Kind.DEPOSIT else 1]
+        payer, payee = (account, (THE_BANK, account[1]))[:: -1 if kind in (Kind.DEPOSIT, Kind.OPEN) else 1]
         payment_id = self._world.callers.new_id()
         return Transaction(
             payment_id, *payer, *payee, amount_minor, "INR", "", kind, None, BY_OPERATOR, actor="eve"
@@ -117,17 +126,37 @@ class KindEvents:
             choice((Kind.DEPOSIT, Kind.WITHDRAWAL)), choice(self._accounts), choice(_AMOUNTS_MINOR)
         )
 
+    def _draw_open(self) -> Transaction:
+        """Mostly for the new account, but also for one that exists, one at another bank, or in dollars."""
+        choice, (old, new) = self._rng.choice, self._accounts
+        account = choice((new, new, new, old, (NEW_USER, choice(BANKS))))
+        transaction = self._by_operator(Kind.OPEN, account, choice((0, 100, OPENING_MINOR)))
+        return replace(transaction, currency="USD") if self._rng.random() < 0.1 else transaction
+
     def _draw_status_change(self) -> Transaction:
         kind = self._rng.choice((Kind.FREEZE, Kind.FREEZE, Kind.UNFREEZE, Kind.UNFREEZE, Kind.CLOSE))
         return self._by_operator(kind, self._rng.choice(self._accounts))
 
     # -- scenarios and faults ---------------------------------------------------
 
+    def _open_in_doubt(self) -> None:
+        """Have a bank hold an OPEN. Then restart a node or let the OPEN time out, and use the account."""
+        world, (_, bank) = self._world, self._accounts[1]
+        world.trace("scenario: open in doubt")
+        world.callers.submit(self._draw_open())
+        self._base.deliver_in_order(*_STAGES[:2])
+        if node := self._rng.choice((bank, bank, GATEWAY, "")):
+            self._base.restart(node)
+        else:
+            world.advance_clock(TIMEOUT_MS)
+        self._request(self._rng.choice((self._draw_open, self._draw_original)))
+
     def _empty_and_close(self) -> None:
         """Withdraw all that is available. Then close the account while it is paid, or frozen."""
         account = user, bank = self._rng.choice(self._accounts)
         self._world.trace("scenario: empty and close", user, bank)
-        if available_minor := read_accounts(self._world.disks[bank])[user].available:
+        stored = read_accounts(self._world.disks[bank]).get(user)
+        if available_minor := stored.available if stored else 0:
             self._world.callers.submit(self._by_operator(Kind.WITHDRAWAL, account, available_minor))
             self._base.deliver_in_order(*_STAGES)
         other = self._rng.choice((self._draw_original, self._draw_funding, self._draw_status_change))
@@ -173,6 +202,8 @@ class KindEvents:
             self._draw_status_change,
         )
         transaction = rng.choice(draws[: rng.choice((2, 5))])()
+        if world.has_opens and rng.random() < 0.5:
+            transaction = self._draw_open()
         settlements = [each for each in world.observer.requested if each.kind is Kind.SETTLEMENT]
         if settlements and rng.random() < 0.5:
             transaction = settlements[-1]

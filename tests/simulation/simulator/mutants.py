@@ -37,6 +37,7 @@ from nodes.core.hash_chain import HashChain
 from nodes.core.lease import LeaseTimer
 from nodes.core.ledger import Ledger
 from nodes.core.limits import Limiter
+from nodes.core.models import Decision
 from nodes.core.participant import Participant
 from nodes.core.settlement import Debt, Window, Windows
 from nodes.core.totals import Totals
@@ -596,5 +597,20 @@ MUTANTS = [
     Mutant(22, "reads the prepares of a deposed gateway", BankService, "_read_requests", "self._refuse_deposed(request.epoch)", "pass"),
     Mutant(1, "refuses a second stream of the same gateway", BankService, "_refuse_deposed", "epoch < newest", "epoch <= newest"),
     Mutant(973, "merges the totals of two snapshots", bank_service, "merge_responses", "if response.HasField(", "if False and response.HasField("),
+    # -- opening an account
+    Mutant(25, "creates an account with the hold of its OPEN", Ledger, "place_hold", " and hold.kind is not _OPEN", ""),
+    Mutant(38, "leaves an account behind an aborted OPEN", Ledger, "_end_hold", "self.accounts.get(hold.credit_account)", "self.accounts.get(hold.credit_account, Account(hold.credit_account, hold.currency))"),
+    Mutant(64, "holds two OPENs of one account", Participant, "_check_opening", "hold.credit_account in ledger.opening", "False"),
+    Mutant(103, "forgets the OPENs in doubt at startup", Ledger, "__init__", "self._index(hold, 1)", "hold.kind is _OPEN or self._index(hold, 1)"),
+    Mutant(38, "stays blocked by an aborted OPEN", Ledger, "_index", "del self.opening[hold.credit_account]", "pass"),
+    Mutant(25, "opens an account that exists", Participant, "_check_opening", "if existing is not None:", "if False:"),
+    Mutant(25, "takes any opening balance for the same", Participant, "_check_opening", "if is_same else", "if True else"),
+    Mutant(25, "does not load the opening balances", bank_batch, "_load_for_opening", "await state.store.load_openings(users)", "()"),
+    Mutant(25, "opens an account in another currency", bank_batch, "_load_for_opening", "if not ledger.currency:", "if False:"),
+    Mutant(38, "does not post an opening balance", ledger, "post_to", "if kind in TRANSFERS:", "if kind in TRANSFERS - {Kind.OPEN}:"),
+    Mutant(1013, "lets a customer open an account", consent, "_may_order", "return other_initiator == BY_OPERATOR", "return other_initiator == BY_OPERATOR or transaction.kind is Kind.OPEN"),
+    Mutant(25, "counts an OPEN as a flow", Totals, "add", "not _is_cleared(kind)", "not (_is_cleared(kind) or kind is Kind.OPEN)"),
+    Mutant(25, "shows an OPEN to its customer", Decision, "is_visible_to", "transaction.kind is not Kind.OPEN", "True"),
+    Mutant(25, "keeps a bank that has only opened accounts", gateway_store, "unknown_banks", " AND kind <> 13", ""),
 ]
 # fmt: on

@@ -26,6 +26,9 @@ BANKS = ("HDFC", "ICICI", "SBI")
 NODES = (GATEWAY, *BANKS)
 USERS = ("alice", "bob", "carol")
 """Each of them has a shell, and an account at each bank."""
+NEW_USER = "erin"
+"""Has no account until an OPEN commits, which is in INR."""
+CUSTOMERS = (*USERS, NEW_USER)
 DOLLAR_USER = "dora"
 """Has accounts in another currency, at some banks only."""
 CURRENCIES = {"INR": (USERS, BANKS), "USD": ((DOLLAR_USER,), ("HDFC", "SBI"))}

@@ -15,7 +15,7 @@ from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Prepare, 
 from nodes.core.settlement import window_number
 from nodes.core.validation import validate_prepares
 from tests.simulation.simulator import rules
-from tests.simulation.simulator.network import BANKS, USERS
+from tests.simulation.simulator.network import BANKS, CUSTOMERS
 from tests.simulation.simulator.oracle import fold, list_accounts, list_flows, read_journal, require
 
 if TYPE_CHECKING:
@@ -158,7 +158,7 @@ class GatewayRuleChecks:
 
     def _check_totals(self) -> None:
         limiter, totals, end = self._coordinator.limiter, self._coordinator.totals, len(self._log)
-        found = Counter({user: limiter.used_today_minor(user) for user in USERS})
+        found = Counter({user: limiter.used_today_minor(user) for user in CUSTOMERS})
         found.update({bank: limiter.net_debit_minor(bank) for bank in BANKS})
         used = self._sum_used(end)
         wrong = {name: (each, used[name]) for name, each in found.items() if each != used[name]}
@@ -190,6 +190,7 @@ class BankRuleChecks:
             ]
             if original != [accounts[:: -1 if transaction.kind is Kind.REFUND else 1]]:
                 found.add(Reason.NOT_AUTHORIZED)
+        found |= rules.find_existence_objections(transaction, *accounts, posted)
         return found | rules.find_status_objections(transaction.kind, *accounts, posted)
 
     def check_yes(self, prepare: Prepare) -> None:
@@ -212,6 +213,10 @@ class BankRuleChecks:
         others = [each for each in others if each[0].key != transaction.key]
         if rules.find_objections(transaction, [*posted, *[other for other, _, _ in others if other.reference]]):
             found.add(Reason.ABORTED_BY_BANK)
+        if transaction.kind is Kind.OPEN and credit in [
+            account for other, _, account in others if other.kind is Kind.OPEN
+        ]:
+            found.add(Reason.ABORTED_BY_BANK)
         if transaction.kind not in (Kind.VOID, Kind.EXPIRY):
             closing = {account for other, account, _ in others if other.kind is Kind.CLOSE}
             found |= {Reason.ACCOUNT_CLOSED for account in closing if account == debit}
@@ -226,6 +231,8 @@ class BankRuleChecks:
         for hold in holds:
             others = [each for each in holds if each is not hold]
             require(not rules.find_objections(hold, [*posted, *others]), claim, (hold, others))
+        opened = [*rules.list_opened(posted), *[each.credit_account for each in holds if each.kind == Kind.OPEN]]
+        require(len({*opened}) == len(opened), f"I24 no hold at {self._bank} opens an account again", opened)
         records: list[Entry | Hold] = [*posted, *holds]
         if closed := {each.debit_account for each in records if each.kind == Kind.CLOSE}:
             due = [each for each in holds if each.kind in (*rules.MOVE_MONEY, Kind.AUTHORIZATION)]

@@ -17,7 +17,7 @@ Records = Sequence[Transaction | Entry | Hold]
 _Record = TypeVar("_Record", bound=Transaction | Entry | Hold)
 
 BETWEEN_CUSTOMERS = Kind.PAYMENT, Kind.REFUND, Kind.CAPTURE
-MOVE_MONEY = *BETWEEN_CUSTOMERS, Kind.DEPOSIT, Kind.WITHDRAWAL, Kind.SETTLEMENT
+MOVE_MONEY = *BETWEEN_CUSTOMERS, Kind.DEPOSIT, Kind.WITHDRAWAL, Kind.SETTLEMENT, Kind.OPEN
 SPENDING = Kind.PAYMENT, Kind.AUTHORIZATION
 CAPPED = *SPENDING, Kind.REFUND
 ENDED = {
@@ -87,6 +87,27 @@ def list_open(records: Sequence[_Record]) -> list[_Record]:
 
 
 # -- accounts -------------------------------------------------------------------
+
+
+def list_opened(posted: Iterable[Entry]) -> list[str]:
+    """Return the accounts that the committed entries of a bank open, with or without an OPEN."""
+    return [each.credit_account for each in posted if each.kind == Kind.OPEN or not each.payment_id]
+
+
+def find_existence_objections(
+    transaction: Transaction, debit: str, credit: str, posted: Sequence[Entry]
+) -> set[Reason]:
+    """Return the reasons that the existence of two accounts, or their absence, gives against a transaction."""
+    opened = list_opened(posted)
+    if transaction.kind != Kind.OPEN:
+        sides = (debit, Reason.PAYER_ACCOUNT_NOT_FOUND), (credit, Reason.PAYEE_ACCOUNT_NOT_FOUND)
+        return {reason for account, reason in sides if not account.startswith("@") and account not in opened}
+    if transaction.currency != "INR":  # that of every bank's first account
+        return {Reason.CURRENCY_MISMATCH}
+    if credit not in opened:
+        return set()
+    is_same = transaction.amount_minor == sum(each.amount_minor for each in posted if each.key == (b"", credit))
+    return {Reason.ACCOUNT_EXISTS if is_same else Reason.OPENING_BALANCE_DIFFERS}
 
 
 def find_status(account: str, posted: Iterable[Entry]) -> AccountStatus:

@@ -31,6 +31,8 @@ from tests.simulation.simulator.world import World, make_readable
 
 PLAIN_EVERY = 3
 """One schedule in this many has only payments, which is the fastest way to a bug of two-phase commit."""
+_OPENS_EVERY = 13
+"""One mixed schedule in this many opens accounts."""
 _COPIED_EVERY = 8
 """One schedule in this many checks and copies the disks in the middle of the safety phase."""
 _REPLICATED_EVERY = 4
@@ -62,7 +64,10 @@ def run_schedule(seed: int, log: list[str] | None = None, *, is_observed: bool =
     is_mixed = seed % PLAIN_EVERY > 0
     number = seed if is_mixed else seed // PLAIN_EVERY
     is_replicated = number % _REPLICATED_EVERY == 2
-    world = World(number, log, is_observed=is_observed, is_replicated=is_replicated, is_mixed=is_mixed)
+    has_opens = is_mixed and number % _OPENS_EVERY == 12
+    world = World(
+        number, log, is_observed=is_observed, is_replicated=is_replicated, is_mixed=is_mixed, has_opens=has_opens
+    )
     violation, noticed = "", 0
     world.is_copied = number % _COPIED_EVERY == 0
     try:

@@ -12,7 +12,7 @@ from nodes.bank import batch as bank_batch
 from nodes.bank.batch import BankState
 from nodes.core.hash_chain import EntryContent, PeerCheckpoint, extend_chain, genesis_head
 from nodes.core.ledger import LedgerChanges
-from nodes.core.models import Decision, Outcome, Reason
+from nodes.core.models import Decision, Kind, Outcome, Reason
 from nodes.gateway import batch as gateway_batch
 from nodes.gateway.banks.handshake import DivergenceCheck, check_gateway_checkpoint
 from nodes.gateway.batch import GatewayState
@@ -23,7 +23,7 @@ from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from tests.simulation.simulator.bank import compare
 from tests.simulation.simulator.callers import draw_payment
 from tests.simulation.simulator.disk import Disk
-from tests.simulation.simulator.network import BANKS, GATEWAY, NODES, USERS
+from tests.simulation.simulator.network import BANKS, GATEWAY, NEW_USER, NODES, USERS
 from tests.simulation.simulator.oracle import (
     committed_transactions,
     posted_transactions,
@@ -46,7 +46,9 @@ def check_stores(world: World) -> int:
     decisions = read_decisions(world.disks[GATEWAY])
     for user in USERS if world.copies else [world.rng.choice(USERS)]:
         _check_history(world.gateway.store, decisions, user)
-    if world.copies:
+    if world.has_opens:
+        _check_history(world.gateway.store, decisions, NEW_USER)
+    if world.copies or world.has_opens:
         _check_banks(world.gateway.store, decisions)
     if world.copies:  # Only as often as disks are copied: a bug here shows in most schedules.
         for node in NODES:
@@ -103,7 +105,8 @@ def _check_banks(store: GatewayStore, decisions: list[Decision]) -> None:
         for bank in BANKS:
             finish(store.save_bank(bank, address))
     forgotten = finish(store.forget_banks(()))
-    known = {bank: "new" for bank in BANKS if committed_transactions(decisions, bank)}
+    payments = [each for each in decisions if each.transaction.kind is not Kind.OPEN]
+    known = {bank: "new" for bank in BANKS if committed_transactions(payments, bank)}
     found = finish(store.banks())
     require(
         found == known and {*forgotten}.isdisjoint(known),
@@ -125,7 +128,9 @@ def _read_history(store: GatewayStore, user: str, most: int) -> list[int]:
 def _concerns(decision: Decision, user: str) -> bool:
     transaction = decision.transaction
     is_party = decision.is_committed and user in (transaction.payer, transaction.payee)
-    return is_party or user == (transaction.other_initiator or transaction.payer)
+    return (is_party and transaction.kind is not Kind.OPEN) or user == (
+        transaction.other_initiator or transaction.payer
+    )
 
 
 def _check_aborted(world: World, node: str) -> None:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from interbank.outbox import OutboxState
 from nodes.core.followups import refund_of
 from nodes.core.ledger import BALANCE_MAX, Entry, Hold
-from nodes.core.models import Decision, Outcome, Reason, Transaction
+from nodes.core.models import Decision, Kind, Outcome, Reason, Transaction
 from nodes.core.settlement import Window
 from nodes.core.validation import format_payment_id
 from tests.simulation.simulator import invariants
@@ -100,6 +100,8 @@ _BROKEN = [
     ("i19_followups_fit_their_originals", {"decisions": (_DECISION, _refund(2, 99, is_remainder=True))}),
     ("i20_accounts_follow_their_entries", {"HDFC": _ledger(_DEBIT, reserved_minor=1)}),
     ("i22_windows_add_up", {"windows": [Window(1, 0, 1, {}, 0)]}),
+    ("i24_accounts_exist_once_opened", {"SBI": _ledger(wrong={"erin": 0})}),
+    ("i24_accounts_exist_once_opened", {"ICICI": _ledger(replace(_CREDIT, kind=Kind.OPEN))}),
 ]
 
 

@@ -8,7 +8,7 @@ from uuid import UUID
 import pytest
 
 from nodes.bank.batch import load_state
-from nodes.core.models import Decision, IdempotencyKey, Outcome, Reason
+from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Reason
 from nodes.core.records import ClientReceipt
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.batch import Connected, begin_epoch
@@ -39,7 +39,7 @@ def _run_and_crash(seed: int, folder: Path, *, is_mixed: bool = False) -> tuple[
 
     Returns the evidence, and a copy of each disk from the middle of the phase.
     """
-    world = World(seed, is_mixed=is_mixed)
+    world = World(seed, is_mixed=is_mixed, has_opens=is_mixed and seed % 2 == 1)
     world.is_copied = True
     try:
         SafetyPhase(world, _MIXED_PROFILE if is_mixed else _LONG_PROFILE).run()
@@ -109,7 +109,7 @@ def _receipts(observer: Observer) -> Iterator[ClientReceipt]:
 @pytest.mark.parametrize("comes_back", ["nothing", "an old copy"])
 @pytest.mark.parametrize("node", [GATEWAY, "ICICI"])
 def test_after_a_recovery_every_reported_outcome_holds_and_nothing_is_in_doubt(tmp_path, node, comes_back):
-    recovered = 0
+    recovered = opened = 0
     for seed in range(_SCHEDULES):
         folder = tmp_path / str(seed)
         folder.mkdir()
@@ -121,6 +121,9 @@ def test_after_a_recovery_every_reported_outcome_holds_and_nothing_is_in_doubt(t
         if not _recover(node, folder):
             continue
         recovered += 1
+        opened += any(
+            each.is_committed and each.transaction.kind is Kind.OPEN for each in observer.decided.values()
+        )
         cluster = InProcessCluster(folder)
         _settle(cluster, observer.decided)
         held = [hold for state in cluster.banks.values() for hold in state.participant.in_doubt()]
@@ -129,6 +132,7 @@ def test_after_a_recovery_every_reported_outcome_holds_and_nothing_is_in_doubt(t
         assert (seed, held) == (seed, [])
         assert (seed, cluster.audit(tuple(_receipts(observer))).findings) == (seed, [])
     assert recovered > 3
+    assert opened
 
 
 def test_a_gateway_with_a_stale_database_aborts_nothing_that_a_bank_has_posted(tmp_path):

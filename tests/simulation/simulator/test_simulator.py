@@ -62,6 +62,7 @@ _SITUATIONS = (
     "wait HDFC before load_followups",
     "scenario: reach deadline",
     "scenario: empty and close",
+    "scenario: open in doubt",
     "forge",
 )
 """Each must occur in the log of some schedule."""

@@ -96,10 +96,13 @@ class World:
         is_observed: bool = False,
         is_replicated: bool = False,
         is_mixed: bool = False,
+        has_opens: bool = False,
     ) -> None:
         self.rng = Random(seed)
         self.is_mixed = is_mixed
         """Whether it has every kind of transaction, limits and windows, or only payments."""
+        self.has_opens = has_opens
+        """Whether one of the accounts in a mixed world must be opened first."""
         self.phase: Phase
         self.now_ms = 0
         self.faults_end_ms: float = inf
