@@ -51,6 +51,7 @@ def test_a_bank_votes_no_on_a_deposit_with_a_users_token(target, user, claims_op
         (CHANGE, deposit(payment_id="slip-17"), "payment_id"),
         (CHANGE, deposit(kind=0), "kind"),
         (CHANGE, deposit(kind=Kind.SETTLEMENT), "kind"),
+        (CHANGE, deposit(kind=Kind.OPEN), "kind"),
         (CHANGE, deposit(account="@HDFC"), "account"),
         (CHANGE, deposit(amount_minor=0), "amount_minor"),
         (CHANGE, deposit(amount_minor=-1, kind=Kind.WITHDRAWAL), "amount_minor"),
