@@ -18,6 +18,7 @@ from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Entry, JournalSums, check_accounts, paid_in_account
 from nodes.core.models import Kind, Outcome
 from nodes.core.records import GATEWAY, BankRecords, ClientReceipt, GatewayRecords, Recovery
+from nodes.core.registry import check_users
 
 
 class MoneyTotals(NamedTuple):
@@ -73,6 +74,8 @@ def audit(
     for journal in journals.values():
         findings += journal.finish()
     findings += check_peer_checkpoints(gateway, banks)
+    registry = gateway.registry
+    findings += [Finding("chain", GATEWAY, error) for error in check_users(registry.changes, registry.users)]
 
     keys = matcher.unmatched() | matcher.duplicates(gateway.decisions)
     receipt_of = {receipt.key: receipt for receipt in receipts}

@@ -20,7 +20,16 @@ from nodes.audit.service import StatePage
 from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import Entry
 from nodes.core.models import Decision
-from nodes.core.records import CHAIN_PAGE, GATEWAY, RECORDS_PAGE, BankRecords, Chain, GatewayRecords, Recovery
+from nodes.core.records import (
+    CHAIN_PAGE,
+    GATEWAY,
+    RECORDS_PAGE,
+    BankRecords,
+    Chain,
+    GatewayRecords,
+    Recovery,
+    RegistryRecords,
+)
 
 Page = TypeVar("Page")
 
@@ -88,18 +97,21 @@ class _RemoteReader:
     def gateway_records(self, spool: IO[bytes], epoch: int) -> GatewayRecords:
         """Fetch the gateway's decisions and hash chain into ``spool``, and return all of its records."""
         state = self._state
-        # The gateway also returns the resolutions and windows that were recorded after the snapshot.
+        # The gateway also returns the operator actions that were recorded after the snapshot.
         resolutions = [each for page in state for each in page.resolutions if each.entry <= self._head.number]
         windows = [each for page in state for each in page.windows if each.entry <= self._head.number]
         recoveries = [each for page in state for each in page.recoveries]
+        changes = [each for page in state for each in page.registry_changes if each.entry <= self._head.number]
+        users = dict.fromkeys(each for page in state for each in page.users if each.entry <= self._head.number)
+        passwords = {user: each for page in state for user, each in page.passwords.items()}
         return GatewayRecords(
             epoch=epoch,
             decisions=self._spool(spool, self._fetch_records(), list[Decision]),
             contradictions=[each for page in state for each in page.contradictions],
             resolutions=resolutions,
-            chain=self._hash_chain(spool, recoveries).with_actions(resolutions, recoveries, windows),
+            chain=self._hash_chain(spool, recoveries).with_actions(recoveries, resolutions, windows, changes),
             recoveries=recoveries,
-            password_overrides={user: each for page in state for user, each in page.password_overrides.items()},
+            registry=RegistryRecords(changes, list(users), passwords),
             windows=windows,
             files=[each for page in state for each in page.files],
         )

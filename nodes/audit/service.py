@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from cachetools import FIFOCache
+from msgspec import field
 from msgspec.msgpack import encode
 from msgspec.structs import astuple
 
@@ -18,7 +19,8 @@ from interbank.v1 import audit_pb2_grpc
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Hold
 from nodes.core.models import Contradiction, Record
-from nodes.core.records import CHAIN_PAGE, RECORDS_PAGE, PasswordOverride, Recovery, RegisteredFile
+from nodes.core.records import CHAIN_PAGE, RECORDS_PAGE, Recovery, RegisteredFile
+from nodes.core.registry import RegistryChange, StoredPassword, UserRow
 from nodes.core.settlement import Window
 from nodes.core.validation import EPOCH_MAX
 from nodes.rpc.context import Context, current_caller
@@ -44,10 +46,12 @@ class StatePage(Record, frozen=True):
     contradictions: Sequence[Contradiction] = ()
     resolutions: Sequence[Resolution] = ()
     recoveries: Sequence[Recovery] = ()
-    password_overrides: Mapping[str, PasswordOverride] = {}
+    passwords: Mapping[str, StoredPassword] = field(default={}, name="password_overrides")
     windows: Sequence[Window] = ()
     files: Sequence[RegisteredFile] = ()
-    """A registration between two pages can repeat one, but never hides one."""
+    """A registration between two pages can repeat one, but never hides one. The same holds for the rest."""
+    registry_changes: Sequence[RegistryChange] = ()
+    users: Sequence[UserRow] = ()
 
 
 class SnapshotExpired(Exception):
@@ -110,20 +114,21 @@ class GatewayAuditService(_AuditService[GatewayStore]):
 
     async def ReadSnapshot(self, request: pb.ReadSnapshotRequest, context: Context) -> pb.ReadSnapshotResponse:
         """Return a page of the records other than decisions. They are current, not as of the snapshot."""
-        rows = slice(request.start, request.start + RECORDS_PAGE)
+        start, rows = min(request.start, EPOCH_MAX), slice(request.start, request.start + RECORDS_PAGE)
         first_window = request.start // RECORDS_PAGE * _WINDOWS_PAGE
 
         async def read(state: _NodeState[GatewayStore]) -> StatePage:
-            store = state.store
+            store, registry = state.store, state.store.registry
             store.discard_cache()
-            overrides = await store.password_overrides() if request.include_passwords else {}
             return StatePage(
                 contradictions=(await store.contradictions())[rows],
                 resolutions=(await store.resolutions())[rows],
                 recoveries=(await store.recoveries())[rows],
-                password_overrides={user: overrides[user] for user in sorted(overrides)[rows]},
+                passwords=await registry.read_passwords(start, RECORDS_PAGE) if request.include_passwords else {},
                 windows=(await store.windows())[first_window : first_window + _WINDOWS_PAGE],
-                files=await store.read_files(min(request.start, EPOCH_MAX), RECORDS_PAGE),
+                files=await store.read_files(start, RECORDS_PAGE),
+                registry_changes=(await registry.changes(offset=start, limit=RECORDS_PAGE))[0],
+                users=await registry.read_rows(start, RECORDS_PAGE),
             )
 
         if request.include_passwords:

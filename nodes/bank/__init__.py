@@ -8,6 +8,6 @@ The path of a payment, which `nodes.gateway` describes up to here:
    in the `nodes.core.ledger` and votes. `nodes.storage.interface.BankStore.commit` makes that durable.
 4. ``Transact`` sends the votes. The gateway's decision later takes the same path, and posts or releases the hold.
 
-Beside that path, `main` assembles the process, `provisioning` opens accounts, `snapshot` retains them for
+Beside that path, `main` assembles the process, `snapshot` retains the accounts for
 auditors, and `gateway_client` registers the bank and inquires about in-doubt attempts.
 """

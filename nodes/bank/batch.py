@@ -155,19 +155,18 @@ async def commit(state: BankState, now_us: int) -> bool:
 
 
 async def open_accounts(state: BankState, opening_minor: Mapping[str, int], currency: str, now_us: int) -> int:
-    """Open those of the users' accounts that do not exist, and return their number. Call it between batches.
+    """Open the missing accounts without a transaction, as release 1.0 did, and return their number.
 
+    It serves to rebuild a ledger of that release. Call it between batches.
     They form one chain entry, which startup may verify in full, so pass a few thousand at most.
     """
     existing = {account.name for account in await state.store.load_accounts(opening_minor)}
     existing.update(state.participant.ledger.opening)
     missing = {user: amount_minor for user, amount_minor in opening_minor.items() if user not in existing}
     if missing:
-        failpoint("bank.accounts.before-commit")
         for user, amount_minor in missing.items():
             state.participant.ledger.open_account(user, currency, amount_minor, now_us)
         await commit(state, now_us)
-        failpoint("bank.accounts.after-commit")
     return len(missing)
 
 

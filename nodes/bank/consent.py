@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from nodes.core.consent import TokenClaims, has_consent
 from nodes.core.models import BY_OPERATOR, Prepare
+from nodes.core.roles import Role
 from nodes.core.validation import ProtocolError
-from nodes.security.roles import Role
 from nodes.security.signing_keys import key_id, public_key_from_pem
 from nodes.security.tokens import LEEWAY_S, decode_token
 

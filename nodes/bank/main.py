@@ -3,10 +3,9 @@
 import asyncio
 import sys
 import time
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import click
@@ -18,18 +17,9 @@ from nodes.bank.batch import load_state
 from nodes.bank.consent import TokenVerifier
 from nodes.bank.engine import BankEngine
 from nodes.bank.gateway_client import GatewayClient
-from nodes.bank.provisioning import (
-    AccountsMismatch,
-    OpeningAccounts,
-    load_accounts,
-    open_accounts,
-    verify_openings,
-)
 from nodes.bank.service import BankService
 from nodes.common.failpoints import failpoint
-from nodes.common.file_watch import file_versions, paced
 from nodes.common.process import (
-    FILE,
     NodeOptions,
     exit_with_parent,
     node_options,
@@ -55,7 +45,6 @@ class BankOptions(NodeOptions):
 
     name: str
     gateway: str
-    accounts: Path
 
 
 def _parse_name(text: str) -> str:
@@ -77,13 +66,7 @@ def _parse_addresses(text: str) -> str:
     required=True,
     help="Address of the gateway, or those of its replicas.",
 )
-@click.option(
-    "--accounts",
-    type=FILE,
-    required=True,
-    help='Accounts to open, in minor units: {"currency": "INR", "accounts": {"alice": 500000}}.'
-    " Existing accounts keep their balance.",
-)
+@click.option("--accounts", hidden=True, expose_value=False)  # ignored: the start scripts of release 1.0 have it
 @node_options
 def main(**values: Any) -> None:
     """Run a bank, which keeps a ledger and takes part in the payments that a gateway coordinates.
@@ -104,9 +87,8 @@ class Bank(Node[BankStore]):
     def __init__(self, options: BankOptions) -> None:
         self._options = options
         tls = load_server_tls(options.tls_files, kind=PeerKind.BANK, name=options.name)
-        self._loaded_accounts = {file_versions(options.accounts): load_accounts(options.accounts)}
-        """Saves parsing an unchanged file again. It can take 100 MB, so the first reload drops it."""
-        self._currency, self._customers = "", 0
+        self._customers = 0
+        """At the start of the term."""
         log = open_event_log(options.log, options.name)
         self._audit = AuditLog(options.audit, options.retention_days)
         server = NodeServer(options.listen, tls, log, denied=self._audit.deny)
@@ -121,7 +103,7 @@ class Bank(Node[BankStore]):
         return await database.open_bank(self._name)
 
     async def _lead(self, term: Term, store: BankStore, stop: asyncio.Event) -> None:
-        """Open the accounts that are new, serve until ``stop`` is set, and then shut down."""
+        """Serve until ``stop`` is set, and then shut down."""
         log, name = self._log, self._name
         verifier = TokenVerifier(self._server.tls.identity.cluster)
         engine = BankEngine(await load_state(name, store), verifier, partial(log_contradiction, log))
@@ -129,9 +111,10 @@ class Bank(Node[BankStore]):
         service = BankService(name, engine, gateway)
         running = term.spawn(engine.run())
         term.spawn(self._disk.run(service.set_disk_full))
-        await self._provision(engine)
+        failpoint("bank.start.ledger-open")
+        self._customers = await engine.query(lambda state: state.store.count_customers())
+        log.info("started", in_doubt=engine.status.in_doubt)
         term.describe = partial(self._describe_ledger, engine, service, gateway)
-        term.watch.add(partial(self._reload_accounts, engine), self._options.accounts)
         servicers = service, BankAuditService(engine.query, engine.snapshots)
         async with self._serving(dict(zip(_SERVICES, servicers, strict=True))):
             failpoint("bank.start.listening")
@@ -155,32 +138,6 @@ class Bank(Node[BankStore]):
         await service.first_connected.wait()
         self._server.set_ready(True)
 
-    def _read_accounts(self) -> OpeningAccounts:
-        path = self._options.accounts
-        return self._loaded_accounts.get(file_versions(path)) or load_accounts(path)
-
-    async def _provision(self, engine: BankEngine) -> None:
-        failpoint("bank.start.before-provisioning")
-        accounts, opened = self._read_accounts(), 0
-        self._currency = accounts.currency
-        self._customers = await engine.query(lambda state: state.store.count_customers())
-        # A takeover must not wait for a pass over all accounts. The first reload makes one, and warns of errors.
-        if self._customers != len(accounts.opening_minor):
-            with suppress(AccountsMismatch):
-                opened = sum([count async for count in open_accounts(engine, accounts)])
-        self._customers += opened
-        self._log.info("started", in_doubt=engine.status.in_doubt, accounts_opened=opened)
-
-    async def _reload_accounts(self, engine: BankEngine) -> None:
-        """Reload the accounts file in steps, between which payments continue."""
-        accounts, self._loaded_accounts = self._read_accounts(), {}
-        async for opened in paced(open_accounts(engine, accounts)):
-            if opened:
-                self._customers += opened
-                self._log.info("accounts_opened", count=opened)
-        async for _ in paced(verify_openings(engine, accounts)):
-            pass
-
     def _describe_ledger(
         self,
         engine: BankEngine,
@@ -199,11 +156,11 @@ class Bank(Node[BankStore]):
             bank.oldest_in_doubt_ms = max(0, time.time_ns() // 1_000_000 - ledger.oldest_hold.at_us // 1000)
         bank.gateway_is_connected = status.is_ready
         bank.customers = self._customers + ledger.opened
+        bank.currency = next(iter(ledger.own_balances), "").partition("/")[2]
         net_due_minor = sum(
             posted_minor
             for name, posted_minor in ledger.own_balances.items()
-            if name == clearing_account(counterparty_bank(name), self._currency)
+            if name == clearing_account(counterparty_bank(name), bank.currency)
         )
         # A compromised bank can make a single position as large as the limit.
         bank.net_due_minor = max(-BALANCE_MAX, min(net_due_minor, BALANCE_MAX))
-        bank.currency = self._currency

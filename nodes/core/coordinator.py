@@ -252,6 +252,8 @@ class Coordinator:
         """Transactions whose outcome must not be reported, each with its `RecordConflict.bank`."""
         self.may_lack_records = False
         """Whether the database may be stale, so that an attempt without a decision may have committed."""
+        self.opening: set[str] = set()
+        """The banks that must open their pending accounts before they take part in anything else."""
         self._full_disks: set[str] = set()
         self._timeout_ms = timeout_ms
         self._capacity = capacity
@@ -494,6 +496,12 @@ class Coordinator:
         payer_bank, payee_bank = transaction.payer_bank, transaction.payee_bank
         if not (self.connected.get(payer_bank) and self.connected.get(payee_bank)):
             return self._missing_bank(transaction)
+        if (
+            self.opening
+            and transaction.kind is not Kind.OPEN
+            and (banks := self.opening & {payer_bank, payee_bank})
+        ):
+            return BankUnavailable(min(banks))
         if self._full_disks and (nodes := self._full_disks & {GATEWAY, payer_bank, payee_bank}):
             return DiskFull(min(nodes))
         is_full = (

@@ -16,6 +16,7 @@ from nodes.core.hash_chain import ChainHead, PeerCheckpoint
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Entry, Hold
 from nodes.core.models import Contradiction, Decision, IdempotencyKey, Outcome, Record
+from nodes.core.registry import RegistryChange, StoredPassword, UserRow
 from nodes.core.settlement import Window
 
 GATEWAY = "gateway"
@@ -115,20 +116,24 @@ class Chain(Struct, frozen=True):
         return next(iter(deque(self.entries(), maxlen=1)), None)
 
     def with_actions(
-        self, resolutions: Sequence[Resolution], recoveries: Sequence[Recovery], windows: Sequence[Window] = ()
+        self, recoveries: Sequence[Recovery], *others: Sequence[Resolution | Window | RegistryChange]
     ) -> Self:
         """Return the chain with the gateway's operator actions added."""
-        actions = [(resolution.entry, resolution.action) for resolution in resolutions]
-        actions += [(recovery.entry, recovery.action) for recovery in recoveries]
-        actions += [(window.entry, window.action) for window in windows]
+        actions = [(each.entry, each.action) for kind in (recoveries, *others) for each in kind]
         return replace(self, actions=actions, jumps={recovery.entry: recovery.follows for recovery in recoveries})
 
 
-class PasswordOverride(Record, frozen=True):
-    """A password that a user chose. It applies only while users.json still has ``replaced_hash``."""
+class RegistryRecords(Struct, frozen=True):
+    """The contents of the registry. ``passwords`` is empty if they were not read."""
 
-    password_hash: str
-    replaced_hash: str
+    changes: Sequence[RegistryChange] = ()
+    users: Sequence[UserRow] = ()
+    passwords: Mapping[str, StoredPassword] = {}
+
+    @property
+    def changed_at_us(self) -> int:
+        """The time of the newest change, or 0."""
+        return max((change.at_us for change in self.changes), default=0)
 
 
 class RegisteredFile(Record, frozen=True):
@@ -152,7 +157,7 @@ class GatewayRecords(Struct, frozen=True):
     resolutions: Sequence[Resolution]
     chain: Chain
     recoveries: Sequence[Recovery] = ()
-    password_overrides: Mapping[str, PasswordOverride] = {}
+    registry: RegistryRecords = RegistryRecords()
     file_errors: Sequence[str] = ()
     """Damage found in the file that the records were read from."""
     windows: Sequence[Window] = ()

@@ -13,7 +13,8 @@ The path of a payment, after the interceptors of `nodes.rpc` have authenticated 
 
 Only the engine uses the store. Everything else reads and writes it through `engine.PaymentEngine.query`.
 
-Beside that path, `main` assembles the process, `auth` manages users and sessions, `snapshots` and `barrier` take
+Beside that path, `main` assembles the process, `registry` changes the users and the admitted banks, `access` puts
+them into force, `opening` opens their accounts, `auth` manages sessions, `snapshots` and `barrier` take
 consistent snapshots, `balance_monitor` checks with them that the ledgers balance, `status` reports to operators,
 and `transaction_log` and `audit_log` write the files that people read.
 """

@@ -11,11 +11,12 @@ from datetime import datetime
 from pathlib import Path
 
 from cachetools import TTLCache
-from msgspec import to_builtins
+from msgspec import json, to_builtins
 
 from nodes.common.failpoints import failpoint
 from nodes.core.models import Transaction
 from nodes.core.records import RegisteredFile
+from nodes.core.registry import User
 from nodes.core.settlement import Window
 from nodes.core.validation import format_payment_id
 from nodes.rpc.context import Caller, peer_host
@@ -98,6 +99,12 @@ class PaymentAuditLog(AuditLog):
     def record_file(self, caller: Actor, file: RegisteredFile) -> None:
         """Record that a payment file is being registered, in the form from which `nodes.recovery` restores it."""
         self.record(caller, "register_file", file=to_builtins(file))
+
+    def record_user(self, caller: Caller, user: User, description: str, reason: str) -> None:
+        """Queue a line for a change of a user, with the record from which `nodes.recovery` repeats it."""
+        fields = {"about_user": user.name, "change": description, "actor": user.changed_by, "reason": reason}
+        members = json.encode({**fields, "record": user}).decode()[1:]
+        self._put([f'{{"at":"{self._now()}",{encode_actor(caller)},"action":"change_user",{members}\n'])
 
     def deny_payment(self, caller: Caller, payment_id: str, details: str) -> None:
         """Record that one payment on a PayMany stream was denied."""

@@ -7,6 +7,7 @@ pair of banks, whatever the number of accounts and payments.
 
 import asyncio
 import time
+from collections.abc import Callable
 from typing import NamedTuple
 
 from interbank.money import format_amount
@@ -41,10 +42,12 @@ class BalanceMonitor:
         self._snapshots = snapshots
         self._log = log
 
-    async def run(self) -> None:
-        """Check periodically until cancelled."""
+    async def run(self, is_starting: Callable[[], bool] = lambda: False) -> None:
+        """Check periodically until cancelled. While the cluster ``is_starting``, its total would mislead."""
         while True:
             await asyncio.sleep(_INTERVAL_S if self.latest and not self.error else _RETRY_INTERVAL_S)
+            if self.latest is None and is_starting():
+                continue
             try:
                 self.latest, self.error = await self.check(), ""
             except SnapshotUnavailable as error:

@@ -1,46 +1,49 @@
-"""The directory of accounts: which exist according to users.json, and their IBANs and their banks' BICs."""
+"""The directory of accounts: which exist according to the registry, and their IBANs and their banks' BICs."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from interbank.names import fold_bank, normalize_bank, normalize_bic, normalize_iban, normalize_user
 from interbank.sanitize import quote
-from nodes.gateway.auth.users import Users
+from nodes.core.registry import Bank
+from nodes.storage.registry import RegistryReader
 
 
-class Directory:
-    """Kept across terms. ``bics`` has the normalized BIC of each bank that has one."""
+async def resolve_accounts(
+    reader: RegistryReader, banks: Mapping[str, Bank], texts: Sequence[str]
+) -> list[str | ValueError]:
+    """Return user@BANK, or an error, for each ``user@BANK``, ``user@bic:BIC`` or ``iban:IBAN``."""
+    by_bic = {bank.bic: name for name, bank in banks.items() if bank.bic}
+    wanted = [_parse(text, by_bic) for text in texts]
+    names = {name for name, _ in (each for each in wanted if isinstance(each, tuple))}
+    names.update(await reader.find_ibans([each for each in wanted if isinstance(each, str)]))
+    # The index of IBANs only finds the candidates. Their records, which the hash chain covers, decide.
+    accounts: dict[tuple[str, str] | str, list[str]] = {}
+    for user in (await reader.load_users(names)).values():
+        for account in user.accounts:
+            for key in ((user.name, account.bank), account.iban) if account.bank in banks else ():
+                accounts.setdefault(key, []).append(f"{user.name}@{account.bank}")
 
-    def __init__(self, users: Users, bics: Mapping[str, str]) -> None:
-        self._bics = bics
-        self._banks = {bic: bank for bank, bic in bics.items()}
-        self.use_users(users)
+    def find(key: tuple[str, str] | str) -> str | ValueError:
+        if len(found := accounts.get(key, ())) == 1:  # an IBAN has two while an apply is moving it
+            return found[0]
+        is_iban = isinstance(key, str)
+        return ValueError(f"no account has the IBAN {key}" if is_iban else f"there is no account {'@'.join(key)}")
 
-    def use_users(self, users: Users) -> None:
-        """Replace all accounts."""
-        self._users = users
-        self.bics = {bank: "" for user in users.values() for bank in user.banks} | dict(self._bics)
-        """The BIC of every bank, which is empty if it has none."""
-        self._ibans = {iban: f"{name}@{bank}" for name, user in users.items() for bank, iban in user.ibans.items()}
+    return [each if isinstance(each, ValueError) else find(each) for each in wanted]
 
-    def resolve(self, text: str) -> str:
-        """Return user@BANK for ``user@BANK``, ``user@bic:BIC`` or ``iban:IBAN``. Raises ValueError."""
+
+def _parse(text: str, by_bic: Mapping[str, str]) -> tuple[str, str] | str | ValueError:
+    """Return the user and the bank, or an IBAN."""
+    try:
         if fold_bank(text[:5]) == "IBAN:":
-            if (iban := normalize_iban(text[5:])) not in self._ibans:
-                raise ValueError(f"no account has the IBAN {iban}")
-            return self._ibans[iban]
+            return normalize_iban(text[5:])
         name, _, bank = text.partition("@")
         if not bank:
-            raise ValueError(f"{quote(text)} is not an account: write user@BANK, such as bob@HDFC")
+            return ValueError(f"{quote(text)} is not an account: write user@BANK, such as bob@HDFC")
         if fold_bank(bank[:4]) == "BIC:":
-            if (bic := normalize_bic(bank[4:])) not in self._banks:
-                raise ValueError(f"no bank has the BIC {bic}")
-            bank = self._banks[bic]
-        name, bank = normalize_user(name), normalize_bank(bank)
-        if name not in self._users or bank not in self._users[name].banks:
-            raise ValueError(f"there is no account {name}@{bank}")
-        return f"{name}@{bank}"
-
-    def identify(self, account: str) -> tuple[str, str]:
-        """Return the IBAN and the BIC of user@BANK. Each is empty if there is none."""
-        name, _, bank = account.partition("@")
-        return self._users[name].ibans.get(bank, "") if name in self._users else "", self._bics.get(bank, "")
+            if (bic := normalize_bic(bank[4:])) not in by_bic:
+                return ValueError(f"no bank has the BIC {bic}")
+            bank = by_bic[bic]
+        return normalize_user(name), normalize_bank(bank)
+    except ValueError as error:
+        return error

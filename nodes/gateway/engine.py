@@ -140,6 +140,16 @@ class PaymentEngine(BankListener):
         finally:
             self._commit_delay.call_ended()
 
+    async def pay_all(self, orders: Sequence[tuple[Transaction, Consent]]) -> list[tuple[Request, Answer]]:
+        """Queue transactions that the gateway orders by itself, and return their answers in any order."""
+        batches: asyncio.Queue[list[tuple[Request, Answer]]] = asyncio.Queue()
+        if orders:
+            self.begin([Request(transaction, batches.put_nowait, consent) for transaction, consent in orders])
+        answers: list[tuple[Request, Answer]] = []
+        while len(answers) < len(orders):
+            answers += await batches.get()
+        return answers
+
     def begin(self, requests: list[Request]) -> None:
         """Queue the transactions of one message. Their ``reply`` gets the answers once they are durable."""
         if self._observe:

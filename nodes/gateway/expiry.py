@@ -4,7 +4,7 @@ import asyncio
 import time
 
 from nodes.core.consent import fingerprint
-from nodes.core.coordinator import Answer, Decided, Request
+from nodes.core.coordinator import Decided
 from nodes.core.followups import expiry_of
 from nodes.core.models import Consent, Transaction
 from nodes.gateway.batch import GatewayState
@@ -33,10 +33,6 @@ async def expire_authorizations(engine: PaymentEngine) -> None:
 async def _expire_some(engine: PaymentEngine) -> bool:
     """Submit one batch, and return whether any of it committed."""
     due = await engine.query(lambda state: due_expiries(state, time.time_ns() // 1000))
-    batches: asyncio.Queue[list[tuple[Request, Answer]]] = asyncio.Queue()
-    if due:
-        engine.begin([Request(expiry, batches.put_nowait, consent) for expiry, consent in due])
-    answers: list[Answer] = []
-    while len(answers) < len(due):
-        answers += [answer for _, answer in await batches.get()]
-    return any(isinstance(answer, Decided) and answer.decision.is_committed for answer in answers)
+    return any(
+        isinstance(answer, Decided) and answer.decision.is_committed for _, answer in await engine.pay_all(due)
+    )

@@ -1,11 +1,9 @@
 """The gateway's process: its command line, the wiring of its components, start-up and shutdown."""
 
 import asyncio
-import hashlib
 import os
 import sys
-from collections.abc import Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -16,9 +14,10 @@ import click
 
 from interbank.connection import REQUEST_BYTES_MAX
 from interbank.money import normalize_currency
-from interbank.names import PeerKind, normalize_bank, normalize_bic, parse_time_zone
+from interbank.names import PeerKind, parse_time_zone
 from interbank.v1 import (
     account_pb2_grpc,
+    admin_pb2_grpc,
     audit_pb2_grpc,
     feed_pb2_grpc,
     file_pb2_grpc,
@@ -31,7 +30,6 @@ from interbank.v1 import (
 )
 from nodes.audit.service import GatewayAuditService
 from nodes.common.failpoints import failpoint
-from nodes.common.file_watch import file_versions
 from nodes.common.process import (
     FILE,
     NodeOptions,
@@ -42,17 +40,17 @@ from nodes.common.process import (
 )
 from nodes.common.tasks import cancel_all
 from nodes.core.records import GATEWAY
+from nodes.gateway.access import Access
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.auth.sessions import SessionManager
-from nodes.gateway.auth.users import load_users, load_users_incrementally
 from nodes.gateway.balance_monitor import BalanceMonitor
 from nodes.gateway.banks.registry import BankRegistry
 from nodes.gateway.batch import begin_epoch
-from nodes.gateway.directory import Directory
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.expiry import expire_authorizations
-from nodes.gateway.limits import ConfiguredLimits
+from nodes.gateway.registry import Registry
 from nodes.gateway.services.accounts import AccountService
+from nodes.gateway.services.admin import AdminService
 from nodes.gateway.services.feed import FeedService
 from nodes.gateway.services.files import FileService
 from nodes.gateway.services.operator import OperatorService
@@ -66,9 +64,8 @@ from nodes.gateway.transaction_log import TransactionLog
 from nodes.gateway.window_schedule import DAY_S, close_windows, parse_times
 from nodes.replica.node import Node, Term
 from nodes.rpc.context import Principal
-from nodes.rpc.errors import RETRY_AFTER_S, Unauthenticated, Unavailable
-from nodes.rpc.interceptors.access_control import AccessRule
-from nodes.rpc.interceptors.base import Call, current_call
+from nodes.rpc.errors import Unauthenticated, Unavailable
+from nodes.rpc.interceptors.base import current_call
 from nodes.rpc.interceptors.limits import Limits
 from nodes.rpc.server import NodeServer
 from nodes.security.signing_keys import load_token_keys, retired_keys_path
@@ -90,6 +87,7 @@ _TAKEOVER_CONNECT_S = 0.5
 _SERVICES = (
     payment_pb2_grpc.add_PaymentServiceServicer_to_server,
     account_pb2_grpc.add_AccountServiceServicer_to_server,
+    admin_pb2_grpc.add_AdminServiceServicer_to_server,
     webhook_pb2_grpc.add_WebhookServiceServicer_to_server,
     feed_pb2_grpc.add_FeedServiceServicer_to_server,
     file_pb2_grpc.add_FileServiceServicer_to_server,
@@ -104,7 +102,7 @@ _SERVICES = (
 class GatewayOptions(NodeOptions):
     """The gateway's command line."""
 
-    users: Path
+    await_apply: str
     token_key: Path
     transactions: Path
     payment_timeout: float
@@ -112,9 +110,6 @@ class GatewayOptions(NodeOptions):
     currency: str
     close_at: list[int] | None
     close_every: int | None
-    banks: Path | None
-    caps: Path | None
-    bic: tuple[tuple[str, str], ...]
     max_concurrent_calls: int
     rate_limit: int | None
 
@@ -124,8 +119,22 @@ class GatewayOptions(NodeOptions):
         return sorted({*(self.close_at or ()), *(range(0, DAY_S, self.close_every) if self.close_every else ())})
 
 
+def _refuse_users_file(_: click.Context, __: click.Parameter, path: str | None) -> None:
+    """To ignore the file would leave a user enabled whom the operator has disabled in it."""
+    if path is not None:
+        raise click.UsageError(
+            "--users is from release 1.0, and the users are now in the database: export the deployment again,"
+            " start it, and run `cluster apply`"
+        )
+
+
 @click.command()
-@click.option("--users", type=FILE, required=True, help="The users who may log in (JSON).")
+@click.option("--users", hidden=True, expose_value=False, is_eager=True, callback=_refuse_users_file)
+@click.option("--banks", "--caps", hidden=True, expose_value=False)
+@click.option("--bic", nargs=2, multiple=True, hidden=True, expose_value=False)
+@click.option(
+    "--await-apply", default="", metavar="ID", help="Serve nobody until `cluster apply` has run with this id."
+)
 @click.option("--token-key", type=FILE, required=True, help="Private key that signs tokens (PEM, P-256).")
 @click.option("--transactions", type=FILE, required=True, help="Transaction log: one JSON line per payment.")
 @click.option(
@@ -141,17 +150,7 @@ class GatewayOptions(NodeOptions):
     "--close-every", type=click.IntRange(1, DAY_S), metavar="SECONDS", help="The same, from midnight on."
 )
 @click.option("--time-zone", type=parse_time_zone, metavar="NAME", default="UTC", help="Of calendar days (IANA).")
-@click.option("--currency", type=normalize_currency, metavar="CODE", default="INR", help="Of limits and caps.")
-@click.option("--caps", type=FILE, help="The net debit cap of each bank that has one (JSON).")
-@click.option(
-    "--bic", type=(normalize_bank, normalize_bic), multiple=True, metavar="BANK BIC", help="The BIC of a bank."
-)
-@click.option(
-    "--banks",
-    type=FILE,
-    help="All banks and their addresses (JSON). Other banks are rejected, and forgotten unless they have taken"
-    " part in a payment.",
-)
+@click.option("--currency", type=normalize_currency, metavar="CODE", default="INR", help="Of all accounts.")
 @click.option(
     "--max-concurrent-calls",
     type=click.IntRange(min=1),
@@ -168,7 +167,8 @@ class GatewayOptions(NodeOptions):
 def main(**values: Any) -> None:
     """Run the gateway, which accepts payments from clients and coordinates them between banks.
 
-    Banks register by themselves. On SIGTERM the gateway finishes the payments in flight and exits.
+    `cluster apply` declares the users and the banks, which then register by themselves. On SIGTERM
+    the gateway finishes the payments in flight and exits.
     """
     options = GatewayOptions(**values)
     if not isinstance(options.database, Path):
@@ -185,13 +185,8 @@ class Gateway(Node[GatewayStore]):
     def __init__(self, options: GatewayOptions) -> None:
         self._options = options
         tls = load_server_tls(options.tls_files, kind=PeerKind.GATEWAY)
-        self._users_version, self._users_digest = file_versions(options.users), _digest(options.users)
-        self._users = load_users(options.users, options.currency)
-        self._limits = ConfiguredLimits(self._users, options.caps, options.currency)
-        self._directory = Directory(self._users, dict(options.bic))
         self._issuer = TokenIssuer(load_token_keys(options.token_key), tls.identity.cluster)
         self._sessions: SessionManager | None = None
-        self._webhooks: WebhookService | None = None
         log = open_event_log(options.log, "gateway")
         self._tracer = _create_tracer(tls.identity.cluster, log)
         self._transaction_log = TransactionLog(options.transactions, options.retention_days)
@@ -202,13 +197,10 @@ class Gateway(Node[GatewayStore]):
             log,
             authenticate=self._authenticate,
             denied=self._audit.deny,
-            on_console_call=self._admit_console_call,
+            on_console_call=lambda call, rule: self._audit.record_console_call(call, is_read=rule.is_read_only),
             limits=Limits(options.max_concurrent_calls, options.rate_limit, _EXEMPT_FROM_LIMITS),
             max_message_bytes=REQUEST_BYTES_MAX,
         )
-        server.watch.add(self._reload_users, options.users, loaded=self._users_version)
-        if options.caps:
-            server.watch.add(self._limits.reload_caps, options.caps)
         server.watch.add(self._reload_token_keys, options.token_key, retired_keys_path(options.token_key))
         super().__init__("gateway", options, server, log, _SERVICES)
 
@@ -241,21 +233,24 @@ class Gateway(Node[GatewayStore]):
             observe=self._tracer.observe if self._tracer else None,
             report=partial(log_contradiction, log),
         )
-        sessions = await self._load_access(store, engine)
         banks = BankRegistry(engine, self._server, log, self._issuer.public_keys, term)
+        registry = Registry(audit, self._options.await_apply)
+        access = Access(engine, registry, banks, self._issuer, self._options.currency)
+        self._sessions = sessions = access.sessions
         submitter = Submitter(engine, audit, self._issuer)
         payments = PaymentService(sessions, engine, audit, submitter)
-        feed = FeedService(sessions, engine, audit, self._options.time_zone, self._directory)
+        feed = FeedService(sessions, engine, audit, self._options.time_zone, registry)
         balance_monitor = BalanceMonitor(engine.snapshots, log)
-        status = GatewayStatusReporter(engine, balance_monitor)
+        status = GatewayStatusReporter(engine, balance_monitor, access.describe)
         term.describe = status.describe
         servicers = (
             payments,
             AccountService(engine, submitter),
-            self._webhooks,
+            AdminService(engine, audit, access),
+            WebhookService(registry, sessions, engine, audit, lambda: self._server.tls.revoked),
             feed,
-            FileService(engine, audit, self._directory, self._options.currency, self._options.time_zone),
-            RegistryService(engine, audit, banks),
+            FileService(engine, audit, registry, self._options.currency, self._options.time_zone),
+            RegistryService(engine, audit, banks, registry),
             SettlementService(engine, audit, submitter),
             OperatorService(engine, audit),
             GatewayAuditService(engine.query, audit),
@@ -263,12 +258,13 @@ class Gateway(Node[GatewayStore]):
         log.info("started", epoch=engine.epoch, decisions=state.coordinator.last_sequence)
         with ExitStack() as cleanup:
             cleanup.callback(self._end_term)
-            self._limits.apply_to(state.coordinator.limiter)
             self._server.on_renewal = banks.renew
             running = term.spawn(engine.run())
             term.spawn(self._disk.run(partial(state.coordinator.set_disk_full, GATEWAY)))
-            await banks.start(self._options.banks)
-            background = [term.spawn(component.run()) for component in (term.watch, balance_monitor)]
+            await engine.query(access.put_into_force)
+            background = [
+                term.spawn(component.run()) for component in (term.watch, balance_monitor, access.opener)
+            ]
             background.append(term.spawn(expire_authorizations(engine)))
             background.append(term.spawn(close_windows(engine, audit, self._options.closing_times_s)))
             if self._router is not None:
@@ -276,11 +272,9 @@ class Gateway(Node[GatewayStore]):
                 await banks.wait_for_first_attempts(_TAKEOVER_CONNECT_S)
             async with self._serving(dict(zip(_SERVICES, servicers, strict=True))):
                 failpoint("gateway.start.listening")
-                await banks.wait_for_first_attempts(_CONNECT_S)
-                failpoint("gateway.start.banks-connected")
-                status.is_ready = True
-                self._server.set_ready(True)
+                background.append(term.spawn(self._report_ready(status, access, banks)))
                 await stop.wait()
+                await cancel_all(background.pop())
                 failpoint("gateway.stop.requested")
                 log.info("stopping", in_flight=engine.statistics.in_flight)
                 await asyncio.gather(self._stop_server(), payments.drain_streams(), feed.drain_streams())
@@ -294,24 +288,18 @@ class Gateway(Node[GatewayStore]):
             await running
             failpoint("gateway.stop.database-closed")
 
-    async def _load_access(self, store: GatewayStore, engine: PaymentEngine) -> SessionManager:
-        """Load the sessions and the grants of webhooks, both of which follow the users file from now on."""
-        versions = await store.credential_versions()
-        stored = await store.sessions(), await store.password_overrides()
-        self._sessions = sessions = SessionManager(
-            self._users,
-            self._issuer,
-            lambda changes: engine.query(lambda state: state.store.commit_sessions(changes)),
-            stored,
-        )
-        self._webhooks = WebhookService(sessions, engine, self._audit, lambda: self._server.tls.revoked, versions)
-        return sessions
+    async def _report_ready(self, status: GatewayStatusReporter, access: Access, banks: BankRegistry) -> None:
+        """Without --await-apply an empty gateway is ready too, or a load balancer would keep the apply from it."""
+        if self._options.await_apply:
+            await access.in_force.wait()
+        await banks.wait_for_first_attempts(_CONNECT_S)
+        failpoint("gateway.start.banks-connected")
+        status.is_ready = True
+        self._server.set_ready(True)
 
     def _end_term(self) -> None:
         assert self._sessions is not None
         self._sessions.close()
-        self._webhooks = None
-        self._limits.apply_to(None)
         self._sessions, self._server.on_renewal = None, lambda _old, _new: None
 
     def _authenticate(self, token: str, thumbprint: str) -> Principal:
@@ -324,33 +312,11 @@ class Gateway(Node[GatewayStore]):
                 self._sessions.require_durable_endings()
             raise
 
-    def _admit_console_call(self, call: Call, rule: AccessRule) -> None:
-        # After a stall, the call of an operator who was disabled meanwhile may come before the next poll.
-        if not rule.is_read_only and file_versions(self._options.users) != self._users_version:
-            raise Unavailable("a change of the users is not in force yet; try again", retry_after_s=RETRY_AFTER_S)
-        self._audit.record_console_call(call, is_read=rule.is_read_only)
-
     def _describe(self, status: operator_pb2.GetStatusResponse) -> None:
         super()._describe(status)
-        self._limits.describe(status)
-        status.users_digest, status.caps_digest = self._users_digest, self._limits.caps_digest
         status.last_backup_at.FromSeconds(self._audit.last_backup_s)
         status.certificate.token_key = self._issuer.key_id
         status.warnings.extend(filter(None, [self._transaction_log.error]))
-
-    def _reload_users(self) -> Iterator[None]:
-        """Reload the users file in steps, between which payments continue."""
-        version, digest = file_versions(self._options.users), _digest(self._options.users)
-        users = yield from load_users_incrementally(self._options.users, self._options.currency)
-        yield
-        self._users, self._users_version, self._users_digest = users, version, digest
-        self._limits.use_users(users)
-        self._directory.use_users(users)
-        if self._sessions is not None:
-            self._sessions.use_users(users)
-        if self._webhooks is not None:
-            self._webhooks.note_changes()
-        self._log.info("users_reloaded", file=str(self._options.users))
 
     def _reload_token_keys(self) -> None:
         self._issuer.use_keys(load_token_keys(self._options.token_key))
@@ -371,9 +337,3 @@ def _create_tracer(cluster: str, log: EventLog) -> "PaymentTracer | None":
     except Exception as error:
         log.warning("tracing_disabled", error=str(error))
         return None
-
-
-def _digest(path: Path) -> str:
-    with suppress(OSError), path.open("rb") as file:  # loading the file reports the error
-        return hashlib.file_digest(file, "sha256").hexdigest()
-    return ""

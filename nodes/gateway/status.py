@@ -2,7 +2,7 @@
 
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from interbank.v1 import operator_pb2 as pb
@@ -17,6 +17,7 @@ class GatewayStatusReporter:
 
     engine: PaymentEngine
     balance_monitor: BalanceMonitor
+    describe_access: Callable[[pb.GetStatusResponse], None] = lambda _: None
     is_ready: bool = False
 
     def describe(self, status: pb.GetStatusResponse) -> None:
@@ -44,6 +45,7 @@ class GatewayStatusReporter:
                 name=connection.name, address=connection.address, is_connected=connection.is_connected
             )
         gateway.diverged_banks.extend(each.name for each in connections if each.divergence)
+        self.describe_access(status)
 
     def _warnings(self) -> Iterator[str]:
         coordinator, connections = self.engine.coordinator, self.engine.banks.connections.values()

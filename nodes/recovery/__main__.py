@@ -8,7 +8,6 @@ import click
 from msgspec import json
 
 from interbank.names import is_user_name, parse_time_zone
-from nodes.bank.provisioning import load_accounts
 from nodes.common.errors import ConfigError
 from nodes.common.location import PostgresLocation, parse_database
 from nodes.core.heuristic import JUSTIFICATION_MAX, is_valid_justification
@@ -34,7 +33,6 @@ _PATH = click.Path(path_type=Path)
 @click.option("--scratch", type=_PATH, default=".", help="Where to sort, if the gateway's database is no file.")
 @click.option("--time-zone", type=parse_time_zone, metavar="NAME", default="UTC", help="Of calendar days (IANA).")
 @click.option("--logs", type=_PATH, multiple=True, help="A folder with the gateway's transaction and audit logs.")
-@click.option("--accounts", type=_PATH, help="The opening balances of the bank that is recovered.")
 @click.option("--by", "actor", required=True, help="The operator's name; recorded permanently.")
 @click.option("--reason", "reason", required=True, help="The reason; recorded permanently.")
 @click.option("--dry-run", is_flag=True, help="Show the result without changing anything.")
@@ -49,7 +47,6 @@ def main(  # noqa: PLR0913 - one for each option
     scratch: Path,
     time_zone: ZoneInfo,
     logs: tuple[Path, ...],
-    accounts: Path | None,
     actor: str,
     reason: str,
     dry_run: bool,
@@ -84,13 +81,11 @@ def main(  # noqa: PLR0913 - one for each option
                         dry_run=dry_run,
                     )
                 )
-        elif node in databases and accounts:
-            bank = LostBank(node, databases.pop(node), load_accounts(accounts))
+        elif node in databases:
+            bank = LostBank(node, databases.pop(node))
             result = asyncio.run(recover_bank(bank, decisions, databases, actor, reason, dry_run=dry_run))
         else:
-            raise click.UsageError(
-                "the gateway needs --bank for every bank; a bank needs its --bank and --accounts"
-            )
+            raise click.UsageError("the gateway needs --bank for every bank; a bank needs its own")
     except ConfigError as error:
         raise click.ClickException(f"{error}{error.hint}") from error
     except (RecoveryError, OSError, *STORE_FAILURES) as error:

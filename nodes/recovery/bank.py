@@ -1,8 +1,8 @@
 """Rebuilds a bank's ledger from the gateway's decisions.
 
 An old copy, if there is one, becomes the start of the new database, and is kept under another name. Without one,
-the accounts that no OPEN created are opened as at the bank's first start. Nothing changes until the whole new
-database has been written and audited.
+the accounts that release 1.0 opened without a transaction get the opening balances that the gateway's registry
+has. Nothing changes until the whole new database has been written and audited.
 
 The new database is swapped in first, and then the gateway's database records the recovery. After a crash in
 between, the gateway rejects the bank until the same command is run again.
@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import chain
+from typing import NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -20,7 +21,6 @@ from msgspec.structs import replace
 from nodes.audit.checks import audit
 from nodes.audit.reconcile import summarize_findings
 from nodes.bank.batch import BankState, Received, commit, load_state, open_accounts, process_batch
-from nodes.bank.provisioning import OpeningAccounts
 from nodes.core.coordinator import Coordinator
 from nodes.core.hash_chain import PeerCheckpoint, check_checkpoint, genesis_head
 from nodes.core.ledger import LedgerChanges
@@ -34,6 +34,7 @@ from nodes.core.records import (
     encode_checkpoints,
     last_gateway_recovery,
 )
+from nodes.core.registry import check_users, current_users
 from nodes.recovery.gateway import record_recovery
 from nodes.recovery.rules import RecoveryError, replay
 from nodes.storage.copy import copy_bank, pages
@@ -47,13 +48,19 @@ class LostBank(Struct):
 
     name: str
     database: Database
-    accounts: OpeningAccounts
+
+
+class OpeningAccounts(NamedTuple):
+    """Opening balances in minor units by user, all in one currency."""
+
+    currency: str
+    opening_minor: Mapping[str, int]
 
 
 class BankRecoveryResult(Struct):
     """The number of payments that were posted, were aborted, and stay in doubt.
 
-    ``opened`` counts the accounts whose opening balance only the accounts file confirms. ``paid_in_minor`` is the
+    ``opened`` counts the accounts whose opening balance only users.json has confirmed. ``paid_in_minor`` is the
     total of all opening balances.
     """
 
@@ -138,6 +145,7 @@ async def _rebuild(
     bank: LostBank, store: BankStore, gateway: GatewayRecords, checkpoint: PeerCheckpoint | None
 ) -> BankRecoveryResult:
     """Write the old copy to ``store``, then apply all decisions. ``checkpoint`` is the gateway's newest of it."""
+    accounts = _declared_accounts(bank.name, gateway)
     confirmed_sequence = await _copy_old(bank, store, gateway) if bank.database.exists() else 0
     is_stale = checkpoint and check_checkpoint(checkpoint, await store.chain_entry(checkpoint.number), GATEWAY)
     state, now_us = await load_state(bank.name, store), time.time_ns() // 1000
@@ -148,11 +156,11 @@ async def _rebuild(
         for each in _decisions_of(bank.name, gateway)
         if each.transaction.kind is Kind.OPEN and each.is_committed
     }
-    others = {user: minor for user, minor in bank.accounts.opening_minor.items() if user not in opens}
+    others = {user: minor for user, minor in accounts.opening_minor.items() if user not in opens}
     # Dated no later than the first payment, because an audit merges all records by time.
     first_us = next((page[0].created_at_us for page in gateway.decisions()), 0)
-    await open_all_accounts(state, OpeningAccounts(bank.accounts.currency, others), first_us)
-    opened, paid_in_minor = await _check_openings(bank, store, confirmed_sequence)
+    await open_all_accounts(state, OpeningAccounts(accounts.currency, others), first_us)
+    opened, paid_in_minor = await _check_openings(bank, accounts, store, confirmed_sequence)
     paid_in_minor += sum(each.transaction.amount_minor for each in opens.values())
     for page in pages(_open_before_use(bank.name, _decisions_of(bank.name, gateway), opens)):
         transactions = [decision.transaction for decision in page]
@@ -174,8 +182,21 @@ async def _rebuild(
         in_doubt=len(ledger.holds),
         opened=opened,
         paid_in_minor=paid_in_minor,
-        currency=bank.accounts.currency,
+        currency=accounts.currency,
     )
+
+
+def _declared_accounts(bank: str, gateway: GatewayRecords) -> OpeningAccounts:
+    registry = gateway.registry
+    if not (currency := next((each.currency for each in reversed(registry.changes) if each.currency), "")):
+        raise RecoveryError(
+            "the gateway's database does not know the accounts yet: start the gateway and apply users.json, as"
+            " `cluster up` does, then stop it and recover the bank"
+        )
+    if error := next(check_users(registry.changes, registry.users), None):
+        raise RecoveryError(f"the gateway's database is damaged: {error}")
+    accounts = ((user.name, user.account_at(bank)) for user in current_users(registry.users))
+    return OpeningAccounts(currency, {name: account.opening_minor for name, account in accounts if account})
 
 
 def _decisions_of(bank: str, gateway: GatewayRecords) -> Iterator[Decision]:
@@ -220,10 +241,12 @@ async def _copy_old(bank: LostBank, store: BankStore, gateway: GatewayRecords) -
     return confirmed
 
 
-async def _check_openings(bank: LostBank, store: BankStore, confirmed_sequence: int) -> tuple[int, int]:
+async def _check_openings(
+    bank: LostBank, accounts: OpeningAccounts, store: BankStore, confirmed_sequence: int
+) -> tuple[int, int]:
     """Return how many opening balances no checkpoint confirms, and the sum of all of them.
 
-    The former must match the accounts file, because no other node has a record of them.
+    The former must match the registry, because no decision has them.
     """
     unconfirmed, total_minor, user = 0, 0, ""
     while openings := await store.read_openings(user, RECORDS_PAGE):
@@ -231,10 +254,10 @@ async def _check_openings(bank: LostBank, store: BankStore, confirmed_sequence: 
             user, total_minor = entry.initiator, total_minor + entry.amount_minor
             if entry.sequence <= confirmed_sequence:
                 continue
-            if entry.amount_minor != bank.accounts.opening_minor.get(user):
+            if entry.amount_minor != accounts.opening_minor.get(user):
                 raise RecoveryError(
-                    f"{bank.database} opened the account of {user} with a balance that differs from the accounts"
-                    f" file, and no checkpoint at the gateway confirms it: {_DISCARD_OLD_COPY}"
+                    f"{bank.database} opened the account of {user} with a balance that differs from the declared"
+                    f" one, and no checkpoint at the gateway confirms it: {_DISCARD_OLD_COPY}"
                 )
             unconfirmed += 1
     return unconfirmed, total_minor

@@ -34,6 +34,7 @@ from nodes.core.records import (
 )
 from nodes.core.validation import ProtocolError, format_payment_id
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
+from nodes.recovery.access import RestoredAccess, restore_access
 from nodes.recovery.logs import GatewayLogs
 from nodes.recovery.rules import RebuiltRecords, RecoveryError, Sort, rebuild_decisions
 from nodes.recovery.windows import restore_windows
@@ -68,6 +69,7 @@ class GatewayRecoveryResult(Struct):
     transaction_logs: list[str]
     audit_logs: list[str]
     damaged_lines: dict[str, int]
+    access: RestoredAccess
 
 
 async def recover_gateway(  # noqa: PLR0913
@@ -97,12 +99,14 @@ async def recover_gateway(  # noqa: PLR0913
                 rebuilt, is_stale = await _rebuild(
                     store, old, ledgers, logs, sort=sort, time_zone=time_zone, actor=actor, reason=reason
                 )
+                copied_at_us = old.registry.changed_at_us
                 registered = {(file.user, file.name) for file in old.files}
             files = [file for file in logs.files() if (file.user, file.name) not in registered]
             for page in pages(files):
                 await store.commit(GatewayChanges(files=page))
             windows = await restore_windows(store, rebuilt, logs, actor, time.time_ns() // 1000)
-        if not (is_stale or files or windows.written):
+            access = await restore_access(store, logs, actor, copied_at_us)
+        if not (is_stale or files or windows.written or access.changed):
             raise RecoveryError("the gateway's database is up to date with the banks: there is nothing to recover")
         _audit_result(staged, ledgers)
         previous = None if dry_run else database.replace_with(staged)
@@ -124,6 +128,7 @@ async def recover_gateway(  # noqa: PLR0913
         transaction_logs=list(map(str, logs.transaction_logs)),
         audit_logs=list(map(str, logs.audit_logs)),
         damaged_lines=dict(logs.damaged),
+        access=access,
     )
 
 

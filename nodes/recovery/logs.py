@@ -1,14 +1,16 @@
-"""Reads from the gateway's logs what no bank knows: outcomes, settlement windows and registered payment files.
+"""Reads from the gateway's logs what no bank knows: outcomes, settlement windows, payment files and users.
 
 The logs are neither synced nor covered by a hash chain, and may include a history that a restore has undone. So
 they never overrule a ledger: a recovery takes from them only what the banks' records allow.
 """
 
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from heapq import merge
+from itertools import islice
 from operator import attrgetter
 from pathlib import Path
 from typing import Annotated, NamedTuple, TypeVar
@@ -18,14 +20,18 @@ from msgspec import DecodeError, Meta, Struct, json
 from msgspec.structs import replace
 
 from interbank.money import AMOUNT_MAX, EXPONENTS
+from interbank.names import is_user_name
 from nodes.core.hash_chain import HASH_BYTES
 from nodes.core.models import LOST_MEMO, Decision, Kind, Outcome, Reason, Transaction
 from nodes.core.records import RegisteredFile
+from nodes.core.registry import User
 from nodes.core.settlement import Debt, Window
-from nodes.telemetry.archives import list_logs, read_log
+from nodes.telemetry.archives import list_files, list_logs, read_lines, read_log
 
 T = TypeVar("T")
 
+_EDGE_LINES = 10
+"""How many lines at each end of a file are tried, since a crash can tear one."""
 _UNIX_EPOCH = datetime.fromtimestamp(0, UTC)
 _Amount = Annotated[int, Meta(ge=0, le=AMOUNT_MAX)]
 _Name = Annotated[str, Meta(pattern=r"\A[!-~]*\Z", max_length=200)]
@@ -76,6 +82,7 @@ class _Action(Struct):
     reference: str = ""
     report: Window | None = None
     file: RegisteredFile | None = None
+    record: User | None = None
 
 
 class GatewayLogs:
@@ -109,6 +116,22 @@ class GatewayLogs:
         files = (each.file for each in self._actions("register_file") if each.file)
         return list({(file.user, file.name): file for file in files}.values())
 
+    def users(self) -> Iterator[User]:
+        """Yield every record that a user has had, in any order."""
+        actions = (
+            each for path in self.audit_logs for each in self._read(path, _parse_action, b'"action":"change_user"')
+        )
+        return (each.record for each in actions if each.action == "change_user" and each.record)
+
+    def audit_period(self) -> tuple[int, int] | None:
+        """Return the times of the first and the last line of the audit logs, or None if they have none."""
+        times = []
+        for files in map(list_files, self.audit_logs):
+            first = (line for file in files for line in islice(read_lines(file), _EDGE_LINES))
+            last = (line for file in reversed(files) for line in reversed(deque(read_lines(file), _EDGE_LINES)))
+            times += [at_us for lines in (first, last) if (at_us := _first_time(lines))]
+        return (min(times), max(times)) if times else None
+
     def _actions(self, action: str) -> list[_Action]:
         marker = f'"action":"{action}"'.encode()
         actions = (each for path in self.audit_logs for each in self._read(path, _parse_action, marker))
@@ -122,9 +145,18 @@ class GatewayLogs:
                 self.damaged[str(path)] += 1
 
 
+def _first_time(lines: Iterable[bytes]) -> int:
+    for line in lines:
+        with suppress(DecodeError, ValueError):
+            return _to_us(_parse_action(line).at)
+    return 0
+
+
 def _parse_action(text: bytes) -> _Action:
     action = json.decode(text, type=_Action)
     if action.file and len(action.file.sha256) != HASH_BYTES:
+        raise ValueError("no gateway writes this line")
+    if action.record and not is_user_name(action.record.name):
         raise ValueError("no gateway writes this line")
     return action
 

@@ -15,13 +15,12 @@ from pathlib import Path
 import click
 
 from nodes.bank.batch import BankState, commit, load_state
-from nodes.bank.provisioning import OpeningAccounts, load_accounts
 from nodes.common.errors import ConfigError
 from nodes.common.process import exit_with_parent
 from nodes.core.hash_chain import HashChain
 from nodes.core.models import Decision, Outcome, Reason, Transaction
 from nodes.gateway.transaction_log import TransactionLog
-from nodes.recovery.bank import open_all_accounts
+from nodes.recovery.bank import OpeningAccounts, open_all_accounts
 from nodes.recovery.rules import replay
 from nodes.storage import database_at
 from nodes.storage.interface import GatewayChanges, GatewayStore
@@ -75,7 +74,12 @@ async def _write_history(
 
 
 async def _preload(
-    gateway: Path, transactions: Path, banks: Sequence[tuple[str, Path, Path]], payees: int, payments: int
+    gateway: Path,
+    transactions: Path,
+    banks: Sequence[tuple[str, Path]],
+    accounts: OpeningAccounts,
+    payees: int,
+    payments: int,
 ) -> None:
     now_us = time.time_ns() // 1000
     times_us = range(now_us - payments * _INTERVAL_US, now_us, _INTERVAL_US)
@@ -84,8 +88,7 @@ async def _preload(
     empty = {f"payee-{number}": 0 for number in range(payees)}
     async with AsyncExitStack() as stores:
         states = {}
-        for name, database, accounts_file in banks:
-            accounts = load_accounts(accounts_file)
+        for name, database in banks:
             store = await stores.enter_async_context(await database_at(database).open_bank(name))
             states[name] = state = await load_state(name, store)
             await open_all_accounts(state, accounts, opened_us)
@@ -104,19 +107,21 @@ async def _preload(
 @click.option(
     "--bank",
     "banks",
-    type=(str, _PATH, _PATH),
+    type=(str, _PATH),
     multiple=True,
-    metavar="NAME DATABASE ACCOUNTS",
-    help="A bank, its database, which is created, and its accounts file. All files must list the same users.",
+    metavar="NAME DATABASE",
+    help="A bank, and its database, which is created.",
 )
+@click.option("--payer", "payers", type=(str, int), multiple=True, metavar="USER PAISE", help="At every bank.")
 @click.option("--payees", type=click.IntRange(1), required=True, help="Open empty accounts payee-0, payee-1, ...")
 @click.option("--payments", type=click.IntRange(0), default=0, help="The number of payments from users to payees.")
 @click.option("--lifeline-fd", type=int, help="A pipe; this program exits when it closes.")
-def main(
+def main(  # noqa: PLR0913 - one for each option
     *,
     gateway: Path,
     transactions: Path,
-    banks: Sequence[tuple[str, Path, Path]],
+    banks: Sequence[tuple[str, Path]],
+    payers: Sequence[tuple[str, int]],
     payees: int,
     payments: int,
     lifeline_fd: int | None,
@@ -126,7 +131,7 @@ def main(
         raise click.BadParameter("payments need two banks", param_hint="--bank")
     exit_with_parent(lifeline_fd)
     try:
-        asyncio.run(_preload(gateway, transactions, banks, payees, payments))
+        asyncio.run(_preload(gateway, transactions, banks, OpeningAccounts("INR", dict(payers)), payees, payments))
     except ConfigError as error:
         raise click.ClickException(str(error)) from error
 

@@ -28,7 +28,7 @@ from jwt.types import Options
 
 from interbank.names import Identity, PeerKind, is_user_name
 from nodes.core.models import BY_OPERATOR
-from nodes.security.roles import Role
+from nodes.core.roles import Role
 from nodes.security.signing_keys import TokenKeys, key_id, public_key_to_pem
 
 LIFETIME_S_MAX = 3600

@@ -4,6 +4,7 @@ interface     what the nodes, audit, backup and recovery require of a database
 columns       how records become rows, in both implementations
 hold_batch    how a bank's holds do
 gateway_rows  how open authorizations, running totals and settlement windows do
+registry      the tables of users and admitted banks, on either database; `registry_change` chains a change
 copy          writes a node's records into an empty store of any kind
 verify        checks a store of any kind at startup
 provisioning  creates roles and databases on a PostgreSQL server that the supervisor runs

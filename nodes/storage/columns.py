@@ -22,7 +22,6 @@ from msgspec.structs import FieldInfo, fields
 from nodes.core.hash_chain import PeerCheckpoint
 from nodes.core.ledger import Account, Entry
 from nodes.core.models import IdempotencyKey, Transaction
-from nodes.core.records import PasswordOverride
 
 Stored = TypeVar("Stored", bound=Struct)
 Row = tuple[Any, ...]
@@ -105,10 +104,3 @@ class CheckpointRow(Struct):
 
     entry: int
     checkpoint: PeerCheckpoint
-
-
-class OverrideRow(Struct):
-    """The password override of a user."""
-
-    user: str
-    override: PasswordOverride

@@ -8,14 +8,16 @@ again, and banks register again.
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager
 from datetime import UTC, tzinfo
-from itertools import islice
+from itertools import chain, islice
 from typing import TypeVar
 
 from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import LedgerChanges
-from nodes.core.records import GATEWAY, RECORDS_PAGE, BankRecords, Chain, GatewayRecords
+from nodes.core.records import GATEWAY, RECORDS_PAGE, BankRecords, Chain, GatewayRecords, RegistryRecords
+from nodes.core.registry import current_users
 from nodes.core.totals import Totals
-from nodes.storage.interface import BankStore, Database, GatewayChanges, GatewayStore, SessionChanges
+from nodes.storage.interface import BankStore, Database, GatewayChanges, GatewayStore
+from nodes.storage.registry import RegistryWrites
 
 Item = TypeVar("Item")
 
@@ -49,7 +51,18 @@ async def copy_gateway(records: GatewayRecords, store: GatewayStore, time_zone: 
         await store.commit(GatewayChanges(files=files))
     others = records.contradictions, records.resolutions, records.recoveries
     await store.commit(GatewayChanges((), *others, windows=records.windows, totals=totals))
-    await store.commit_sessions(SessionChanges(overrides=records.password_overrides))
+    await _copy_registry(records.registry, store)
+
+
+async def _copy_registry(records: RegistryRecords, store: GatewayStore) -> None:
+    """Every account becomes pending. The gateway orders its opening again, and finds the recorded outcome."""
+    for writes in chain(
+        (RegistryWrites(changes=page) for page in pages(records.changes)),
+        (RegistryWrites(users=page) for page in pages(records.users)),
+        (RegistryWrites(accounts_of=page) for page in pages(current_users(records.users))),
+        (RegistryWrites(passwords=dict(page)) for page in pages(records.passwords.items())),
+    ):
+        await store.commit(GatewayChanges(registry=writes))
 
 
 async def copy_bank(records: BankRecords, store: BankStore) -> None:
@@ -61,9 +74,9 @@ async def copy_bank(records: BankRecords, store: BankStore) -> None:
     await store.commit(LedgerChanges(records.accounts, records.holds), ChainPage())
 
 
-def _chain_pages(chain: Chain) -> Iterator[ChainPage]:
-    yield from (ChainPage(entries=entries) for entries in pages(chain.entries()))
-    yield from (ChainPage(checkpoints=checkpoints) for checkpoints in pages(chain.checkpoints()))
+def _chain_pages(records: Chain) -> Iterator[ChainPage]:
+    yield from (ChainPage(entries=entries) for entries in pages(records.entries()))
+    yield from (ChainPage(checkpoints=checkpoints) for checkpoints in pages(records.checkpoints()))
 
 
 def pages(items: Iterable[Item]) -> Iterator[list[Item]]:

@@ -14,7 +14,7 @@ the holder reads first, writes or calls `Store.fence` second, and responds last.
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Self
 
@@ -26,9 +26,10 @@ from nodes.core.heuristic import Resolution
 from nodes.core.lease import Lease
 from nodes.core.ledger import Account, Entry, Hold, LedgerChanges
 from nodes.core.models import AttemptKey, Contradiction, Decision, IdempotencyKey, Record
-from nodes.core.records import BankRecords, GatewayRecords, PasswordOverride, Recovery, RegisteredFile
+from nodes.core.records import BankRecords, GatewayRecords, Recovery, RegisteredFile
 from nodes.core.settlement import Window
 from nodes.core.totals import Totals
+from nodes.storage.registry import RegistryReader, RegistryWrites
 
 API = "api"
 """The name under which the HTTP API owns its database."""
@@ -86,7 +87,7 @@ class Session(Record, frozen=True):
     token_id: str
     user: str
     credential_digest: str
-    """A digest of the user's role and password hash. The session ends when it changes."""
+    """That of its `nodes.core.registry.User`. The session ends when it changes."""
     certificate: str
     """The identity of the client certificate, such as ``client/shell``."""
     thumbprint: str
@@ -94,23 +95,12 @@ class Session(Record, frozen=True):
     expires_at: float
 
 
-class CredentialVersion(Record, frozen=True):
-    """The last known digest of a user's role and password hash, and how often it has changed."""
-
-    user: str
-    digest: str
-    """Empty unless the user is an enabled customer."""
-    version: int
-
-
 class SessionChanges(Record, frozen=True):
-    """Changes to sessions and passwords, to be committed in one database transaction."""
+    """Changes to sessions, to be committed in one database transaction."""
 
     ended: Collection[str] = ()
     """Token ids."""
     created: Collection[Session] = ()
-    overrides: Mapping[str, PasswordOverride | None] = {}
-    """By user. None deletes the override."""
 
 
 class GatewayChanges(Record, frozen=True):
@@ -127,6 +117,7 @@ class GatewayChanges(Record, frozen=True):
     """Replaces the stored totals."""
     files: Sequence[RegisteredFile] = ()
     """One with the user and the name of a stored one is ignored."""
+    registry: RegistryWrites | None = None
 
 
 class DecisionFilter(Record, frozen=True):
@@ -208,6 +199,8 @@ class Store(ABC):
 class GatewayStore(Store):
     """The gateway's database."""
 
+    registry: RegistryReader
+
     # -- writes -----------------------------------------------------------------
 
     @abstractmethod
@@ -220,11 +213,7 @@ class GatewayStore(Store):
 
     @abstractmethod
     async def commit_sessions(self, changes: SessionChanges) -> None:
-        """End and create sessions, and change passwords."""
-
-    @abstractmethod
-    async def save_credential_version(self, version: CredentialVersion) -> None:
-        """Insert or replace the version of a user."""
+        """End and create sessions."""
 
     @abstractmethod
     async def save_bank(self, name: str, address: str) -> None:
@@ -315,16 +304,12 @@ class GatewayStore(Store):
         """Return the address of each registered bank, ordered by name."""
 
     @abstractmethod
+    async def banks_with_payments(self, banks: Collection[str]) -> list[str]:
+        """Return those of the registered ``banks`` that have a committed payment. This may read all decisions."""
+
+    @abstractmethod
     async def sessions(self) -> list[Session]:
         """Return all sessions, oldest first."""
-
-    @abstractmethod
-    async def credential_versions(self) -> list[CredentialVersion]:
-        """Return the versions of all users who have one."""
-
-    @abstractmethod
-    async def password_overrides(self) -> dict[str, PasswordOverride]:
-        """Return the passwords that users have changed, by user."""
 
     @abstractmethod
     async def find_file(self, user: str, name: str) -> RegisteredFile | None:

@@ -10,6 +10,7 @@ from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Entry, Hold, JournalSums, post_to
 from nodes.core.models import Decision, Kind
 from nodes.core.records import Recovery
+from nodes.core.registry import RegistryChange
 from nodes.core.settlement import Window
 from nodes.storage.interface import GatewayStore, Store, TamperDetected
 
@@ -19,7 +20,7 @@ _ENTRIES_MAX = 2_000
 _NUMBER_MAX = 2**63 - 1
 _SEQUENCE = attrgetter("sequence")
 
-Action = Recovery | Resolution | Window
+Action = Recovery | RegistryChange | Resolution | Window
 ReadRecords = Callable[[int, int], Awaitable[Sequence[Decision | Entry]]]
 """Returns the records with sequences in (after, until]."""
 
@@ -33,7 +34,8 @@ def require_untampered(database: object, errors: Sequence[str]) -> None:
 async def check_decisions(store: GatewayStore, last_sequence: int, last_epoch: int, epoch: int) -> list[str]:
     """Like `check_chain`. It also compares the newest decision's sequence and epoch with what was counted."""
     actions: list[Action] = [*await store.recoveries(), *await store.resolutions(), *await store.windows()]
-    errors = await check_chain(store, store.read_decisions, last_sequence, actions)
+    changes, errors = await store.registry.changes((await store.chain_head()).number - _ENTRIES_MAX)
+    errors += await check_chain(store, store.read_decisions, last_sequence, actions + changes)
     counters = await store.counters()
     if (decided := counters.committed + counters.declined) != last_sequence:
         errors.append(f"{decided} decisions were counted, but the newest is number {last_sequence}")
@@ -81,7 +83,7 @@ async def check_chain(
 ) -> list[str]:
     """Return each mismatch between the newest chain entries and what they should cover.
 
-    ``last_sequence`` is that of the newest stored record, and ``actions`` are all stored operator actions.
+    ``last_sequence`` is that of the newest stored record. ``actions`` include those of these entries.
     """
     head = await store.chain_head()
     page = await store.read_chain(max(0, head.number - _ENTRIES_MAX), _NUMBER_MAX)

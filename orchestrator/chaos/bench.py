@@ -32,6 +32,7 @@ from orchestrator.chaos.harness.generator import SLOTS_PER_S, CallStyle, Generat
 from orchestrator.chaos.harness.report import percentile, render_page
 from orchestrator.chaos.harness.workload import COMMITTED
 from orchestrator.config.paths import POSTGRES, WEB, ClusterFolder
+from orchestrator.config.users import read_users
 from orchestrator.ops.admin_client import connect_member
 from orchestrator.ops.audit import audit_files, audit_running, bank_databases
 from orchestrator.output.errors import CommandError
@@ -150,11 +151,11 @@ def bench_cluster(
 
 def _preload(cluster: TempCluster, load: BenchLoad) -> None:
     folder = cluster.folder
-    if load.replicas:  # PostgreSQL is not running yet, so the banks open the payees' accounts themselves
-        for path in map(folder.accounts, cluster.config.banks):
-            content = json.loads(path.read_bytes())
-            content["accounts"] |= {f"payee-{number}": 0 for number in range(load.payees)}
-            path.write_text(json.dumps(content))
+    if load.replicas:  # PostgreSQL is not running yet, so the gateway orders the payees' accounts opened
+        users = json.loads(cluster.config.users.read_bytes())["users"]
+        payee = users[0] | {"accounts": dict.fromkeys(cluster.config.banks, 0)}
+        users += (payee | {"name": f"payee-{number}"} for number in range(load.payees))
+        cluster.config.users.write_text(json.dumps({"users": users}))
         return
     command = module_command(
         "nodes.recovery.preload",
@@ -165,7 +166,9 @@ def _preload(cluster: TempCluster, load: BenchLoad) -> None:
         lifeline_fd=cluster.lifeline_fd,
     )
     for bank in cluster.config.banks:
-        command += ("--bank", bank, str(folder.database(bank)), str(folder.accounts(bank)))
+        command += ("--bank", bank, str(folder.database(bank)))
+    for user in read_users(cluster.config):
+        command += ("--payer", user.name, str(max(user.accounts.values())))
     done = subprocess.run(command, stderr=subprocess.PIPE, pass_fds=(cluster.lifeline_fd,), text=True, check=False)
     if done.returncode:
         raise CommandError(f"cannot write the earlier payments: {done.stderr.strip()}")

@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from interbank import Client, ClientError, PaymentRequest, PaymentResult, Unauthenticated, new_payment_id
 from interbank.money import format_money
+from nodes.core.roles import Role
 from nodes.core.settlement import check_positions, sum_paid_in
-from nodes.security.roles import Role
 from orchestrator.chaos.harness.checker import snapshot_positions
 from orchestrator.chaos.harness.cluster import ClusterHandle, poll
 from orchestrator.chaos.harness.workload import COMMITTED

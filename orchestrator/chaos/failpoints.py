@@ -144,9 +144,7 @@ FAILPOINTS = (
     Failpoint("gateway.heuristic.after-commit", "a heuristic decision is durable, but sent to nobody", _S.HEURISTIC, Phase.COMMITTED),
     # -- a bank: start and stop -------------------------------------------------------
     Failpoint("bank.start.before-parent-watch", "the flags are parsed, but the process does not watch its supervisor yet", _S.RESTART),
-    Failpoint("bank.start.before-provisioning", "the ledger is open, but new accounts do not exist yet", _S.RESTART),
-    Failpoint("bank.accounts.before-commit", "new accounts are known, but not committed", _S.FIRST_START, Phase.WRITING),
-    Failpoint("bank.accounts.after-commit", "new accounts are durable, but nothing is served yet", _S.FIRST_START, Phase.COMMITTED),
+    Failpoint("bank.start.ledger-open", "the ledger is open, but the bank does not listen yet", _S.RESTART),
     Failpoint("bank.start.listening", "it listens, but has not registered with the gateway", _S.RESTART),
     Failpoint("bank.stop.requested", "shutdown is requested while payments are in flight", _S.STOP),
     Failpoint("bank.stop.calls-drained", "the gateway's stream is closed, but the database is open", _S.STOP),

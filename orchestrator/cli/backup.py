@@ -21,6 +21,8 @@ from orchestrator.output.console import print_result
 from orchestrator.output.formats import pluralize
 from orchestrator.proxy.addresses import GATEWAY
 
+_NAMES_SHOWN = 10
+
 
 @click.command()
 @click.argument("target", metavar="[DIR]", required=False, type=click.Path(path_type=Path))
@@ -49,7 +51,7 @@ def backup(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
     target = (target or folder.root / "backups" / f"{datetime.now(UTC):%Y-%m-%dT%H-%M-%SZ}").absolute()
     report = take_backup(config, target)
     announce_backup(config)
-    payments = pluralize(report.decisions, "payment")
+    payments = pluralize(report.decisions, "transaction")
     lines = [
         f"{target} has {payments}, money {describe_money(report)}; all records agree.",
         "It contains keys and password hashes: protect it like the cluster itself. It does not contain logs.",
@@ -57,9 +59,7 @@ def backup(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
     if config.deployment and config.api:
         lines.append("It does not contain the webhook endpoints: back up the database of the API separately.")
     if config.deployment and config.deployment.is_operator_copy:
-        lines[1] = (
-            "It contains password hashes, but no keys, users or logs: restore it in the cluster's own folder."
-        )
+        lines[1] = "It contains password hashes, but no keys or logs: restore it in the cluster's own folder."
     elif not relative_users_path(config):
         lines.append(f"It does not contain {config.users} either, which is outside the cluster's folder.")
     print_result(output, "\n".join(lines), backup=str(target), decisions=report.decisions, entries=report.entries)
@@ -67,19 +67,21 @@ def backup(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
 
 @click.command()
 @click.argument("source", metavar="DIR", type=click.Path(path_type=Path, exists=True, file_okay=False))
+@by_option
 @output_option
 @folder_option
 @click.pass_context
-def restore(ctx: click.Context, *, source: Path, output: str, folder: ClusterFolder) -> None:
+def restore(ctx: click.Context, *, source: Path, actor: str, output: str, folder: ClusterFolder) -> None:
     """Replace this cluster's databases with those of the backup in DIR. The replaced files are kept.
 
     The cluster must be down. Every payment made after the backup is undone, even if its payer was notified of
     success: clients resend only payments that have no final outcome. If only one node's database is lost, use
     `cluster recover`, which loses no payment.
 
-    The current cluster.yaml, users.json and certificates stay, so whatever was revoked or disabled after the
-    backup stays so. A folder that has never been started gets those of the backup. Passwords that users have
-    changed stay as well, unless the gateway's current database is unreadable. All users must log in again.
+    The current cluster.yaml, users.json and certificates stay, so whatever was revoked stays so. A folder that has
+    never been started gets those of the backup. Later changes of users are repeated, from the gateway's current
+    database and from its audit logs in logs/, and the command names the time for which it has neither. The logs
+    have no passwords: a user who has changed theirs may need a new one. All users must log in again.
     Webhook endpoints and their secrets become those of the backup.
 
     \b
@@ -87,26 +89,26 @@ def restore(ctx: click.Context, *, source: Path, output: str, folder: ClusterFol
       cluster restore backups/2026-12-01T03-00-00Z
       cluster init new && cd new && cluster restore /mnt/backup/monday
     """
+    from msgspec import to_builtins
+
     from orchestrator.ops.audit import describe_money
     from orchestrator.ops.restore import restore_backup
 
     require_here(ctx, folder, "`cluster init` creates one for a new cluster; to replace")
-    report, previous_files, includes_configuration, previous_databases = restore_backup(folder, source)
+    report, previous_files, includes_configuration, previous_databases, access = restore_backup(
+        folder, source, actor
+    )
     what = "databases, configuration and certificates" if includes_configuration else "databases"
-    payments = pluralize(report.decisions, "payment")
+    payments = pluralize(report.decisions, "transaction")
     lines = [
         f"Restored the {what} from {source}: {payments}, money {describe_money(report)}.",
         "Everything after that backup is lost; clients resend only payments that have no final outcome.",
     ]
     if includes_configuration:
         lines.append(
-            "Access that was withdrawn after the backup is valid again: repeat each `cluster certs revoke` and"
-            " each change to users.json first."
+            "Certificates that were revoked after the backup are valid again: repeat `cluster certs revoke`."
         )
-    if folder.read_deployment():
-        lines.append(
-            "If the gateway is on SQLite, passwords that users changed after the backup are reset to the old ones."
-        )
+    lines += _access_notes(to_builtins(access))
     if ClusterFolder(source).database(API).exists():
         lines.append("Webhook endpoints are those of the backup: users must repeat later deletions and rotations.")
     lines += (f"The previous data of {node} is in {place}." for node, place in previous_databases.items())
@@ -119,6 +121,7 @@ def restore(ctx: click.Context, *, source: Path, output: str, folder: ClusterFol
         decisions=report.decisions,
         entries=report.entries,
         includes_configuration=includes_configuration,
+        access=to_builtins(access),
     )
 
 
@@ -146,14 +149,13 @@ def recover(
     existing one is corrupt, move it elsewhere first. If the latest database still exists, put it back instead.
 
     A bank's ledger is rebuilt from the gateway's decisions. That needs no other bank's database, so several
-    banks can be recovered one after another. If a bank has no database, its accounts are opened with the
-    balances in users.json, which must be the original opening balances.
+    banks can be recovered one after another.
 
     The gateway's decisions are rebuilt from the latest ledgers of all banks. A payment that any bank has posted
     was committed. The gateway's transactions.json and audit.log supply what the banks do not know: declines,
-    settlement windows and the hashes of payment files. A payment that all of its banks hold, and that is not in
-    the log, stays in doubt until `cluster indoubt resolve`. Any other was declined. These are lost: memos,
-    password changes after the old copy, and whatever only missing log lines had. All users must log in again.
+    settlement windows, payment files and changes of users. A payment that all of its banks hold, and that is not
+    in the log, stays in doubt until `cluster indoubt resolve`. Any other was declined. These are lost: memos,
+    passwords set after the old copy, and whatever only missing log lines had. All users must log in again.
 
     \b
     Examples:
@@ -188,13 +190,32 @@ def _next_step(folder: ClusterFolder) -> str:
         return "Next: `cluster up`."
     return (
         "The deployed nodes do not have the new SQLite files or settings yet. While they are stopped, export"
-        " again, put each new state/NODE.db into its node's data folder, and delete NODE.db-wal there."
+        " again, put each new state/NODE.db into its node's data folder, and delete NODE.db-wal there. Start"
+        " them, and run `cluster apply`."
     )
 
 
 def _require_node(node: str, known: Collection[str]) -> None:
     if node not in known:
         raise click.UsageError(f"there is no node {node!r}; known nodes: {', '.join(known)}")
+
+
+def _access_notes(access: Mapping[str, Any]) -> Iterator[str]:
+    def at(time_us: int) -> str:
+        return f"{datetime.fromtimestamp(time_us // 1_000_000, UTC):%Y-%m-%d %H:%M:%S} UTC"
+
+    yield f"All users must log in again. Users whose later changes were repeated: {access['changed']:,}."
+    if names := access["without_password"]:
+        shown = ", ".join(names[:_NAMES_SHOWN]) + (" and others (see -o json)" if names[_NAMES_SHOWN:] else "")
+        yield f"The current passwords of {shown} are lost: set new ones with `cluster user passwd`."
+    periods = (
+        " and ".join([*([f"after {at(start)}"] if start else []), *([f"before {at(end)}"] if end else [])])
+        for start, end in access["gaps"]
+    )
+    yield (
+        f"There is no record of changes of users {', or '.join(periods) or 'at any time'}: repeat any that"
+        " users.json does not have, above all `cluster user disable`."
+    )
 
 
 def _gateway_recovery_notes(result: Mapping[str, Any]) -> Iterator[str]:
@@ -212,7 +233,7 @@ def _gateway_recovery_notes(result: Mapping[str, Any]) -> Iterator[str]:
         yield f"Lines of {path} that cannot be read, and are skipped: {count:,}."
     if result["files"]:
         yield f"Payment files that are registered again: {result['files']:,}."
-    yield "All users must log in again. Password changes are lost, unless the previous database had them."
+    yield from _access_notes(result["access"])
     for number, is_settled in result["restored_windows"].items():
         yield f"Window {number} is restored as {'settled' if is_settled else 'closed'}."
     for number in result["lost_windows"]:
@@ -235,8 +256,8 @@ def _bank_recovery_notes(result: Mapping[str, Any]) -> Iterator[str]:
     if result["opened"]:
         paid_in = f"{format_amount(result['paid_in_minor'], result['currency'])} {result['currency']}"
         yield (
-            f"Accounts start with the current balances in users.json, {paid_in} in total: these must be the"
-            " original opening balances."
+            f"Accounts from release 1.0 start with the balances that users.json declared, {paid_in} in total with"
+            " the others: these must be the original opening balances."
         )
     if result["in_doubt"]:
         yield f"{result['in_doubt']:,} payments stay in doubt: `cluster up`, then `cluster indoubt ls` shows why."
@@ -286,7 +307,7 @@ def migrate(
     report, previous, to_add = migrate_node(config, node, url, password_file, dict(bank_files))
     moved = "its webhook endpoints, deliveries and attempts"
     if report is not None:
-        moved = f"{pluralize(report.decisions, 'payment')}, money {describe_money(report)}; all records agree"
+        moved = f"{pluralize(report.decisions, 'transaction')}, money {describe_money(report)}; all records agree"
     lines = [
         f"Moved {node} to PostgreSQL: {moved}.",
         f"The previous file is {previous}.",

@@ -16,6 +16,8 @@ from orchestrator.output.console import print_result
 if TYPE_CHECKING:
     from orchestrator.config.cluster_yaml import ClusterConfig
 
+_APPLY = "Then run `cluster apply` here, which gives the gateway its users and banks."
+
 
 class _ExportGroup(Group):
     """Reads ``export SBI`` as ``export bank SBI``."""
@@ -133,7 +135,8 @@ def envoy(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
 def operator(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
     """Write a folder from which another host can operate the cluster into DIR (default: ./operator).
 
-    DIR receives cluster.yaml, and the operator's certificate and key, but no other key and no users.
+    DIR receives cluster.yaml, and the operator's certificate and key, but no other key. For `cluster apply` to
+    change users from there, add users.json.
 
     \b
     Examples:
@@ -173,7 +176,7 @@ def _deploy(
         notes.append(
             "The cluster still runs here. Once it has stopped, only `cluster up --force` starts it here again."
         )
-    message = "\n".join([f"Wrote {target}, which has private keys. {advice}", *notes])
+    message = "\n".join([f"Wrote {target}, which has private keys. {advice}", _APPLY, *notes])
     print_result(output, message, written=str(target), notes=notes)
 
 
@@ -185,7 +188,7 @@ def _deploy(
 def remote_bank(*, bank: str, target: Path | None, output: str, folder: ClusterFolder) -> None:
     """Write everything that the remote bank BANK needs into DIR (default: ./BANK).
 
-    DIR receives the bank's certificate and private key, the trusted certificate authorities, its accounts, and
+    DIR receives the bank's certificate and private key, the trusted certificate authorities, and
     a script, `start`. Copy it to the bank's host, and keep the key private. A running bank reloads the new
     files. An export never touches the bank's database, and never contains its password.
 

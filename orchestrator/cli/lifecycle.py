@@ -7,6 +7,7 @@ import signal
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -15,7 +16,14 @@ import click
 from interbank.names import fold_node
 from nodes.common.errors import ConfigError
 from nodes.common.failpoints import enable_failpoints, failpoint
-from orchestrator.cli.options import DURATION, complete_node, folder_option, output_option, require_here
+from orchestrator.cli.options import (
+    DURATION,
+    complete_node,
+    default_actor,
+    folder_option,
+    output_option,
+    require_here,
+)
 from orchestrator.config.paths import API, CONFIG_NAME, ClusterFolder, init_folder
 from orchestrator.output.console import Progress, print_result
 from orchestrator.output.errors import CommandError
@@ -93,8 +101,8 @@ def up(
 ) -> None:
     """Start the gateway, the banks, the HTTP API and the console, wait until all are ready, and show their status.
 
-    Missing certificates are created and expiring ones renewed. If the cluster is already up, this also opens
-    accounts that are new in users.json, starts banks that are new in cluster.yaml, and restarts FATAL nodes.
+    Missing certificates are created and expiring ones renewed. If the cluster is already up, this also does
+    what `cluster apply` does, starts banks that are new in cluster.yaml, and restarts FATAL nodes.
     Any other change to cluster.yaml is listed; `down` and `up` apply it.
 
     The exit code is that of `cluster status`, ignoring unavailable remote banks, or 1 if nothing was started.
@@ -135,7 +143,9 @@ def up(
             load_zone()  # now, and not at the first event
         run_in_foreground(config, wait_s, event_printer(output), lifeline_fd)
     else:
-        nodes, is_new = bring_up(config, wait_s, lifeline_fd, extends=_is_default_wait())
+        nodes, is_new = bring_up(
+            config, wait_s, lifeline_fd, extends=_is_default_wait(), apply=partial(_apply, config)
+        )
         code = _show_outcome(config, nodes, wait_s, output)
         if code == 0:
             click.echo(_next_steps(is_new), err=True)
@@ -166,6 +176,21 @@ def _taking_back(folder: ClusterFolder, *, force: bool) -> Iterator[None]:
     finally:
         if not folder.deployment_marker.exists():
             _warn(f"Commands no longer address {deployment.target}. Export again if the cluster runs there.")
+
+
+def _apply(config: "ClusterConfig", starting: list[str]) -> bool:
+    from interbank import OutcomeUnknown, Unavailable
+    from orchestrator.cli.apply import describe_changes
+    from orchestrator.ops.apply import apply_declarations
+
+    try:
+        applied = apply_declarations(config, default_actor(), starting=starting)
+    except (Unavailable, OutcomeUnknown):
+        _warn("The gateway does not respond. The supervisor applies users.json and cluster.yaml when it does.")
+        return False
+    for line in describe_changes(applied.changes):
+        click.echo(line, err=True)
+    return True
 
 
 def _is_default_wait() -> bool:

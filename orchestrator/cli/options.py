@@ -3,13 +3,14 @@
 import getpass
 import os
 import pwd
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import click
 from click.core import ParameterSource
 
-from interbank.names import fold_bank, fold_user
+from interbank.names import fold_bank, fold_user, is_user_name
 from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError
 from nodes.core.validation import ValidationError, parse_payment_id
@@ -22,6 +23,8 @@ _NETWORK_COMMANDS = (
     "status",
     "doctor",
     "metrics",
+    "apply",
+    "user",
     "audit",
     "payment",
     "indoubt",
@@ -189,11 +192,12 @@ def _create_folder(_: click.Context, __: click.Parameter, folder: Path | None) -
     return folder
 
 
-def _os_user_name() -> str:
-    try:
-        return getpass.getuser()
-    except (KeyError, OSError):  # in a container, the user may have no name
-        return f"uid-{os.getuid()}"
+def default_actor() -> str:
+    """Return the name under which an action is recorded if the command was given none."""
+    with suppress(KeyError, OSError):  # in a container, the user may have no name
+        if is_user_name(name := fold_user(getpass.getuser())):
+            return name
+    return f"uid-{os.getuid()}"
 
 
 FILE: dict[str, Any] = {
@@ -254,7 +258,7 @@ by_option = click.option(
     "--by",
     "actor",
     type=fold_user,
-    default=_os_user_name,
+    default=default_actor,
     show_default="your user name",
     help="Who decided this; recorded with the reason.",
 )

@@ -1,25 +1,54 @@
-"""The command `user`, which edits users.json."""
+"""The command `user`, which changes users at the gateway."""
 
 import json
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from interbank.money import format_amount, parse_amount
-from interbank.names import fold_bank, normalize_user
-from orchestrator.cli.options import Group, decode_password, folder_option, output_option, password_option
+from interbank.names import fold_bank, fold_user, normalize_user
+from orchestrator.cli.options import (
+    Group,
+    by_option,
+    decode_password,
+    folder_option,
+    output_option,
+    password_option,
+)
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
+from orchestrator.output.errors import CommandError
+
+if TYPE_CHECKING:
+    from orchestrator.config.cluster_yaml import ClusterConfig
 
 _name_argument = click.argument("name", type=normalize_user)
+_ROLE = click.Choice(["customer", "operator", "auditor"])
+_UNLIMITED = "none"
+_accounts_option = click.option(
+    "--account",
+    "accounts",
+    multiple=True,
+    metavar="BANK[=AMOUNT]",
+    help="Open an account, with an opening balance of 0 by default. Repeatable.",
+)
+
+
+def _change_options(command: Any) -> Any:
+    reason_option = click.option("--reason", default="", help="Why; recorded permanently.")
+    return _name_argument(reason_option(by_option(output_option(folder_option(command)))))
 
 
 @click.group(cls=Group)
 def user() -> None:
-    """List and change the users in users.json. A running cluster has applied a change when the command returns.
+    """List and change users. A change is in force on all replicas when the command returns.
+
+    The gateway's database has the users, and users.json is left as it is, except for a demo password. While the
+    cluster is down, the commands edit users.json instead, and `cluster up` applies it.
 
     A password is prompted for, read from --password-file, or piped in. It is never taken from the command line,
     where others could see it, nor from CLUSTER_PASSWORD, which is the one that you log in with.
@@ -27,48 +56,67 @@ def user() -> None:
 
 
 @user.command("ls")
+@click.argument("prefix", type=fold_user, default="")
 @output_option
 @folder_option
-def user_ls(*, output: str, folder: ClusterFolder) -> None:
+def user_ls(*, prefix: str, output: str, folder: ClusterFolder) -> None:
     """List the users, their roles, and the banks at which they have accounts.
+
+    With PREFIX, only those whose names start with it. While the cluster is down, this lists users.json.
 
     \b
     Examples:
       cluster user ls
+      cluster user ls ali -o wide     with the limits
     """
+    from nodes.core.limits import UserLimits
+    from nodes.core.roles import Role
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.config.users import read_users
+    from orchestrator.ops.users import is_running, list_users
 
-    rows = [
-        (each.name, each.role.name.lower(), "disabled" if each.is_disabled else "enabled", each.banks)
-        for each in read_users(load_config(folder.config))
-    ]
-    header = "name", "role", "status", "banks"
-    if output == "json":
-        click.echo(json.dumps({"users": [dict(zip(header, row, strict=True)) for row in rows]}))
+    def row(name: str, role: int, is_disabled: bool, banks: list[str], limits: UserLimits) -> dict[str, Any]:
+        fields = {
+            "name": name,
+            "role": Role(role).name.lower(),
+            "status": "disabled" if is_disabled else "enabled",
+        }
+        return fields | {"banks": banks} | {each: getattr(limits, each) for each in limits.__struct_fields__}
+
+    config = load_config(folder.config)
+    if is_running(config):
+        rows = [
+            row(
+                each.name,
+                each.role,
+                each.is_disabled,
+                [account.bank for account in each.accounts],
+                UserLimits(**{field.name: minor for field, minor in each.limits.ListFields()}),
+            )
+            for each in list_users(config, prefix)
+        ]
     else:
-        cells = [[*row, " ".join(banks)] for *row, banks in rows]
-        click.echo("\n".join(render_table([list(map(str.upper, header)), *cells])))
+        rows = [
+            row(each.name, each.role, each.is_disabled, list(each.accounts), each.limits or UserLimits())
+            for each in read_users(config)
+            if each.name.startswith(prefix)
+        ]
+    if output == "json":
+        click.echo(json.dumps({"users": rows}))
+        return
+    table = [["NAME", "ROLE", "STATUS", "BANKS", "PER PAYMENT", "PER DAY"]]
+    for name, role, status, banks, *limits in map(dict.values, rows):
+        amounts = ("-" if minor is None else format_amount(minor, config.currency) for minor in limits)
+        table.append([name, role, status, " ".join(banks), *amounts])
+    click.echo("\n".join(render_table([cells[: None if output == "wide" else 4] for cells in table])))
 
 
 @user.command("add")
-@_name_argument
-@click.option(
-    "--role", type=click.Choice(["customer", "operator", "auditor"]), default="customer", show_default=True
-)
-@click.option(
-    "--account",
-    "accounts",
-    multiple=True,
-    metavar="BANK[=AMOUNT]",
-    help="Open an account, with an opening balance of 0 by default. Repeatable.",
-)
+@click.option("--role", type=_ROLE, default="customer", show_default=True)
+@_accounts_option
 @password_option
-@output_option
-@folder_option
-def user_add(
-    *, name: str, role: str, accounts: tuple[str, ...], password: str | None, output: str, folder: ClusterFolder
-) -> None:
+@_change_options
+def user_add(*, role: str, accounts: tuple[str, ...], password: str | None, **options: Any) -> None:
     """Add a user, and open the user's accounts.
 
     \b
@@ -76,63 +124,88 @@ def user_add(
       cluster user add frank --account HDFC --account SBI=500
       cluster user add grace --role auditor --password-file password.txt
     """
-    from orchestrator.config.cluster_yaml import load_config
-
-    config, opening = load_config(folder.config), dict[str, str]()
-    try:
-        for text, has_amount, amount in (each.partition("=") for each in accounts):
-            if (bank := fold_bank(text)) not in config.banks or bank in opening:
-                raise ValueError(f"{text!r} must be one of {', '.join(config.banks)}, and given only once")
-            opening[bank] = format_amount(
-                parse_amount(amount if has_amount else "0", config.currency), config.currency
-            )
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--account") from None
-    password_hash = _hash_new_password(password, [name, *map(str.lower, config.banks)])
-    _apply(folder, name, "added", output, role=role, password_hash=password_hash, accounts=opening)
+    change = _Change(**options)
+    config, opening = change.config, _parse_accounts(change.config, accounts)
+    password_hash = _hash_new_password(password, [change.name, *map(str.lower, config.banks)])
+    amounts = {bank: format_amount(minor, config.currency) for bank, minor in opening.items()}
+    fields = {"role": role, "password_hash": password_hash}
+    change.make("added", fields | {"accounts": opening}, fields | {"accounts": amounts})
 
 
 @user.command("disable")
-@_name_argument
-@output_option
-@folder_option
-def user_disable(*, name: str, output: str, folder: ClusterFolder) -> None:
+@_change_options
+def user_disable(**options: Any) -> None:
     """End a user's sessions and refuse logins. The accounts can still receive.
 
     \b
     Examples:
-      cluster user disable alice
+      cluster user disable alice --reason "lost her phone"
     """
-    _apply(folder, name, "disabled", output, disabled=True, disabled_at=datetime.now(UTC).isoformat())
+    _Change(**options).make("disabled", {"is_disabled": True}, _status_in_file(is_disabled=True))
 
 
 @user.command("enable")
-@_name_argument
-@output_option
-@folder_option
-def user_enable(*, name: str, output: str, folder: ClusterFolder) -> None:
+@_change_options
+def user_enable(**options: Any) -> None:
     """Let a disabled user log in again.
 
     \b
     Examples:
       cluster user enable alice
     """
-    _apply(folder, name, "enabled", output, disabled=False)
+    _Change(**options).make("enabled", {"is_disabled": False}, _status_in_file(is_disabled=False))
 
 
 @user.command("passwd")
-@_name_argument
 @password_option
-@output_option
-@folder_option
-def user_passwd(*, name: str, password: str | None, output: str, folder: ClusterFolder) -> None:
+@_change_options
+def user_passwd(*, password: str | None, **options: Any) -> None:
     """Set a user's password, and end the user's sessions.
 
     \b
     Examples:
       cluster user passwd alice
     """
-    _apply(folder, name, "password changed", output, password_hash=_hash_new_password(password, [name]))
+    fields = {"password_hash": _hash_new_password(password, [options["name"]])}
+    _Change(**options).make("password changed", fields, fields)
+
+
+@user.command("set")
+@click.option("--role", type=_ROLE, help="This ends the user's sessions.")
+@click.option("--per-payment", metavar="AMOUNT|none", help="The most that one payment may be.")
+@click.option("--per-day", metavar="AMOUNT|none", help="The most that the user may pay in a calendar day.")
+@_accounts_option
+@click.option("--end-sessions", is_flag=True, help="Log the user out everywhere.")
+@_change_options
+def user_set(
+    *,
+    role: str | None,
+    per_payment: str | None,
+    per_day: str | None,
+    accounts: tuple[str, ...],
+    end_sessions: bool,
+    **options: Any,
+) -> None:
+    """Change a user's role or limits, open further accounts, or end the sessions. The cluster must be running.
+
+    \b
+    Examples:
+      cluster user set alice --per-day 5000 --per-payment none
+      cluster user set alice --account SBI=100
+    """
+    change, fields = _Change(**options), dict[str, Any]()
+    for name, text in {"per_payment": per_payment, "per_day": per_day}.items():
+        if text == _UNLIMITED:
+            fields[f"remove_{name}_limit"] = True
+        elif text is not None:
+            try:
+                fields.setdefault("limits", {})[f"{name}_minor"] = parse_amount(text, change.config.currency)
+            except ValueError as error:
+                raise click.BadParameter(str(error), param_hint=f"--{name.replace('_', '-')}") from None
+    others = {"role": role, "accounts": _parse_accounts(change.config, accounts), "end_sessions": end_sessions}
+    if not (fields := fields | {name: value for name, value in others.items() if value}):
+        raise click.UsageError("give at least one option that says what to change")
+    change.make("changed", fields, None)
 
 
 @user.command("hash-password")
@@ -163,11 +236,69 @@ def _hash_new_password(password: str | None, context_words: Collection[str] = ()
     return passwords.hash_password(password)
 
 
-def _apply(folder: ClusterFolder, name: str, change: str, output: str, **fields: Any) -> None:
-    from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.ops.users import wait_until_applied, write_user
+def _parse_accounts(config: "ClusterConfig", texts: Collection[str]) -> dict[str, int]:
+    opening: dict[str, int] = {}
+    try:
+        for text, has_amount, amount in (each.partition("=") for each in texts):
+            if (bank := fold_bank(text)) not in config.banks or bank in opening:
+                raise ValueError(f"{text!r} must be one of {', '.join(config.banks)}, and given only once")
+            opening[bank] = parse_amount(amount if has_amount else "0", config.currency)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--account") from None
+    return opening
 
-    config = load_config(folder.config)
-    write_user(config, name, fields, is_new=change == "added")
-    notes = wait_until_applied(config, name, fields.get("accounts", ()))
-    print_result(output, "\n".join([f"{name}: {change}", *notes]), user=name, change=change, notes=notes)
+
+def _status_in_file(*, is_disabled: bool) -> dict[str, object]:
+    """Add the time, so that the next apply sets the status even if the file already had it."""
+    return {"disabled": is_disabled, "disabled_at": datetime.now(UTC).isoformat()}
+
+
+class _Change:
+    """A change of one user. The arguments are those of `_change_options`."""
+
+    def __init__(self, *, name: str, reason: str, actor: str, output: str, folder: ClusterFolder) -> None:
+        from orchestrator.config.cluster_yaml import load_config
+
+        self.name, self.config, self._output = name, load_config(folder.config), output
+        self._why = {
+            "actor": actor,
+            "reason": reason or f"cluster user {click.get_current_context().command.name}",
+        }
+
+    def make(self, change: str, fields: Mapping[str, Any], in_file: Mapping[str, object] | None) -> None:
+        """Send ``fields`` of the request to the gateway, or write ``in_file`` into users.json, and report it."""
+        from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest
+        from orchestrator.config.users import has_demo_password, refuse_demo_passwords
+        from orchestrator.ops.users import is_running, send_change, write_user
+
+        config, name, is_new = self.config, self.name, change == "added"
+        if is_running(config):
+            is_demo = not is_new and has_demo_password(config, name)
+            if is_demo and change == "enabled":
+                refuse_demo_passwords(config, is_export=bool(config.deployment), enabling=name)
+            values, opening = {**fields, **self._why, "name": name}, fields.get("accounts", {})
+            values["accounts"] = [{"bank": bank, "opening_minor": minor} for bank, minor in opening.items()]
+            if "role" in values:
+                values["role"] = f"ROLE_{values['role'].upper()}"
+            notes = send_change(config, (AddUserRequest if is_new else ChangeUserRequest)(**values))
+            if is_demo and in_file and not config.deployment:
+                self._write_demo_user(in_file)
+        elif in_file:
+            write_user(config, name, in_file, is_new=is_new)
+            notes = ["the cluster is not running here; the change takes effect at `cluster up`"]
+        else:
+            raise CommandError(f"the cluster is not running: run `cluster up` first, or edit {config.users.name}")
+        print_result(self._output, "\n".join([f"{name}: {change}", *notes]), user=name, change=change, notes=notes)
+
+    def _write_demo_user(self, fields: Mapping[str, object]) -> None:
+        """Keep the file true for the checks that look for demo passwords in it.
+
+        It is applied at once. The supervisor's apply, a moment later, could undo the operator's next command.
+        """
+        from interbank import ClientError
+        from orchestrator.ops.apply import apply_declarations
+        from orchestrator.ops.users import write_user
+
+        write_user(self.config, self.name, fields)
+        with suppress(CommandError, ClientError):  # the change is in force, and `status` shows a refused file
+            apply_declarations(self.config, self._why["actor"])

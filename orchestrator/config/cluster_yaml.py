@@ -492,11 +492,6 @@ class ClusterConfig(_Section):
         return {name: bank.public_address for name, bank in self.banks.items() if name not in local}
 
     @property
-    def bics(self) -> dict[str, str]:
-        """The BIC of each bank that has one."""
-        return {name: bank.bic for name, bank in self.banks.items() if bank.bic}
-
-    @property
     def local_banks(self) -> list[str]:
         """The names of the banks that have a process on this host."""
         return [name for name in self.banks if any(member.is_local for member in self.members_of(name))]

@@ -34,7 +34,7 @@ class Deployment(NamedTuple):
 
     target: str
     is_operator_copy: bool = False
-    """Whether the folder is from `cluster export operator`, and so has no other keys and no users."""
+    """Whether the folder is from `cluster export operator`, and so has no other keys."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,10 +140,6 @@ class ClusterFolder:
         """Return the file that names the PostgreSQL database which a node last used in place of `database`."""
         return self.state / f"{node}.url"
 
-    def accounts(self, bank: str) -> Path:
-        """Return the list of accounts that a bank should open."""
-        return self.state / f"{bank}.accounts.json"
-
     @property
     def postgres(self) -> Path:
         """The files of the supervised PostgreSQL server."""
@@ -162,16 +158,6 @@ class ClusterFolder:
     def postgres_password(self, node: str) -> Path:
         """Return the file with a node's password for it."""
         return self.postgres / f"{node}.password"
-
-    @property
-    def bank_list(self) -> Path:
-        """The banks that the gateway admits, and their addresses."""
-        return self.state / "banks.json"
-
-    @property
-    def caps(self) -> Path:
-        """The net debit caps that the gateway applies."""
-        return self.state / "caps.json"
 
     @property
     def links(self) -> Path:

@@ -1,14 +1,15 @@
-"""users.json as the orchestrator uses it. Each bank gets a file with its own accounts, and no password hash."""
+"""users.json as the orchestrator uses it: checked against cluster.yaml, and for demo passwords."""
 
-import json
+from collections.abc import Sequence
+from contextlib import suppress
 from functools import cache
 
 from nodes.common.errors import ConfigError, ConfigIssue
+from nodes.core.registry import DeclaredUser
+from nodes.core.roles import Role
 from nodes.security.passwords import verify_password
-from nodes.security.roles import Role
-from nodes.security.users import User, parse_users, read_users_file
 from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.config.files import atomic_write
+from orchestrator.config.users_json import parse_users, read_users_file
 from orchestrator.output.errors import CommandError
 
 _UNKNOWN_BANK = "which is not a bank in cluster.yaml: correct the name, remove the account, or add the bank there"
@@ -23,12 +24,18 @@ _DEMO_HASHES = {
 _FIRST_USERS = 10
 """How many users are checked for a demo password whoever they are. Each check takes about 20 ms."""
 _NAMES_SHOWN = 10
+_DEMO_FILE_MAX_BYTES = 1024 * 1024
 
 
-def read_users(config: ClusterConfig) -> tuple[User, ...]:
+def read_users(config: ClusterConfig) -> tuple[DeclaredUser, ...]:
     """Read users.json, with opening balances in minor units. Raises `ConfigError` with every issue."""
+    return parse_declared(config, read_users_file(config.users))
+
+
+def parse_declared(config: ClusterConfig, text: str) -> tuple[DeclaredUser, ...]:
+    """Like `read_users`, for the text of the file."""
     name = config.users.name
-    users = parse_users(read_users_file(config.users), config.currency, file=name)
+    users = parse_users(text, config.currency, file=name)
     unknown: dict[str, str] = {}
     for user in users:
         for bank in sorted(user.accounts.keys() - config.banks):
@@ -38,36 +45,30 @@ def read_users(config: ClusterConfig) -> tuple[User, ...]:
     return users
 
 
-def ensure_accounts(config: ClusterConfig) -> list[str]:
-    """Write each bank's accounts file, which a running bank reloads, and return the banks whose file changed.
-
-    Raises `ConfigError` before anything is written.
-    """
-    users = read_users(config)
-    changed = []
-    for bank in config.banks:
-        accounts = {user.name: user.accounts[bank] for user in users if bank in user.accounts}
-        content = json.dumps({"currency": config.currency, "accounts": accounts}, indent=2).encode() + b"\n"
-        path = config.folder.accounts(bank)
-        if not path.exists() or path.read_bytes() != content:
-            atomic_write(path, content)
-            changed.append(bank)
-    return changed
-
-
 def users_with_demo_password(config: ClusterConfig) -> list[str]:
     """Return the enabled users whose password is their name followed by 123. Raises `ConfigError`."""
     return [name for name, password in find_demo_passwords(config).items() if password == f"{name}123"]
 
 
-def find_demo_passwords(config: ClusterConfig, *, enabling: str = "") -> dict[str, str]:
+def has_demo_password(config: ClusterConfig, name: str) -> bool:
+    """Return whether users.json gives this user a demo password. A file too large for a demo is not read."""
+    with suppress(ConfigError, OSError):
+        return config.users.stat().st_size < _DEMO_FILE_MAX_BYTES and name in find_demo_passwords(
+            config, enabling=name
+        )
+    return False
+
+
+def find_demo_passwords(
+    config: ClusterConfig, *, enabling: str = "", users: Sequence[DeclaredUser] | None = None
+) -> dict[str, str]:
     """Return the demo password of each user who has one, and is enabled or is ``enabling``. Raises `ConfigError`.
 
     A demo user's hash is found wherever it was copied. Hashing is slow, so the name followed by 123 is tried only
     for the demo's names, operators, auditors and the first few users.
     """
     found, verify = {}, cache(verify_password)
-    for index, user in enumerate(read_users(config)):
+    for index, user in enumerate(read_users(config) if users is None else users):
         if user.is_disabled and user.name != enabling:
             continue
         names = [name for name, known in _DEMO_HASHES.items() if _salt(known) in user.password_hash]
@@ -83,11 +84,17 @@ def _salt(password_hash: str) -> str:
     return password_hash.split("$")[-2]
 
 
-def refuse_demo_passwords(config: ClusterConfig, *, is_export: bool = False, enabling: str = "") -> None:
+def refuse_demo_passwords(
+    config: ClusterConfig,
+    *,
+    is_export: bool = False,
+    enabling: str = "",
+    users: Sequence[DeclaredUser] | None = None,
+) -> None:
     """Raise `CommandError` if other hosts could log in with a demo password, unless cluster.yaml allows that."""
     if config.allow_demo_passwords or not (is_export or config.exposures):
         return
-    if names := list(find_demo_passwords(config, enabling=enabling)):
+    if names := list(find_demo_passwords(config, enabling=enabling, users=users)):
         where = "in an export" if is_export else f"beyond loopback ({config.exposures[0]})"
         shown = ", ".join(names[:_NAMES_SHOWN]) + (" and others" if names[_NAMES_SHOWN:] else "")
         raise CommandError(

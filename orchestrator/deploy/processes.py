@@ -1,6 +1,6 @@
 """What all deployment targets share: each process's command line and files, and the folder of an export.
 
-A deployed process reads its keys and lists from one folder, and writes its database and its permanent logs to
+A deployed process reads its keys from one folder, and writes its database and its permanent logs to
 another. Its command line is the supervisor's, with the paths moved into these two, and its request log on stdout.
 """
 
@@ -22,12 +22,12 @@ from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, Member, 
 from orchestrator.config.files import atomic_write
 from orchestrator.config.lock import cluster_lock
 from orchestrator.config.paths import API, CONSOLE, WEB
-from orchestrator.config.users import ensure_accounts
+from orchestrator.config.users import read_users
 from orchestrator.deploy.dashboard import dashboard
 from orchestrator.ops.export import require_private
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.proxy.addresses import GATEWAY, split_address
-from orchestrator.supervisor.planner import bank_list, caps_file, node_command
+from orchestrator.supervisor.planner import node_command
 from orchestrator.supervisor.up import refresh
 
 Files = dict[str, bytes]
@@ -86,9 +86,9 @@ class Process:
 
 
 def prepare_sources(config: ClusterConfig) -> None:
-    """Create or renew the cluster's certificates and account lists, and report each change on stderr."""
+    """Create or renew the cluster's certificates, and report each change on stderr."""
     with cluster_lock(config.folder.state):
-        ensure_accounts(config)
+        read_users(config)
         if config.folder.has_certificates:
             for _, change in refresh(config):
                 click.echo(change, err=True)
@@ -134,14 +134,9 @@ def describe_process(config: ClusterConfig, member: Member, subfolder: str = "")
     moved = {}
     if node == GATEWAY:
         own += [folder.token_key, *filter(Path.exists, [retired_keys_path(folder.token_key)])]
-        files[folder.bank_list.name] = json.dumps(bank_list(config)).encode()
-        files[folder.caps.name] = caps_file(config)
-        moved = {str(path): str(files_path / path.name) for path in (folder.bank_list, folder.caps)}
     sources = {path.name: path for path in own}
     if node == CONSOLE:
         files["cluster.yaml"], moved[str(folder.config)] = _console_yaml(config), str(files_path / "cluster.yaml")
-    elif node not in WEB:
-        sources |= {"users.json": config.users} if node == GATEWAY else {"accounts.json": folder.accounts(node)}
     if node in config.stores and isinstance(database := config.database(node), PostgresLocation):
         if database.password_file:
             sources["password"] = database.password_file

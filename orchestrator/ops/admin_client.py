@@ -14,6 +14,8 @@ from interbank.tls import Tls, TlsFiles, load_tls
 from interbank.v1 import (
     account_pb2,
     account_pb2_grpc,
+    admin_pb2,
+    admin_pb2_grpc,
     audit_pb2,
     audit_pb2_grpc,
     bank_pb2,
@@ -51,6 +53,7 @@ class AdminClient(Connection):
         super()._open()
         self._node = operator_pb2_grpc.NodeServiceStub(self._channel)
         self._accounts = account_pb2_grpc.AccountServiceStub(self._channel)
+        self._admin = admin_pb2_grpc.AdminServiceStub(self._channel)
         self._audit = audit_pb2_grpc.AuditServiceStub(self._channel)
         self._settlement = settlement_pb2_grpc.SettlementServiceStub(self._channel)
         self._operator = operator_pb2_grpc.OperatorServiceStub(self._channel)
@@ -101,6 +104,26 @@ class AdminClient(Connection):
         """Return the totals of every bank's ledger."""
         request = operator_pb2.CollectTotalsRequest()
         return self._call(lambda: self._operator.CollectTotals, request, timeout=_SLOW_CALL_TIMEOUT_S)
+
+    def apply_users(self, request: admin_pb2.ApplyUsersRequest) -> admin_pb2.ApplyUsersResponse:
+        """Merge a page of users.json into the registry."""
+        return self._call(lambda: self._admin.ApplyUsers, request, timeout=_SLOW_CALL_TIMEOUT_S)
+
+    def apply_banks(self, request: admin_pb2.ApplyBanksRequest) -> admin_pb2.ApplyBanksResponse:
+        """Replace the admitted banks, which completes an apply."""
+        return self._call(lambda: self._admin.ApplyBanks, request, timeout=_SLOW_CALL_TIMEOUT_S)
+
+    def add_user(self, request: admin_pb2.AddUserRequest) -> admin_pb2.User:
+        """Add a user. It is safe to repeat a request that has an idempotency key."""
+        return self._call(lambda: self._admin.AddUser, request).user
+
+    def change_user(self, request: admin_pb2.ChangeUserRequest) -> admin_pb2.User:
+        """Set the fields of a user that the request has. It is safe to repeat the same request."""
+        return self._call(lambda: self._admin.ChangeUser, request).user
+
+    def list_users(self, **fields: Any) -> admin_pb2.ListUsersResponse:
+        """Return a page of users. ``fields`` are those of `ListUsersRequest`."""
+        return self._call(lambda: self._admin.ListUsers, admin_pb2.ListUsersRequest(**fields))
 
     def change_account(self, request: account_pb2.ChangeAccountRequest) -> account_pb2.ChangeAccountResponse:
         """Deposit, withdraw, freeze, unfreeze or close. It is safe to repeat the same request."""

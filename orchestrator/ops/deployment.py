@@ -3,13 +3,11 @@
 import asyncio
 from collections.abc import Iterator
 from dataclasses import replace
-from hashlib import sha256
 
 from interbank.tls import Tls
 from orchestrator.config.cluster_yaml import ClusterConfig, Member, delivery_hint
 from orchestrator.config.paths import WEB
 from orchestrator.ops.admin_client import load_operator_tls
-from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.control import Node, Nodes
 from orchestrator.supervisor.health_check import check_once
 from orchestrator.supervisor.node import Health
@@ -41,15 +39,13 @@ async def _probe(config: ClusterConfig, member: Member, tls: Tls) -> Node:
     health = Health(reason=result["error"]) if "error" in result else Health(True, **result["health"])
     if health.is_responding and role not in WEB and not config.deployment.is_operator_copy:
         hint = delivery_hint(config.deployment)
-        stale = [f"{each}: {hint}" for each in _undelivered(config, member, health, tls)]
+        stale = [f"{each}: {hint}" for each in _undelivered(health, tls)]
         health = replace(health, warnings=health.warnings + stale)
     return {**health.describe(spec), "state": "DEPLOYED"}
 
 
-def _undelivered(config: ClusterConfig, member: Member, health: Health, tls: Tls) -> Iterator[str]:
+def _undelivered(health: Health, tls: Tls) -> Iterator[str]:
     """Yield the changes of access that were made in the cluster's folder, and are not in force at a process."""
-    if member.node == GATEWAY and health.users_digest != sha256(config.users.read_bytes()).hexdigest():
-        yield f"the latest changes to {config.users.name} are not in force"
     known = health.certificate["revoked"]
     if any(since > known.get(identity.uri, 0) for identity, since in tls.revoked.items()):
         yield "the latest revocations are not in force"

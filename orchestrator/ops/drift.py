@@ -5,7 +5,7 @@ from contextlib import suppress
 
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.supervisor.control import Nodes, SupervisorNotRunning, fetch_supervisor
-from orchestrator.supervisor.planner import addable_banks, cluster_settings, have_caps_changed
+from orchestrator.supervisor.planner import addable_banks, cluster_settings
 
 _RESTART = "`cluster down`, then `cluster up` applies cluster.yaml"
 _ADD = "`cluster up` starts it while the others keep running"
@@ -33,8 +33,6 @@ def check_drift(config: ClusterConfig, nodes: Nodes) -> Iterator[str]:
         yield f"{name} is running, but is not in cluster.yaml: {_RESTART}"
     with suppress(SupervisorNotRunning):
         at_start = fetch_supervisor(config.folder.control_socket)["settings"]
-        if have_caps_changed(config):
-            yield "net_debit_cap changed in cluster.yaml: `cluster up` applies it without a restart"
         if changed := [
             key for key, value in cluster_settings(config).items() if at_start.get(key, value) != value
         ]:

@@ -1,4 +1,4 @@
-"""Exports a remote bank or replica: its keys, accounts or users, and start script, in a folder for its host.
+"""Exports a remote bank or replica: its keys and start script, in a folder for its host.
 
 The folder has the layout of a cluster's, so the bank runs with the same flags as a local one. The bank keeps its
 database and logs there, and a later export leaves them alone. An operator's folder has the same layout.
@@ -18,7 +18,7 @@ from orchestrator.pki.authority import load_authority, load_trusted
 from orchestrator.pki.certificates import diagnose_leaf, list_leaves
 from orchestrator.pki.x509 import certificate_pem
 from orchestrator.proxy.addresses import GATEWAY
-from orchestrator.supervisor.planner import caps_file, node_command
+from orchestrator.supervisor.planner import node_command
 
 
 def export_bank(config: ClusterConfig, name: str, target: Path) -> Path:
@@ -44,9 +44,6 @@ def export_bank(config: ClusterConfig, name: str, target: Path) -> Path:
         if (retired := retired_keys_path(source.token_key)).exists():
             copies[retired] = retired_keys_path(export.token_key)
         copies[source.token_key] = export.token_key
-        copies |= {source.bank_list: export.bank_list, config.users: target / config.users.name}
-    else:
-        copies[source.accounts(node)] = export.accounts(node)
     for path in copies:
         if not path.exists():
             raise CommandError(f"{path} is missing: `cluster up` creates it")
@@ -57,8 +54,6 @@ def export_bank(config: ClusterConfig, name: str, target: Path) -> Path:
     atomic_write(export.ca_certificate, _trust_bundle(config))
     for path, copy in copies.items():
         atomic_write(copy, path.read_bytes())
-    if node == GATEWAY:
-        atomic_write(export.caps, caps_file(config))
     script = target / "start"
     atomic_write(script, _start_script(config, remote[name]).encode(), mode=0o700)
     return script

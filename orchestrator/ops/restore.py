@@ -2,9 +2,9 @@
 
 Both need a stopped cluster, and keep the data that they replace.
 
-A restore keeps the current configuration, users, passwords and certificates, so that it does not readmit a key
-that was revoked or a user who was disabled after the backup. It also keeps the payments that are waiting in the
-outbox. Only a folder that has no certificates, and so has never been started, gets everything from the backup.
+A restore keeps the current configuration and certificates, and repeats the later changes of users, so that it does
+not readmit a key that was revoked or a user who was disabled after the backup. It also keeps the payments that are
+waiting in the outbox. Only a folder that has never been started gets everything from the backup.
 """
 
 import asyncio
@@ -23,6 +23,10 @@ from interbank import Outbox, OutboxError, OutboxItem
 from nodes.audit.checks import AuditReport
 from nodes.common.location import Location, PostgresLocation
 from nodes.common.platform import fsync_directory
+from nodes.core.records import RegistryRecords
+from nodes.core.registry import check_users
+from nodes.recovery.access import RestoredAccess, restore_access
+from nodes.recovery.logs import GatewayLogs
 from nodes.storage import database_at
 from nodes.storage.copy import copy_node, read_node
 from nodes.storage.interface import Database, DatabaseError, DatabaseInUse, SchemaVersionError, SessionChanges
@@ -30,7 +34,7 @@ from nodes.storage.webhooks import copy_webhooks
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, load_config
 from orchestrator.config.lock import cluster_lock, is_held
 from orchestrator.config.paths import API, ClusterFolder
-from orchestrator.config.users import ensure_accounts, read_users
+from orchestrator.config.users import read_users
 from orchestrator.ops.audit import bank_databases
 from orchestrator.ops.backup import audit_copy, copy_configuration, copy_file, relative_users_path, require_clean
 from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
@@ -47,6 +51,7 @@ class RestoreResult(NamedTuple):
     includes_configuration: bool
     previous_databases: dict[str, str]
     """Where the replaced contents of PostgreSQL databases are kept, by node."""
+    access: RestoredAccess
 
 
 @contextmanager
@@ -58,7 +63,7 @@ def stopped(folder: ClusterFolder) -> Iterator[None]:
         yield
 
 
-def restore_backup(folder: ClusterFolder, path: Path) -> RestoreResult:
+def restore_backup(folder: ClusterFolder, path: Path, actor: str) -> RestoreResult:
     """Replace the databases in ``folder`` with those of the backup at ``path``.
 
     Raises `CommandError`, `DatabaseError`, and the errors of an invalid cluster.yaml or users file in the backup.
@@ -83,7 +88,7 @@ def restore_backup(folder: ClusterFolder, path: Path) -> RestoreResult:
                     f" the URL of a PostgreSQL server into {folder.config}, then restore and export again"
                 )
             server.enter_context(postgres.running(current))
-            # A file here is from before the export, and its passwords may be older than the backup's.
+            # A file here is from before the export, and so older than the backup.
             gateway = None if current.deployment and not current.gateway.database else current.database(GATEWAY)
         staging = ClusterFolder(folder.state / "restored", folder.config_name)
         try:
@@ -93,7 +98,8 @@ def restore_backup(folder: ClusterFolder, path: Path) -> RestoreResult:
                 _require_empty_servers(config, folder, backup)
             report = audit_copy(staging, config)
             require_clean(report, f"{path} was not restored, because its databases are inconsistent")
-            asyncio.run(_prepare_databases(staging, config.banks, gateway))
+            asyncio.run(_prepare_databases(staging, config.banks))
+            access = asyncio.run(_restore_access(staging, gateway, GatewayLogs(_log_folders(folder)), actor))
             _merge_outbox(staging.outbox, folder.outbox)
             previous = folder.state / f"before-restore-{time.time_ns()}"
             previous.mkdir(mode=0o700)
@@ -107,7 +113,7 @@ def restore_backup(folder: ClusterFolder, path: Path) -> RestoreResult:
             folder.restoring.unlink()
         finally:
             shutil.rmtree(staging.root, ignore_errors=True)
-    return RestoreResult(report, previous, is_new, previous_databases)
+    return RestoreResult(report, previous, is_new, previous_databases, access)
 
 
 def _require_current_schema(folder: ClusterFolder, banks: Iterable[str]) -> None:
@@ -147,8 +153,8 @@ def _copy_databases(backup: ClusterFolder, staging: ClusterFolder) -> None:
         copy_file(path, staging.state / path.name)
 
 
-async def _prepare_databases(staging: ClusterFolder, banks: Iterable[str], current: Location | None) -> None:
-    """End all sessions, take over the current passwords if they are readable, and leave each database in one file.
+async def _prepare_databases(staging: ClusterFolder, banks: Iterable[str]) -> None:
+    """End all sessions, and leave each database in one file.
 
     A backup has neither sessions nor WAL files, but a copy of the folder of killed nodes has both.
     """
@@ -159,12 +165,28 @@ async def _prepare_databases(staging: ClusterFolder, banks: Iterable[str], curre
     for bank in banks:
         await _open_and_close(database_at(staging.database(bank)), bank)
     async with await database_at(staging.database(GATEWAY)).open_gateway() as store:
-        changes = SessionChanges(ended=[session.token_id for session in await store.sessions()])
-        if current is not None:
-            with suppress(DatabaseError), database_at(current).read_gateway() as records:
-                overrides = {**dict.fromkeys(await store.password_overrides()), **records.password_overrides}
-                changes = SessionChanges(ended=changes.ended, overrides=overrides)
-        await store.commit_sessions(changes)
+        await store.commit_sessions(SessionChanges(ended=[session.token_id for session in await store.sessions()]))
+
+
+async def _restore_access(
+    staging: ClusterFolder, current: Location | None, logs: GatewayLogs, actor: str
+) -> RestoredAccess:
+    """Repeat the later changes of users from the logs, and from the current database if it is intact."""
+    replaced = RegistryRecords()
+    if current is not None:
+        with suppress(DatabaseError), database_at(current).read_gateway() as records:
+            if not any(check_users(records.registry.changes, records.registry.users)):
+                replaced = records.registry
+    async with await database_at(staging.database(GATEWAY)).open_gateway() as store:
+        last, (changes, _) = (await store.chain_head()).last_sequence, await store.registry.changes()
+        decided_at_us = [each.decided_at_us for each in await store.read_decisions(last - 1, last)]
+        copied_at_us = max([0, *decided_at_us, *(each.at_us for each in changes)])
+        return await restore_access(store, logs, actor, copied_at_us, replaced)
+
+
+def _log_folders(folder: ClusterFolder) -> list[Path]:
+    """Return the folders with the logs of the gateway and of its replicas."""
+    return [path for path in (folder.logs, *sorted(folder.logs.glob(f"{GATEWAY}-*"))) if path.is_dir()]
 
 
 async def _open_and_close(database: Database, bank: str) -> None:
@@ -291,13 +313,10 @@ def recover_node(
     with stopped(folder), postgres.running(config):
         if node == GATEWAY:
             banks = bank_databases(config, bank_files)
-            logs = folder.logs, *sorted(folder.logs.glob(f"{GATEWAY}-*"))
-            command += [f"--logs={path}" for path in logs if path.is_dir()]
+            command += [f"--logs={path}" for path in _log_folders(folder)]
         else:
             # Recovering a bank needs no other bank's database, so those of remote banks may be missing.
             banks = {bank: bank_files.get(bank) or config.database(bank) for bank in config.banks}
-            ensure_accounts(config)
-            command.append(f"--accounts={folder.accounts(node)}")
         for name, location in {GATEWAY: config.database(GATEWAY), **banks}.items():
             command += ["--gateway"] if name == GATEWAY else ["--bank", name]
             command.append(location.url if isinstance(location, PostgresLocation) else str(location))

@@ -122,10 +122,6 @@ def _replica_warnings(node: Node, others: Nodes) -> Iterator[str]:
     if not (node["is_ready"] or is_leader(node)) and any(each["is_ready"] for each in others):
         yield f"is not serving, so {node['node']} has one replica fewer"
     for leader in filter(is_leader, others) if node["is_responding"] else ():
-        if node["users_digest"] != leader["users_digest"]:
-            yield f"its users.json differs from that of {leader['name']}: copy the same file to every replica"
-        if node["caps_digest"] != leader["caps_digest"]:
-            yield f"its net debit caps differ from those of {leader['name']}: export every remote replica again"
         if node["certificate"].get("token_key") != leader["certificate"].get("token_key"):
             yield f"its token.key differs from that of {leader['name']}: copy the same file to every replica"
 
@@ -310,7 +306,7 @@ def _describe_node(node: Node, in_doubt: int) -> str:
         return str(node["reason"]) + ("" if next_start_s is None else f"; next start in {next_start_s:.1f} s")
     if "committed" in counters:
         return f"{counters['committed']:,} committed, {counters['declined']:,} declined, {in_doubt} in doubt"
-    if "net_due_minor" in counters:
+    if "net_due_minor" in counters and counters["currency"]:
         net_minor = -counters["net_due_minor"]
         return f"net {'+' if net_minor > 0 else ''}{format_amount(net_minor, counters['currency'])}"
     return ""

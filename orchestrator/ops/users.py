@@ -1,26 +1,86 @@
-"""Changes to users.json, and getting a running cluster to apply them."""
+"""Changes to single users: at the running gateway, or in users.json while the cluster is down."""
 
 import os
 import stat
 import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
-from hashlib import sha256
+from uuid import uuid4
 
 import msgspec
+from tenacity import Retrying
 
-from interbank import OutcomeUnknown, Unavailable
-from nodes.security.users import parse_users, read_users_file
-from orchestrator.config.cluster_yaml import ClusterConfig, delivery_hint, export_hint
+from interbank import OutcomeUnknown, Unavailable, retry
+from interbank.v1 import admin_pb2
+from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.config.lock import cluster_lock
-from orchestrator.config.users import ensure_accounts, read_users, refuse_demo_passwords
-from orchestrator.ops.admin_client import connect_gateway, connect_member
+from orchestrator.config.users import read_users, refuse_demo_passwords
+from orchestrator.config.users_json import parse_users, read_users_file
+from orchestrator.ops.admin_client import connect_gateway
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.control import is_responding
 
-_APPLY_TIMEOUT_S = 60.0
-_POLL_INTERVAL_S = 0.1
+_LOCK_TIMEOUT_S = 60.0
+_RETRY_FOR_S = 15.0
+"""Longer than a takeover or a restart of the gateway."""
+_OPENING_TIMEOUT_S = 5.0
+_POLL_INTERVAL_S = 0.02
+
+Request = admin_pb2.AddUserRequest | admin_pb2.ChangeUserRequest
+
+
+def is_running(config: ClusterConfig) -> bool:
+    """Return whether a gateway should respond: the cluster is up or deployed, or has a replica elsewhere."""
+    is_remote = not all(member.is_local for member in config.members_of("gateway"))
+    return (
+        bool(config.deployment) or is_responding(config.folder.control_socket) or (is_remote and _responds(config))
+    )
+
+
+def _responds(config: ClusterConfig) -> bool:
+    if config.folder.has_certificates:
+        with suppress(Unavailable, OutcomeUnknown), connect_gateway(config) as gateway:
+            return bool(gateway.status())
+    return False
+
+
+def list_users(config: ClusterConfig, prefix: str = "") -> Iterator[admin_pb2.User]:
+    """Yield the gateway's users whose names start with ``prefix``. Raises `interbank.ClientError`."""
+    with connect_gateway(config) as gateway:
+        page = gateway.list_users(prefix=prefix)
+        yield from page.users
+        while page.next_page_token:
+            page = gateway.list_users(prefix=prefix, page_token=page.next_page_token)
+            yield from page.users
+
+
+def send_change(config: ClusterConfig, request: Request) -> list[str]:
+    """Repeat a request until it is confirmed, and return a note for each new account that is not open yet.
+
+    Raises `interbank.ClientError`.
+    """
+    request.idempotency_key, banks = uuid4().hex, {each.bank for each in request.accounts}
+    with connect_gateway(config) as gateway:
+        call = gateway.add_user if isinstance(request, admin_pb2.AddUserRequest) else gateway.change_user
+        try:
+            user: admin_pb2.User = Retrying(**retry.policy(_RETRY_FOR_S))(call, request)
+        except (Unavailable, OutcomeUnknown) as error:
+            error.add_note("the change may not be in force: repeat the command when the gateway responds")
+            raise
+        deadline_s = time.monotonic() + _OPENING_TIMEOUT_S
+        with suppress(Unavailable, OutcomeUnknown):
+            while _pending(user, banks) and time.monotonic() < deadline_s:
+                time.sleep(_POLL_INTERVAL_S)
+                [user] = gateway.list_users(prefix=user.name, page_size=1).users
+    return [
+        f"{user.name}@{bank} is not open yet: {bank} opens it when it is available, as `cluster status` shows"
+        for bank in _pending(user, banks)
+    ]
+
+
+def _pending(user: admin_pb2.User, banks: Collection[str]) -> list[str]:
+    return [each.bank for each in user.accounts if each.is_pending and each.bank in banks]
 
 
 def write_user(config: ClusterConfig, name: str, fields: Mapping[str, object], *, is_new: bool = False) -> None:
@@ -29,16 +89,17 @@ def write_user(config: ClusterConfig, name: str, fields: Mapping[str, object], *
     Raises `CommandError` or `ConfigError` before anything is written.
     """
     path = config.users.resolve()
-    with cluster_lock(config.folder.state, timeout_s=_APPLY_TIMEOUT_S):
+    with cluster_lock(config.folder.state, timeout_s=_LOCK_TIMEOUT_S):
         names = [user.name for user in read_users(config)]
         if is_new and name in names:
             raise CommandError(f"{name} is already in {path.name}")
-        if is_new:
-            _refuse_reused_name(config, name)
         if not is_new and name not in names:
-            raise CommandError(f"there is no user {name}: `cluster user ls` lists them")
+            raise CommandError(
+                f"there is no user {name} in {path.name}: `cluster user ls` lists them; one who was added"
+                " while the cluster ran can be changed only while it runs"
+            )
         if fields.get("disabled") is False:
-            refuse_demo_passwords(config, enabling=name)
+            refuse_demo_passwords(config, is_export=bool(config.deployment), enabling=name)
         file = msgspec.json.decode(read_users_file(path), type=dict[str, list[dict[str, msgspec.Raw]]])
         if is_new:
             file["users"].append({})
@@ -51,61 +112,3 @@ def write_user(config: ClusterConfig, name: str, fields: Mapping[str, object], *
         atomic_write(path, content, mode=stat.S_IMODE(before.st_mode))
         with suppress(PermissionError):
             os.chown(path, before.st_uid, before.st_gid)
-        if is_new:
-            ensure_accounts(config)
-
-
-def _refuse_reused_name(config: ClusterConfig, name: str) -> None:
-    """Ledgers know users by name, so a new user would get the money and the history of a removed one."""
-    if not (config.deployment or is_responding(config.folder.control_socket)):
-        return
-    with suppress(Unavailable, OutcomeUnknown), connect_gateway(config) as gateway:
-        if accounts := gateway.list_accounts(user=name).accounts:
-            raise CommandError(
-                f"{accounts[0].account} belongs to a user who was removed from {config.users.name}: choose"
-                " another name, or put that user's entry back"
-            )
-
-
-def wait_until_applied(config: ClusterConfig, user: str, banks: Collection[str] = ()) -> list[str]:
-    """Wait until this host's gateways have loaded users.json, and its ``banks`` have an account of ``user``.
-
-    Returns a note for each node that has yet to apply the change. Raises `CommandError` on a timeout, and for a
-    deployment, whose nodes do not read this folder.
-    """
-    if config.deployment:
-        raise CommandError(
-            f"{config.users.name} is changed, but the change is not in force: {delivery_hint(config.deployment)};"
-            " `cluster status` shows when the gateway has it"
-        )
-    remote = [each for each in config.members if each.node in ("gateway", *banks) and not each.is_local]
-    notes = [export_hint(member.name) for member in remote]
-    if not is_responding(config.folder.control_socket):
-        return [*notes, "the cluster is not running here; the change takes effect at `cluster up`"]
-    deadline_s, local_banks = time.monotonic() + _APPLY_TIMEOUT_S, set(banks) - {each.node for each in remote}
-    while True:
-        pending = dict(_pending_nodes(config, user, local_banks))
-        if not (running := [name for name, is_running in pending.items() if is_running]):
-            return notes + [f"{name} is unavailable, and applies the change when it is back" for name in pending]
-        if time.monotonic() > deadline_s:
-            raise CommandError(
-                f"{config.users.name} is changed, but {running[0]} has not applied it: `cluster status` shows why"
-            )
-        time.sleep(_POLL_INTERVAL_S)
-
-
-def _pending_nodes(config: ClusterConfig, user: str, banks: set[str]) -> Iterator[tuple[str, bool]]:
-    """Yield each node that may lack the change, and whether it responds."""
-    digest = sha256(config.users.read_bytes()).hexdigest()  # as it is now, after any later change
-    for member in [each for each in config.members_of("gateway") if each.is_local]:
-        try:
-            with connect_member(config, member) as gateway:
-                if gateway.status().users_digest != digest:
-                    yield member.name, True
-        except (Unavailable, OutcomeUnknown):
-            yield member.name, False
-    if banks:
-        with suppress(Unavailable, OutcomeUnknown), connect_gateway(config) as gateway:
-            listed = gateway.list_accounts(user=user)
-            for bank in sorted(banks - {each.account.partition("@")[2] for each in listed.accounts}):
-                yield bank, bank not in listed.unavailable_banks

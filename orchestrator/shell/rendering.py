@@ -63,7 +63,7 @@ _FIELD_LABELS = {
 }
 _FIELD = re.compile(rf"\b(?:{'|'.join(_FIELD_LABELS)})(?=:| differs)")
 _UNAVAILABLE = re.compile(rf"({GATEWAY}|\b[A-Z][A-Z0-9]+) is unavailable")
-_NO_ACCOUNTS = "No accounts. `cluster up` opens those that are new in users.json."
+_NO_ACCOUNTS = "No accounts. An operator opens one with `cluster user set NAME --account BANK`."
 
 
 class Output(NamedTuple):

@@ -1,7 +1,7 @@
 """The daemon that owns the nodes: ``python -m orchestrator.supervisor.daemon < plan``.
 
-It holds the supervisor lock, keeps every node of its plan running, renews certificates, and serves the control
-socket. It must not load gRPC, because it forks.
+It holds the supervisor lock, keeps every node of its plan running, renews certificates, applies users.json,
+and serves the control socket. It must not load gRPC, because it forks.
 
 A kill -9 leaves nothing behind: the nodes exit through their lifeline, the kernel releases the lock, and the next
 daemon replaces the socket. The daemon outlives the command that started it, unless it has a lifeline of its own.
@@ -13,7 +13,7 @@ status                                     the daemon and all nodes, once
 watch                                      the same at every change, and every second
 stop                                       the same until all nodes are down
 events [count] [follow]                    the latest events, then new ones
-restart node, add spec, kill node          once
+restart node, add spec, kill node, apply   once
 pause node [hold]                          once
 pause node for_s                           every second, until the time is up or the client disconnects
 resume node                                once: whether the node was paused
@@ -25,11 +25,11 @@ heal id (``*``: all faults and pauses)     once: what was healed
 import asyncio
 import os
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, aclosing, suppress
+from uuid import uuid4
 
 import click
 
@@ -41,13 +41,14 @@ from orchestrator.config.lock import LockHeld, file_lock
 from orchestrator.config.paths import POSTGRES, WEB
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.faults import ANY
+from orchestrator.supervisor.applier import Applier
 from orchestrator.supervisor.control import Message, program_fingerprint
 from orchestrator.supervisor.control_server import Responses, serve_control_socket
 from orchestrator.supervisor.events import HISTORY_MAX, EventRecorder, RecordEvent, SupervisorEvent
 from orchestrator.supervisor.fault_leases import HEARTBEAT_S, FaultLeases
 from orchestrator.supervisor.node import HealthMonitor, ManagedNode, PostgresNode, RemoteNode
 from orchestrator.supervisor.plan import NodeSpec, Plan
-from orchestrator.supervisor.process import Lifeline, child_environment, trim_output
+from orchestrator.supervisor.process import Lifeline, run_command, trim_output
 
 _LOCK_TIMEOUT_S = 0.5
 _HOUSEKEEPING_INTERVAL_S = 2.0
@@ -70,6 +71,9 @@ class Supervisor:
         self._lifeline = Lifeline()
         self._monitor = HealthMonitor(plan, self._on_health_check, self._record)
         self._faults = FaultLeases(plan, self._record)
+        self._applier = Applier(plan, self._record, self._lifeline.read_fd)
+        self._opening: set[str] = set()
+        """The banks that are opening accounts, according to the gateway's last health check."""
         self._nodes: dict[str, ManagedNode | RemoteNode] = {}
         self._changed = asyncio.Event()
         """Set and replaced at each event."""
@@ -90,7 +94,7 @@ class Supervisor:
         # If a job fails, the daemon exits: it must not keep nodes that nobody checks.
         async with asyncio.TaskGroup() as group:
             renewal = renew_periodically(self._plan.renewal_command, self._record)
-            jobs = self._monitor.run(), self._faults.run(), self._do_housekeeping(), renewal
+            jobs = self._monitor.run(), self._faults.run(), self._do_housekeeping(), renewal, self._applier.run()
             tasks = [group.create_task(job) for job in jobs]
             await self._run_nodes()
             await cancel_all(*tasks)
@@ -139,10 +143,18 @@ class Supervisor:
         entry = self._events.write(node, event, text)
         with suppress(OSError):  # the terminal or pipe of `up --foreground` may be gone
             self._on_event(entry)
+        self._wake_watchers()
+
+    def _wake_watchers(self) -> None:
         self._changed.set()
         self._changed = asyncio.Event()
 
     def _on_health_check(self, result: Message) -> None:
+        # First, so that no watcher sees a ready gateway with the banks of its previous check.
+        opening = set(result.get("health", {}).get("counters", {}).get("opening_banks", self._opening))
+        if opening != self._opening:
+            self._opening = opening
+            self._wake_watchers()
         self._nodes[result["node"]].on_health_check(result)
 
     def _on_lifeline_readable(self, lifeline_fd: int) -> None:
@@ -210,6 +222,8 @@ class Supervisor:
             case "add":
                 if request["spec"]["name"] not in self._nodes:
                     self._add_node(NodeSpec(**request["spec"]))
+            case "apply":
+                self._applier.request()
             case "kill":
                 self._require_node(request).kill()
             case "pause":
@@ -240,6 +254,10 @@ class Supervisor:
         nodes = [node.describe() for node in self._nodes.values()]
         for node in nodes:
             node["faults"] = [each for each in faults if {each["source"], each["target"]} & {node["node"], ANY}]
+            if node["node"] in self._opening and node["is_ready"]:
+                node |= {"is_ready": False, "reason": "opening its new accounts"}
+            if node["role"] == "gateway" and (error := self._applier.error):
+                node |= {"apply_error": error, "warnings": [*node["warnings"], f"nothing was applied: {error}"]}
         supervisor = {
             "pid": os.getpid(),
             "is_stopping": self._stopping.is_set(),
@@ -280,30 +298,8 @@ async def renew_periodically(command: Sequence[str], record: RecordEvent) -> Non
         await asyncio.sleep(_CLOCK_CHECK_INTERVAL_S)
         if not 0 <= time.time() - renewed_s < _RENEWAL_INTERVAL_S:
             renewed_s = time.time()
-            for line in await _run_renewal(command):
+            for line in (await run_command(command))[1]:
                 record("", "certificate-renewal", line)
-
-
-async def _run_renewal(command: Sequence[str]) -> list[str]:
-    """Return the output of the command, or why it failed."""
-    try:
-        process = await asyncio.create_subprocess_exec(
-            *command,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            start_new_session=True,
-            env=child_environment(),
-        )
-    except OSError as error:
-        return [f"certificates were not renewed: {error}"]
-    try:
-        output, _ = await process.communicate()
-    finally:
-        if process.returncode is None:
-            process.kill()
-            await process.wait()
-    return output.decode(errors="replace").splitlines()
 
 
 def supervise(plan: Plan, on_event: EventListener = lambda _: None, lifeline_fd: int | None = None) -> None:
@@ -313,7 +309,9 @@ def supervise(plan: Plan, on_event: EventListener = lambda _: None, lifeline_fd:
     avoid_child_watcher_threads()
 
     async def run() -> None:
-        await Supervisor(plan, on_event).run(lifeline_fd)
+        await Supervisor(plan.awaiting_apply(uuid4().hex) if plan.apply_command else plan, on_event).run(
+            lifeline_fd
+        )
 
     with file_lock(plan.folder.supervisor_lock, timeout_s=_LOCK_TIMEOUT_S):
         failpoint("supervisor.start.lock-taken")

@@ -191,8 +191,6 @@ def _status_from_proto(status: operator_pb2.GetStatusResponse | None, role: str)
             "has_stale_streams": certificate.has_stale_streams,
         },
         "warnings": [_sanitize(warning) for warning in status.warnings[:_WARNINGS_MAX]],
-        "users_digest": _sanitize(status.users_digest),
-        "caps_digest": _sanitize(status.caps_digest),
         "disk_free_bytes": status.disk_free_bytes,
         "disk_size_bytes": status.disk_size_bytes,
         "checked_at": time.time(),
@@ -213,7 +211,7 @@ def _counters_from_proto(status: operator_pb2.GetStatusResponse, role: str) -> M
         return {}
     if kind != role:
         raise ValueError(f"a {role} responds as a {kind}")
-    if role == "bank" and status.bank.currency not in EXPONENTS:
+    if role == "bank" and status.bank.currency and status.bank.currency not in EXPONENTS:
         raise ValueError("unknown currency")
     detail = getattr(status, kind)
     values = {
@@ -267,7 +265,7 @@ async def _poll(node: str, target: Message, get_tls: Callable[[], Tls], interval
                 if problem := diagnose_certificate(get_tls()):
                     result["error"] = f"the operator cannot call, because {problem}"
                 result["is_certificate_error"] = bool(problem or _VALIDITY_ERROR.search(result["error"]))
-            elif result["health"]["is_ready"]:
+            elif result["health"]["is_ready"] and not result["health"]["counters"].get("opening_banks"):
                 is_starting = False
             click.echo(json.dumps({"node": node, "instance": target["instance"], **result}))
             startup_period_s = max(_STARTUP_INTERVAL_S, (started_s - first_s) * _STARTUP_SHARE)

@@ -61,8 +61,6 @@ class Health:
     warnings: list[str] = field(default_factory=list)
     replica: dict[str, Any] | None = None
     """The fields of ``ReplicaStatus``; None unless the node's database is PostgreSQL."""
-    users_digest: str = ""
-    caps_digest: str = ""
     disk_free_bytes: int = 0
     disk_size_bytes: int = 0
     last_backup_at: str | None = None
@@ -83,8 +81,6 @@ class Health:
             "certificate": self.certificate,
             "warnings": self.warnings,
             "replica": self.replica,
-            "users_digest": self.users_digest,
-            "caps_digest": self.caps_digest,
             "disk_free_bytes": self.disk_free_bytes,
             "disk_size_bytes": self.disk_size_bytes,
             "last_backup_at": self.last_backup_at,

@@ -5,7 +5,7 @@ certificates. Every path in a plan is absolute.
 """
 
 import json
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Self
 
@@ -50,6 +50,9 @@ class Plan:
     policy: RestartPolicy
     health_check_command: list[str]
     renewal_command: list[str]
+    apply_command: list[str] = field(default_factory=list)
+    declarations: list[str] = field(default_factory=list)
+    """The paths of users.json and cluster.yaml, which that command applies."""
     is_test: bool = False
     links: list[Link] = field(default_factory=list)
     """The connections that pass through the fault proxy; only a test cluster has any."""
@@ -61,6 +64,19 @@ class Plan:
     def folder(self) -> ClusterFolder:
         """The paths of the cluster."""
         return ClusterFolder(Path(self.root))
+
+    def awaiting_apply(self, start_id: str) -> Self:
+        """Return the plan in which the gateway serves nobody until `apply_command` has run.
+
+        Otherwise a user who was disabled while the cluster was down could pay just after its start.
+        """
+        nodes = [
+            replace(spec, command=[*spec.command, "--await-apply", start_id])
+            if spec.role == "gateway" and spec.command
+            else spec
+            for spec in self.nodes
+        ]
+        return replace(self, nodes=nodes, apply_command=[*self.apply_command, "--start-id", start_id])
 
     def to_json(self) -> bytes:
         """Serialize the plan."""

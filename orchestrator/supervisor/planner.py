@@ -1,6 +1,5 @@
 """Turns cluster.yaml into the daemon's plan. Nodes are configured by flags, and only this module writes them."""
 
-import json
 from typing import Any
 
 from nodes.common.location import PostgresLocation
@@ -41,6 +40,15 @@ def make_plan(config: ClusterConfig) -> Plan:
             interval=config.liveness.interval,
         ),
         renewal_command=[*module_command("orchestrator"), "certs", "renew", "--file", str(folder.config)],
+        apply_command=[
+            *module_command("orchestrator"),
+            "apply",
+            "--file",
+            str(folder.config),
+            "--by",
+            "supervisor",
+        ],
+        declarations=[str(config.users), str(folder.config)],
         is_test=config.is_test,
         links=list(config.links),
         proxy_command=proxy_command(list(config.links)),
@@ -49,7 +57,7 @@ def make_plan(config: ClusterConfig) -> Plan:
 
 
 def cluster_settings(config: ClusterConfig) -> dict[str, Any]:
-    """Return the cluster-wide settings by key of cluster.yaml, without the nodes' addresses and caps."""
+    """Return the cluster-wide settings by key of cluster.yaml, without the nodes' addresses, caps and BICs."""
     settings = config.model_dump(
         mode="json",
         exclude={"banks": True, "clients": True, "gateway": {"address", "listen"}, API: True, CONSOLE: True},
@@ -60,7 +68,7 @@ def cluster_settings(config: ClusterConfig) -> dict[str, Any]:
         settings[f"banks.{name}"] = bank.model_dump(
             mode="json", exclude={"address", "listen", "runs", "net_debit_cap", "bic"}
         )
-    return settings | {"bic": config.bics}  # The gateway must also restart for the BIC of a new bank.
+    return settings
 
 
 def addable_banks(config: ClusterConfig, nodes: Nodes) -> list[str]:
@@ -113,9 +121,6 @@ def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -
         return module_command(
             "nodes.gateway",
             **({"advertise": member.config.address} if config.gateway.database else {}),
-            users=config.users if folder == config.folder else folder.root / config.users.name,
-            banks=folder.bank_list,
-            caps=folder.caps,
             currency=config.currency,
             token_key=folder.token_key,
             transactions=folder.transaction_log(member.name),
@@ -124,37 +129,23 @@ def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -
             **config.settlement.model_dump(exclude_none=True),
             **config.gateway.limits.model_dump(exclude_none=True),
             **flags,
-        ) + [word for bank, bic in config.bics.items() for word in ("--bic", bank, bic)]
+        )
     return module_command(
         "nodes.bank",
         name=member.node,
         advertise=_advertised_address(config, member),
         gateway=config.address_for(member.node, GATEWAY) if member.is_local else config.gateway.public_address,
-        accounts=folder.accounts(member.node),
         **flags,
     )
 
 
-def bank_list(config: ClusterConfig) -> dict[str, str | None]:
-    """Return the content of banks.json: the banks that the gateway admits, with their addresses.
+def bank_addresses(config: ClusterConfig, name: str) -> str:
+    """Return where the gateway may dial a bank before that has registered again, separated by commas.
 
-    A remote bank has no address here and registers itself, so that a copy of this cluster never contacts it.
+    A remote bank has no such address, so that a copy of this cluster never contacts it.
     """
-    return dict.fromkeys(config.banks) | {
-        name: ",".join(_advertised_address(config, member) for member in config.members_of(name))
-        for name in config.local_banks
-    }
-
-
-def caps_file(config: ClusterConfig) -> bytes:
-    """Return the content of caps.json: the net debit cap of each bank that has one."""
-    caps = {name: bank.net_debit_cap for name, bank in config.banks.items() if bank.net_debit_cap}
-    return json.dumps(caps, sort_keys=True).encode()
-
-
-def have_caps_changed(config: ClusterConfig) -> bool:
-    """Return whether caps.json lacks the caps of cluster.yaml."""
-    return not config.folder.caps.exists() or config.folder.caps.read_bytes() != caps_file(config)
+    members = config.members_of(name) if name in config.local_banks else []
+    return ",".join(_advertised_address(config, member) for member in members)
 
 
 def _web_command(

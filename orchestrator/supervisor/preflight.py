@@ -1,6 +1,6 @@
 """Preflight checks: what must be true of a stopped cluster's files and databases before any node starts.
 
-A bank without a database opens the accounts of users.json with their opening balances. So a lost state folder or
+A new gateway opens the accounts of users.json with their opening balances. So a lost state folder or
 a renamed bank would create money, and must stop `cluster up`. `cluster doctor` runs the same checks.
 """
 

@@ -57,6 +57,29 @@ def child_environment() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if name != "CLUSTER_PASSWORD"}
 
 
+async def run_command(command: Sequence[str], *pass_fds: int) -> tuple[int, list[str]]:
+    """Return the exit code of a command and the lines of its output. The code is -1 if it cannot be started."""
+    try:
+        process = await asyncio.create_subprocess_exec(
+            *command,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+            env=child_environment(),
+            pass_fds=pass_fds,
+        )
+    except OSError as error:
+        return -1, [f"the command cannot be started: {error}"]
+    try:
+        output, _ = await process.communicate()
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+    return await process.wait(), output.decode(errors="replace").splitlines()
+
+
 def open_output(path: Path) -> BinaryIO:
     """Open a private file to append a child's output to, after trimming it.
 

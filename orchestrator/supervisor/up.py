@@ -1,7 +1,7 @@
 """Starting a cluster, applying changes to one that runs, and restarting its nodes.
 
 `bring_up` is `cluster up`. If no daemon runs, it calls `prepare` and starts one. Otherwise it calls `refresh`,
-adds new banks and restarts FATAL nodes. Messages for the user go to stderr.
+applies the files, adds new banks and restarts FATAL nodes. Messages go to stderr.
 """
 
 import json
@@ -15,12 +15,12 @@ import click
 
 from interbank.names import match_name
 from nodes.common.failpoints import failpoint
-from orchestrator.config.cluster_yaml import ClusterConfig, export_hint, load_config
+from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.config.lock import POLL_INTERVAL_S, cluster_lock, is_held, owner_pid
 from orchestrator.config.paths import POSTGRES, WEB, ClusterFolder
 from orchestrator.config.ports import BindError, bind_error, reserve_port
-from orchestrator.config.users import ensure_accounts, read_users
+from orchestrator.config.users import read_users
 from orchestrator.output.console import Progress
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import summarize_names
@@ -44,7 +44,7 @@ from orchestrator.supervisor.control import (
 )
 from orchestrator.supervisor.daemon import EventListener, supervise
 from orchestrator.supervisor.plan import NodeSpec, Plan
-from orchestrator.supervisor.planner import addable_banks, bank_list, caps_file, have_caps_changed, make_plan
+from orchestrator.supervisor.planner import addable_banks, make_plan
 from orchestrator.supervisor.postgres import ensure_databases
 from orchestrator.supervisor.postmaster import find_programs
 from orchestrator.supervisor.preflight import (
@@ -61,9 +61,17 @@ _PORT_RELEASE_TIMEOUT_S = 1.5
 _RELOAD_DELAY_S = 0.5
 """The longest that a node takes to notice a changed file."""
 
+Apply = Callable[[list[str]], bool]
+"""Runs `cluster apply` with these banks about to start, and returns False if the gateway did not respond."""
+
 
 def bring_up(
-    config: ClusterConfig, timeout_s: float, lifeline_fd: int | None = None, *, extends: bool = True
+    config: ClusterConfig,
+    timeout_s: float,
+    lifeline_fd: int | None = None,
+    *,
+    extends: bool = True,
+    apply: Apply = lambda _: False,
 ) -> tuple[Nodes, bool]:
     """Start the cluster or update the running one, and wait at most ``timeout_s`` until it `is_settled`.
 
@@ -73,7 +81,7 @@ def bring_up(
     folder = config.folder
     is_new = join_or_start(folder, lambda: prepare(config, _notify), timeout_s=timeout_s, lifeline_fd=lifeline_fd)
     if not is_new:
-        _update_running_cluster(config)
+        _update_running_cluster(config, apply)
     try:
         return _wait_with_progress(folder, is_settled, timeout_s, extends=extends), is_new
     except KeyboardInterrupt:
@@ -96,11 +104,13 @@ def run_in_foreground(
 def is_settled(nodes: Nodes) -> bool:
     """Return whether every local node is ready, or cannot become ready without an operator.
 
-    A bank never becomes ready if the gateway is FATAL or rejects it, and no node does without its database. The
-    API or the console is not awaited once it has failed, as it does for as long as its port is taken.
+    A bank never becomes ready if the gateway is FATAL, rejects it, or awaits files that it has refused.
+    No node does without its database. The API or the console is not awaited once it has failed, as it does for
+    as long as its port is taken.
     """
     roles = {node["role"] for node in nodes}
     is_blocked = bool({"gateway", POSTGRES} & roles - {node["role"] for node in nodes if node["state"] != "FATAL"})
+    is_blocked |= any(node.get("apply_error") and not node["is_ready"] for node in nodes)
     rejected = {bank for node in nodes for bank in node["counters"].get("diverged_banks", ())}
     return all(
         node["is_ready"]
@@ -146,16 +156,12 @@ def prepare(config: ClusterConfig, notify: Callable[[str], None] = lambda _: Non
     require_usable_databases(config)
     for message in (*check_api_database(config), *restrict_access(config)):
         notify(message)
-    for bank in ensure_accounts(config):
-        if bank in config.remote_banks and folder.certificate(bank).exists():
-            notify(f"accounts: updated the list for {bank}; {export_hint(bank)}")
+    read_users(config)
     for member in config.members_of(GATEWAY):
         if member.is_local:
             folder.transaction_log(member.name).parent.mkdir(mode=0o700, exist_ok=True)
     if config.is_test:
         _write_links(config)
-    _write_bank_list(config)
-    atomic_write(folder.caps, caps_file(config))
     is_first_start = not folder.has_certificates
     for renewed in ensure_certificates(config):
         if not is_first_start:
@@ -171,13 +177,10 @@ def prepare(config: ClusterConfig, notify: Callable[[str], None] = lambda _: Non
 def refresh(config: ClusterConfig) -> Iterator[tuple[str, str]]:
     """Update the files that running nodes reload, and yield ``(node, description)`` for each change.
 
-    These are the accounts, the token key and the certificates. A broken certificate authority
-    is only reported, because its repair needs every node stopped.
+    These are the token key and the certificates. A broken certificate authority is only reported,
+    because its repair needs every node stopped.
     """
     folder = config.folder
-    for bank in ensure_accounts(config):
-        effect = export_hint(bank) if bank in config.remote_banks else "new accounts will be opened"
-        yield bank, f"accounts: updated the list for {bank}; {effect}"
     for change in ensure_token_key(folder):
         yield GATEWAY, f"certificates: {change}"
     if fault := diagnose_authority(config):
@@ -200,10 +203,6 @@ def _write_links(config: ClusterConfig) -> None:
     free = (f"127.0.0.1:{port}" for port in iter(reserve_port, None) if port not in taken)
     links = {name: kept.get(name) or next(free) for name in config.routes}
     atomic_write(config.folder.links, json.dumps(links).encode())
-
-
-def _write_bank_list(config: ClusterConfig) -> None:
-    atomic_write(config.folder.bank_list, json.dumps(bank_list(config)).encode())
 
 
 # -- starting the daemon ------------------------------------------------------------
@@ -307,7 +306,7 @@ def _start_daemon(plan: Plan, lifeline_fd: int | None) -> None:
 # -- a cluster that is already running ----------------------------------------------
 
 
-def _update_running_cluster(config: ClusterConfig) -> None:
+def _update_running_cluster(config: ClusterConfig, apply: Apply) -> None:
     socket = config.folder.control_socket
     if has_program_changed(socket):
         return  # nodes of two versions must not run side by side
@@ -315,33 +314,30 @@ def _update_running_cluster(config: ClusterConfig) -> None:
         nodes = fetch_nodes(socket)
         running = {node["node"] for node in nodes}
         new_banks = addable_banks(config, nodes)
+        read_users(config)
         changes = list(refresh(config))
-        # A bank that is no longer in cluster.yaml, but still runs, must keep its cap.
-        if have_caps_changed(config) and running <= {*config.nodes, POSTGRES, *WEB}:
-            atomic_write(config.folder.caps, caps_file(config))
-            hints = [export_hint(each.name) for each in config.remote_members if each.node == GATEWAY]
-            changes.append((GATEWAY, "; ".join(["net debit caps: updated", *hints])))
         for name, description in changes:
             # A bank that cannot be added now is reported later, as drift.
             if name in running or name in new_banks or name not in config.banks:
                 _notify(description)
+        specs = [spec for spec in make_plan(config).nodes if spec.node in new_banks] if new_banks else []
+        _require_ports(specs)
+        is_applied = any(node["role"] == "gateway" and node["is_responding"] for node in nodes) and apply(
+            new_banks
+        )
+        for spec in specs:
+            send_command(socket, {"do": "add", "spec": asdict(spec)})
         if new_banks:
-            _add_banks(config, new_banks)
-    if any(name in running for name, _ in changes):
+            _notify(f"added to the running cluster: {', '.join(new_banks)}")
+        # Also after a refusal, which may have kept the gateway from serving since its start.
+        if not is_applied or any(node.get("apply_error") for node in nodes):
+            send_command(socket, {"do": "apply"})
+    if new_banks or any(name in running for name, _ in changes):
         # Otherwise the status that `up` prints would still describe the old files.
         time.sleep(_RELOAD_DELAY_S + config.liveness.interval)
     for node in fetch_nodes(socket):
         if node["state"] == "FATAL":
             send_command(socket, {"do": "restart", "node": node["name"]})
-
-
-def _add_banks(config: ClusterConfig, banks: list[str]) -> None:
-    specs = [spec for spec in make_plan(config).nodes if spec.node in banks]
-    _require_ports(specs)
-    _write_bank_list(config)
-    for spec in specs:
-        send_command(config.folder.control_socket, {"do": "add", "spec": asdict(spec)})
-    _notify(f"added to the running cluster: {', '.join(banks)}")
 
 
 def restart_nodes(
@@ -357,8 +353,6 @@ def restart_nodes(
     socket = folder.control_socket
     if has_program_changed(socket):
         raise CommandError(PROGRAM_CHANGED)
-    if name is None or name.lower().startswith(GATEWAY):
-        read_users(load_config(folder.config))  # with an invalid file the gateway would not come back
     before = {node["name"]: node for node in fetch_nodes(socket)}
     name = name and match_name(name, {*before, *(node["node"] for node in before.values())})
     local = [node for node in reversed(before.values()) if node["state"] != "REMOTE" and node["role"] != POSTGRES]

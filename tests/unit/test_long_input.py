@@ -10,8 +10,8 @@ from interbank.tls import PRIVATE_KEY_BLOCK
 from nodes.common.errors import ConfigError
 from nodes.security.passwords import validate_new_password
 from nodes.security.tls import read_forwarded_peer
-from nodes.security.users import parse_users
 from orchestrator.config.strict_yaml import YamlDocument
+from orchestrator.config.users_json import parse_users
 from orchestrator.ops import logs
 from orchestrator.shell.parser import ParseError, parse
 

@@ -34,7 +34,7 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
     start: builtins.int
     """0 for the first page, then next_start of the previous page."""
     include_passwords: builtins.bool
-    """Gateway only: also return the hashes of the passwords that users have changed, for a backup.
+    """Gateway only: also return the hashes of the users' passwords, for a backup.
     The gateway records the request in its audit log.
     """
     def __init__(

@@ -56,7 +56,7 @@ class AuditServiceServicer(object):
 
     def ReadSnapshot(self, request, context):
         """Returns mutable state: a bank's accounts and holds as of a snapshot, or the gateway's
-        contradictions, heuristic decisions and recoveries.
+        contradictions, heuristic decisions, recoveries and registry.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

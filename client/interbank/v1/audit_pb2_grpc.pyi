@@ -114,7 +114,7 @@ class AuditServiceStub(typing.Generic[_AuditServiceReadSnapshotType, _AuditServi
 
     ReadSnapshot: _AuditServiceReadSnapshotType
     """Returns mutable state: a bank's accounts and holds as of a snapshot, or the gateway's
-    contradictions, heuristic decisions and recoveries.
+    contradictions, heuristic decisions, recoveries and registry.
     """
 
     ReadRecords: _AuditServiceReadRecordsType
@@ -146,7 +146,7 @@ class AuditServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.audit_pb2.ReadSnapshotResponse, collections.abc.Awaitable[interbank.v1.audit_pb2.ReadSnapshotResponse]]:
         """Returns mutable state: a bank's accounts and holds as of a snapshot, or the gateway's
-        contradictions, heuristic decisions and recoveries.
+        contradictions, heuristic decisions, recoveries and registry.
         """
 
     @abc.abstractmethod

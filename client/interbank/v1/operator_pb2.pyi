@@ -143,11 +143,8 @@ class GetStatusResponse(google.protobuf.message.Message):
     log; a checkpoint, after about 4 MB of log, costs two more.
     """
     users_digest: builtins.str
-    """Gateway only: the SHA-256 of the users file in force, in hexadecimal. Replicas should agree
-    on it, and on `certificate.token_key`.
-    """
+    """Always empty. The users and caps are in the database, which the replicas share."""
     caps_digest: builtins.str
-    """Gateway only: a hash of the net debit caps in force. Replicas should agree on it too."""
     disk_free_bytes: builtins.int
     """The fuller of the disks that have the node's SQLite database and its permanent logs."""
     disk_size_bytes: builtins.int
@@ -374,6 +371,7 @@ class GatewayStatus(google.protobuf.message.Message):
     USERS_NEAR_DAILY_LIMIT_FIELD_NUMBER: builtins.int
     DECLINED_BY_USER_LIMIT_FIELD_NUMBER: builtins.int
     DECLINED_BY_CAP_FIELD_NUMBER: builtins.int
+    OPENING_BANKS_FIELD_NUMBER: builtins.int
     epoch: builtins.int
     committed: builtins.int
     """The number of decisions on record."""
@@ -420,6 +418,10 @@ class GatewayStatus(google.protobuf.message.Message):
     def daily_limits(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___LimitUse]:
         """The five users who have used the largest share of their daily limit, in that order."""
 
+    @property
+    def opening_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The banks that take no payments until they have opened the accounts that waited for them."""
+
     def __init__(
         self,
         *,
@@ -441,8 +443,9 @@ class GatewayStatus(google.protobuf.message.Message):
         users_near_daily_limit: builtins.int = ...,
         declined_by_user_limit: builtins.int = ...,
         declined_by_cap: builtins.int = ...,
+        opening_banks: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["balance_check", b"balance_check", "balance_check_age_ms", b"balance_check_age_ms", "balance_check_error", b"balance_check_error", "balance_check_failed", b"balance_check_failed", "banks", b"banks", "committed", b"committed", "currency", b"currency", "daily_limits", b"daily_limits", "declined", b"declined", "declined_by_cap", b"declined_by_cap", "declined_by_user_limit", b"declined_by_user_limit", "diverged_banks", b"diverged_banks", "durations", b"durations", "durations_sum_us", b"durations_sum_us", "epoch", b"epoch", "in_flight", b"in_flight", "net_debit_caps", b"net_debit_caps", "users_near_daily_limit", b"users_near_daily_limit"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["balance_check", b"balance_check", "balance_check_age_ms", b"balance_check_age_ms", "balance_check_error", b"balance_check_error", "balance_check_failed", b"balance_check_failed", "banks", b"banks", "committed", b"committed", "currency", b"currency", "daily_limits", b"daily_limits", "declined", b"declined", "declined_by_cap", b"declined_by_cap", "declined_by_user_limit", b"declined_by_user_limit", "diverged_banks", b"diverged_banks", "durations", b"durations", "durations_sum_us", b"durations_sum_us", "epoch", b"epoch", "in_flight", b"in_flight", "net_debit_caps", b"net_debit_caps", "opening_banks", b"opening_banks", "users_near_daily_limit", b"users_near_daily_limit"]) -> None: ...
 
 Global___GatewayStatus: typing_extensions.TypeAlias = GatewayStatus
 

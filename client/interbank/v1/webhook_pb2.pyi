@@ -47,9 +47,9 @@ class Grant(google.protobuf.message.Message):
     CLIENTS_FIELD_NUMBER: builtins.int
     REVOCATIONS_DIGEST_FIELD_NUMBER: builtins.int
     credential_digest: builtins.str
-    """A digest of the user's role and password hash."""
+    """Changes with the user's role, password and status, and never returns to an earlier value."""
     credential_version: builtins.int
-    """How many changes of that digest the gateway had seen, so that reverting one revives nothing."""
+    """How many such changes a gateway of release 1.0.1 had seen, whose digests could return."""
     revocations_digest: builtins.str
     """Of an endpoint from release 1.0.0, whose client is unknown: a digest of all revocations of
     clients, so that any further one ends the grant.

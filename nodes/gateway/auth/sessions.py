@@ -1,16 +1,15 @@
 """Sessions: login, logout, password changes, and the check of the token on each call.
 
 A token is accepted only while its session is in the database, and a session is durable before its token is
-returned. A session ends with a logout or a password change, and when its user is removed, disabled or changed in
-users.json. Reverting the file does not restore it.
+returned. A session ends with a logout or a password change, and whenever the registry changes its user's
+role, password or status. Reverting that change does not restore it.
 
 Each change is applied in memory at once, and its commit is queued in the same order. An ended session is therefore
 rejected before that is durable, and a logout or a password change also ends a session whose commit is pending.
 
 A failed login does not reveal whether the user exists: an unknown user gets the same error after the same work.
 
-A password that a user chooses is stored as an override, because users.json belongs to the operator. A later change
-of that user's hash in the file deletes the override.
+Only the users who have had a session in this term are kept in memory.
 """
 
 import asyncio
@@ -18,18 +17,22 @@ import hashlib
 import math
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
-from dataclasses import dataclass, field, replace
-from typing import TypeVar
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Protocol, TypeVar
+
+from msgspec.structs import replace
 
 from interbank.names import USER_NAME_RULE, fold_user, is_user_name
 from nodes.common.limits import source_of
 from nodes.common.platform import lower_thread_priority
-from nodes.core.records import PasswordOverride
+from nodes.core.registry import User, digest_password
 from nodes.gateway.auth.login_limiter import LoginLimiter
-from nodes.gateway.auth.users import Users
+from nodes.gateway.batch import GatewayState
+from nodes.gateway.registry import NOT_APPLIED, Registry
 from nodes.rpc.context import Caller, Principal
 from nodes.rpc.errors import RETRY_AFTER_S, Unauthenticated, Unavailable, invalid_fields
 from nodes.rpc.interceptors.limits import ConcurrencyLimit
@@ -41,10 +44,9 @@ from nodes.security.passwords import (
     validate_new_password,
     verify_password,
 )
-from nodes.security.roles import Role
 from nodes.security.tokens import LIFETIME_S_MAX, TokenError, TokenIssuer
-from nodes.security.users import User
-from nodes.storage.interface import Session, SessionChanges
+from nodes.storage.copy import pages
+from nodes.storage.interface import GatewayStore, Session, SessionChanges
 
 _Result = TypeVar("_Result")
 
@@ -54,6 +56,11 @@ SESSIONS_PER_USER_MAX = 1000
 """One more login ends the user's oldest session."""
 _NICE_INCREMENT = 5
 """Leaves the hashing thread a quarter of a saturated core, on which a login takes 0.1 s."""
+_IMITATED_HASHES = 100
+
+
+class _Query(Protocol):
+    def __call__(self, function: Callable[[GatewayState], Awaitable[_Result]], /) -> "asyncio.Future[_Result]": ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,27 +75,27 @@ class LoginResult:
 
 
 class SessionManager:
-    """The gateway's sessions, cached in memory. Use it from one event loop, and `close` it.
+    """The gateway's sessions, cached in memory. Use it from one event loop, call `load` first, and `close` it.
 
-    ``stored`` are the sessions and the password overrides in the database. ``commit`` queues a write when it is
-    called, and its result completes once that is durable. ``clock`` returns Unix time, and ``monotonic`` returns
-    seconds that never go back.
+    ``query`` is that of the engine. ``clock`` returns Unix time, and ``monotonic`` seconds that never go back.
     """
 
     def __init__(
         self,
-        users: Users,
+        registry: Registry,
         tokens: TokenIssuer,
-        commit: Callable[[SessionChanges], Awaitable[None]],
-        stored: tuple[Iterable[Session], Mapping[str, PasswordOverride]],
+        query: _Query,
         *,
         clock: Callable[[], float] = time.time,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self.on_ended: Callable[[list[str]], None] = lambda _: None
         """Called with the token ids of sessions that are ended before they expire."""
+        self.on_user: Callable[[User], None] = lambda _: None
+        """Called with a user before the first session is accepted, and again at each change."""
         self._tokens = tokens
-        self._queue_commit = commit
+        self._registry = registry
+        self._query = query
         self._clock = clock
         self._monotonic = monotonic
         self._limiter = LoginLimiter(monotonic)
@@ -101,16 +108,31 @@ class SessionManager:
         self._running = asyncio.Lock()
         self._hashing = ThreadPoolExecutor(1, "password", lower_thread_priority, (_NICE_INCREMENT,))
         self._last_ending: asyncio.Future[None] | None = None
-        sessions, overrides = stored
-        self._overrides = dict(overrides)
+        self._users: dict[str, User] = {}
+        self._hashes: list[str] = []
+        """Some users' hashes, whose costs the hash of an unknown user imitates. Empty until `load`."""
         self._sessions: dict[str, dict[str, Session]] = {}
         """By user and token id, oldest first."""
         self._deadlines: dict[str, float] = {}
         """The monotonic expiry of each durable session, so that setting the clock back extends no session."""
-        for session in sessions:
-            self._sessions.setdefault(session.user, {})[session.token_id] = session
-            self._activate(session)
-        self.use_users(users)
+        registry.on_changed.append(self._use_changes)
+
+    async def load(self, store: GatewayStore) -> None:
+        """Load the sessions, unless that has been done. Call it in a query, whenever the registry is open."""
+        is_first, passwords = not self._hashes, await store.registry.read_passwords(0, _IMITATED_HASHES)
+        self._hashes = [each.password_hash for each in passwords.values()] or [hash_password("no users")]
+        # Derived from the hashes alone, so it is stable across restarts and unpredictable from outside.
+        self._dummy_key = hashlib.sha256("".join(self._hashes).encode()).digest()
+        if is_first:
+            sessions = await store.sessions()
+            for names in pages({session.user for session in sessions}):
+                self._users |= await store.registry.load_users(names)
+            for session in sessions:
+                self._sessions.setdefault(session.user, {})[session.token_id] = session
+                self._activate(session)
+            for user in self._users.values():
+                self.on_user(user)
+            self._end_outdated(self._sessions)
 
     def close(self) -> None:
         """Stop the hashing thread."""
@@ -119,7 +141,7 @@ class SessionManager:
     def authenticate(self, token: str, thumbprint: str) -> Principal:
         """Return the user of a token that the certificate with ``thumbprint`` presents.
 
-        Raises `Unauthenticated` and nothing else.
+        Raises `Unauthenticated`, or `Unavailable` until the registry is open.
         """
         try:
             claims = self._tokens.verify(token, thumbprint, self._clock())
@@ -134,6 +156,7 @@ class SessionManager:
             or claims.role != self._users[claims.user].role
             or self._deadlines.get(claims.token_id, -math.inf) <= self._monotonic()
         ):
+            self._require_loaded()
             raise Unauthenticated("this session has ended: log in again", about=claims.user)
         return Principal(claims.user, claims.role, claims.token_id, self._tokens.bank_token(claims))
 
@@ -143,10 +166,6 @@ class SessionManager:
             raise Unavailable(
                 "the end of a session is not recorded yet; log out again", retry_after_s=RETRY_AFTER_S
             )
-
-    def is_enabled(self, user: str) -> bool:
-        """Return whether ``user`` exists and is not disabled."""
-        return user in self._users
 
     def remaining_s(self, token_id: str) -> float:
         """Return the seconds until a session expires, which are not positive if it has ended."""
@@ -165,6 +184,7 @@ class SessionManager:
             raise invalid_fields(("user", f"must be {USER_NAME_RULE}"))
         if not is_password(password):
             raise invalid_fields(("password", f"must be {PASSWORD_RULE}"))
+        self._require_loaded()
         client = caller.identity.uri
         source = f"{client} {source_of(host)}"
         self._limiter.check(name, source)
@@ -176,17 +196,19 @@ class SessionManager:
                 if new_password:
                     # Validate it first. Otherwise this error would confirm a guess without an audit log entry.
                     await self._validate_new_password(name, new_password)
-                user = await self._verify_password(name, password, source)
-                new_hash = await self._hash_new_password(user, new_password) if new_password else ""
-        # Nothing suspends from here until the commit is queued, so the user cannot change in between.
+                user, new_hash = await self._verify_password(name, password, source, new_password)
         if new_hash:
-            return await self._change_password(user, new_hash, caller)
-        return await self._create_session(user, caller, ended=self._sessions_to_evict(name))
+            user = await self._query(partial(self._change_password, user, new_hash, caller))
+        return await self._create_session(user, caller)
 
     async def log_out(self, principal: Principal, *, everywhere: bool = False) -> None:
         """End a session, or all sessions of its user, durably."""
         sessions = self._sessions_of(principal.user)
         await self._commit(ended=[each for each in sessions if everywhere or each.token_id == principal.token_id])
+
+    async def end_sessions(self, user: str) -> None:
+        """End all sessions of a user durably."""
+        await self._commit(ended=self._sessions_of(user))
 
     def list_sessions(self, user: str) -> list[Session]:
         """Return the unexpired sessions of ``user``, newest first."""
@@ -197,27 +219,26 @@ class SessionManager:
             if session.expires_at > now and session.token_id in self._deadlines
         ]
 
-    def customer_digest(self, name: str) -> str:
-        """Return a value that changes with a user's password; empty unless the user is an enabled customer."""
-        user = self._users.get(name)
-        return _credential_digest(user) if user and user.role is Role.CUSTOMER else ""
+    def _require_loaded(self) -> None:
+        if not self._hashes:
+            raise Unavailable(f"the gateway is {NOT_APPLIED}", retry_after_s=RETRY_AFTER_S)
 
-    def use_users(self, users: Users) -> None:
-        """Replace the users, and end the sessions of those who were removed, disabled or changed."""
-        self._users = {name: user for name, user in users.items() if not user.is_disabled}
-        self._bank_names = {bank.lower() for user in users.values() for bank in user.banks}
-        self._hashes = [user.password_hash for user in self._users.values()] or [hash_password("no users")]
-        # Derived from the file alone, so it is stable across restarts and unpredictable from outside.
-        self._dummy_key = hashlib.sha256("".join(self._hashes).encode()).digest()
-        outdated = self._apply_overrides()
-        ended = [
-            session
-            for name, sessions in self._sessions.items()
-            for session in sessions.values()
-            if name not in self._users or session.credential_digest != _credential_digest(self._users[name])
-        ]
-        if outdated or ended:
-            self._commit(ended=ended, overrides=dict.fromkeys(outdated))
+    def _use_changes(self, users: Sequence[User]) -> None:
+        known = {user.name: user for user in users if user.name in self._users}
+        self._users |= known
+        for user in known.values():
+            self.on_user(user)
+        self._end_outdated(known)
+
+    def _end_outdated(self, names: Iterable[str]) -> None:
+        """End the sessions of changed users. After a crash before the commit, the next leader does the same."""
+        sessions = (session for name in names for session in self._sessions_of(name))
+        if ended := [each for each in sessions if not self._is_current(each.user, each.credential_digest)]:
+            self._commit(ended=ended)
+
+    def _is_current(self, name: str, credential_digest: str) -> bool:
+        user = self._users.get(name)
+        return user is not None and user.is_enabled and user.credential_digest == credential_digest
 
     # Passwords
 
@@ -225,26 +246,22 @@ class SessionManager:
         """Call ``function`` on the hashing thread, which has a lower priority than payments."""
         return asyncio.wrap_future(self._hashing.submit(function, *arguments))
 
-    def _apply_overrides(self) -> list[str]:
-        """Apply the password overrides; return the users whose hash the operator has changed since."""
-        outdated = []
-        for name, override in self._overrides.items():
-            user = self._users.get(name)
-            if user is not None and user.password_hash == override.replaced_hash:
-                self._users[name] = replace(user, password_hash=override.password_hash)
-            elif user is not None:
-                outdated.append(name)
-        return outdated
-
-    async def _verify_password(self, name: str, password: str, source: str) -> User:
+    async def _verify_password(self, name: str, password: str, source: str, new_password: str) -> tuple[User, str]:
+        """Return the user, who stays in memory from now on, and the hash of any new password."""
         self._limiter.charge(name, source)
         # The dummy hash is computed for existing users too, so that both cases take equally long.
-        user, dummy = self._users.get(name), self._dummy_hash(name)
-        is_correct = await self._offload(verify_password, password, user.password_hash if user else dummy)
-        if user is None or not is_correct or self._users.get(name) != user:
-            raise _wrong_password(name if name in self._users else "")
+        (user, password_hash), dummy = await self._query(partial(_read_login, name)), self._dummy_hash(name)
+        is_correct = await self._offload(verify_password, password, password_hash or dummy)
+        if user is None or not password_hash or not is_correct:
+            raise _wrong_password(name if user else "")
+        await self._query(partial(self._keep_in_memory, name))
         self._limiter.refund(name, source)
-        return user
+        return user, await self._offload(hash_password, new_password, password_hash) if new_password else ""
+
+    async def _keep_in_memory(self, name: str, state: GatewayState) -> None:
+        """In a query, so that no change falls between the read and the time from which changes are followed."""
+        self._users |= await state.store.registry.load_users([name])
+        self.on_user(self._users[name])
 
     def _dummy_hash(self, name: str) -> str:
         """Return a hash for an unknown user. Costs differ between users, so each name imitates a fixed one."""
@@ -253,21 +270,16 @@ class SessionManager:
 
     async def _validate_new_password(self, name: str, password: str) -> None:
         try:
-            await self._offload(validate_new_password, password, {name, *self._bank_names})
+            await self._offload(validate_new_password, password, {name, *map(str.lower, self._registry.banks)})
         except ValueError as error:
             raise invalid_fields(("new_password", str(error))) from None
 
-    async def _hash_new_password(self, user: User, password: str) -> str:
-        new_hash = await self._offload(hash_password, password, user.password_hash)
-        if self._users.get(user.name) != user:
+    async def _change_password(self, user: User, new_hash: str, caller: Caller, state: GatewayState) -> User:
+        if not self._is_current(user.name, user.credential_digest):
             raise _wrong_password(user.name)
-        return new_hash
-
-    async def _change_password(self, user: User, new_hash: str, caller: Caller) -> LoginResult:
-        previous = self._overrides.get(user.name)
-        override = PasswordOverride(new_hash, previous.replaced_hash if previous else user.password_hash)
-        changed = self._users[user.name] = replace(user, password_hash=new_hash)
-        return await self._create_session(changed, caller, ended=self._sessions_of(user.name), override=override)
+        old, why = self._users[user.name], (user.name, "chosen by the user")
+        new = replace(old, password_digest=digest_password(new_hash))
+        return (await self._registry.commit_users(state, caller, why, [(old, new)], {user.name: new_hash}))[0]
 
     # Sessions
 
@@ -280,42 +292,33 @@ class SessionManager:
         excess = max(0, len(sessions) + 1 - SESSIONS_PER_USER_MAX)
         return [session for session in sessions if session.expires_at <= now] or sessions[:excess]
 
-    async def _create_session(
-        self, user: User, caller: Caller, *, ended: Collection[Session], override: PasswordOverride | None = None
-    ) -> LoginResult:
+    async def _create_session(self, user: User, caller: Caller) -> LoginResult:
+        # Nothing suspends from here until the commit is queued, so a later change of the user ends this session.
+        if not self._is_current(user.name, user.credential_digest):
+            raise _wrong_password(user.name)
         now, token_id = self._clock(), secrets.token_hex(16)
         token, expires_at = self._tokens.issue(
             user.name, user.role, token_id=token_id, thumbprint=caller.thumbprint, now=now
         )
         session = Session(
-            token_id, user.name, _credential_digest(user), caller.identity.path, caller.thumbprint, now, expires_at
+            token_id, user.name, user.credential_digest, caller.identity.path, caller.thumbprint, now, expires_at
         )
-        await self._commit(ended=ended, created=[session], overrides={user.name: override} if override else None)
+        await self._commit(ended=self._sessions_to_evict(user.name), created=[session])
         if token_id in self._sessions[user.name]:
             self._activate(session)
         return LoginResult(token, expires_at, user.name, user.role, token_id)
 
-    def _commit(
-        self,
-        *,
-        ended: Collection[Session],
-        created: Collection[Session] = (),
-        overrides: Mapping[str, PasswordOverride | None] | None = None,
-    ) -> Awaitable[None]:
+    def _commit(self, *, ended: Collection[Session], created: Collection[Session] = ()) -> Awaitable[None]:
         """Change the cache, and queue the same change of the database. The result need not be awaited."""
         for session in ended:
             del self._sessions[session.user][session.token_id]
             self._deadlines.pop(session.token_id, None)
         for session in created:
             self._sessions.setdefault(session.user, {})[session.token_id] = session
-        for name, override in (overrides or {}).items():
-            if override is None:
-                del self._overrides[name]
-            else:
-                self._overrides[name] = override
         token_ids = [session.token_id for session in ended]
         self.on_ended(token_ids)
-        commit = asyncio.ensure_future(self._queue_commit(SessionChanges(token_ids, created, overrides or {})))
+        changes = SessionChanges(token_ids, created)
+        commit = self._query(lambda state: state.store.commit_sessions(changes))
         if ended:
             self._last_ending = commit
         return asyncio.shield(commit)
@@ -329,6 +332,12 @@ def _wrong_password(user: str) -> Unauthenticated:
     return Unauthenticated("user or password is wrong", about=user)
 
 
-def _credential_digest(user: User) -> str:
-    """Return a value that changes with the user's role, password hash and ``disabled_at``, and reveals none."""
-    return hashlib.sha256(f"{user.role:d} {user.password_hash}{user.disabled_at}".encode()).hexdigest()[:16]
+async def _read_login(name: str, state: GatewayState) -> tuple[User | None, str]:
+    """Return an enabled user, and the password hash if it is the one that the user's record identifies."""
+    reader = state.store.registry
+    user, stored = (await reader.load_users([name])).get(name), (await reader.load_passwords([name])).get(name)
+    if user is None or not user.is_enabled:
+        return None, ""
+    return user, stored.password_hash if stored and digest_password(
+        stored.password_hash
+    ) == user.password_digest else ""

@@ -1,6 +1,6 @@
 """Which banks belong to the cluster: those that may register, and the connections of those that have."""
 
-from collections.abc import Iterable
+from collections.abc import Set
 
 from nodes.gateway.banks.connection import BankConnection
 
@@ -11,20 +11,23 @@ class Membership:
     def __init__(self, connected: dict[str, bool]) -> None:
         self.connections: dict[str, BankConnection] = {}
         self._connected = connected
-        self._allows_any_bank = True
+        self._admitted: Set[str] = frozenset()
 
-    def allow(self, banks: Iterable[str]) -> None:
-        """Add banks to the allowlist. From the first call on, unlisted banks cannot register.
+    def admit(self, banks: Set[str]) -> None:
+        """Replace the banks that may register. Those that are left out must have no connection.
 
-        A listed bank that has not registered is unavailable rather than unknown, so clients retry.
+        An admitted bank that has not registered is unavailable rather than unknown, so clients retry.
         """
-        self._allows_any_bank = False
+        for bank in self._admitted - banks:
+            self._connected.pop(bank, None)
+            self.connections.pop(bank, None)
+        self._admitted = frozenset(banks)
         for bank in banks:
             self._connected.setdefault(bank, False)
 
     def is_allowed(self, bank: str) -> bool:
-        """Return whether a bank may register: it is listed or already known, or there is no allowlist."""
-        return self._allows_any_bank or bank in self._connected
+        """Return whether a bank may register."""
+        return bank in self._admitted
 
     def add(self, connection: BankConnection) -> None:
         """Add a registered bank. Its payments are accepted once it connects."""
@@ -36,7 +39,7 @@ class Membership:
         return [connection for _, connection in sorted(self.connections.items())]
 
     def unregistered(self) -> set[str]:
-        """Return the listed banks that have never registered."""
+        """Return the admitted banks that have never registered."""
         return self._connected.keys() - self.connections.keys()
 
     def disconnect_all(self, reason: str) -> None:

@@ -1,31 +1,28 @@
-"""Loads the bank list, dials each bank at its registered address, and keeps the connections running.
+"""Dials each admitted bank at its registered address, and keeps the connections running.
 
-A bank's certificate may stay valid for a year after the bank has left the cluster, so membership is decided by the
-bank list, a JSON file such as ``{"HDFC": "localhost:60051", "SBI": null}`` that is reloaded when it changes. The
-addresses of a bank's replicas are separated by commas. Its leader registers its own.
+A bank's certificate may stay valid for a year after the bank has left the cluster, so the registry decides on
+membership (`nodes.core.registry.Bank`). Of a bank's replicas, the leader registers its own address.
 """
 
 import asyncio
 import contextvars
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from pathlib import Path
 
 import grpc
-from pydantic import TypeAdapter, ValidationError
 
 from interbank.names import Identity, PeerKind
 from interbank.tls import Tls, dial, expected_server_name
-from nodes.common.errors import ConfigError
 from nodes.common.tasks import cancel_all
+from nodes.core.registry import Bank
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.engine import PaymentEngine
 from nodes.replica.node import Term
 from nodes.rpc.channels import guard_channel
 from nodes.rpc.server import NodeServer
+from nodes.storage.interface import GatewayStore
 from nodes.telemetry.logs import EventLog
 
-_BANK_LIST = TypeAdapter(dict[str, str | None])
 _FLUSH_TIMEOUT_S = 0.5
 _REVOCATION_GRACE_S = 0.4
 """How long a bank whose certificate was revoked has to present a new one before it is disconnected."""
@@ -47,25 +44,23 @@ class BankRegistry:
         self._log = log
         self._token_keys = token_keys
         self._term = term
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks: dict[str, asyncio.Task[None]] = {}
 
-    async def start(self, bank_list: Path | None) -> None:
-        """Dial the banks that registered in earlier runs. Without a bank list, any bank may register.
+    async def admit(self, store: GatewayStore, banks: Mapping[str, Bank]) -> None:
+        """Admit exactly these banks, and dial those that registered in earlier runs. Call it in a query.
 
-        A bank whose stored address is not the listed one must register again first. In a copy of a cluster, the
+        A bank whose stored address is not a declared one must register again first. In a copy of a cluster, the
         stored address is that of the original cluster's bank, which must not serve both gateways.
         """
-        listed: dict[str, str | None] = {}
-        if bank_list is not None:
-            listed = load_bank_list(bank_list)
-            self._engine.banks.allow(listed)
-            self._term.watch.add(lambda: self._engine.banks.allow(load_bank_list(bank_list)), bank_list)
-            for name in await self._engine.query(lambda state: state.store.forget_banks(listed)):
-                self._log.info("bank_removed", bank=name)
-        stored = await self._engine.query(lambda state: state.store.banks())
-        for name, address in stored.items():
-            if address in (listed.get(name, address) or "").split(","):
-                self.dial(name, address)
+        for name in await store.forget_banks(banks):
+            self._log.info("bank_removed", bank=name)
+        stored = await store.banks()
+        for name in self._tasks.keys() - banks.keys():
+            self._tasks.pop(name).cancel()
+        self._engine.banks.admit(banks.keys())
+        for name, bank in banks.items():
+            if name not in self._tasks and stored.get(name) in bank.addresses.split(","):
+                self.dial(name, stored[name])
 
     def dial(self, name: str, address: str) -> None:
         """Connect to a new or known bank at ``address``."""
@@ -81,7 +76,7 @@ class BankRegistry:
             )
             self._engine.banks.add(connection)
             # An empty context, so that the task does not inherit the request id of the RegisterBank call.
-            self._tasks.append(contextvars.Context().run(self._term.spawn, connection.run()))
+            self._tasks[name] = contextvars.Context().run(self._term.spawn, connection.run())
         connection.dial(address)
 
     def renew(self, old: Tls, new: Tls) -> None:
@@ -105,17 +100,9 @@ class BankRegistry:
                 await asyncio.gather(
                     *(connection.flush() for connection in self._engine.banks.connections.values())
                 )
-        await cancel_all(*self._tasks)
+        await cancel_all(*self._tasks.values())
 
     def _open_channel(self, name: str, address: str) -> grpc.aio.Channel:
         tls = self._server.tls
         bank = Identity(tls.identity.cluster, PeerKind.BANK, name)
         return guard_channel(dial(address, tls, bank), bank)
-
-
-def load_bank_list(path: Path) -> dict[str, str | None]:
-    """Return the listed addresses by bank name; None if only the bank knows its address. Raises `ConfigError`."""
-    try:
-        return _BANK_LIST.validate_json(path.read_bytes())
-    except (OSError, ValidationError) as error:
-        raise ConfigError(f"the bank list {path} is missing or invalid; `cluster up` writes it again") from error

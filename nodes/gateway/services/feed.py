@@ -20,12 +20,13 @@ from interbank.v1 import feed_pb2 as pb
 from interbank.v1 import feed_pb2_grpc
 from nodes.common.tasks import cancel_all
 from nodes.core.models import PAYMENT_ID_BYTES, Decision
+from nodes.core.registry import Bank
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import payment_to_proto
-from nodes.gateway.directory import Directory
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.registry import Registry
 from nodes.gateway.services.balances import read_accounts
 from nodes.gateway.services.statements import Statements, parse_period
 from nodes.gateway.services.subject import resolve_subject
@@ -49,13 +50,13 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         engine: PaymentEngine,
         audit: PaymentAuditLog,
         time_zone: tzinfo,
-        directory: Directory,
+        registry: Registry,
     ) -> None:
         self._sessions = sessions
         self._engine = engine
         self._audit = audit
         self._time_zone = time_zone
-        self._directory = directory
+        self._registry = registry
         self._statements = Statements(engine)
         self._wakeups: dict[str, set[asyncio.Event]] = {}
         """Those of the open streams, each under the watched user and under its session's token id."""
@@ -82,10 +83,10 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         self, request: pb.WatchUserEventsRequest, context: Context
     ) -> AsyncIterator[pb.WatchUserEventsResponse]:
         """Send the events of any user to the HTTP API, for as long as that user is enabled."""
-        self._require_enabled(request.user)
+        await self._require_enabled(request.user)
         with self._open_stream({request.user}) as wakeup:
             async for page in self._watch(request.user, request.after, wakeup, None):
-                self._require_enabled(request.user)
+                await self._require_enabled(request.user)
                 yield pb.WatchUserEventsResponse(events=page.events, cursor=page.cursor)
 
     async def GetStatements(
@@ -98,9 +99,12 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
             if unavailable:
                 message = f"{unavailable[0]} is unavailable; retry later, or name one of the other banks"
                 raise Unavailable(message, retry_after_s=RETRY_AFTER_S)
+            owner = (await self._engine.query(lambda state: state.store.registry.load_users([user]))).get(user)
+            ibans = {each.bank: each.iban for each in owner.accounts} if owner else {}
             async for part in self._statements.read(user, accounts, period):
                 self._require_open()
-                part.iban, part.bic = self._directory.identify(part.account)
+                bank = part.account.partition("@")[2]
+                part.iban, part.bic = ibans.get(bank, ""), self._registry.banks.get(bank, Bank(bank)).bic
                 yield part
 
     async def drain_streams(self) -> None:
@@ -153,8 +157,8 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         if caller.principal is not None:
             self._sessions.authenticate(caller.token, caller.thumbprint)
 
-    def _require_enabled(self, user: str) -> None:
-        if not self._sessions.is_enabled(user):
+    async def _require_enabled(self, user: str) -> None:
+        if not await self._engine.query(partial(self._registry.load_enabled, user)):
             raise NotFound("this user is disabled or does not exist")
 
     def _wake_parties(self, decisions: Collection[Decision]) -> None:

@@ -12,8 +12,9 @@ from nodes.core.records import RegisteredFile
 from nodes.core.validation import parse_payment_id
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.batch import GatewayState
-from nodes.gateway.directory import Directory
+from nodes.gateway.directory import resolve_accounts
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.registry import Registry
 from nodes.rpc.context import Context, current_caller, current_principal
 from nodes.rpc.errors import FailedPrecondition, invalid_fields
 from nodes.rpc.interceptors.limits import admit_items
@@ -29,11 +30,11 @@ class FileService(file_pb2_grpc.FileServiceServicer):
     """Implements file.proto, whose comments are the reference for clients."""
 
     def __init__(
-        self, engine: PaymentEngine, audit: PaymentAuditLog, directory: Directory, currency: str, time_zone: tzinfo
+        self, engine: PaymentEngine, audit: PaymentAuditLog, registry: Registry, currency: str, time_zone: tzinfo
     ) -> None:
         self._engine = engine
         self._audit = audit
-        self._directory = directory
+        self._registry = registry
         self._currency = currency
         self._time_zone = time_zone
 
@@ -45,16 +46,17 @@ class FileService(file_pb2_grpc.FileServiceServicer):
             raise invalid_fields(("accounts", f"must be at most {_ACCOUNTS_MAX}"))
         # The call itself has paid for the first account, so a client makes progress under any limit.
         admitted = 1 + admit_items(max(0, len(request.accounts) - 1)).admitted
+        banks, texts = self._registry.banks, request.accounts[:admitted]
         response = pb.ResolveAccountsResponse(
             currency=self._currency,
             local_time=datetime.now(self._time_zone).isoformat(timespec="seconds"),
-            bics={} if request.accounts else self._directory.bics,
+            bics={} if request.accounts else {name: bank.bic for name, bank in banks.items()},
         )
-        for text in request.accounts[:admitted]:
-            try:
-                response.results.add(account=self._directory.resolve(text))
-            except ValueError as error:
-                response.results.add(error=str(error))
+        for each in await self._engine.query(lambda state: resolve_accounts(state.store.registry, banks, texts)):
+            if isinstance(each, ValueError):
+                response.results.add(error=str(each))
+            else:
+                response.results.add(account=each)
         return response
 
     async def RegisterFile(self, request: pb.RegisterFileRequest, context: Context) -> pb.RegisterFileResponse:

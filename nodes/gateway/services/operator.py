@@ -19,6 +19,7 @@ from nodes.core.heuristic import (
 )
 from nodes.core.ledger import Hold, counterparty_bank
 from nodes.core.models import BY_OPERATOR, AttemptKey, Decision
+from nodes.core.roles import Role
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.banks.connection import fan_out
 from nodes.gateway.batch import GatewayState
@@ -29,7 +30,6 @@ from nodes.gateway.services.transactions import describe_payment
 from nodes.gateway.snapshots import SnapshotUnavailable
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, NotFound, PermissionDenied, Unavailable, invalid_fields
-from nodes.security.roles import Role
 from nodes.telemetry.logs import describe
 from nodes.wire.codec import head_to_proto, hold_from_proto, key_from_proto, reference_to_proto
 

@@ -10,6 +10,7 @@ from nodes.gateway.banks.registry import BankRegistry
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import keys_from_request
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.registry import Registry
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import PermissionDenied, invalid_fields
 from nodes.telemetry.audit_log import AuditLog
@@ -19,7 +20,8 @@ from nodes.wire.codec import decisions_to_proto
 class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
     """Implements registry.proto."""
 
-    def __init__(self, engine: PaymentEngine, audit: AuditLog, banks: BankRegistry) -> None:
+    def __init__(self, engine: PaymentEngine, audit: AuditLog, banks: BankRegistry, registry: Registry) -> None:
+        self._registry = registry
         self._engine = engine
         self._audit = audit
         self._banks = banks
@@ -40,7 +42,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
 
         await self._engine.query(save_address)
         failpoint("gateway.register.before-connect")
-        self._banks.dial(bank, request.address)
+        self._banks.dial(self._calling_bank(), request.address)  # it may have been removed meanwhile
         return pb.RegisterBankResponse(epoch=self._engine.epoch)
 
     async def GetDecisions(self, request: pb.GetDecisionsRequest, context: Context) -> pb.GetDecisionsResponse:
@@ -56,8 +58,11 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
     def _calling_bank(self) -> str:
         """Return the caller's name. Deny a bank that has left the cluster but still has a valid certificate."""
         bank = current_caller().identity.name
+        self._registry.require_open()
         if not self._engine.banks.is_allowed(bank):
-            raise PermissionDenied(f"{bank} is not among the banks of this cluster")
+            raise PermissionDenied(
+                f"{bank} is not among the banks of this cluster; `cluster apply` admits a new one"
+            )
         return bank
 
 

@@ -2,98 +2,85 @@
 
 The HTTP API stores a grant with the endpoint, and asks before each attempt whether it still holds. Nothing has to
 reach the API when a password changes or a client is revoked, so the API cannot miss it by being down.
-
-A user who is disabled and enabled again has the same credentials as before. The gateway therefore counts the
-changes of each user who has had an endpoint. A backup lacks the counts, which are then taken from the grants.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
+from functools import partial
 from hashlib import sha256
 
 from interbank.names import PeerKind
 from interbank.tls import RevocationList
 from interbank.v1 import webhook_pb2 as pb
 from interbank.v1 import webhook_pb2_grpc
+from nodes.core.registry import User
+from nodes.core.roles import Role
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.registry import Registry
 from nodes.rpc.context import Context, current_caller, current_principal, peer_host
 from nodes.rpc.interceptors.base import current_call
-from nodes.storage.interface import CredentialVersion
 from nodes.telemetry.audit_log import AuditLog
-
-_ADOPTED_VERSION_MAX = 2**31
-"""Leaves room to count on."""
 
 
 class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
-    """Implements webhook.proto. Call `note_changes` whenever ``sessions`` has been given other users."""
+    """Implements webhook.proto."""
 
     def __init__(
         self,
+        registry: Registry,
         sessions: SessionManager,
         engine: PaymentEngine,
         audit: AuditLog,
         get_revoked: Callable[[], RevocationList],
-        stored: Iterable[CredentialVersion],
     ) -> None:
+        self._registry = registry
         self._sessions = sessions
         self._engine = engine
         self._audit = audit
         self._get_revoked = get_revoked
-        self._versions = {each.user: each for each in stored}
-        self.note_changes()
-
-    def note_changes(self) -> None:
-        """End the grants of the users who were removed, disabled or changed, for good."""
-        for user in self._versions:
-            self._current(user)
 
     async def AuthorizeEndpointChange(
         self, request: pb.AuthorizeEndpointChangeRequest, context: Context
     ) -> pb.AuthorizeEndpointChangeResponse:
         """Record the change, and make the grant depend on the caller's client as well."""
-        caller, user = current_caller(), current_principal().user
+        caller, user = current_caller(), await self._load_customer(current_principal().user)
+        self._sessions.authenticate(caller.token, caller.thumbprint)  # so that the credentials are the session's
         response = pb.AuthorizeEndpointChangeResponse(grant=request.grant)
         grant = response.grant
         if request.confirm:
             grant.ClearField("revocations_digest")
-            if self._end_reason(user, grant):
+            if user and self._end_reason(user, grant):
                 # Its clients stay, so that only the revocations up to now are forgiven.
-                current = self._current(user)
-                grant.credential_digest, grant.credential_version = current.digest, current.version
+                grant.credential_digest, grant.credential_version = user.credential_digest, user.credential_version
                 for client, before in self._revoked_clients():
                     if client in grant.clients:
                         grant.clients[client] = max(grant.clients[client], before)
         client, valid_from = caller.identity.name, int(max(0, current_call.get().peer.valid_from))
         grant.clients[client] = min(valid_from, grant.clients.get(client, valid_from))
-        await self._engine.confirm_lease()  # and with it, that the version is durable
         fields = {"endpoint": request.endpoint_id, "change": request.change, "origin": request.origin}
         self._audit.record(caller, "change-webhook-endpoint", **fields, host=peer_host(context))
         return response
 
     async def CheckEndpoint(self, request: pb.CheckEndpointRequest, context: Context) -> pb.CheckEndpointResponse:
         """Return the grant if it holds, and otherwise record why it does not."""
-        user, grant = request.user, request.grant
-        if not request.HasField("grant"):
-            grant = self._new_grant(user)
+        user, grant = await self._load_customer(request.user), request.grant
+        if user and not request.HasField("grant"):
+            grant = pb.Grant(credential_digest=user.credential_digest, credential_version=user.credential_version)
             grant.revocations_digest = self._revocations_digest()
-        self._current(user, at_least=min(grant.credential_version, _ADOPTED_VERSION_MAX))
-        await self._engine.confirm_lease()  # a deposed leader does not know of later passwords
         if reason := self._end_reason(user, grant):
-            fields = {"about_user": user, "endpoint": request.endpoint_id, "reason": reason}
+            fields = {"about_user": request.user, "endpoint": request.endpoint_id, "reason": reason}
             self._audit.record(current_caller(), "suspend-webhook-endpoint", **fields)
             return pb.CheckEndpointResponse()
         return pb.CheckEndpointResponse(grant=grant)
 
-    def _new_grant(self, user: str) -> pb.Grant:
-        current = self._current(user)
-        return pb.Grant(credential_digest=current.digest, credential_version=current.version)
+    async def _load_customer(self, name: str) -> User | None:
+        user = await self._engine.query(partial(self._registry.load_enabled, name))
+        return user if user and user.role is Role.CUSTOMER else None
 
-    def _end_reason(self, user: str, grant: pb.Grant) -> str | None:
-        current = self._current(user)
-        if not current.digest:
+    def _end_reason(self, user: User | None, grant: pb.Grant) -> str | None:
+        if user is None:
             return "the user is disabled, removed or no longer a customer"
-        if (grant.credential_digest, grant.credential_version) != (current.digest, current.version):
+        if grant.credential_digest != user.credential_digest or grant.credential_version < user.credential_version:
             return "the user's password, role or status has changed"
         for client, before in self._revoked_clients():
             if client in grant.clients and grant.clients[client] < before:
@@ -101,16 +88,6 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         if grant.revocations_digest and grant.revocations_digest != self._revocations_digest():
             return "a client was revoked that may have registered it"
         return None
-
-    def _current(self, user: str, at_least: int = 0) -> CredentialVersion:
-        """Return the version of the user's credentials. If it is new, queue its commit."""
-        digest, known = self._sessions.customer_digest(user), self._versions.get(user)
-        version = known.version + (known.digest != digest) if known else 0
-        current = CredentialVersion(user, digest, max(version, at_least))
-        if current != known and (known or digest):
-            self._versions[user] = current
-            self._engine.query(lambda state: state.store.save_credential_version(current))
-        return current
 
     def _revoked_clients(self) -> list[tuple[str, int]]:
         return [

@@ -9,14 +9,12 @@ from nodes.common.failpoints import failpoint
 from nodes.core.followups import Followups
 from nodes.core.heuristic import Resolution
 from nodes.core.models import AttemptKey, Contradiction, Decision, IdempotencyKey, Kind, Outcome
-from nodes.core.records import PasswordOverride, Recovery, RegisteredFile
+from nodes.core.records import Recovery, RegisteredFile
 from nodes.core.settlement import Window
 from nodes.core.totals import Totals
 from nodes.storage import gateway_rows
-from nodes.storage.columns import OverrideRow
 from nodes.storage.interface import (
     Counters,
-    CredentialVersion,
     DecisionFilter,
     GatewayChanges,
     GatewayStore,
@@ -27,18 +25,18 @@ from nodes.storage.postgres.connection import Connection
 from nodes.storage.postgres.store import PostgresStore
 from nodes.storage.postgres.tables import (
     CONTRADICTION,
-    CREDENTIAL_VERSION,
     DECISION,
     OPEN_AUTHORIZATION,
-    PASSWORD_OVERRIDE,
     RECOVERY,
     REGISTERED_FILE,
+    REGISTRY,
     RESOLUTION,
     SESSION,
     SETTLEMENT_WINDOW,
     Write,
     array,
 )
+from nodes.storage.registry import RegistryReader
 from nodes.storage.verify import check_decisions, require_untampered
 
 _OUTCOME = attrgetter("outcome")
@@ -48,9 +46,7 @@ _SCAN_ROWS = 200_000
 
 _COUNT = "UPDATE counters SET committed = committed + ?, declined = declined + ? FROM fence"
 _SAVE_BANK = "INSERT INTO bank SELECT ?, ? FROM fence ON CONFLICT (name) DO UPDATE SET address = excluded.address"
-_REPLACE_OVERRIDE = """
-ON CONFLICT ("user") DO UPDATE SET password_hash = excluded.password_hash, replaced_hash = excluded.replaced_hash
-"""
+_IS_IN = "= ANY (ARRAY(SELECT json_array_elements_text($1::text::json)))"
 # With "=", the planner could walk the primary key, and all of it for a user who has no payment.
 _HISTORY = """
 WHERE sequence = ANY (ARRAY(
@@ -109,6 +105,7 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
     """The gateway's database, for the holder of its lease."""
 
     async def _load(self) -> list[str]:
+        self.registry = RegistryReader(self._connection.execute, _IS_IN)
         # Taking the lease was a commit, and the log is ordered, so all earlier commits are durable too.
         self._told = await self._load_newest("decision")
         return await check_decisions(self, self._told, *(await self._connection.execute(_EPOCHS))[0])
@@ -130,6 +127,7 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
         if changes.contradictions:
             failpoint("gateway.conflict.before-commit")
         failpoint("gateway.decision.before-commit")
+        registry = changes.registry.inserts() if changes.registry else ()
         await self._write(
             *self._add_to_chain(changes.chain),
             RECOVERY.insert(changes.recoveries),
@@ -141,6 +139,7 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
             SETTLEMENT_WINDOW.insert(gateway_rows.windows_to_rows(changes.windows)),
             REGISTERED_FILE.insert(changes.files, "ON CONFLICT DO NOTHING"),
             (_SAVE_TOTALS, gateway_rows.totals_to_row(changes.totals)) if changes.totals else None,
+            *(REGISTRY[table].insert(rows, on_conflict) for table, rows, on_conflict in registry),
         )
         if decisions:
             self._told = decisions[-1].sequence
@@ -151,19 +150,7 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
 
     async def commit_sessions(self, changes: SessionChanges) -> None:
         failpoint("gateway.session.before-write")
-        overrides = changes.overrides.items()
-        await self._write(
-            _delete("session", "token_id", changes.ended),
-            SESSION.insert(changes.created),
-            _delete("password_override", '"user"', [user for user, new in overrides if new is None]),
-            PASSWORD_OVERRIDE.insert(
-                [OverrideRow(user, new) for user, new in overrides if new], _REPLACE_OVERRIDE
-            ),
-        )
-
-    async def save_credential_version(self, version: CredentialVersion) -> None:
-        replace = 'ON CONFLICT ("user") DO UPDATE SET digest = excluded.digest, version = excluded.version'
-        await self._write(CREDENTIAL_VERSION.insert([version], replace))
+        await self._write(_delete("session", "token_id", changes.ended), SESSION.insert(changes.created))
 
     async def save_bank(self, name: str, address: str) -> None:
         failpoint("gateway.register.before-write")
@@ -239,14 +226,11 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
     async def banks(self) -> dict[str, str]:
         return dict(await self._connection.execute("SELECT name, address FROM bank ORDER BY name"))
 
+    async def banks_with_payments(self, banks: Collection[str]) -> list[str]:
+        return await unknown_banks(self._connection, (await self.banks()).keys() - banks, paid=True)
+
     async def sessions(self) -> list[Session]:
         return await SESSION.select(self._connection, "ORDER BY created_at")
-
-    async def credential_versions(self) -> list[CredentialVersion]:
-        return await CREDENTIAL_VERSION.select(self._connection, "")
-
-    async def password_overrides(self) -> dict[str, PasswordOverride]:
-        return {row.user: row.override for row in await PASSWORD_OVERRIDE.select(self._connection, "")}
 
     async def find_file(self, user: str, name: str) -> RegisteredFile | None:
         found = await REGISTERED_FILE.select(self._connection, 'WHERE "user" = $1 AND name = $2', user, name)

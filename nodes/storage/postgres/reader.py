@@ -8,7 +8,8 @@ from collections.abc import Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
-from nodes.core.records import GATEWAY, RECORDS_PAGE, BankRecords, Chain, GatewayRecords
+from nodes.core.records import GATEWAY, RECORDS_PAGE, BankRecords, Chain, GatewayRecords, RegistryRecords
+from nodes.core.registry import decode_changes
 from nodes.storage import gateway_rows
 from nodes.storage.columns import Stored
 from nodes.storage.interface import DatabaseError, SchemaVersionError
@@ -16,6 +17,7 @@ from nodes.storage.postgres import schema, tables
 from nodes.storage.postgres.bank import oldest_first, read_holds
 from nodes.storage.postgres.connection import Connection
 from nodes.storage.postgres.lease import await_expiry
+from nodes.storage.registry import READ_CHANGES
 
 Result = TypeVar("Result")
 
@@ -42,17 +44,17 @@ async def gateway_records(connection: Connection) -> GatewayRecords:
         errors.append("its table counters does not match the decisions")
     if await connection.value(gateway_rows.COUNT_WRONG_AUTHORIZATIONS):
         errors.append(gateway_rows.WRONG_AUTHORIZATIONS)
+    changes, change_errors = decode_changes(text for (text,) in await connection.execute(READ_CHANGES))
+    passwords = {row.user: row.password for row in await tables.REGISTRY["password"].select(connection, "")}
     return GatewayRecords(
         epoch=await connection.value("SELECT max(number) FROM epoch") or 0,
         decisions=lambda: _pages(connection, tables.DECISION, "sequence"),
         contradictions=await tables.CONTRADICTION.select(connection, "ORDER BY sequence"),
         resolutions=resolutions,
-        chain=_chain(connection).with_actions(resolutions, recoveries, windows),
+        chain=_chain(connection).with_actions(recoveries, resolutions, windows, changes),
         recoveries=recoveries,
-        password_overrides={
-            row.user: row.override for row in await tables.PASSWORD_OVERRIDE.select(connection, "")
-        },
-        file_errors=errors,
+        registry=RegistryRecords(changes, await tables.REGISTRY["user_record"].select(connection, ""), passwords),
+        file_errors=errors + change_errors,
         windows=windows,
         files=await tables.REGISTERED_FILE.select(connection, ""),
     )

@@ -15,10 +15,11 @@ from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Entry
 from nodes.core.models import Contradiction, Decision, IdempotencyKey, Kind
 from nodes.core.records import Recovery, RegisteredFile
-from nodes.storage.columns import CheckpointRow, Columns, OverrideRow, Stored
+from nodes.storage.columns import CheckpointRow, Columns, Stored
 from nodes.storage.gateway_rows import AuthorizationRow, WindowRow
-from nodes.storage.interface import CredentialVersion, Session
+from nodes.storage.interface import Session
 from nodes.storage.postgres.connection import Connection
+from nodes.storage.registry import ROW_TYPES
 
 Write = tuple[str, Sequence[Any]]
 """An INSERT, UPDATE or DELETE that is joined to ``fence``, and a parameter for each ``?`` in it."""
@@ -121,9 +122,8 @@ RECOVERY = Table("recovery", Recovery)
 OPEN_AUTHORIZATION = Table("open_authorization", AuthorizationRow)
 SETTLEMENT_WINDOW = Table("settlement_window", WindowRow)
 REGISTERED_FILE = Table("registered_file", RegisteredFile)
-CREDENTIAL_VERSION = Table("credential_version", CredentialVersion)
 SESSION = Table("session", Session)
-PASSWORD_OVERRIDE = Table("password_override", OverrideRow)
+REGISTRY: dict[str, Table[Any]] = {name: Table(name, row) for name, row in ROW_TYPES.items()}
 
 ACCOUNT = Table("account", Account)
 JOURNAL = Table("journal", Entry)

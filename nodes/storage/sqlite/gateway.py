@@ -3,7 +3,7 @@
 from collections.abc import Collection, Sequence
 from operator import attrgetter, countOf
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 import apsw
 from msgspec import json
@@ -13,33 +13,32 @@ from nodes.common.failpoints import failpoint
 from nodes.core.followups import Followups
 from nodes.core.heuristic import Resolution
 from nodes.core.models import AttemptKey, Contradiction, Decision, IdempotencyKey, Outcome
-from nodes.core.records import GATEWAY, PasswordOverride, Recovery, RegisteredFile
+from nodes.core.records import GATEWAY, Recovery, RegisteredFile
 from nodes.core.settlement import Window
 from nodes.core.totals import Totals
 from nodes.storage import gateway_rows
-from nodes.storage.columns import OverrideRow
+from nodes.storage.columns import Row
 from nodes.storage.interface import (
     Counters,
-    CredentialVersion,
     DecisionFilter,
     GatewayChanges,
     GatewayStore,
     Session,
     SessionChanges,
 )
+from nodes.storage.registry import RegistryReader
 from nodes.storage.sqlite.database import closing_if_unusable, open_database
 from nodes.storage.sqlite.history_index import HistoryIndex
 from nodes.storage.sqlite.integrity import check_counters, quick_check
 from nodes.storage.sqlite.store import SqliteStore
 from nodes.storage.sqlite.tables import (
     CONTRADICTION,
-    CREDENTIAL_VERSION,
     DECISION,
     FOLLOWS,
     OPEN_AUTHORIZATION,
-    PASSWORD_OVERRIDE,
     RECOVERY,
     REGISTERED_FILE,
+    REGISTRY,
     RESOLUTION,
     SESSION,
     SETTLEMENT_WINDOW,
@@ -82,6 +81,10 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
         super().__init__(connection, GATEWAY, path)
         self._history = HistoryIndex(connection)
         self._newest_id: bytes = self._execute("SELECT max(payment_id) FROM decision").get or b""
+        self.registry = RegistryReader(self._query, "IN (SELECT value FROM json_each($1))")
+
+    async def _query(self, statement: str, *values: Any) -> list[Row]:
+        return self._execute(statement.replace("$", "?"), values).fetchall()
 
     @classmethod
     async def open(cls, path: Path) -> Self:
@@ -127,6 +130,8 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
             self._execute("UPDATE totals SET sums = ?, checksum = ?", gateway_rows.totals_to_row(changes.totals))
         if changes.files:
             REGISTERED_FILE.insert(self._connection, changes.files, "ON CONFLICT DO NOTHING")
+        for table, rows, on_conflict in changes.registry.inserts() if changes.registry else ():
+            REGISTRY[table].insert(self._connection, rows, on_conflict)
         if changes.contradictions:
             CONTRADICTION.insert(self._connection, changes.contradictions, "ON CONFLICT DO NOTHING")
             failpoint("gateway.conflict.before-commit")
@@ -157,15 +162,6 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
         with self._connection as connection:
             connection.executemany("DELETE FROM session WHERE token_id = ?", [(each,) for each in changes.ended])
             SESSION.insert(connection, changes.created)
-            for user, override in changes.overrides.items():
-                connection.execute("DELETE FROM password_override WHERE user = ?", (user,))
-                if override is not None:
-                    PASSWORD_OVERRIDE.insert(connection, [OverrideRow(user, override)])
-
-    async def save_credential_version(self, version: CredentialVersion) -> None:
-        replace = 'ON CONFLICT ("user") DO UPDATE SET digest = excluded.digest, version = excluded.version'
-        with self._connection as connection:
-            CREDENTIAL_VERSION.insert(connection, [version], replace)
 
     async def save_bank(self, name: str, address: str) -> None:
         failpoint("gateway.register.before-write")
@@ -249,14 +245,11 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
     async def banks(self) -> dict[str, str]:
         return dict(self._execute("SELECT name, address FROM bank ORDER BY name"))
 
+    async def banks_with_payments(self, banks: Collection[str]) -> list[str]:
+        return unknown_banks(self._connection, (await self.banks()).keys() - banks, paid=True)
+
     async def sessions(self) -> list[Session]:
         return SESSION.select(self._connection, "ORDER BY created_at")
-
-    async def credential_versions(self) -> list[CredentialVersion]:
-        return CREDENTIAL_VERSION.select(self._connection, "")
-
-    async def password_overrides(self) -> dict[str, PasswordOverride]:
-        return {row.user: row.override for row in PASSWORD_OVERRIDE.select(self._connection, "")}
 
     async def find_file(self, user: str, name: str) -> RegisteredFile | None:
         found = REGISTERED_FILE.select(self._connection, "WHERE user = ? AND name = ?", user, name)

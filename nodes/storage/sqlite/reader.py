@@ -15,10 +15,12 @@ from typing import TypeVar
 
 import apsw
 
-from nodes.core.records import RECORDS_PAGE, BankRecords, Chain, GatewayRecords
+from nodes.core.records import RECORDS_PAGE, BankRecords, Chain, GatewayRecords, RegistryRecords
+from nodes.core.registry import decode_changes
 from nodes.storage.columns import Stored
 from nodes.storage.gateway_rows import READ_WINDOWS, windows_from_rows
 from nodes.storage.interface import DatabaseError, DatabaseInUse
+from nodes.storage.registry import READ_CHANGES
 from nodes.storage.sqlite import tables
 from nodes.storage.sqlite.database import connect_unmodified, copy_database, wal_path
 from nodes.storage.sqlite.holds import read_holds
@@ -65,19 +67,22 @@ def gateway_records(connection: apsw.Connection, path: Path) -> GatewayRecords:
     resolutions = tables.RESOLUTION.select(connection, "ORDER BY entry")
     recoveries = tables.RECOVERY.select(connection, "ORDER BY entry")
     windows, window_errors = windows_from_rows(connection.execute(READ_WINDOWS))
+    changes, change_errors = decode_changes(text for (text,) in connection.execute(READ_CHANGES))
+    passwords = {row.user: row.password for row in tables.REGISTRY["password"].select(connection, "")}
     return GatewayRecords(
         epoch=connection.execute("SELECT coalesce(max(number), 0) FROM epoch").get,
         decisions=lambda: _pages(connection, path, tables.DECISION, "sequence"),
         contradictions=tables.CONTRADICTION.select(connection, "ORDER BY sequence"),
         resolutions=resolutions,
-        chain=_chain(connection, path).with_actions(resolutions, recoveries, windows),
+        chain=_chain(connection, path).with_actions(recoveries, resolutions, windows, changes),
         recoveries=recoveries,
-        password_overrides={row.user: row.override for row in tables.PASSWORD_OVERRIDE.select(connection, "")},
+        registry=RegistryRecords(changes, tables.REGISTRY["user_record"].select(connection, ""), passwords),
         file_errors=[
             *check_integrity(connection),
             *check_schema(connection, "gateway"),
             *check_derived_tables(connection),
             *window_errors,
+            *change_errors,
         ],
         windows=windows,
         files=tables.REGISTERED_FILE.select(connection, ""),

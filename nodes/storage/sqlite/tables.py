@@ -13,9 +13,10 @@ from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Entry
 from nodes.core.models import Contradiction, Decision, IdempotencyKey, Kind
 from nodes.core.records import Recovery, RegisteredFile
-from nodes.storage.columns import CheckpointRow, Columns, OverrideRow, Row, Stored
+from nodes.storage.columns import CheckpointRow, Columns, Row, Stored
 from nodes.storage.gateway_rows import AuthorizationRow, WindowRow
-from nodes.storage.interface import CredentialVersion, Session
+from nodes.storage.interface import Session
+from nodes.storage.registry import ROW_TYPES
 
 FOLLOWS = "reference_id = ? AND reference_payer = ? AND outcome = 2"
 
@@ -98,9 +99,8 @@ RECOVERY = Table("recovery", Recovery)
 OPEN_AUTHORIZATION = Table("open_authorization", AuthorizationRow)
 SETTLEMENT_WINDOW = Table("settlement_window", WindowRow)
 REGISTERED_FILE = Table("registered_file", RegisteredFile)
-CREDENTIAL_VERSION = Table("credential_version", CredentialVersion)
 SESSION = Table("session", Session)
-PASSWORD_OVERRIDE = Table("password_override", OverrideRow)
+REGISTRY: dict[str, Table[Any]] = {name: Table(name, row) for name, row in ROW_TYPES.items()}
 
 ACCOUNT = Table("account", Account)
 JOURNAL = Table("journal", Entry)

@@ -46,6 +46,7 @@ from nodes.core.consent import fingerprint
 from nodes.core.coordinator import Coordinator, Request
 from nodes.core.hash_chain import HashChain, genesis_head
 from nodes.core.models import Consent, Prepare, Transaction
+from nodes.core.roles import Role
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.auth import sessions
 from nodes.gateway.auth.login_limiter import LoginLimiter
@@ -76,16 +77,15 @@ from nodes.rpc.interceptors.logging import LoggingInterceptor
 from nodes.rpc.node_service import NodeService
 from nodes.rpc.server import ServiceRegistry
 from nodes.security.passwords import hash_password
-from nodes.security.roles import Role
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
-from nodes.security.users import User
 from nodes.storage.interface import Counters
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from nodes.storage.sqlite.schema import migrate
 from nodes.telemetry.logs import event_log
 from nodes.wire.codec import decisions_to_proto, prepares_to_proto
+from orchestrator.config.users_json import User
 from tests.integration.fuzz import history
 from tests.support.in_process_cluster import complete
 

@@ -40,9 +40,9 @@ from nodes.common.errors import ConfigError
 from nodes.core.models import DecisionMessage, Kind, Prepare, Reason, Vote, VoteKind
 from nodes.core.validation import format_payment_id, parse_payment
 from nodes.rpc.errors import RpcError
-from nodes.security.users import parse_users
 from nodes.wire.codec import decisions_to_proto, key_to_proto, prepares_to_proto, votes_to_proto
 from orchestrator.config import cluster_yaml as cluster_config
+from orchestrator.config.users_json import parse_users
 from orchestrator.shell import parser as shell_parser
 from tests.integration.fuzz import history
 from tests.integration.fuzz.cluster import (

@@ -34,7 +34,7 @@ def spawn_with_full_disk(nodes, name, point):
     ("name", "at_startup", "in_flight"),
     [
         ("gateway", "gateway.start.before-new-epoch", "gateway.decision.before-commit"),
-        ("HDFC", "bank.start.before-provisioning", "bank.hold.before-commit"),
+        ("HDFC", "bank.start.ledger-open", "bank.hold.before-commit"),
     ],
 )
 def test_a_full_disk_makes_a_node_exit_with_a_clear_message_at_startup_and_later(

@@ -13,7 +13,7 @@ from interbank.outbox import CannotCancel, Outbox, OutboxItem, OutboxState
 from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Request
 from nodes.core.models import DecisionMessage, Prepare, Reason, Transaction, Vote, VoteKind
-from nodes.core.records import PasswordOverride
+from nodes.core.records import StoredPassword
 from nodes.gateway import batch as gateway_batch
 from nodes.storage.interface import Session, SessionChanges
 from nodes.storage.sqlite.bank import SqliteBankStore
@@ -118,7 +118,7 @@ class GatewaySubject(_Stored):
         if random.random() < 0.1:
             existing = [session.token_id for session in run_inline(self._store.sessions())]
             session = Session(random.randbytes(4).hex(), "alice", "", "client/shell", "", random.random(), 1.0)
-            overrides = {"alice": PasswordOverride(session.token_id, "")}
+            overrides = {"alice": StoredPassword(session.token_id, "")}
             run_inline(self._store.commit_sessions(SessionChanges(existing[:3], [session], overrides)))
             return
         events: list[gateway_batch.Event] = [

@@ -20,7 +20,7 @@ from nodes.audit.service import (
 from nodes.core.hash_chain import ChainHead, ChainPage, PeerCheckpoint
 from nodes.core.ledger import Hold
 from nodes.core.models import Contradiction
-from nodes.core.records import RECORDS_PAGE, PasswordOverride, RegisteredFile
+from nodes.core.records import RECORDS_PAGE, RegisteredFile, StoredPassword
 from nodes.core.settlement import Window
 from nodes.rpc.errors import RpcError
 
@@ -79,7 +79,7 @@ async def test_holds_are_paged():
 @pytest.mark.parametrize("is_requested", [False, True])
 async def test_password_hashes_are_returned_only_on_request_which_is_logged(monkeypatch, is_requested):
     monkeypatch.setattr("nodes.audit.service.current_caller", lambda: "operator")
-    overrides = {f"user{number}": PasswordOverride("new", "old") for number in range(RECORDS_PAGE + 1)}
+    overrides = {f"user{number}": StoredPassword("new", "old") for number in range(RECORDS_PAGE + 1)}
     found, log = [Contradiction(bytes(16), "alice", 1, "a", "b")], Mock()
     query = query_of(
         password_overrides=overrides,

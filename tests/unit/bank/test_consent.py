@@ -10,8 +10,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from nodes.bank.consent import TokenVerifier
 from nodes.core.consent import fingerprint
 from nodes.core.models import Consent
+from nodes.core.roles import Role
 from nodes.core.validation import ProtocolError
-from nodes.security.roles import Role
 from nodes.security.signing_keys import RetiredKey, TokenKeys, public_key_to_pem
 from nodes.security.tokens import TokenIssuer
 from tests.support.prepares import altered, make_prepare

@@ -16,8 +16,8 @@ from nodes.bank.gateway_client import GatewayClient
 from nodes.bank.service import BankService
 from nodes.core.consent import fingerprint
 from nodes.core.models import Consent, DecisionMessage, Kind, Reason, VoteKind
+from nodes.core.roles import Role
 from nodes.core.validation import ProtocolError
-from nodes.security.roles import Role
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
 from nodes.wire.codec import (

@@ -8,8 +8,6 @@ def node(name: str = "HDFC", **fields: Any) -> dict[str, Any]:
         "name": name,
         "node": name,
         "replica": None,
-        "users_digest": "",
-        "caps_digest": "",
         "disk_free_bytes": 0,
         "disk_size_bytes": 0,
         "last_backup_at": None,

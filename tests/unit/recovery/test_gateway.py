@@ -12,7 +12,7 @@ from nodes.core.hash_chain import ChainHead, HashChain, PeerCheckpoint
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import LedgerChanges
 from nodes.core.models import AttemptKey, Contradiction, DecisionMessage, Outcome, Prepare, Reason, Transaction
-from nodes.core.records import ClientReceipt, PasswordOverride
+from nodes.core.records import ClientReceipt, StoredPassword
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
 from nodes.gateway.batch import begin_epoch
 from nodes.recovery.gateway import external_sort
@@ -383,7 +383,7 @@ def test_the_sessions_in_an_old_copy_end_while_its_passwords_and_addresses_are_k
     """They may have been ended since the copy was made."""
     put_back_old_copy(cluster)
     with open_store(cluster.paths["gateway"]) as store:
-        own = PasswordOverride("another", "first")
+        own = StoredPassword("another", "first")
         complete(
             store.commit_sessions(
                 SessionChanges(

@@ -24,7 +24,7 @@ from nodes.core.hash_chain import (
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import BALANCE_MAX, Account, AccountStatus, Entry, Hold, LedgerChanges
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, AttemptKey, Contradiction, Decision, Kind, Outcome
-from nodes.core.records import GATEWAY, PasswordOverride, Recovery, RegisteredFile
+from nodes.core.records import GATEWAY, Recovery, RegisteredFile, StoredPassword
 from nodes.core.settlement import Window
 from nodes.core.totals import Flow, Totals
 from nodes.storage import database_at
@@ -449,7 +449,7 @@ async def test_sessions_and_passwords_are_created_changed_and_removed(gateway):
         Session(id_, "alice", "d", "client/shell", "t", at, 9.5)
         for id_, at in zip("abc", (3.5, 2, 1), strict=True)
     )
-    old, new = PasswordOverride("old", "file"), PasswordOverride("new", "file")
+    old, new = StoredPassword("old", "file"), StoredPassword("new", "file")
     await gateway.store.commit_sessions(SessionChanges(created=[a, b], overrides={"alice": old, "bob": old}))
     await gateway.store.commit_sessions(SessionChanges(["b", "unknown"], [c], {"alice": new, "bob": None}))
     with pytest.raises(Exception, match=r"(?i)constraint"):
@@ -883,7 +883,7 @@ def chain_of(records):
 
 
 async def test_a_copy_of_the_gateway_has_the_same_records_and_serves(gateway, new_database, start):
-    store, override = gateway.store, PasswordOverride("new", "old")
+    store, override = gateway.store, StoredPassword("new", "old")
     await commit_gateway(store, [filled(Decision, sequence=1, epoch=1)], checkpoints={"HDFC": PEER})
     recovery = await recover(store, 7)
     await commit_gateway(store, [decision(2)], contradictions=[CONTRADICTION], resolutions=[RESOLVED])

@@ -9,7 +9,7 @@ import pytest
 
 from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import Account, LedgerChanges
-from nodes.core.records import GATEWAY, PasswordOverride
+from nodes.core.records import GATEWAY, StoredPassword
 from nodes.storage import database_at
 from nodes.storage.interface import (
     DatabaseError,
@@ -105,7 +105,7 @@ async def test_an_idle_leader_notices_that_it_was_deposed_and_does_not_free_the_
 
 
 SESSION = Session("a", "alice", "d", "client/shell", "t", 1, 2)
-OVERRIDE = PasswordOverride("new", "old")
+OVERRIDE = StoredPassword("new", "old")
 WRITES = {
     "fence": lambda old: old.fence(),
     "epoch": lambda old: old.begin_epoch(),

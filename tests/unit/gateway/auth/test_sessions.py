@@ -12,17 +12,17 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from interbank.names import Identity, PeerKind
+from nodes.core.roles import Role
 from nodes.gateway.auth import sessions as module
 from nodes.gateway.auth.login_limiter import PER_USER_AND_SOURCE
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.rpc.context import Caller
 from nodes.rpc.errors import ResourceExhausted, RpcError, Unauthenticated, Unavailable
 from nodes.security.passwords import hash_password
-from nodes.security.roles import Role
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
-from nodes.security.users import User
 from nodes.storage.interface import GatewayStore, SessionChanges
+from orchestrator.config.users_json import User
 from tests.support.timing import Clock, run_ready_tasks, until
 
 ENDED = "this session has ended: log in again"

@@ -7,12 +7,12 @@ import pytest
 
 from interbank.names import Identity, PeerKind
 from interbank.v1 import webhook_pb2 as pb
+from nodes.core.roles import Role
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.services.webhooks import WebhookService
 from nodes.rpc.context import forwarded_host, set_caller
 from nodes.rpc.interceptors.base import current_call
-from nodes.security.roles import Role
-from nodes.security.users import User
+from orchestrator.config.users_json import User
 from tests.unit.gateway.support import ALICE
 
 USER = User("alice", Role.CUSTOMER, "hash", {})

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from interbank import Outbox, OutboxState, PaymentRequest, new_payment_id
 from nodes.common.errors import ConfigError
 from nodes.core.models import Contradiction
-from nodes.core.records import PasswordOverride
+from nodes.core.records import StoredPassword
 from nodes.storage import database_at
 from nodes.storage.interface import GatewayChanges, SchemaVersionError, Session, SessionChanges
 from orchestrator.cli.backup import restore
@@ -113,7 +113,7 @@ def test_a_recorded_contradiction_blocks_neither_backup_nor_restore(folder):
 def test_a_restore_revives_no_session_and_no_replaced_password(folder, is_here, is_backup):
     """If the present gateway.db is lost, the passwords are those of the backup, but still nobody is logged in."""
     session = Session("stolen", "alice", "stamp", "client/shell", "", 1.0, 2e9)
-    then, now = PasswordOverride("of then", "first"), PasswordOverride("of now", "first")
+    then, now = StoredPassword("of then", "first"), StoredPassword("of now", "first")
     at_gateway(
         folder, lambda store: store.commit_sessions(SessionChanges([], [session], {"alice": then, "bob": then}))
     )

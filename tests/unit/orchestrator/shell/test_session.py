@@ -143,7 +143,7 @@ def test_a_saved_payment_is_shown_as_unknown_when_the_outbox_cannot_be_read(shel
 
 def test_a_user_without_accounts_gets_a_hint():
     assert render_balances(Balances((), ())).lines == [
-        "No accounts. `cluster up` opens those that are new in users.json."
+        "No accounts. An operator opens one with `cluster user set NAME --account BANK`."
     ]
     assert render_balances(Balances((), ("SBI",))).lines == ["SBI is unavailable; its balance is unknown."]
 

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from nodes.common.errors import ConfigError
+from nodes.core.roles import Role
 from nodes.security.passwords import verify_password
-from nodes.security.roles import Role
-from nodes.security.users import parse_users, read_users_file
+from orchestrator.config.users_json import parse_users, read_users_file
 
 SUPPLIED = Path(__file__).parents[3] / "users.json"
 HASH = "$argon2id$v=19$m=19456,t=2,p=1$wV9m2hG5t8z0MFeuJRJ9jQ$8KJA8D0n+nCcOBOeNjxd1ib1X7d+fii+tOVuEsCnBoU"

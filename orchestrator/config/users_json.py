@@ -1,6 +1,6 @@
 """The schema and validation of users.json: every user's role, password hash, opening balances and limits.
 
-The gateway reads the file to authenticate users, and the orchestrator to give each bank its accounts::
+`cluster apply` merges the file into the gateway's registry (`nodes.core.registry`)::
 
     {"users": [{"name": "alice", "role": "customer",
                 "password_hash": "$argon2id$v=19$m=19456,t=2,p=1$<salt>$<hash>",
@@ -13,8 +13,6 @@ An error names its place by a path such as ``users[2].role``, and never contains
 
 import json
 import re
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
 from decimal import Decimal
 from pathlib import Path
 from typing import Annotated, Literal, TypeVar
@@ -25,14 +23,14 @@ from pydantic_core import ErrorDetails
 from interbank.money import parse_amount
 from interbank.names import USER_NAME_RULE, normalize_bank, normalize_iban, normalize_user
 from interbank.sanitize import decode_text
-from nodes.common.errors import ConfigError, ConfigIssue, TransientError
+from nodes.common.errors import ConfigError, ConfigIssue
 from nodes.core.limits import UserLimits
+from nodes.core.registry import DeclaredUser
+from nodes.core.roles import Role
 from nodes.security.passwords import validate_password_hash
-from nodes.security.roles import Role
 
 _Value = TypeVar("_Value")
 
-_USERS_PER_STEP = 500
 _VALUE_SHOWN_MAX = 64
 """Shorter than a password hash, which may be in the wrong field."""
 _KEY_SHOWN_MAX = 30
@@ -51,27 +49,8 @@ _MESSAGES = {
 """By the type of pydantic's error, whose own messages use Python's terms."""
 
 
-@dataclass(frozen=True, slots=True)
-class User:
-    """One user. A disabled user cannot log in and has no sessions, but keeps the accounts."""
-
-    name: str
-    role: Role
-    password_hash: str = field(repr=False)
-    accounts: Mapping[str, int]
-    """The opening balance at each bank, in minor units; empty if the file was parsed without balances."""
-    is_disabled: bool = False
-    disabled_at: str = field(default="", kw_only=True)
-    """When `cluster user disable` last ran. It stays, for a gateway that sees the user only when enabled again."""
-    banks: tuple[str, ...] = field(default=(), compare=False)
-    """The banks at which the user has an account."""
-    limits: UserLimits | None = None
-    ibans: Mapping[str, str] = field(default_factory=dict)
-    """By bank."""
-
-
 def read_users_file(path: Path) -> str:
-    """Return the text of a users file. Raises `ConfigError`, or `TransientError` if a retry may succeed."""
+    """Return the text of a users file. Raises `ConfigError`."""
     try:
         return decode_text(path.read_bytes())
     except FileNotFoundError as error:
@@ -81,50 +60,32 @@ def read_users_file(path: Path) -> str:
     except UnicodeError as error:
         raise ConfigError(f"{path}: {error}") from error
     except OSError as error:
-        raise TransientError(f"{path}: cannot be read: {error.strerror}") from error
+        raise ConfigError(f"{path}: cannot be read: {error.strerror}") from error
 
 
-def parse_users(text: str, currency: str | None = None, *, file: object = "users.json") -> tuple[User, ...]:
-    """Return the users in the text of ``file``; raises `ConfigError` with every issue.
-
-    Amounts are in ``currency``. Without one they are not parsed.
-    """
-    return tuple(user for batch in parse_user_batches(text, currency, file=file) for user in batch)
-
-
-def parse_user_batches(
-    text: str, currency: str | None, *, file: object, has_balances: bool = True
-) -> Iterator[list[User]]:
-    """Like `parse_users`, but yield after every few milliseconds, for a caller that must stay responsive.
-
-    The error is raised after the last batch, so use none of the users before that. The gateway keeps no balances,
-    and saves the time to parse them with ``has_balances``.
-    """
-    currencies = {"accounts": currency if has_balances else None, "per_payment": currency, "per_day": currency}
+def parse_users(text: str, currency: str, *, file: object = "users.json") -> tuple[DeclaredUser, ...]:
+    """Return the users in the text of ``file``, with amounts in ``currency``. Raises `ConfigError`."""
     rows = _parse_rows(text, file)
     issues: list[ConfigIssue] = []
     first_index: dict[str, int] = {}
     iban_owners: dict[str, str] = {}
-    batch: list[User] = []
+    users: list[DeclaredUser] = []
     for index, row in enumerate(rows):
         try:
-            user = _UserSchema.model_validate(row, context=currencies).to_user()
+            user = _UserSchema.model_validate(row, context=currency).to_user()
         except ValidationError as error:
             issues += [_to_issue(details, _UserSchema, "users", index) for details in error.errors()]
         else:
-            batch.append(user)
+            users.append(user)
             if (first := first_index.setdefault(user.name, index)) != index:
                 message = f'"{user.name}" is already the name of users[{first}]; case is ignored'
                 issues.append(ConfigIssue(f"users[{index}].name", message))
             for bank, iban in user.ibans.items():
                 if (owner := iban_owners.setdefault(iban, f"{user.name}@{bank}")) != f"{user.name}@{bank}":
                     issues.append(ConfigIssue(f"users[{index}].ibans.{bank}", f"is already the IBAN of {owner}"))
-        if index % _USERS_PER_STEP == 0:
-            yield batch
-            batch = []
-    yield batch
     if issues:
         raise ConfigError.from_issues(file, issues)
+    return tuple(users)
 
 
 # The schema
@@ -157,17 +118,17 @@ def _validate_iban_banks(ibans: dict[str, str], info: ValidationInfo) -> dict[st
     return ibans
 
 
-def _validate_amount(amount: object, info: ValidationInfo) -> int | None:
-    """Return minor units, or None if the validation context names no currency for the field."""
+def _validate_amount(amount: object, info: ValidationInfo) -> int:
+    """Return minor units of the currency that is the validation context."""
     if type(amount) is int:
         amount = Decimal(amount)
     if not isinstance(amount, str | Decimal) or len(str(amount)) > _VALUE_SHOWN_MAX:
         raise ValueError('must be an amount, such as "5,000.00" or 5000')
-    currency = info.context and info.context[info.field_name]
-    return parse_amount(amount, currency) if currency else None
+    return parse_amount(amount, str(info.context))
 
 
-_Amount = Annotated[int | None, PlainValidator(_validate_amount)]
+_Amount = Annotated[int, PlainValidator(_validate_amount)]
+_Limit = Annotated[int | None, PlainValidator(_validate_amount)]
 _Iban = Annotated[str, AfterValidator(_validate_iban)]
 
 
@@ -181,8 +142,8 @@ class _FileSchema(_Schema):
 
 
 class _LimitsSchema(_Schema):
-    per_payment: _Amount = None
-    per_day: _Amount = None
+    per_payment: _Limit = None
+    per_day: _Limit = None
 
 
 class _UserSchema(_Schema):
@@ -195,22 +156,10 @@ class _UserSchema(_Schema):
     disabled_at: str = ""
     limits: _LimitsSchema | None = None
 
-    def to_user(self) -> User:
-        balances = {bank: minor for bank, minor in self.accounts.items() if minor is not None}
-        role = Role[self.role.upper()]
+    def to_user(self) -> DeclaredUser:
         limits = UserLimits(self.limits.per_payment, self.limits.per_day) if self.limits else None
-        banks = tuple(self.accounts)
-        return User(
-            self.name,
-            role,
-            self.password_hash,
-            balances,
-            self.disabled,
-            banks,
-            limits,
-            self.ibans,
-            disabled_at=self.disabled_at,
-        )
+        role, status = Role[self.role.upper()], (self.disabled, self.disabled_at)
+        return DeclaredUser(self.name, role, self.password_hash, self.accounts, *status, limits, self.ibans)
 
 
 def _parse_rows(text: str, file: object) -> list[object]:

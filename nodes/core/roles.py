@@ -1,4 +1,4 @@
-"""The roles of users. A bank needs only these, and starts faster without the schema of users.json."""
+"""The roles of users."""
 
 from enum import IntEnum
 

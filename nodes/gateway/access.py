@@ -1,0 +1,55 @@
+"""Who is served in one term: connects the registry with the sessions, the limits, the banks and their accounts."""
+
+import asyncio
+
+from interbank.v1 import operator_pb2 as pb
+from nodes.gateway.auth.sessions import SessionManager
+from nodes.gateway.banks.registry import BankRegistry
+from nodes.gateway.batch import GatewayState
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.limits import ConfiguredLimits
+from nodes.gateway.opening import AccountOpener
+from nodes.gateway.registry import NOT_APPLIED, Registry
+from nodes.security.tokens import TokenIssuer
+
+
+class Access:
+    """Call `put_into_force` at the start and after each apply. Keep ``opener`` running, and close ``sessions``."""
+
+    def __init__(
+        self, engine: PaymentEngine, registry: Registry, banks: BankRegistry, issuer: TokenIssuer, currency: str
+    ) -> None:
+        self.registry = registry
+        self.currency = currency
+        self.sessions = SessionManager(registry, issuer, engine.query)
+        self.opener = AccountOpener(engine, registry, issuer)
+        self.in_force = asyncio.Event()
+        self._coordinator = engine.coordinator
+        self._banks = banks
+        self._limits = ConfiguredLimits(engine.coordinator.limiter, currency)
+        self.sessions.on_user = self._limits.use_user
+
+    async def put_into_force(self, state: GatewayState) -> None:
+        """Serve what the registry has, if it is open. Call it in a query."""
+        await self.registry.load(state.store.registry)
+        if self.registry.is_open:
+            self._limits.use_banks(self.registry.banks)
+            await self.opener.count(state)
+            await self._banks.admit(state.store, self.registry.banks)
+            await self.sessions.load(state.store)
+            self.in_force.set()
+
+    def is_starting(self) -> bool:
+        """Return whether the registry is not in force yet, or a connected bank is opening accounts."""
+        return not self.in_force.is_set() or bool(self.opener.remaining)
+
+    def describe(self, status: pb.GetStatusResponse) -> None:
+        """Add the use of the limits to the status, and what the gateway waits for."""
+        self._limits.describe(status)
+        status.gateway.opening_banks.extend(sorted(self._coordinator.opening))
+        status.warnings.extend(self.opener.warnings())
+        if not self.in_force.is_set():
+            if status.is_ready:
+                status.warnings.append(f"serves nobody: it is {NOT_APPLIED}")
+            else:
+                status.not_ready_reason = NOT_APPLIED

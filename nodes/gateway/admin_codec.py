@@ -1,0 +1,152 @@
+"""The messages of admin.proto. Whatever parses a request raises `nodes.rpc.errors.InvalidArgument`."""
+
+from collections.abc import Callable, Collection, Iterable
+
+from interbank.money import AMOUNT_MAX
+from interbank.names import (
+    BANK_NAME_RULE,
+    USER_NAME_RULE,
+    fold_user,
+    is_address_list,
+    is_bank_name,
+    is_user_name,
+    normalize_bic,
+    normalize_iban,
+)
+from interbank.sanitize import validate_memo
+from interbank.v1 import access_pb2
+from interbank.v1 import admin_pb2 as pb
+from nodes.core.limits import UserLimits
+from nodes.core.registry import NO_LIMITS, Bank, DeclaredUser, User, UserAccount
+from nodes.core.roles import Role
+from nodes.rpc.errors import invalid_fields
+from nodes.security.passwords import validate_password_hash
+
+USERS_PAGE = 500
+KEY_RULE = "must be up to 64 printable ASCII characters"
+
+
+def check_field(field: str, is_valid: bool, rule: str) -> None:
+    """Reject the request unless ``is_valid``."""
+    if not is_valid:
+        raise invalid_fields((field, rule))
+
+
+def _parse(field: str, text: str, parse: Callable[[str], object]) -> str:
+    try:
+        return str(parse(text) or text)
+    except ValueError as error:
+        raise invalid_fields((field, str(error))) from None
+
+
+def is_key(text: str) -> bool:
+    """Return whether ``text`` satisfies `KEY_RULE`."""
+    return len(text) <= 64 and text.isascii() and text.isprintable()
+
+
+def parse_name(text: str) -> str:
+    """Return the name of a user."""
+    check_field("name", is_user_name(fold_user(text)), f"must be {USER_NAME_RULE}")
+    return fold_user(text)
+
+
+def parse_actor(text: str) -> str:
+    """Return the name of the person who acts."""
+    check_field("actor", is_user_name(text), f"must be {USER_NAME_RULE}")
+    return text
+
+
+def parse_reason(text: str) -> str:
+    """Return why somebody acts."""
+    check_field("reason", bool(text.strip()), "must say why")
+    return _parse("reason", text, validate_memo)
+
+
+def parse_role(number: int) -> Role:
+    """Return a role."""
+    check_field("role", number in set(Role), "must be customer, operator or auditor")
+    return Role(number)
+
+
+def parse_password_hash(text: str) -> str:
+    """Return a hash of acceptable cost."""
+    return _parse("password_hash", text, validate_password_hash)
+
+
+def _parse_amount(field: str, amount_minor: int) -> int:
+    check_field(field, 0 <= amount_minor <= AMOUNT_MAX, f"must be 0 to {AMOUNT_MAX} minor units")
+    return amount_minor
+
+
+def limits_from_proto(message: pb.UserLimits) -> UserLimits | None:
+    """Return the limits, or None if there is none."""
+    limits = UserLimits(**{field.name: _parse_amount("limits", minor) for field, minor in message.ListFields()})
+    return None if limits == NO_LIMITS else limits
+
+
+def accounts_from_proto(messages: Iterable[pb.UserAccount]) -> list[UserAccount]:
+    """Return accounts at different banks."""
+    accounts: dict[str, UserAccount] = {}
+    for each in messages:
+        check_field(
+            "accounts", is_bank_name(each.bank) and each.bank not in accounts, "must each name another bank"
+        )
+        iban = each.iban and _parse("accounts", each.iban[:64], normalize_iban)
+        accounts[each.bank] = UserAccount(each.bank, _parse_amount("accounts", each.opening_minor), iban)
+    return list(accounts.values())
+
+
+def declared_from_proto(message: pb.DeclaredUser) -> DeclaredUser:
+    """Return an entry of users.json."""
+    check_field("users", is_user_name(message.name), f"must have names of {USER_NAME_RULE}")
+    check_field("disabled_at", is_key(message.disabled_at), KEY_RULE)
+    accounts = accounts_from_proto(message.accounts)
+    return DeclaredUser(
+        message.name,
+        parse_role(message.role),
+        parse_password_hash(message.password_hash),
+        accounts={each.bank: each.opening_minor for each in accounts},
+        is_disabled=message.is_disabled,
+        disabled_at=message.disabled_at,
+        limits=limits_from_proto(message.limits),
+        ibans={each.bank: each.iban for each in accounts},
+    )
+
+
+def banks_from_proto(messages: Iterable[pb.DeclaredBank]) -> dict[str, Bank]:
+    """Return the banks by name."""
+    banks: dict[str, Bank] = {}
+    for each in messages:
+        check_field(
+            "banks", is_bank_name(each.name) and each.name not in banks, f"must be named by {BANK_NAME_RULE}"
+        )
+        check_field("banks", not each.addresses or is_address_list(each.addresses), "must have valid addresses")
+        cap_minor = (
+            _parse_amount("banks", each.net_debit_cap_minor) if each.HasField("net_debit_cap_minor") else None
+        )
+        bic = each.bic and _parse("banks", each.bic[:64], normalize_bic)
+        check_field(
+            "banks", not bic or all(bank.bic != bic for bank in banks.values()), "must differ in their BICs"
+        )
+        banks[each.name] = Bank(each.name, each.addresses, cap_minor, bic)
+    return banks
+
+
+def user_to_proto(user: User, pending: Collection[str], sessions: int) -> pb.User:
+    """Encode a user. ``pending`` are the banks that have yet to open the user's account."""
+    limits = user.limits or NO_LIMITS
+    message = pb.User(
+        name=user.name,
+        role=access_pb2.Role.ValueType(user.role),
+        is_disabled=not user.is_enabled,
+        limits=pb.UserLimits(per_payment_minor=limits.per_payment_minor, per_day_minor=limits.per_day_minor),
+        is_declared=user.declared is not None and not user.is_removed,
+        sessions=sessions,
+        changed_by=user.changed_by,
+    )
+    message.changed_at.FromMicroseconds(user.changed_at_us)
+    for each in user.accounts:
+        message.accounts.add(
+            bank=each.bank, opening_minor=each.opening_minor, iban=each.iban, is_pending=each.bank in pending
+        )
+    return message

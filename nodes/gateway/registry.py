@@ -1,0 +1,89 @@
+"""The registry (`nodes.core.registry`) in one term: commits its changes, and puts them into force.
+
+Users are read from the database when they are needed, so their number costs neither memory nor time at the start.
+"""
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from interbank.names import is_user_name
+from nodes.core.registry import Bank, RegistryChange, StoredPassword, User, describe_change, stamp
+from nodes.gateway.audit_log import PaymentAuditLog
+from nodes.gateway.batch import GatewayState
+from nodes.rpc.context import Caller
+from nodes.rpc.errors import RETRY_AFTER_S, Unavailable
+from nodes.storage.registry import RegistryReader
+from nodes.storage.registry_change import store_registry_change
+
+NOT_APPLIED = "waiting for `cluster apply` to declare the users and banks"
+
+
+class Registry:
+    """Call `load` first. With a ``start_id``, nobody is served until an apply with that id has been completed."""
+
+    def __init__(self, audit: PaymentAuditLog, start_id: str = "") -> None:
+        self.banks: Mapping[str, Bank] = {}
+        self.currency = ""
+        """Empty until the first apply has been completed."""
+        self.is_open = False
+        self.on_changed: list[Callable[[Sequence[User]], None]] = []
+        """Each is called with the new records of a change once they are durable, before anything else runs."""
+        self._audit = audit
+        self._start_id = start_id
+
+    async def load(self, reader: RegistryReader) -> None:
+        """Read the admitted banks, and whether the awaited apply has been completed."""
+        if change := await reader.newest_banks():
+            self.banks, self.currency = {bank.name: bank for bank in change.banks or ()}, change.currency
+            self.is_open = not self._start_id or bool(await reader.note(start_note(self._start_id)))
+
+    def require_open(self) -> None:
+        """Raise `Unavailable` while the registry may lack a change that the operator has declared."""
+        if not self.is_open:
+            raise Unavailable(f"the gateway is {NOT_APPLIED}", retry_after_s=RETRY_AFTER_S)
+
+    async def load_enabled(self, name: str, state: GatewayState) -> User | None:
+        """Return a user who exists and is enabled, or None. Call it in a query. Raises like `require_open`."""
+        self.require_open()
+        user = (await state.store.registry.load_users([name])).get(name) if is_user_name(name) else None
+        return user if user and user.is_enabled else None
+
+    async def commit_users(
+        self,
+        state: GatewayState,
+        caller: Caller,
+        why: tuple[str, str],
+        changed: Sequence[tuple[User | None, User]],
+        password_hashes: Mapping[str, str],
+    ) -> list[User]:
+        """Store users, each given before and after, and return their new records. Call it in a query.
+
+        ``why`` is the actor and the reason.
+        """
+        now_us = time.time_ns() // 1000
+        users = [stamp(old, new, why[0], now_us) for old, new in changed]
+        # Logged first: a recovery must find every withdrawal that may have been in force.
+        for (old, _), user in zip(changed, users, strict=True):
+            self._audit.record_user(caller, user, describe_change(old, user), why[1])
+        self._audit.flush()
+        passwords = {name: StoredPassword(each) for name, each in password_hashes.items()}
+        change = RegistryChange(0, *why, now_us)
+        await store_registry_change(state.store, state.chain, change, users, passwords)
+        for callback in self.on_changed:
+            callback(users)
+        return users
+
+    async def commit_banks(
+        self, state: GatewayState, caller: Caller, change: RegistryChange, descriptions: Mapping[str, str]
+    ) -> None:
+        """Store the admitted banks of ``change``. Call it in a query, and then `load`."""
+        for name, description in descriptions.items():
+            self._audit.record(caller, "change_bank", bank=name, change=description, actor=change.actor)
+        await store_registry_change(state.store, state.chain, replace(change, at_us=time.time_ns() // 1000))
+
+
+def start_note(start_id: str) -> str:
+    """Return the name of the note that an apply with this id leaves."""
+    return f"start {start_id}"

@@ -1,0 +1,303 @@
+"""The operator's service for the registry (`nodes.core.registry`). Each change is one query of the engine."""
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import pairwise
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from interbank.names import fold_user, is_user_name
+from interbank.v1 import admin_pb2 as pb
+from interbank.v1 import admin_pb2_grpc
+from nodes.core import registry as rules
+from nodes.core.registry import Bank, DeclaredUser, RegistryChange, RegistryError, StoredPassword, User
+from nodes.gateway import admin_codec as codec
+from nodes.gateway.access import Access
+from nodes.gateway.admin_codec import USERS_PAGE, check_field
+from nodes.gateway.audit_log import PaymentAuditLog
+from nodes.gateway.batch import GatewayState
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.registry import start_note
+from nodes.gateway.services.transactions import actor_of
+from nodes.rpc.context import Context, current_caller
+from nodes.rpc.errors import Aborted, FailedPrecondition, NotFound, invalid_fields
+from nodes.storage.interface import GatewayChanges
+from nodes.storage.registry import USERS_NOTE, RegistryReader, RegistryWrites
+
+Result = TypeVar("Result")
+
+_APPLY = "cluster apply"
+"""The reason that an apply records."""
+_LAST_NAME = "~"
+"""Follows every user name."""
+
+
+class AdminService(admin_pb2_grpc.AdminServiceServicer):
+    """Implements admin.proto."""
+
+    def __init__(self, engine: PaymentEngine, audit: PaymentAuditLog, access: Access) -> None:
+        self._engine = engine
+        self._audit = audit
+        self._access = access
+        self._registry = access.registry
+        self._currency = access.currency
+
+    async def _query(self, function: Callable[[GatewayState], Awaitable[Result]]) -> Result:
+        try:
+            return await self._engine.query(function)
+        except RegistryError as error:
+            raise FailedPrecondition(str(error)) from None
+
+    # -- apply ------------------------------------------------------------------
+
+    async def ApplyUsers(self, request: pb.ApplyUsersRequest, context: Context) -> pb.ApplyUsersResponse:
+        """Merge the users in a range of names, which ends early if the registry has many that the file lacks."""
+        caller, actor = current_caller(), codec.parse_actor(request.actor)
+        check_field(
+            "digest", request.digest.isalnum() and len(request.digest) <= 64, "must be a hash in hexadecimal"
+        )
+        check_field("users", len(request.users) <= USERS_PAGE, f"must be at most {USERS_PAGE}")
+        check_field("users", request.is_last or bool(request.users), "must not be empty, except on the last page")
+        check_field("after", not request.after or is_user_name(request.after), "must be a user name")
+        declared = {each.name: codec.declared_from_proto(each) for each in request.users}
+        names = [request.after, *(each.name for each in request.users)]
+        check_field("users", all(a < b for a, b in pairwise(names)), "must follow `after`, in ascending order")
+
+        async def apply(state: GatewayState) -> pb.ApplyUsersResponse:
+            reader, until = state.store.registry, _LAST_NAME if request.is_last else names[-1]
+            self._require_currency(self._currency)
+            known = await reader.read_users(request.after, 2 * USERS_PAGE, until)
+            until = known[-1].name if len(known) == 2 * USERS_PAGE else until
+            page = [each for name, each in declared.items() if name <= until]
+            changed, password_hashes = await self._merge(reader, {each.name: each for each in known}, page, actor)
+            if not request.dry_run:
+                await _claim(state, request.digest, is_first=not request.after)
+                if changed or password_hashes:
+                    await self._registry.commit_users(state, caller, (actor, _APPLY), changed, password_hashes)
+                if until == _LAST_NAME:
+                    await _write_note(state, USERS_NOTE, request.digest)
+            descriptions = {new.name: rules.describe_change(old, new) for old, new in changed}
+            return pb.ApplyUsersResponse(
+                changes=[
+                    pb.AppliedChange(name=name, description=text) for name, text in descriptions.items() if text
+                ],
+                next_after="" if until == _LAST_NAME else until,
+            )
+
+        return await self._query(apply)
+
+    async def _merge(
+        self, reader: RegistryReader, known: dict[str, User], page: Sequence[DeclaredUser], actor: str
+    ) -> tuple[list[tuple[User | None, User]], dict[str, str]]:
+        """Return the users who change, before and after, and the password hashes to store."""
+        names = [each.name for each in page]
+        passwords, pending = await reader.load_passwords(names), await reader.load_pending(names)
+        versions = await reader.load_credential_versions([name for name in names if name not in known])
+        merged, password_hashes = {name: rules.remove(user) for name, user in known.items()}, {}
+        for each in page:
+            name, stored = each.name, passwords.get(each.name, StoredPassword(""))
+            if name in known:
+                user = rules.merge(known[name], each, pending.get(name, ()), actor, self._currency)
+            else:
+                user = rules.import_user(each, stored, versions.get(name), actor)
+            merged[name] = user
+            # Also if the user is unchanged: after a recovery, only the file may have the hash.
+            if stored.password_hash != each.password_hash and user.password_digest == rules.digest_password(
+                each.password_hash
+            ):
+                password_hashes[name] = each.password_hash
+        changed = [(known.get(name), user) for name, user in sorted(merged.items()) if user != known.get(name)]
+        return changed, password_hashes
+
+    async def ApplyBanks(self, request: pb.ApplyBanksRequest, context: Context) -> pb.ApplyBanksResponse:
+        """Replace the admitted banks, and put everything that the apply has changed into force."""
+        caller, actor, registry = current_caller(), codec.parse_actor(request.actor), self._registry
+        declared = codec.banks_from_proto(request.banks)
+        check_field("start_id", codec.is_key(request.start_id), codec.KEY_RULE)
+
+        async def apply(state: GatewayState) -> pb.ApplyBanksResponse:
+            self._require_currency(request.currency)
+            digest = await state.store.registry.note(USERS_NOTE)
+            response = pb.ApplyBanksResponse(users_digest=digest if digest.isalnum() else "")
+            banks = declared | await self._banks_to_keep(state, declared, response)
+            descriptions = rules.describe_banks(registry.banks, banks)
+            response.changes.extend(
+                pb.AppliedChange(name=name, description=text) for name, text in descriptions.items()
+            )
+            if request.dry_run:
+                response.notes.extend(self._access.opener.warnings())
+                response.accounts_opening = self._access.opener.remaining
+                return response
+            if not (registry.currency or response.users_digest):
+                raise RegistryError(
+                    "the gateway has no users yet: run `cluster apply` in a folder with users.json"
+                )
+            if descriptions or not registry.currency:
+                ordered = tuple(bank for _, bank in sorted(banks.items()))
+                change = RegistryChange(0, actor, _APPLY, 0, banks=ordered, currency=self._currency)
+                await registry.commit_banks(state, caller, change, descriptions)
+            if request.start_id:
+                await _write_note(state, start_note(request.start_id), "applied")
+            await self._access.put_into_force(state)
+            return response
+
+        return await self._query(apply)
+
+    async def _banks_to_keep(
+        self, state: GatewayState, declared: dict[str, Bank], response: pb.ApplyBanksResponse
+    ) -> dict[str, Bank]:
+        """Return the banks that are no longer declared but cannot be removed, and add a note for each."""
+        missing = {name: bank for name, bank in self._registry.banks.items() if name not in declared}
+        paid = await state.store.banks_with_payments(missing)
+        kept = {
+            name: bank for name, bank in missing.items() if name in paid or state.coordinator.connected.get(name)
+        }
+        for name in kept:
+            cause = "the audit needs its ledger; put it back" if name in paid else "it is running; stop it first"
+            response.notes.append(f"{name} is not in cluster.yaml, but stays admitted: {cause}")
+        return kept
+
+    def _require_currency(self, currency: str) -> None:
+        if self._registry.currency not in ("", currency):
+            raise RegistryError(
+                f"the accounts are in {self._registry.currency}, but cluster.yaml has another currency: change it"
+                " back, or start over with `cluster down --wipe`"
+            )
+        if currency != self._currency:
+            raise RegistryError(
+                f"the gateway was started for {self._currency}: restart it with the new cluster.yaml"
+            )
+
+    # -- single users -----------------------------------------------------------
+
+    async def AddUser(self, request: pb.AddUserRequest, context: Context) -> pb.AddUserResponse:
+        """Add a user whose name nobody has had."""
+        caller, why, name = current_caller(), _parse_why(request), codec.parse_name(request.name)
+        self._registry.require_open()
+        role, password_hash = codec.parse_role(request.role), codec.parse_password_hash(request.password_hash)
+        limits = codec.limits_from_proto(request.limits)
+        user = rules.new_user(DeclaredUser(name, role, password_hash, limits=limits), password_hash, why[0])
+        user = replace(user, accounts=self._parse_accounts(request.accounts, why[0]))
+        has_account = await self._has_account(name)
+
+        async def add(state: GatewayState) -> pb.User:
+            if known := (await state.store.registry.load_users([name])).get(name):
+                if not (request.idempotency_key and known.idempotency_key == request.idempotency_key):
+                    raise RegistryError(
+                        f"there is already a user {name}, and a name is never given to somebody else"
+                    )
+            elif has_account or await state.store.history(name, state.coordinator.last_sequence + 1, 1):
+                raise RegistryError(f"{name} is the name of an earlier user, who has an account: choose another")
+            else:
+                keyed = replace(user, idempotency_key=request.idempotency_key)
+                [known] = await self._registry.commit_users(
+                    state, caller, why, [(None, keyed)], {name: password_hash}
+                )
+                await self._access.opener.count(state)
+            return (await self._describe(state, [known]))[0]
+
+        return pb.AddUserResponse(user=await self._query(add))
+
+    async def _has_account(self, name: str) -> bool:
+        """Ask the connected banks. A user who was removed under release 1.0 is known only to them."""
+        for connection in self._engine.banks.sorted_connections():
+            with suppress(ConnectionError):
+                if (await connection.get_balances(name)).balances:
+                    return True
+        return False
+
+    async def ChangeUser(self, request: pb.ChangeUserRequest, context: Context) -> pb.ChangeUserResponse:
+        """Set the fields that the request has."""
+        caller, why, name = current_caller(), _parse_why(request), codec.parse_name(request.name)
+        self._registry.require_open()
+        accounts, fields = self._parse_accounts(request.accounts, why[0]), dict[str, object]()
+        password_hashes = {}
+        if request.HasField("role"):
+            fields["role"] = codec.parse_role(request.role)
+        codec.limits_from_proto(request.limits)
+        limits = {
+            f"{name}_minor": None
+            for name in ("per_payment", "per_day")
+            if getattr(request, f"remove_{name}_limit")
+        }
+        limits |= {field.name: minor for field, minor in request.limits.ListFields()}
+        if request.HasField("password_hash"):
+            password_hashes[name] = codec.parse_password_hash(request.password_hash)
+            fields["password_digest"] = rules.digest_password(request.password_hash)
+
+        async def change(state: GatewayState) -> User:
+            if (old := (await state.store.registry.load_users([name])).get(name)) is None:
+                raise NotFound(f"there is no user {name}: `cluster user ls` lists them")
+            if request.idempotency_key and old.idempotency_key == request.idempotency_key:
+                return old
+            new = rules.add_accounts(rules.set_limits(replace(old, **fields), limits), accounts)
+            new = rules.set_disabled(new, request.is_disabled) if request.HasField("is_disabled") else new
+            if new == old and not password_hashes:
+                return old
+            new = replace(new, idempotency_key=request.idempotency_key)
+            [new] = await self._registry.commit_users(state, caller, why, [(old, new)], password_hashes)
+            if accounts:
+                await self._access.opener.count(state)
+            return new
+
+        user = await self._query(change)
+        if request.end_sessions:
+            self._audit.record(caller, "end_sessions", about_user=name, actor=why[0], reason=why[1])
+            await self._access.sessions.end_sessions(name)
+        [described] = await self._query(partial(self._describe, users=[user]))
+        return pb.ChangeUserResponse(user=described)
+
+    async def ListUsers(self, request: pb.ListUsersRequest, context: Context) -> pb.ListUsersResponse:
+        """Return a page of users, without anything that derives from their passwords."""
+        prefix, size = fold_user(request.prefix), min(request.page_size or USERS_PAGE, USERS_PAGE)
+        check_field("prefix", not prefix or is_user_name(f"{prefix[:63]}a"), "must be the start of a user name")
+        check_field("page_token", not request.page_token or is_user_name(request.page_token), "must be a token")
+        # Just before the prefix itself, since the range excludes its start.
+        before = f"{prefix[:-1]}{chr(ord(prefix[-1]) - 1)}{_LAST_NAME}" if prefix else ""
+
+        async def read(state: GatewayState) -> list[pb.User]:
+            users = await state.store.registry.read_users(
+                max(before, request.page_token), size + 1, prefix + _LAST_NAME
+            )
+            return await self._describe(state, users)
+
+        users = await self._query(read)
+        return pb.ListUsersResponse(
+            users=users[:size], next_page_token=users[size - 1].name if users[size:] else ""
+        )
+
+    def _parse_accounts(self, messages: Iterable[pb.UserAccount], actor: str) -> tuple[rules.UserAccount, ...]:
+        banks, accounts = self._registry.banks, codec.accounts_from_proto(messages)
+        check_field("accounts", all(each.bank in banks for each in accounts), f"must be at {', '.join(banks)}")
+        check_field("accounts", not any(each.iban for each in accounts), "get their IBANs from users.json")
+        return tuple(replace(each, opened_by=actor) for each in accounts)
+
+    async def _describe(self, state: GatewayState, users: Sequence[User]) -> list[pb.User]:
+        pending = await state.store.registry.load_pending([user.name for user in users])
+        return [
+            codec.user_to_proto(
+                user, pending.get(user.name, ()), len(self._access.sessions.list_sessions(user.name))
+            )
+            for user in users
+        ]
+
+
+def _parse_why(request: pb.AddUserRequest | pb.ChangeUserRequest) -> tuple[str, str]:
+    """Return the actor and the reason, and validate the idempotency key."""
+    if not codec.is_key(request.idempotency_key):
+        raise invalid_fields(("idempotency_key", codec.KEY_RULE))
+    return codec.parse_actor(actor_of(current_caller(), request.actor)), codec.parse_reason(request.reason)
+
+
+async def _claim(state: GatewayState, digest: str, *, is_first: bool) -> None:
+    """Keep the pages of two files from being mixed, and the result from passing for either."""
+    if is_first:
+        await _write_note(state, USERS_NOTE, f"applying {digest}")
+    elif await state.store.registry.note(USERS_NOTE) not in (f"applying {digest}", digest):
+        raise Aborted("another users.json is being applied at the same time: run `cluster apply` again")
+
+
+async def _write_note(state: GatewayState, name: str, value: str) -> None:
+    await state.store.commit(GatewayChanges(registry=RegistryWrites(notes={name: value})))

@@ -1,0 +1,85 @@
+"""Repeats the changes of users that an old copy of the gateway's database lacks, so that no credential returns.
+
+The audit logs have each user's record, but no password hash. A user whose password was changed since the copy
+therefore has none that works, unless the replaced database or users.json still has the hash.
+"""
+
+import time
+from collections.abc import Iterable, Mapping
+from itertools import chain
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from nodes.core.hash_chain import HashChain
+from nodes.core.records import RegistryRecords
+from nodes.core.registry import RegistryChange, StoredPassword, User, current_users, digest_password, reconcile
+from nodes.recovery.logs import GatewayLogs
+from nodes.storage.copy import pages
+from nodes.storage.interface import GatewayChanges, GatewayStore
+from nodes.storage.registry import USERS_NOTE, RegistryWrites
+from nodes.storage.registry_change import store_registry_change
+
+_NOTHING = RegistryRecords()
+
+
+class RestoredAccess(Struct):
+    """How many users were ``changed``, and who among them is enabled but has no password that works.
+
+    Each of the ``gaps`` is a period without records, in microseconds since 1970. The last ends with 0.
+    """
+
+    changed: int
+    without_password: list[str]
+    gaps: list[tuple[int, int]]
+
+
+async def restore_access(
+    store: GatewayStore, logs: GatewayLogs, actor: str, copied_at_us: int, replaced: RegistryRecords = _NOTHING
+) -> RestoredAccess:
+    """Bring the users in ``store``, a copy as of ``copied_at_us``, up to date with the logs and ``replaced``."""
+    later: dict[str, User] = {}
+    for user in chain(current_users(replaced.users), logs.users()):
+        later[user.name] = reconcile(later[user.name], user) if user.name in later else user
+    result = RestoredAccess(0, [], _find_gaps(logs, copied_at_us, replaced))
+    hash_chain, change = (
+        HashChain(await store.chain_head()),
+        RegistryChange(0, actor, "restored", time.time_ns() // 1000),
+    )
+    for names in pages(sorted(later)):
+        known, stored = await store.registry.load_users(names), await store.registry.load_passwords(names)
+        merged = [reconcile(known[name], later[name]) if name in known else later[name] for name in names]
+        if users := [user for user in merged if user != known.get(user.name)]:
+            passwords = _find_passwords(users, stored, replaced.passwords)
+            await store_registry_change(store, hash_chain, change, users, passwords)
+            result.changed += len(users)
+            result.without_password += [
+                user.name
+                for user in users
+                if user.is_enabled
+                and user.name not in passwords
+                and not (user.declared and user.declared.password_digest == user.password_digest)
+            ]
+    # Under release 1.0 there are no users, but chosen passwords.
+    for page in pages(each for each in replaced.passwords.items() if each[0] not in later):
+        await store.commit(GatewayChanges(registry=RegistryWrites(passwords=dict(page))))
+    await store.commit(GatewayChanges(registry=RegistryWrites(notes={USERS_NOTE: ""})))
+    return result
+
+
+def _find_passwords(users: Iterable[User], *sources: Mapping[str, StoredPassword]) -> dict[str, StoredPassword]:
+    return {
+        user.name: replace(found, replaced_hash="")
+        for user in users
+        for source in sources
+        if (found := source.get(user.name)) and digest_password(found.password_hash) == user.password_digest
+    }
+
+
+def _find_gaps(logs: GatewayLogs, copied_at_us: int, replaced: RegistryRecords) -> list[tuple[int, int]]:
+    known_until_us = max(copied_at_us, replaced.changed_at_us)
+    first_us, last_us = logs.audit_period() or (0, 0)
+    return [
+        *([(known_until_us, first_us)] if first_us > known_until_us else []),
+        (max(known_until_us, last_us), 0),
+    ]

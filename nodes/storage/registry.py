@@ -1,0 +1,196 @@
+"""The tables of the gateway's registry (`nodes.core.registry`), in SQL that both databases accept."""
+
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from typing import Any
+
+from msgspec import Struct, json
+
+from nodes.core.models import Record
+from nodes.core.registry import RegistryChange, StoredPassword, User, UserRow, decode_changes
+
+Query = Callable[..., Awaitable[Sequence[tuple[Any, ...]]]]
+"""Takes a statement with the placeholders $1, $2 and so on, and their values. Returns its rows."""
+
+USERS_NOTE = "users"
+"""The note with the digest of the users.json that was applied last."""
+READ_CHANGES = "SELECT record FROM registry_change ORDER BY entry"
+_IS_CURRENT = "entry = (SELECT max(entry) FROM user_record AS other WHERE other.name = user_record.name)"
+
+
+class ChangeRow(Struct):
+    """A `RegistryChange` as its action."""
+
+    entry: int
+    has_banks: bool
+    record: str
+
+
+class AccountRow(Struct):
+    """An index of the users' accounts. Amounts are not in it, because no hash chain covers it."""
+
+    user: str
+    bank: str
+    iban: str
+    is_pending: bool
+
+
+class PasswordRow(Struct):
+    """The password of a user."""
+
+    user: str
+    password: StoredPassword
+
+
+class NoteRow(Struct):
+    """What `cluster apply` has completed. A copy of the database has no notes, so everything is compared again."""
+
+    name: str
+    value: str
+
+
+class RegistryWrites(Record, frozen=True):
+    """Changes to the registry's tables, as a part of `nodes.storage.interface.GatewayChanges`."""
+
+    changes: Sequence[RegistryChange] = ()
+    users: Sequence[UserRow] = ()
+    accounts_of: Sequence[User] = ()
+    """The accounts of these users are indexed. Those that are new are pending."""
+    opened: Sequence[tuple[str, str]] = ()
+    """The (user, bank) of accounts that are no longer pending. None may be in ``accounts_of``."""
+    passwords: Mapping[str, StoredPassword] = {}
+    notes: Mapping[str, str] = {}
+
+    def inserts(self) -> Iterator[tuple[str, Sequence[Any], str]]:
+        """Yield the table, the rows and the ``ON CONFLICT`` clause of each insert."""
+        accounts = [
+            AccountRow(user.name, each.bank, each.iban, True)
+            for user in self.accounts_of
+            for each in user.accounts
+        ]
+        inserts: list[tuple[str, Sequence[Any], str]] = [
+            ("registry_change", [ChangeRow(c.entry, c.banks is not None, c.action) for c in self.changes], ""),
+            ("user_record", self.users, ""),
+            ("user_account", accounts, _upsert('"user", bank', "iban")),
+            (
+                "user_account",
+                [AccountRow(user, bank, "", False) for user, bank in self.opened],
+                _upsert('"user", bank', "is_pending"),
+            ),
+            (
+                "password",
+                [PasswordRow(*each) for each in self.passwords.items()],
+                _upsert('"user"', "password_hash", "replaced_hash"),
+            ),
+            ("registry_note", [NoteRow(*each) for each in self.notes.items()], _upsert("name", "value")),
+        ]
+        return (insert for insert in inserts if insert[1])
+
+
+ROW_TYPES: Mapping[str, type[Struct]] = {
+    "registry_change": ChangeRow,
+    "user_record": UserRow,
+    "user_account": AccountRow,
+    "password": PasswordRow,
+    "registry_note": NoteRow,
+}
+
+
+def _upsert(key: str, *columns: str) -> str:
+    return f"ON CONFLICT ({key}) DO UPDATE SET {', '.join(f'{each} = excluded.{each}' for each in columns)}"
+
+
+class RegistryReader:
+    """Reads the registry under the rules of `nodes.storage.interface`. Names are ordered by their code points.
+
+    ``is_in`` is the SQL that tests whether a column is in the JSON array of strings that $1 has.
+    """
+
+    def __init__(self, query: Query, is_in: str) -> None:
+        self._query = query
+        self._is_in = is_in
+
+    async def changes(
+        self, after: int = 0, *, offset: int = 0, limit: int = 2**62
+    ) -> tuple[list[RegistryChange], list[str]]:
+        """Return the changes after a chain entry, oldest first, and an error for each that is damaged."""
+        select = "SELECT record FROM registry_change WHERE entry > $1 ORDER BY entry LIMIT $2 OFFSET $3"
+        return decode_changes(text for (text,) in await self._query(select, after, limit, offset))
+
+    async def newest_banks(self) -> RegistryChange | None:
+        """Return the change that set the admitted banks, or None if no apply has been completed."""
+        rows = await self._query("SELECT record FROM registry_change WHERE has_banks ORDER BY entry DESC LIMIT 1")
+        return json.decode(rows[0][0], type=RegistryChange) if rows else None
+
+    async def load_users(self, names: Collection[str]) -> dict[str, User]:
+        """Return those of the users who exist."""
+        rows = await self._select_in(f"name, entry, record FROM user_record WHERE {_IS_CURRENT} AND name", names)
+        return {row[0]: UserRow(*row).user for row in rows}
+
+    async def read_users(self, after: str, limit: int, until: str = "~") -> list[User]:
+        """Return the first ``limit`` users whose names are in (after, until]."""
+        select = f"SELECT name, entry, record FROM user_record WHERE name > $1 AND name <= $2 AND {_IS_CURRENT}"  # noqa: S608
+        return [
+            UserRow(*row).user
+            for row in await self._query(f"{select} ORDER BY name LIMIT $3", after, until, limit)
+        ]
+
+    async def read_rows(self, offset: int, limit: int) -> list[UserRow]:
+        """Return up to ``limit`` of all records that users have had, without the first ``offset``."""
+        select = "SELECT name, entry, record FROM user_record ORDER BY name, entry LIMIT $1 OFFSET $2"
+        return [UserRow(*row) for row in await self._query(select, limit, offset)]
+
+    async def load_passwords(self, names: Collection[str]) -> dict[str, StoredPassword]:
+        """Return the passwords of those of the users who have one."""
+        rows = await self._select_in('"user", password_hash, replaced_hash FROM password WHERE "user"', names)
+        return {user: StoredPassword(*hashes) for user, *hashes in rows}
+
+    async def read_passwords(self, offset: int, limit: int) -> dict[str, StoredPassword]:
+        """Return up to ``limit`` passwords by user, without the first ``offset``."""
+        select = 'SELECT "user", password_hash, replaced_hash FROM password ORDER BY "user" LIMIT $1 OFFSET $2'
+        return {user: StoredPassword(*hashes) for user, *hashes in await self._query(select, limit, offset)}
+
+    async def load_credential_versions(self, names: Collection[str]) -> dict[str, tuple[str, int]]:
+        """Return what release 1.0.1 recorded of users with a webhook endpoint: a digest, and its changes."""
+        rows = await self._select_in('"user", digest, version FROM credential_version WHERE "user"', names)
+        return {user: (digest, version) for user, digest, version in rows}
+
+    async def find_ibans(self, ibans: Collection[str]) -> list[str]:
+        """Return the users who have an account with one of the IBANs."""
+        return [
+            user
+            for (user,) in await self._select_in("\"user\" FROM user_account WHERE iban <> '' AND iban", ibans)
+        ]
+
+    async def load_pending(self, names: Collection[str]) -> dict[str, list[str]]:
+        """Return the banks that have yet to open an account, for those of the users who have any."""
+        pending: dict[str, list[str]] = {}
+        for user, bank, is_pending in await self._select_in(
+            '"user", bank, is_pending FROM user_account WHERE "user"', names
+        ):
+            if is_pending:
+                pending.setdefault(user, []).append(bank)
+        return pending
+
+    async def read_pending(self, bank: str, after: str, limit: int) -> list[str]:
+        """Return the first ``limit`` users after a name whose account ``bank`` has yet to open."""
+        select = 'SELECT "user" FROM user_account WHERE is_pending AND (bank, "user") > ($1, $2) AND bank <= $1'
+        return [
+            user for (user,) in await self._query(f'{select} ORDER BY bank, "user" LIMIT $3', bank, after, limit)
+        ]
+
+    async def count_pending(self) -> dict[str, int]:
+        """Return how many accounts each bank has yet to open, for those that have any."""
+        rows = await self._query("SELECT bank, count(*) FROM user_account WHERE is_pending GROUP BY bank")
+        return {row[0]: row[1] for row in rows}
+
+    async def note(self, name: str) -> str:
+        """Return the value of a note, or an empty string."""
+        rows = await self._query("SELECT value FROM registry_note WHERE name = $1", name)
+        return str(rows[0][0]) if rows else ""
+
+    async def _select_in(self, clauses: str, values: Collection[str]) -> Sequence[tuple[Any, ...]]:
+        return (
+            await self._query(f"SELECT {clauses} {self._is_in}", json.encode(list(values)).decode())
+            if values
+            else ()
+        )

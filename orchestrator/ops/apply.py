@@ -1,0 +1,165 @@
+"""`cluster apply`: sends what users.json and cluster.yaml declare to the gateway's registry.
+
+The users go page by page, first as a dry run, so that a conflict changes nothing. An apply that is interrupted is
+completed by the next. If the file is the one that was applied last, it is not even parsed.
+"""
+
+import stat
+import time
+from bisect import bisect_right
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from hashlib import sha256
+from operator import attrgetter
+from typing import NamedTuple
+
+from interbank import OutcomeUnknown, Unavailable
+from interbank.money import parse_amount
+from interbank.v1 import access_pb2
+from interbank.v1 import admin_pb2 as pb
+from nodes.core.registry import NO_LIMITS, DeclaredUser
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.users import parse_declared, refuse_demo_passwords
+from orchestrator.config.users_json import read_users_file
+from orchestrator.ops.admin_client import AdminClient, connect_gateway, connect_member
+from orchestrator.output.errors import CommandError
+from orchestrator.supervisor.control import SupervisorNotRunning, fetch_nodes
+from orchestrator.supervisor.planner import bank_addresses
+
+_PAGE_USERS, _PAGE_BYTES = 500, 100_000
+_POLL_INTERVAL_S = 0.05
+_STALL_S = 10.0
+"""How long to wait for a bank that is connected, but opens no account."""
+
+
+class Applied(NamedTuple):
+    """The name and the description of each change, and what was left undone and why."""
+
+    changes: list[tuple[str, str]]
+    notes: list[str]
+
+
+def apply_declarations(
+    config: ClusterConfig, actor: str, *, dry_run: bool = False, start_id: str = "", starting: Collection[str] = ()
+) -> Applied:
+    """Apply the files, and wait until the connected banks have opened the new accounts.
+
+    ``starting`` are banks that the supervisor is about to run. Raises `CommandError`, `ConfigError` and
+    `interbank.ClientError`.
+    """
+    has_users = config.users.exists() or not (config.deployment and config.deployment.is_operator_copy)
+    notes = [] if has_users else [f"there is no {config.users.name} here, so the users were left alone"]
+    banks = pb.ApplyBanksRequest(currency=config.currency, actor=actor, start_id=start_id, dry_run=True)
+    running = _running_banks(config)
+    for name in config.banks:
+        if name in running or name in starting:
+            banks.banks.append(_declare_bank(config, name))
+        else:
+            notes.append(f"{name} is admitted once the supervisor runs it: see `cluster up`")
+    changes: list[pb.AppliedChange] = []
+    with connect_gateway(config) as gateway:
+        response = gateway.apply_banks(banks)
+        if has_users:
+            changes += _apply_users(
+                config, gateway, pb.ApplyUsersRequest(actor=actor), response.users_digest, dry_run
+            )
+        if not dry_run:
+            banks.dry_run = False
+            response = gateway.apply_banks(banks)
+            banks.dry_run = True
+        changes += response.changes
+        notes += response.notes if dry_run else _wait_for_accounts(gateway, banks)
+    return Applied([(each.name, each.description) for each in changes], notes)
+
+
+def wait_for_gateway(config: ClusterConfig, timeout_s: float) -> None:
+    """Return once the gateway accepts an apply, or the time is up. A new channel each time has no backoff."""
+    deadline_s = time.monotonic() + timeout_s
+    while time.monotonic() < deadline_s:
+        for member in config.members_of("gateway"):
+            with suppress(Unavailable, OutcomeUnknown), connect_member(config, member) as gateway:
+                gateway.list_users(page_size=1)
+                return
+        time.sleep(_POLL_INTERVAL_S)
+
+
+def _running_banks(config: ClusterConfig) -> Collection[str]:
+    """Leave out a bank that the supervisor has not started. Once admitted, its absence would fail every audit."""
+    if not config.deployment:
+        with suppress(SupervisorNotRunning):
+            return {node["node"] for node in fetch_nodes(config.folder.control_socket)}
+    return config.banks
+
+
+def _declare_bank(config: ClusterConfig, name: str) -> pb.DeclaredBank:
+    bank = config.banks[name]
+    return pb.DeclaredBank(
+        name=name,
+        addresses="" if config.deployment else bank_addresses(config, name),
+        net_debit_cap_minor=parse_amount(bank.net_debit_cap, config.currency) if bank.net_debit_cap else None,
+        bic=bank.bic,
+    )
+
+
+def _apply_users(
+    config: ClusterConfig, gateway: AdminClient, request: pb.ApplyUsersRequest, applied_digest: str, dry_run: bool
+) -> list[pb.AppliedChange]:
+    text = read_users_file(config.users)
+    if config.users.stat().st_mode & stat.S_IWOTH:
+        raise CommandError(f"{config.users} can be changed by everybody: chmod o-w {config.users}")
+    request.digest = sha256(f"{config.currency} {sorted(config.banks)} {text}".encode()).hexdigest()
+    if request.digest == applied_digest:
+        return []
+    users = parse_declared(config, text)
+    refuse_demo_passwords(config, is_export=bool(config.deployment), users=users)
+    ordered = sorted(users, key=attrgetter("name"))
+    request.dry_run = True
+    changes = list(_send_pages(gateway, request, ordered))
+    request.dry_run = False
+    return changes if dry_run else list(_send_pages(gateway, request, ordered))
+
+
+def _send_pages(
+    gateway: AdminClient, request: pb.ApplyUsersRequest, users: Sequence[DeclaredUser]
+) -> Iterator[pb.AppliedChange]:
+    while True:
+        start, size = bisect_right(users, request.after, key=attrgetter("name")), 0
+        del request.users[:]
+        for user in users[start : start + _PAGE_USERS]:
+            request.users.append(_declare_user(user))
+            if (size := size + request.users[-1].ByteSize()) > _PAGE_BYTES:
+                break
+        request.is_last = start + len(request.users) == len(users)
+        response = gateway.apply_users(request)
+        yield from response.changes
+        request.after = response.next_after
+        if not request.after:
+            return
+
+
+def _declare_user(user: DeclaredUser) -> pb.DeclaredUser:
+    limits = user.limits or NO_LIMITS
+    return pb.DeclaredUser(
+        name=user.name,
+        role=access_pb2.Role.ValueType(user.role),
+        password_hash=user.password_hash,
+        is_disabled=user.is_disabled,
+        disabled_at=user.disabled_at,
+        limits=pb.UserLimits(per_payment_minor=limits.per_payment_minor, per_day_minor=limits.per_day_minor),
+        accounts=[
+            pb.UserAccount(bank=bank, opening_minor=minor, iban=user.ibans.get(bank, ""))
+            for bank, minor in user.accounts.items()
+        ],
+    )
+
+
+def _wait_for_accounts(gateway: AdminClient, dry_run: pb.ApplyBanksRequest) -> list[str]:
+    """Return the gateway's notes once no connected bank has accounts left to open."""
+    remaining, deadline_s = 0, 0.0
+    while (response := gateway.apply_banks(dry_run)).accounts_opening:
+        if response.accounts_opening != remaining:
+            remaining, deadline_s = response.accounts_opening, time.monotonic() + _STALL_S
+        elif time.monotonic() > deadline_s:
+            return [*response.notes, f"accounts that are not open yet: {remaining:,}; see `cluster status`"]
+        time.sleep(_POLL_INTERVAL_S)
+    return list(response.notes)

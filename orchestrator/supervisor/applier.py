@@ -1,0 +1,58 @@
+"""Runs `cluster apply` when the cluster starts, and whenever users.json changes. The daemon cannot load gRPC."""
+
+import asyncio
+from pathlib import Path
+
+from nodes.common.file_watch import POLL_INTERVAL_S, FileVersions, file_versions
+from orchestrator.output.errors import OK, OUTCOME_UNKNOWN
+from orchestrator.supervisor.events import RecordEvent
+from orchestrator.supervisor.plan import Plan
+from orchestrator.supervisor.process import run_command
+
+_RETRY_INTERVAL_S = 1.0
+_LINES_MAX = 10
+
+
+class Applier:
+    """Keep `run` running. The command exits when ``lifeline_fd`` is closed."""
+
+    def __init__(self, plan: Plan, record: RecordEvent, lifeline_fd: int) -> None:
+        self._plan = plan
+        self._record = record
+        self._lifeline_fd = lifeline_fd
+        self._seen: FileVersions | None = None
+        """The versions of users.json and cluster.yaml at the last attempt that reached the gateway."""
+        self._error = ""
+
+    @property
+    def error(self) -> str:
+        """Why the files were refused; empty if they were not, or have been changed since."""
+        return "" if self._is_due() else self._error
+
+    def request(self) -> None:
+        """Apply the files again, as soon as the gateway responds."""
+        self._seen = None
+
+    async def run(self) -> None:
+        """Apply the files whenever that is due, until cancelled."""
+        command = [*self._plan.apply_command, "--lifeline-fd", str(self._lifeline_fd)]
+        while self._plan.apply_command:
+            if not self._is_due():
+                await asyncio.sleep(POLL_INTERVAL_S)
+                continue
+            versions = self._versions()
+            code, lines = await run_command(command, self._lifeline_fd)
+            if code == OUTCOME_UNKNOWN or code < 0:
+                await asyncio.sleep(_RETRY_INTERVAL_S)
+                continue
+            self._seen, self._error = versions, "" if code == OK else "".join(lines[:1]).removeprefix("error: ")
+            for line in lines[:_LINES_MAX]:
+                self._record("", "applied" if code == OK else "not-applied", line)
+
+    def _versions(self) -> FileVersions:
+        return file_versions(*map(Path, self._plan.declarations))
+
+    def _is_due(self) -> bool:
+        """Ignore cluster.yaml, which `up` applies, unless it may be the cause of an error."""
+        count = None if self._error else 1
+        return self._seen is None or self._versions()[:count] != self._seen[:count]
