@@ -84,7 +84,7 @@ console:
 # `monitoring` are as for a node. Each client may make this many calls per second; a stream counts as one call.
 # envoy: {rate_limit: 200}
 
-# The file with the users, their accounts, opening balances and limits.
+# The file that declares users, with their accounts, opening balances and limits.
 # users: users.json
 
 # Whether the cluster may be exported, or accept logins from other hosts, while that file has demo passwords.

@@ -14,7 +14,7 @@ async def resolve_accounts(
     """Return user@BANK, or an error, for each ``user@BANK``, ``user@bic:BIC`` or ``iban:IBAN``."""
     by_bic = {bank.bic: name for name, bank in banks.items() if bank.bic}
     wanted = [_parse(text, by_bic) for text in texts]
-    names = {name for name, _ in (each for each in wanted if isinstance(each, tuple))}
+    names = {each[0] for each in wanted if isinstance(each, tuple)}
     names.update(await reader.find_ibans([each for each in wanted if isinstance(each, str)]))
     # The index of IBANs only finds the candidates. Their records, which the hash chain covers, decide.
     accounts: dict[tuple[str, str] | str, list[str]] = {}
@@ -24,7 +24,7 @@ async def resolve_accounts(
                 accounts.setdefault(key, []).append(f"{user.name}@{account.bank}")
 
     def find(key: tuple[str, str] | str) -> str | ValueError:
-        if len(found := accounts.get(key, ())) == 1:  # an IBAN has two while an apply is moving it
+        if len(found := accounts.get(key, [])) == 1:  # an IBAN has two while an apply is moving it
             return found[0]
         is_iban = isinstance(key, str)
         return ValueError(f"no account has the IBAN {key}" if is_iban else f"there is no account {'@'.join(key)}")

@@ -262,9 +262,8 @@ class Gateway(Node[GatewayStore]):
             running = term.spawn(engine.run())
             term.spawn(self._disk.run(partial(state.coordinator.set_disk_full, GATEWAY)))
             await engine.query(access.put_into_force)
-            background = [
-                term.spawn(component.run()) for component in (term.watch, balance_monitor, access.opener)
-            ]
+            background = [term.spawn(component.run()) for component in (term.watch, access.opener)]
+            background.append(term.spawn(balance_monitor.run(access.is_starting)))
             background.append(term.spawn(expire_authorizations(engine)))
             background.append(term.spawn(close_windows(engine, audit, self._options.closing_times_s)))
             if self._router is not None:
