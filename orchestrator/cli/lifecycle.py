@@ -178,7 +178,7 @@ def _taking_back(folder: ClusterFolder, *, force: bool) -> Iterator[None]:
             _warn(f"Commands no longer address {deployment.target}. Export again if the cluster runs there.")
 
 
-def _apply(config: "ClusterConfig", starting: list[str]) -> bool:
+def _apply(config: "ClusterConfig", starting: list[str]) -> int | None:
     from interbank import OutcomeUnknown, Unavailable
     from orchestrator.cli.apply import describe_changes
     from orchestrator.ops.apply import apply_declarations
@@ -187,10 +187,10 @@ def _apply(config: "ClusterConfig", starting: list[str]) -> bool:
         applied = apply_declarations(config, default_actor(), starting=starting)
     except (Unavailable, OutcomeUnknown):
         _warn("The gateway does not respond. The supervisor applies users.json and cluster.yaml when it does.")
-        return False
+        return None
     for line in describe_changes(applied.changes):
         click.echo(line, err=True)
-    return True
+    return len(applied.changes)
 
 
 def _is_default_wait() -> bool:

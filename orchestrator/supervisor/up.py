@@ -61,8 +61,8 @@ _PORT_RELEASE_TIMEOUT_S = 1.5
 _RELOAD_DELAY_S = 0.5
 """The longest that a node takes to notice a changed file."""
 
-Apply = Callable[[list[str]], bool]
-"""Runs `cluster apply` with these banks about to start, and returns False if the gateway did not respond."""
+Apply = Callable[[list[str]], int | None]
+"""Runs `cluster apply` with these banks about to start, and counts its changes; None if there was no response."""
 
 
 def bring_up(
@@ -71,7 +71,7 @@ def bring_up(
     lifeline_fd: int | None = None,
     *,
     extends: bool = True,
-    apply: Apply = lambda _: False,
+    apply: Apply = lambda _: None,
 ) -> tuple[Nodes, bool]:
     """Start the cluster or update the running one, and wait at most ``timeout_s`` until it `is_settled`.
 
@@ -322,17 +322,16 @@ def _update_running_cluster(config: ClusterConfig, apply: Apply) -> None:
                 _notify(description)
         specs = [spec for spec in make_plan(config).nodes if spec.node in new_banks] if new_banks else []
         _require_ports(specs)
-        is_applied = any(node["role"] == "gateway" and node["is_responding"] for node in nodes) and apply(
-            new_banks
-        )
+        is_reachable = any(node["role"] == "gateway" and node["is_responding"] for node in nodes)
+        applied = apply(new_banks) if is_reachable else None
         for spec in specs:
             send_command(socket, {"do": "add", "spec": asdict(spec)})
         if new_banks:
             _notify(f"added to the running cluster: {', '.join(new_banks)}")
         # Also after a refusal, which may have kept the gateway from serving since its start.
-        if not is_applied or any(node.get("apply_error") for node in nodes):
+        if applied is None or any(node.get("apply_error") for node in nodes):
             send_command(socket, {"do": "apply"})
-    if new_banks or any(name in running for name, _ in changes):
+    if applied or new_banks or any(name in running for name, _ in changes):
         # Otherwise the status that `up` prints would still describe the old files.
         time.sleep(_RELOAD_DELAY_S + config.liveness.interval)
     for node in fetch_nodes(socket):
