@@ -274,7 +274,7 @@ def merge(user: User, declared: DeclaredUser, pending: Sequence[str], actor: str
         raise RegistryError(
             f"{user.name} already exists, and is not from this file: remove the entry, or choose another name"
         )
-    old = user.declared or new
+    old = user.declared or Declaration(user.role, user.password_digest, user.is_disabled, limits=user.limits)
     if old.is_removed and new.password_digest != old.password_digest:
         raise RegistryError(
             f"{user.name} is the name of a user who was removed from this file, and whose accounts a new user"
@@ -366,14 +366,19 @@ def stamp(old: User | None, new: User, actor: str, now_us: int) -> User:
 def reconcile(one: User, other: User) -> User:
     """Return a user of whom a restored database and a log, or two logs, have different records.
 
-    The newer record need not be right: a gateway may have been started on an old copy, or on none, and have
-    applied users.json to that. So each field comes from the record that changed it last, and accounts from both.
+    The newer record need not be right: a gateway may have been started without its database, and have
+    created the user from users.json. So each field comes from the record that changed it last.
     """
     older, newer = sorted((one, other), key=lambda user: (bool(user.set_at_us), user.changed_at_us))
     later = {name: at_us for name, at_us in older.set_at_us.items() if at_us > newer.set_at_us.get(name, 0)}
     fields = {name: getattr(older, name) for name in (*ACCESS_FIELDS, "credential_digest") if name in later}
     accounts = (*newer.accounts, *(each for each in older.accounts if not newer.account_at(each.bank)))
     return replace(newer, **fields, accounts=accounts, set_at_us={**newer.set_at_us, **later})
+
+
+def declare_as(user: User, declared: Declaration | None) -> User:
+    """Return the user as if an earlier users.json had been applied last, so that applying it undoes nothing."""
+    return replace(user, declared=declared, is_disabled=not user.is_enabled)
 
 
 def _credentials(user: User) -> tuple[object, ...]:

@@ -103,6 +103,7 @@ class GatewayOptions(NodeOptions):
     """The gateway's command line."""
 
     await_apply: str
+    refuse_demo_passwords: bool
     token_key: Path
     transactions: Path
     payment_timeout: float
@@ -135,6 +136,7 @@ def _refuse_users_file(_: click.Context, __: click.Parameter, path: str | None) 
 @click.option(
     "--await-apply", default="", metavar="ID", help="Serve nobody until `cluster apply` has run with this id."
 )
+@click.option("--refuse-demo-passwords", is_flag=True, help="Let nobody log in with a password such as alice123.")
 @click.option("--token-key", type=FILE, required=True, help="Private key that signs tokens (PEM, P-256).")
 @click.option("--transactions", type=FILE, required=True, help="Transaction log: one JSON line per payment.")
 @click.option(
@@ -234,7 +236,9 @@ class Gateway(Node[GatewayStore]):
             report=partial(log_contradiction, log),
         )
         banks = BankRegistry(engine, self._server, log, self._issuer.public_keys, term)
-        registry = Registry(audit, self._options.await_apply)
+        registry = Registry(
+            audit, self._options.await_apply, refuses_demo_passwords=self._options.refuse_demo_passwords
+        )
         access = Access(engine, registry, banks, self._issuer, self._options.currency)
         self._sessions = sessions = access.sessions
         submitter = Submitter(engine, audit, self._issuer)

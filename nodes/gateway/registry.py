@@ -23,7 +23,11 @@ NOT_APPLIED = "waiting for `cluster apply` to declare the users and banks"
 class Registry:
     """Call `load` first. With a ``start_id``, nobody is served until an apply with that id has been completed."""
 
-    def __init__(self, audit: PaymentAuditLog, start_id: str = "") -> None:
+    def __init__(
+        self, audit: PaymentAuditLog, start_id: str = "", *, refuses_demo_passwords: bool = False
+    ) -> None:
+        self.refuses_demo_passwords = refuses_demo_passwords
+        """Whether a user's name followed by 123 is a wrong password, whatever the stored hash."""
         self.banks: Mapping[str, Bank] = {}
         self.currency = ""
         """Empty until the first apply has been completed."""

@@ -13,7 +13,15 @@ from msgspec.structs import replace
 
 from nodes.core.hash_chain import HashChain
 from nodes.core.records import RegistryRecords
-from nodes.core.registry import RegistryChange, StoredPassword, User, current_users, digest_password, reconcile
+from nodes.core.registry import (
+    RegistryChange,
+    StoredPassword,
+    User,
+    current_users,
+    declare_as,
+    digest_password,
+    reconcile,
+)
 from nodes.recovery.logs import GatewayLogs
 from nodes.storage.copy import pages
 from nodes.storage.interface import GatewayChanges, GatewayStore
@@ -35,9 +43,18 @@ class RestoredAccess(Struct):
 
 
 async def restore_access(
-    store: GatewayStore, logs: GatewayLogs, actor: str, copied_at_us: int, replaced: RegistryRecords = _NOTHING
+    store: GatewayStore,
+    logs: GatewayLogs,
+    actor: str,
+    copied_at_us: int,
+    replaced: RegistryRecords = _NOTHING,
+    *,
+    has_old_file: bool = False,
 ) -> RestoredAccess:
-    """Bring the users in ``store``, a copy as of ``copied_at_us``, up to date with the logs and ``replaced``."""
+    """Bring the users in ``store``, a copy as of ``copied_at_us``, up to date with the logs and ``replaced``.
+
+    ``has_old_file`` means that users.json is as old as the copy.
+    """
     later: dict[str, User] = {}
     for user in chain(current_users(replaced.users), logs.users()):
         later[user.name] = reconcile(later[user.name], user) if user.name in later else user
@@ -49,6 +66,10 @@ async def restore_access(
     for names in pages(sorted(later)):
         known, stored = await store.registry.load_users(names), await store.registry.load_passwords(names)
         merged = [reconcile(known[name], later[name]) if name in known else later[name] for name in names]
+        if has_old_file:
+            merged = [
+                declare_as(user, known[user.name].declared) if user.name in known else user for user in merged
+            ]
         if users := [user for user in merged if user != known.get(user.name)]:
             passwords = _find_passwords(users, stored, replaced.passwords)
             await store_registry_change(store, hash_chain, change, users, passwords)

@@ -24,7 +24,7 @@ from nodes.bank.batch import BankState, Received, commit, load_state, open_accou
 from nodes.core.coordinator import Coordinator
 from nodes.core.hash_chain import PeerCheckpoint, check_checkpoint, genesis_head
 from nodes.core.ledger import LedgerChanges
-from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome
+from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Reason
 from nodes.core.records import (
     GATEWAY,
     RECORDS_LOST,
@@ -157,6 +157,7 @@ async def _rebuild(
         if each.transaction.kind is Kind.OPEN and each.is_committed
     }
     others = {user: minor for user, minor in accounts.opening_minor.items() if user not in opens}
+    _require_unrefused(bank.name, others, gateway)
     # Dated no later than the first payment, because an audit merges all records by time.
     first_us = next((page[0].created_at_us for page in gateway.decisions()), 0)
     await open_all_accounts(state, OpeningAccounts(accounts.currency, others), first_us)
@@ -197,6 +198,17 @@ def _declared_accounts(bank: str, gateway: GatewayRecords) -> OpeningAccounts:
         raise RecoveryError(f"the gateway's database is damaged: {error}")
     accounts = ((user.name, user.account_at(bank)) for user in current_users(registry.users))
     return OpeningAccounts(currency, {name: account.opening_minor for name, account in accounts if account})
+
+
+def _require_unrefused(bank: str, opening_minor: Mapping[str, int], gateway: GatewayRecords) -> None:
+    """Reject a declared opening balance that the lost ledger had refused. It would create or destroy money."""
+    for decision in _decisions_of(bank, gateway):
+        user, amount_minor = decision.transaction.payee, decision.transaction.amount_minor
+        if decision.reason is Reason.OPENING_BALANCE_DIFFERS and opening_minor.get(user) == amount_minor:
+            raise RecoveryError(
+                f"{bank} had opened the account of {user} with another balance than users.json declares: correct"
+                " the file, apply it with `cluster up`, then stop the cluster and recover the bank"
+            )
 
 
 def _decisions_of(bank: str, gateway: GatewayRecords) -> Iterator[Decision]:

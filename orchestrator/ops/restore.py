@@ -99,7 +99,7 @@ def restore_backup(folder: ClusterFolder, path: Path, actor: str) -> RestoreResu
             report = audit_copy(staging, config)
             require_clean(report, f"{path} was not restored, because its databases are inconsistent")
             asyncio.run(_prepare_databases(staging, config.banks))
-            access = asyncio.run(_restore_access(staging, gateway, GatewayLogs(_log_folders(folder)), actor))
+            access = asyncio.run(_restore_access(staging, gateway, folder, actor, is_new=is_new))
             _merge_outbox(staging.outbox, folder.outbox)
             previous = folder.state / f"before-restore-{time.time_ns()}"
             previous.mkdir(mode=0o700)
@@ -169,7 +169,7 @@ async def _prepare_databases(staging: ClusterFolder, banks: Iterable[str]) -> No
 
 
 async def _restore_access(
-    staging: ClusterFolder, current: Location | None, logs: GatewayLogs, actor: str
+    staging: ClusterFolder, current: Location | None, folder: ClusterFolder, actor: str, *, is_new: bool
 ) -> RestoredAccess:
     """Repeat the later changes of users from the logs, and from the current database if it is intact."""
     replaced = RegistryRecords()
@@ -181,7 +181,8 @@ async def _restore_access(
         last, (changes, _) = (await store.chain_head()).last_sequence, await store.registry.changes()
         decided_at_us = [each.decided_at_us for each in await store.read_decisions(last - 1, last)]
         copied_at_us = max([0, *decided_at_us, *(each.at_us for each in changes)])
-        return await restore_access(store, logs, actor, copied_at_us, replaced)
+        logs = GatewayLogs(_log_folders(folder))
+        return await restore_access(store, logs, actor, copied_at_us, replaced, has_old_file=is_new)
 
 
 def _log_folders(folder: ClusterFolder) -> list[Path]:

@@ -118,6 +118,8 @@ def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -
         **({"failpoints": folder.failpoint_file(member.node)} if config.is_test else {}),
     }
     if member.node == GATEWAY:
+        if (config.exposures or not member.is_local) and not config.allow_demo_passwords:
+            flags["refuse_demo_passwords"] = True
         return module_command(
             "nodes.gateway",
             **({"advertise": member.config.address} if config.gateway.database else {}),

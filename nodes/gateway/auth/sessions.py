@@ -119,11 +119,8 @@ class SessionManager:
 
     async def load(self, store: GatewayStore) -> None:
         """Load the sessions, unless that has been done. Call it in a query, whenever the registry is open."""
-        is_first, passwords = not self._hashes, await store.registry.read_passwords(0, _IMITATED_HASHES)
-        self._hashes = [each.password_hash for each in passwords.values()] or [hash_password("no users")]
-        # Derived from the hashes alone, so it is stable across restarts and unpredictable from outside.
-        self._dummy_key = hashlib.sha256("".join(self._hashes).encode()).digest()
-        if is_first:
+        passwords = await store.registry.read_passwords(0, _IMITATED_HASHES)
+        if not self._hashes:
             sessions = await store.sessions()
             for names in pages({session.user for session in sessions}):
                 self._users |= await store.registry.load_users(names)
@@ -133,6 +130,10 @@ class SessionManager:
             for user in self._users.values():
                 self.on_user(user)
             self._end_outdated(self._sessions)
+        # Last, because from here on a session that is not in memory counts as ended.
+        self._hashes = [each.password_hash for each in passwords.values()] or [hash_password("no users")]
+        # Derived from the hashes alone, so it is stable across restarts and unpredictable from outside.
+        self._dummy_key = hashlib.sha256("".join(self._hashes).encode()).digest()
 
     def close(self) -> None:
         """Stop the hashing thread."""
@@ -252,7 +253,8 @@ class SessionManager:
         # The dummy hash is computed for existing users too, so that both cases take equally long.
         (user, password_hash), dummy = await self._query(partial(_read_login, name)), self._dummy_hash(name)
         is_correct = await self._offload(verify_password, password, password_hash or dummy)
-        if user is None or not password_hash or not is_correct:
+        is_refused = self._registry.refuses_demo_passwords and password == f"{name}123"
+        if user is None or not password_hash or not is_correct or is_refused:
             raise _wrong_password(name if user else "")
         await self._query(partial(self._keep_in_memory, name))
         self._limiter.refund(name, source)

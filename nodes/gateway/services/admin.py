@@ -151,9 +151,9 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         """Return the banks that are no longer declared but cannot be removed, and add a note for each."""
         missing = {name: bank for name, bank in self._registry.banks.items() if name not in declared}
         paid = await state.store.banks_with_payments(missing)
-        kept = {
-            name: bank for name, bank in missing.items() if name in paid or state.coordinator.connected.get(name)
-        }
+        busy = {name for name, is_connected in state.coordinator.connected.items() if is_connected}
+        busy.update(bank for pending in state.coordinator.in_flight.values() for bank in pending.banks)
+        kept = {name: bank for name, bank in missing.items() if name in paid or name in busy}
         for name in kept:
             cause = "the audit needs its ledger; put it back" if name in paid else "it is running; stop it first"
             response.notes.append(f"{name} is not in cluster.yaml, but stays admitted: {cause}")
@@ -252,7 +252,11 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
     async def ListUsers(self, request: pb.ListUsersRequest, context: Context) -> pb.ListUsersResponse:
         """Return a page of users, without anything that derives from their passwords."""
         prefix, size = fold_user(request.prefix), min(request.page_size or USERS_PAGE, USERS_PAGE)
-        check_field("prefix", not prefix or is_user_name(f"{prefix[:63]}a"), "must be the start of a user name")
+        check_field(
+            "prefix",
+            not prefix or is_user_name(prefix) or is_user_name(f"{prefix}a"),
+            "must be the start of a user name",
+        )
         check_field("page_token", not request.page_token or is_user_name(request.page_token), "must be a token")
         # Just before the prefix itself, since the range excludes its start.
         before = f"{prefix[:-1]}{chr(ord(prefix[-1]) - 1)}{_LAST_NAME}" if prefix else ""
