@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
-
 from nodes.bank.provisioning import OpeningAccounts
+
 from nodes.core.hash_chain import HashChain
 from nodes.core.heuristic import Resolution
 from nodes.recovery.bank import BankRecoveryResult, LostBank, recover_bank

@@ -1,13 +1,16 @@
 """A gateway and banks as real processes, without a supervisor, on free ports and in their own folder."""
 
+import asyncio
 import json
 import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from functools import cache
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 from uuid import uuid4
@@ -17,13 +20,19 @@ import uuid_utils
 
 from interbank.names import PeerKind
 from interbank.tls import TlsFiles, dial_blocking, load_tls
-from interbank.v1 import operator_pb2, operator_pb2_grpc, payment_pb2, payment_pb2_grpc
+from interbank.v1 import admin_pb2, operator_pb2, operator_pb2_grpc, payment_pb2, payment_pb2_grpc
 from nodes.audit.checks import AuditReport, audit
 from nodes.audit.remote import read_snapshot
-from nodes.security.passwords import hash_password
+from nodes.bank.batch import load_state
+from nodes.common.location import Location
+from nodes.core.registry import Bank
+from nodes.core.roles import Role
+from nodes.recovery.bank import OpeningAccounts, open_all_accounts
+from nodes.storage import database_at
 from orchestrator.config.ports import reserve_port
 from orchestrator.ops.admin_client import AdminClient
 from tests.support.credentials import Authority, make_token_key
+from tests.support.registry import ACTOR, banks_request, declare, seed_registry, users_request
 from tests.support.timing import wait_until
 
 ROOT = Path(__file__).parents[2]
@@ -34,8 +43,6 @@ BANKS = {
     "SBI": {"alice": 250_000, "charlie": 600_000},
 }
 USERS = {"alice": "customer", "bob": "customer", "charlie": "customer", "dave": "operator", "eve": "auditor"}
-
-_cached_password_hash = cache(hash_password)
 
 
 def read_lines(log: Path) -> list[dict[str, Any]]:
@@ -49,7 +56,11 @@ def node_of(name: str) -> str:
 
 
 class RunningNodes:
-    """The processes of a cluster, by name: ``gateway``, ``HDFC``, ``ICICI``, ``SBI``. Use it as a context."""
+    """The processes of a cluster, by name: ``gateway``, ``HDFC``, ``ICICI``, ``SBI``. Use it as a context.
+
+    ``users`` and ``banks`` are the declarations. They are written into the database of each node in ``unseeded``
+    when it first starts, so that no transaction precedes those of a test. After that, `apply` sends them.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -59,15 +70,16 @@ class RunningNodes:
         self.revoked = folder / "certs" / "revoked.json"
         self.revoked.write_text('{"revoked": []}')
         self.token_key = make_token_key(folder / "certs" / "token.key")
-        users = [
-            {"name": name, "role": role, "password_hash": _cached_password_hash(f"{name}123")}
-            | {"accounts": {bank: opening[name] / 100 for bank, opening in BANKS.items() if name in opening}}
+        self.users = {
+            name: declare(
+                name,
+                Role[role.upper()],
+                accounts={bank: each[name] for bank, each in BANKS.items() if name in each},
+            )
             for name, role in USERS.items()
-        ]
-        (folder / "users.json").write_text(json.dumps({"users": users}))
-        for bank, accounts in BANKS.items():
-            content = {"currency": "INR", "accounts": accounts}
-            (folder / f"{bank}.accounts.json").write_text(json.dumps(content))
+        }
+        self.banks = {name: Bank(name) for name in BANKS}
+        self.unseeded = {"gateway", *BANKS}
         self.leafs = {
             "gateway": self.authority.leaf(self.authority.identity(PeerKind.GATEWAY)),
             **{bank: self.authority.leaf(self.authority.identity(PeerKind.BANK, bank)) for bank in BANKS},
@@ -92,6 +104,7 @@ class RunningNodes:
 
     def spawn(self, name: str, *extra_options: str, prefix: Sequence[str] = ()) -> subprocess.Popen[bytes]:
         """Start one node's process without waiting. ``prefix`` is a command that executes it."""
+        self.seed(node_of(name))
         program = "nodes.gateway" if node_of(name) == "gateway" else "nodes.bank"
         environment = {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'client'}"}
         command = [*prefix, sys.executable, "-m", program, *self.options(name), *extra_options]
@@ -100,11 +113,33 @@ class RunningNodes:
         self.processes[name] = process
         return process
 
-    def bank_list_option(self, *banks: str) -> str:
-        """Write a bank list with these banks, and return the gateway's option for it."""
-        path = self.folder / "banks.json"
-        path.write_text(json.dumps({bank: self.addresses.get(bank, "localhost:1") for bank in banks}))
-        return f"--banks={path}"
+    def location(self, node: str) -> Location:
+        """Return where a node's database is."""
+        return self.folder / f"{node}.db"
+
+    def seed(self, node: str) -> None:
+        """Write the declarations into a node's database, once. A ledger that exists is left alone."""
+        if node in self.unseeded:
+            self.unseeded.remove(node)
+            with ThreadPoolExecutor(1) as thread:  # the test may have an event loop
+                thread.submit(asyncio.run, self._seed(node)).result()
+
+    async def _seed(self, node: str) -> None:
+        database = database_at(self.location(node))
+        if node == "gateway":
+            async with await database.open_gateway() as store:
+                await seed_registry(store, self.users.values(), self._addressed_banks().values())
+        elif not database.exists():
+            opening = {name: user.accounts[node] for name, user in self.users.items() if node in user.accounts}
+            async with await database.open_bank(node) as ledger:
+                state = await load_state(node, ledger)
+                await open_all_accounts(state, OpeningAccounts("INR", opening), time.time_ns() // 1000)
+
+    def _addressed_banks(self) -> dict[str, Bank]:
+        return {
+            name: Bank(name, self.addresses.get(name, ""), bank.net_debit_cap_minor, bank.bic)
+            for name, bank in self.banks.items()
+        }
 
     def options(self, name: str) -> list[str]:
         """Return a node's command line."""
@@ -122,11 +157,9 @@ class RunningNodes:
             "instance": uuid4().hex,
         }
         if node == "gateway":
-            options |= {"users": self.folder / "users.json", "token-key": self.token_key}
-            options |= {"transactions": self.folder / "transactions.json"}
+            options |= {"token-key": self.token_key, "transactions": self.folder / "transactions.json"}
         else:
             options |= {"name": node, "gateway": self.addresses["gateway"]}
-            options |= {"accounts": self.folder / f"{node}.accounts.json"}
         return [f"--{key}={value}" for key, value in options.items()]
 
     def kill(self, name: str, number: signal.Signals = signal.SIGKILL) -> None:
@@ -203,6 +236,21 @@ class RunningNodes:
     def admin(self, at: str = "gateway") -> AdminClient:
         """Return the operator's client of the gateway."""
         return AdminClient(self.addresses[at], load_tls(self.operator_files, kind=PeerKind.OPERATOR))
+
+    def declare(self, name: str, **fields: Any) -> None:
+        """Change fields of a user in ``users``, as an edit of users.json does."""
+        self.users[name] = replace(self.users[name], **fields)
+
+    def apply(self, at: str = "gateway", start_id: str = "") -> admin_pb2.ApplyBanksResponse:
+        """Apply ``users``, which must fit into a page, and ``banks``. It does not wait for accounts to open."""
+        with self.admin(at) as admin:
+            admin.apply_users(users_request(self.users.values()))
+            return admin.apply_banks(banks_request(self._addressed_banks(), start_id=start_id))
+
+    def change_user(self, name: str, at: str = "gateway", **fields: Any) -> admin_pb2.User:
+        """Change a user as `cluster user` does. ``fields`` are those of `ChangeUserRequest`."""
+        with self.admin(at) as admin:
+            return admin.change_user(admin_pb2.ChangeUserRequest(name=name, actor=ACTOR, reason="why", **fields))
 
     def audit(self) -> AuditReport:
         """Audit all nodes at one snapshot."""

@@ -1,0 +1,56 @@
+"""Users and banks for a gateway in a test: written into its store, or as the requests of an apply."""
+
+from collections.abc import Collection, Iterable, Mapping
+from functools import cache
+from typing import Any
+
+from interbank.v1 import admin_pb2
+from nodes.core.hash_chain import HashChain
+from nodes.core.registry import Bank, DeclaredUser, RegistryChange, StoredPassword, import_user, stamp
+from nodes.core.roles import Role
+from nodes.security.passwords import hash_password
+from nodes.storage.interface import GatewayChanges, GatewayStore
+from nodes.storage.registry import RegistryWrites
+from nodes.storage.registry_change import store_registry_change
+from orchestrator.ops.apply import _declare_user
+
+ACTOR = "priya"
+
+cached_hash = cache(hash_password)
+
+
+def declare(name: str, role: Role = Role.CUSTOMER, password: str = "", **fields: Any) -> DeclaredUser:
+    """Return an entry of users.json. The password is by default the name followed by 123."""
+    return DeclaredUser(name, role, cached_hash(password or f"{name}123"), **fields)
+
+
+async def seed_registry(
+    store: GatewayStore, users: Collection[DeclaredUser], banks: Iterable[Bank], chain: HashChain | None = None
+) -> None:
+    """Store what a first apply would, as if the banks had opened all accounts. It takes no transaction."""
+    chain, change = chain or HashChain(await store.chain_head()), RegistryChange(0, ACTOR, "cluster apply", 1)
+    passwords = {each.name: StoredPassword(each.password_hash) for each in users}
+    records = [stamp(None, import_user(each, StoredPassword(""), None, ACTOR), ACTOR, 1) for each in users]
+    await store_registry_change(store, chain, change, records, passwords)
+    change = RegistryChange(0, ACTOR, "cluster apply", 1, banks=tuple(banks), currency="INR")
+    await store_registry_change(store, chain, change)
+    opened = [(each.name, bank) for each in users for bank in each.accounts]
+    await store.commit(GatewayChanges(registry=RegistryWrites(opened=opened)))
+
+
+def users_request(users: Iterable[DeclaredUser], **fields: Any) -> admin_pb2.ApplyUsersRequest:
+    """Return a request to apply these users, by default as a whole file."""
+    entries = [_declare_user(each) for each in sorted(users, key=lambda each: each.name)]
+    fields = {"digest": "f11e", "is_last": True, "actor": ACTOR} | fields
+    return admin_pb2.ApplyUsersRequest(users=entries, **fields)
+
+
+def banks_request(banks: Mapping[str, Bank], **fields: Any) -> admin_pb2.ApplyBanksRequest:
+    """Return a request to admit exactly these banks."""
+    entries = [
+        admin_pb2.DeclaredBank(
+            name=each.name, addresses=each.addresses, net_debit_cap_minor=each.net_debit_cap_minor, bic=each.bic
+        )
+        for each in banks.values()
+    ]
+    return admin_pb2.ApplyBanksRequest(banks=entries, **{"currency": "INR", "actor": ACTOR} | fields)
