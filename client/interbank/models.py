@@ -57,6 +57,8 @@ _ADVICE = {
     "payee_cannot_receive": "ask the payee for another account",
     "account_not_empty": "withdraw its balance, and wait for its authorizations and payments in flight",
     "already_settled": "nothing more is owed for this window",
+    "account_exists": "it is open already, or was closed",
+    "opening_balance_differs": "the account exists; a deposit or a withdrawal changes its balance",
 }
 
 
