@@ -7,15 +7,16 @@ from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
-from nodes.bank.provisioning import OpeningAccounts
 
 from nodes.core.hash_chain import HashChain
 from nodes.core.heuristic import Resolution
+from nodes.core.registry import Bank
 from nodes.recovery.bank import BankRecoveryResult, LostBank, recover_bank
 from nodes.recovery.gateway import GatewayRecoveryResult, external_sort, recover_gateway
 from nodes.storage import database_at
 from nodes.storage.interface import GatewayChanges, GatewayStore
-from tests.support.in_process_cluster import complete
+from tests.support.in_process_cluster import BANKS, complete
+from tests.support.registry import declare, seed_registry
 
 
 @contextmanager
@@ -36,6 +37,25 @@ def commit_resolution(store: GatewayStore, chain: HashChain, resolution: Resolut
     complete(store.commit(GatewayChanges(resolutions=resolutions, chain=chain.take_changes())))
 
 
+def declare_accounts(
+    store: GatewayStore, opening_minor: Mapping[str, int], chain: HashChain | None = None
+) -> None:
+    """Make the registry say that these users, and no others, have an account at every bank."""
+    known = {user.name: user.account_at(BANKS[0]) for user in complete(store.registry.read_users("", 2**31))}
+    is_applied = complete(store.registry.newest_banks()) is not None
+    if not is_applied or {name: each.opening_minor for name, each in known.items() if each} != opening_minor:
+        users = [declare(name, accounts=dict.fromkeys(BANKS, minor)) for name, minor in opening_minor.items()]
+        users += [declare(name) for name in known.keys() - opening_minor.keys()]
+        complete(seed_registry(store, users, map(Bank, BANKS), chain))
+
+
+def declare_in_file(gateway: Path, opening_minor: Mapping[str, int]) -> None:
+    """Do the same in the gateway's file, if there is one."""
+    if gateway.exists():
+        with open_store(gateway) as store:
+            declare_accounts(store, opening_minor)
+
+
 def rebuild_gateway(paths: Mapping[str, Path], **options: Any) -> GatewayRecoveryResult:
     """Have eve recover the gateway from all other ``paths``."""
     banks = {node: database_at(path) for node, path in paths.items()}
@@ -46,7 +66,8 @@ def rebuild_gateway(paths: Mapping[str, Path], **options: Any) -> GatewayRecover
 def rebuild_bank(
     paths: Mapping[str, Path], bank: str, opening_minor: Mapping[str, int], **options: bool
 ) -> BankRecoveryResult:
-    """Have eve recover one of the banks."""
+    """Have eve recover one of the banks, after `declare_in_file`."""
+    declare_in_file(paths["gateway"], opening_minor)
     others = {node: database_at(path) for node, path in paths.items()}
-    lost = LostBank(bank, others.pop(bank), OpeningAccounts("INR", opening_minor))
+    lost = LostBank(bank, others.pop(bank))
     return asyncio.run(recover_bank(lost, others.pop("gateway"), others, "eve", "disk lost", **options))

@@ -14,8 +14,11 @@ from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Request
 from nodes.core.models import DecisionMessage, Prepare, Reason, Transaction, Vote, VoteKind
 from nodes.core.records import StoredPassword
+from nodes.core.registry import DeclaredUser, RegistryChange, new_user
+from nodes.core.roles import Role
 from nodes.gateway import batch as gateway_batch
 from nodes.storage.interface import Session, SessionChanges
+from nodes.storage.registry_change import store_registry_change
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from tests.support.databases import run_inline
@@ -109,7 +112,7 @@ class GatewaySubject(_Stored):
         self._rules.connected.update(HDFC=True, ICICI=True)
 
     def step(self, random: Random) -> None:
-        """Process a batch of requests and votes, or store a bank or a session."""
+        """Process a batch of requests and votes, or store a bank, a session or a user."""
         if random.random() < 0.1:
             run_inline(
                 self._store.save_bank(random.choice(("HDFC", "ICICI")), f"localhost:{random.randrange(9999)}")
@@ -118,8 +121,13 @@ class GatewaySubject(_Stored):
         if random.random() < 0.1:
             existing = [session.token_id for session in run_inline(self._store.sessions())]
             session = Session(random.randbytes(4).hex(), "alice", "", "client/shell", "", random.random(), 1.0)
-            overrides = {"alice": StoredPassword(session.token_id, "")}
-            run_inline(self._store.commit_sessions(SessionChanges(existing[:3], [session], overrides)))
+            run_inline(self._store.commit_sessions(SessionChanges(existing[:3], [session])))
+            return
+        if random.random() < 0.1:
+            password_hash, change = random.randbytes(4).hex(), RegistryChange(0, "priya", "why", self._now_ms)
+            user = new_user(DeclaredUser("alice", Role.CUSTOMER, "", {"HDFC": 1}), password_hash, "priya")
+            passwords = {"alice": StoredPassword(password_hash)}
+            run_inline(store_registry_change(self._store, self._state.chain, change, [user], passwords))
             return
         events: list[gateway_batch.Event] = [
             gateway_batch.Voted(bank, [self._draw_vote(random, pending.transaction)], [], self._now_ms)

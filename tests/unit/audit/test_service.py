@@ -23,11 +23,15 @@ from nodes.core.models import Contradiction
 from nodes.core.records import RECORDS_PAGE, RegisteredFile, StoredPassword
 from nodes.core.settlement import Window
 from nodes.rpc.errors import RpcError
+from nodes.storage.interface import GatewayChanges
+from nodes.storage.registry import RegistryWrites
+from tests.support.databases import make_gateway_store
 
 
-def query_of(**results):
-    """Return an engine's ``query``, on a store whose methods have these results."""
+def query_of(registry=None, **results):
+    """Return an engine's ``query``, on a store whose methods have these results, with the registry of another."""
     store = Mock(**{name: AsyncMock(return_value=result) for name, result in results.items()})
+    store.registry = (registry or make_gateway_store()).registry
     return lambda function: function(SimpleNamespace(store=store))
 
 
@@ -79,10 +83,12 @@ async def test_holds_are_paged():
 @pytest.mark.parametrize("is_requested", [False, True])
 async def test_password_hashes_are_returned_only_on_request_which_is_logged(monkeypatch, is_requested):
     monkeypatch.setattr("nodes.audit.service.current_caller", lambda: "operator")
-    overrides = {f"user{number}": StoredPassword("new", "old") for number in range(RECORDS_PAGE + 1)}
+    passwords = {f"user{number}": StoredPassword("new", "old") for number in range(RECORDS_PAGE + 1)}
     found, log = [Contradiction(bytes(16), "alice", 1, "a", "b")], Mock()
+    store = make_gateway_store()
+    await store.commit(GatewayChanges(registry=RegistryWrites(passwords=passwords)))
     query = query_of(
-        password_overrides=overrides,
+        store,
         contradictions=found,
         resolutions=[],
         recoveries=[],
@@ -90,8 +96,8 @@ async def test_password_hashes_are_returned_only_on_request_which_is_logged(monk
         read_files=[],
     )
     pages = await read_pages(GatewayAuditService(query, log), include_passwords=is_requested)
-    returned = {user: each for page in pages for user, each in page.password_overrides.items()}
-    assert returned == (overrides if is_requested else {})
+    returned = {user: each for page in pages for user, each in page.passwords.items()}
+    assert returned == (passwords if is_requested else {})
     assert [each for page in pages for each in page.contradictions] == found
     logged = {call.args for call in log.record.call_args_list}
     assert logged == ({("operator", "read-password-hashes")} if is_requested else set())
@@ -102,6 +108,7 @@ async def test_registered_files_are_paged():
     store = Mock(
         **dict.fromkeys(("contradictions", "resolutions", "recoveries", "windows"), AsyncMock(return_value=[]))
     )
+    store.registry = make_gateway_store().registry
     store.read_files = AsyncMock(side_effect=lambda offset, limit: files[offset : offset + limit])
     pages = await read_pages(GatewayAuditService(lambda read: read(SimpleNamespace(store=store)), Mock()))
     assert [each for page in pages for each in page.files] == files

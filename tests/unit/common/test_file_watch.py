@@ -1,13 +1,11 @@
 """A file is reloaded once after each change; an invalid file is reported and changes nothing."""
 
-import asyncio
 from dataclasses import dataclass, field
 
 import pytest
 
 from nodes.common.errors import ConfigError, TransientError
 from nodes.common.file_watch import FileWatch, file_versions
-from tests.support.timing import until
 
 
 @dataclass
@@ -116,45 +114,3 @@ def test_an_unexpected_error_is_not_swallowed(tmp_path):
     watch.add(lambda: 1 / 0, tmp_path / "missing")
     with pytest.raises(ZeroDivisionError):
         watch.poll()
-
-
-def test_a_long_reload_takes_one_step_per_poll_and_restarts_when_the_file_changes(tmp_path, reported):
-    path, steps = tmp_path / "file", []
-    path.write_text("one")
-
-    def reload():
-        text = path.read_text()
-        for step in range(2):
-            steps.append((text, step))
-            yield
-        if text == "bad":
-            raise ConfigError("the file is bad")
-
-    watch = FileWatch(reported.append)
-    watch.add(reload, path)
-    assert not watch.poll()
-    path.write_text("bad")
-    assert [watch.poll() for _ in range(4)] == [False, False, True, True]
-    assert steps == [("one", 0), ("bad", 0), ("bad", 1)]
-    assert watch.errors == reported == ["the file is bad"]
-
-
-async def test_a_reload_that_awaits_ends_before_the_next_change_is_loaded(tmp_path, reported):
-    path, loaded, proceed = tmp_path / "file", [], asyncio.Event()
-
-    async def reload():
-        loaded.append(path.read_text())
-        await proceed.wait()
-        if loaded[-1] == "wrong":
-            raise ConfigError("the file is wrong")
-
-    watch = FileWatch(reported.append)
-    watch.add(reload, path)
-    for text in ("wrong", "ok"):
-        path.write_text(text)
-        watch.poll()
-        await asyncio.sleep(0)
-    assert loaded == ["wrong"]
-    proceed.set()
-    await until(lambda: watch.poll() and reported and not watch.errors)
-    assert (loaded, reported) == (["wrong", "ok"], ["the file is wrong"])

@@ -6,6 +6,7 @@ import pytest
 
 from nodes.gateway.batch import begin_epoch
 from nodes.storage import database_at
+from tests.unit.gateway.administered import Administered
 
 
 class SuspendingStore:
@@ -21,10 +22,17 @@ class SuspendingStore:
         return getattr(self._store, name)
 
     async def commit(self, changes):
+        await self._wait()
+        await self._store.commit(changes)
+
+    async def commit_sessions(self, changes):
+        await self._wait()
+        await self._store.commit_sessions(changes)
+
+    async def _wait(self):
         self.is_suspended.set()
         await self.may_commit.wait()
         self.is_suspended.clear()
-        await self._store.commit(changes)
 
     async def close(self):
         if not self.is_closed:
@@ -55,3 +63,12 @@ async def store(open_store):
 async def state(store):
     """Return a gateway in its first epoch, whose payments do not time out."""
     return await begin_epoch(store, timeout_ms=600_000)
+
+
+@pytest.fixture
+async def administered(store, monkeypatch):
+    """Return a gateway that has not been started, and accepts cheap password hashes."""
+    monkeypatch.setattr("nodes.gateway.admin_codec.validate_password_hash", lambda _: None)
+    gateway = Administered(store)
+    yield gateway
+    await gateway.close()

@@ -182,11 +182,13 @@ async def test_a_contradiction_that_the_database_cannot_store_is_rejected_before
         gateway.respond("HDFC", contradictions=[replace(CONTRADICTION, epoch=2**63)])
 
 
-async def test_any_bank_may_register_until_there_is_a_list_then_only_those_on_it(gateway):
-    assert gateway.engine.banks.is_allowed("AXIS")
-    gateway.engine.banks.allow(["AXIS"])
-    assert [gateway.engine.banks.is_allowed(bank) for bank in ("AXIS", "HDFC", "YES")] == [True, True, False]
-    assert gateway.engine.banks.unregistered() == {"AXIS"}
+async def test_only_admitted_banks_may_register(gateway):
+    banks = gateway.engine.banks
+    assert not banks.is_allowed("AXIS")
+    banks.admit({"AXIS", "HDFC", "YES"})
+    banks.admit({"AXIS", "HDFC"})
+    assert [banks.is_allowed(bank) for bank in ("AXIS", "HDFC", "YES")] == [True, True, False]
+    assert banks.unregistered() == {"AXIS"}
 
 
 async def test_the_chain_head_of_a_bank_becomes_a_peer_checkpoint(gateway):

@@ -1,5 +1,6 @@
 """A bank's database that is lost or an old copy is rebuilt from the gateway's decisions."""
 
+import asyncio
 import shutil
 from uuid import uuid4
 
@@ -13,13 +14,21 @@ from nodes.core.heuristic import Resolution
 from nodes.core.models import DecisionMessage, Prepare, Transaction
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.batch import Begin, GatewayState, Voted
+from nodes.recovery.bank import LostBank, recover_bank
 from nodes.recovery.rules import RecoveryError
 from nodes.storage import database_at
 from nodes.storage.interface import DatabaseError
 from nodes.wire.codec import head_to_proto, key_to_proto
 from tests.support.databases import alter, flip_bit, rehash_chain
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
-from tests.support.recovery import commit_resolution, open_store, rebuild_bank, rebuild_gateway
+from tests.support.recovery import (
+    commit_resolution,
+    declare_accounts,
+    declare_in_file,
+    open_store,
+    rebuild_bank,
+    rebuild_gateway,
+)
 
 OPENING = {"alice": OPENING_MINOR, "bob": OPENING_MINOR}
 
@@ -32,6 +41,7 @@ def original(tmp_path_factory):
     """
     folder = tmp_path_factory.mktemp("original")
     cluster = InProcessCluster(folder)
+    declare_accounts(cluster.gateway.store, OPENING, cluster.gateway.chain)
     cluster.pay(600, payer_bank="HDFC", payee_bank="ICICI")
     paid, declined = (cluster.pay(amount_minor, missed_by="HDFC").bytes for amount_minor in (5, 99_999))
     cluster.copy_database("HDFC", folder / "copy.db")
@@ -406,6 +416,7 @@ def test_a_recovery_that_crashes_before_the_gateway_records_it_can_be_repeated(c
 
 
 def assert_refused(cluster, message, **options):
+    declare_in_file(cluster.paths["gateway"], options.get("opening", OPENING))
     paths = [path for path in cluster.paths.values() if path.exists()]
     before = [path.read_bytes() for path in paths]
     with pytest.raises((RecoveryError, DatabaseError), match=message):
@@ -459,6 +470,23 @@ def test_a_gateway_database_older_than_any_banks_checkpoint_is_refused(cluster, 
     assert_refused(cluster, message)
 
 
+def test_no_ledger_is_rebuilt_from_a_gateway_that_has_no_accounts_yet(tmp_path):
+    cluster = InProcessCluster(tmp_path)
+    cluster.pay()
+    cluster.stop()
+    lose(cluster)
+    lost = LostBank("HDFC", database_at(cluster.paths["HDFC"]))
+    with pytest.raises(RecoveryError, match="does not know the accounts yet"):
+        asyncio.run(recover_bank(lost, database_at(cluster.paths["gateway"]), {}, "eve", "disk lost"))
+    assert not cluster.paths["HDFC"].exists()
+
+
+def test_an_altered_opening_balance_in_the_registry_does_not_reach_a_ledger(cluster):
+    alter(cluster.paths["gateway"], "UPDATE user_record SET record = replace(record, ':1000', ':9000')")
+    lose(cluster)
+    assert_refused(cluster, "were altered", opening=dict.fromkeys(OPENING, 9000))
+
+
 def test_no_ledger_can_be_rebuilt_without_the_gateways_database(cluster):
     lose(cluster, "HDFC", "gateway")
     assert_refused(cluster, "the gateway's decisions are needed, but are lost too")
@@ -504,10 +532,10 @@ def test_damage_that_only_a_check_of_the_whole_file_finds_is_refused(cluster, mo
     assert_refused(cluster, "is damaged")
 
 
-def test_accounts_that_a_copy_has_opened_since_must_be_in_the_accounts_file(cluster):
+def test_accounts_that_a_copy_has_opened_since_must_be_in_the_registry(cluster):
     put_back_old_copy(cluster)
     open_accounts(cluster, carol=70)
-    assert_refused(cluster, "opened the account of carol with a balance that differs from the accounts file")
+    assert_refused(cluster, "opened the account of carol with a balance that differs from the declared one")
     assert recover(cluster, opening={**OPENING, "carol": 70}).opened == 1
 
 

@@ -18,6 +18,7 @@ from nodes.gateway.batch import begin_epoch
 from nodes.recovery.gateway import external_sort
 from nodes.recovery.rules import RecoveryError
 from nodes.storage.interface import DatabaseError, GatewayChanges, Session, SessionChanges
+from nodes.storage.registry import RegistryWrites
 from tests.support.databases import alter, rehash_chain
 from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
 from tests.support.recovery import commit_resolution, open_store, rebuild_gateway
@@ -384,18 +385,13 @@ def test_the_sessions_in_an_old_copy_end_while_its_passwords_and_addresses_are_k
     put_back_old_copy(cluster)
     with open_store(cluster.paths["gateway"]) as store:
         own = StoredPassword("another", "first")
-        complete(
-            store.commit_sessions(
-                SessionChanges(
-                    created=[Session("stolen", "alice", "stamp", "client/shell", "", 1.0, 2e9)],
-                    overrides={"alice": own},
-                )
-            )
-        )
+        stolen = Session("stolen", "alice", "stamp", "client/shell", "", 1.0, 2e9)
+        complete(store.commit_sessions(SessionChanges(created=[stolen])))
+        complete(store.commit(GatewayChanges(registry=RegistryWrites(passwords={"alice": own}))))
         complete(store.save_bank("HDFC", "hdfc.example:7001"))
     recover(cluster)
     with open_store(cluster.paths["gateway"]) as store:
-        assert (complete(store.sessions()), complete(store.password_overrides())) == ([], {"alice": own})
+        assert (complete(store.sessions()), complete(store.registry.read_passwords(0, 9))) == ([], {"alice": own})
         assert complete(store.banks()) == {"HDFC": "hdfc.example:7001"}
 
 

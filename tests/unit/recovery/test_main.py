@@ -8,6 +8,7 @@ from click.testing import CliRunner
 from nodes.recovery.__main__ import main
 from tests.support.databases import alter
 from tests.support.in_process_cluster import BANKS, InProcessCluster
+from tests.support.recovery import declare_in_file
 
 
 @pytest.fixture
@@ -15,13 +16,13 @@ def cluster(tmp_path):
     cluster = InProcessCluster(tmp_path)
     cluster.pay()
     cluster.stop()
-    (tmp_path / "accounts.json").write_text('{"currency": "INR", "accounts": {"alice": 1000, "bob": 1000}}')
+    declare_in_file(cluster.paths["gateway"], {"alice": 1000, "bob": 1000})
     return cluster
 
 
 def recover(cluster, node, *options, banks=BANKS):
     gateway = cluster.paths["gateway"]
-    arguments = [node, f"--gateway={gateway}", f"--accounts={gateway.with_name('accounts.json')}"]
+    arguments = [node, f"--gateway={gateway}"]
     arguments += [word for bank in banks for word in ("--bank", bank, str(cluster.paths[bank]))]
     return CliRunner().invoke(main, [*arguments, "--by=eve", "--reason=disk lost", *options])
 

@@ -1,6 +1,5 @@
 """A preloaded history is in the databases as if the payments had been made, and passes the audit."""
 
-import json
 import time
 from contextlib import ExitStack, closing
 from itertools import pairwise
@@ -24,12 +23,12 @@ OPENING = 1_000_000
 
 
 def make_options(folder, *more):
-    """Write the opening accounts of a cluster; return the options that preload it."""
-    accounts = {"currency": "INR", "accounts": {"alice": OPENING, "bob": OPENING}}
+    """Return the options that preload a cluster."""
     options = [f"--gateway={folder / 'gateway.db'}", f"--transactions={folder / 'transactions.json'}"]
     for bank in BANKS:
-        (folder / f"{bank}.accounts.json").write_text(json.dumps(accounts))
-        options += ["--bank", bank, str(folder / f"{bank}.db"), str(folder / f"{bank}.accounts.json")]
+        options += ["--bank", bank, str(folder / f"{bank}.db")]
+    for payer in ("alice", "bob"):
+        options += ["--payer", payer, str(OPENING)]
     return [*options, *more]
 
 

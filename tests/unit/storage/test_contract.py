@@ -10,6 +10,7 @@ import apsw
 import pytest
 from msgspec.structs import fields, replace
 
+from nodes.audit.checks import audit
 from nodes.common.file_watch import FileWatch
 from nodes.core.followups import Followups
 from nodes.core.hash_chain import (
@@ -25,13 +26,14 @@ from nodes.core.heuristic import Resolution
 from nodes.core.ledger import BALANCE_MAX, Account, AccountStatus, Entry, Hold, LedgerChanges
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, AttemptKey, Contradiction, Decision, Kind, Outcome
 from nodes.core.records import GATEWAY, Recovery, RegisteredFile, StoredPassword
+from nodes.core.registry import Bank, DeclaredUser, RegistryChange, new_user
+from nodes.core.roles import Role
 from nodes.core.settlement import Window
 from nodes.core.totals import Flow, Totals
 from nodes.storage import database_at
 from nodes.storage.copy import copy_bank, copy_gateway
 from nodes.storage.interface import (
     Counters,
-    CredentialVersion,
     DatabaseError,
     DatabaseInUse,
     DecisionFilter,
@@ -42,6 +44,8 @@ from nodes.storage.interface import (
 )
 from nodes.storage.postgres import lease
 from nodes.storage.postgres import schema as postgres_schema
+from nodes.storage.registry import RegistryWrites
+from nodes.storage.registry_change import store_registry_change
 from nodes.storage.sqlite import schema as sqlite_schema
 from tests.support.databases import alter
 from tests.support.stored_records import (
@@ -438,24 +442,17 @@ async def test_an_open_is_neither_in_a_history_nor_a_payment_of_its_bank(gateway
     assert await (await gateway.restart()).forget_banks([]) == ["ICICI"]
 
 
-async def test_a_users_credential_version_is_replaced(gateway):
-    for version in CredentialVersion("alice", "d", 0), CredentialVersion("alice", "", 2**31):
-        await gateway.store.save_credential_version(version)
-    assert await (await gateway.restart()).credential_versions() == [version]
-
-
-async def test_sessions_and_passwords_are_created_changed_and_removed(gateway):
+async def test_sessions_are_created_and_removed(gateway):
     a, b, c = (
         Session(id_, "alice", "d", "client/shell", "t", at, 9.5)
         for id_, at in zip("abc", (3.5, 2, 1), strict=True)
     )
-    old, new = StoredPassword("old", "file"), StoredPassword("new", "file")
-    await gateway.store.commit_sessions(SessionChanges(created=[a, b], overrides={"alice": old, "bob": old}))
-    await gateway.store.commit_sessions(SessionChanges(["b", "unknown"], [c], {"alice": new, "bob": None}))
+    await gateway.store.commit_sessions(SessionChanges(created=[a, b]))
+    await gateway.store.commit_sessions(SessionChanges(["b", "unknown"], [c]))
     with pytest.raises(Exception, match=r"(?i)constraint"):
         await gateway.store.commit_sessions(SessionChanges(ended=["c"], created=[a]))
     store = await gateway.restart()
-    assert (await store.sessions(), await store.password_overrides()) == ([c, a], {"alice": new})
+    assert await store.sessions() == [c, a]
 
 
 async def test_duplicate_files_have_the_same_user_and_payments_and_no_other_dates(gateway):
@@ -887,7 +884,7 @@ async def test_a_copy_of_the_gateway_has_the_same_records_and_serves(gateway, ne
     await commit_gateway(store, [filled(Decision, sequence=1, epoch=1)], checkpoints={"HDFC": PEER})
     recovery = await recover(store, 7)
     await commit_gateway(store, [decision(2)], contradictions=[CONTRADICTION], resolutions=[RESOLVED])
-    await store.commit_sessions(SessionChanges(overrides={"alice": override}))
+    await store.commit(GatewayChanges(registry=RegistryWrites(passwords={"alice": override})))
     await store.commit(GatewayChanges(files=[FILE]))
     window = await store_window(store, WINDOW)
     await gateway.stop()
@@ -898,7 +895,7 @@ async def test_a_copy_of_the_gateway_has_the_same_records_and_serves(gateway, ne
         with copy.database.read_gateway() as copied:
             assert (flat(copied.decisions), chain_of(copied)) == (flat(original.decisions), chain_of(original))
             assert (copied.epoch, copied.contradictions, copied.recoveries) == (1, [CONTRADICTION], [recovery])
-            assert (copied.resolutions, copied.password_overrides) == (
+            assert (copied.resolutions, copied.registry.passwords) == (
                 [replace(RESOLVED, entry=8)],
                 {"alice": override},
             )
@@ -923,3 +920,136 @@ async def test_a_copy_of_a_ledger_has_the_same_records_and_serves(bank, new_data
             assert (copied.accounts, copied.holds) == (original.accounts, [HOLD])
             assert not copied.file_errors
     assert await (await copy.restart()).load_accounts(["alice"]) == RESERVED[:1]
+
+
+# -- the registry ---------------------------------------------------------------
+
+NAMES = ["a-b", "a.b", "a0", "a_b", "aa", "b"]
+"""In the order of their code points, which is not that of a linguistic collation."""
+
+
+def user(name, role=Role.CUSTOMER, **fields):
+    return new_user(DeclaredUser(name, role, "hash", {"HDFC": 5, "SBI": 0}, **fields), "hash", "priya")
+
+
+async def change_registry(store, users=(), passwords=(), **fields):
+    change, chain = RegistryChange(0, "priya", 'März "1"', 7, **fields), HashChain(await store.chain_head())
+    await store_registry_change(store, chain, change, users, dict(passwords))
+
+
+async def test_the_newest_record_of_each_user_is_read_in_the_order_of_code_points(gateway):
+    users = [user(name) for name in NAMES]
+    await change_registry(gateway.store, [user(name, Role.OPERATOR) for name in reversed(NAMES)])
+    await change_registry(gateway.store, users)
+    registry = (await gateway.restart()).registry
+    assert await registry.read_users("", 9) == users
+    assert await registry.read_users("a-b", 9, "aa") == users[1:5]
+    assert await registry.read_users("a.b", 2) == users[2:4]
+    assert await registry.load_users(["b", "nobody", "'"]) == {"b": users[5]}
+    assert await registry.load_users([]) == {}
+    assert [(row.name, row.entry) for row in await registry.read_rows(1, 2)] == [("a-b", 2), ("a.b", 1)]
+    assert await registry.read_pending("HDFC", "a-b", 9) == NAMES[1:]
+
+
+async def test_the_banks_are_those_of_the_newest_change_that_has_any(gateway):
+    assert await gateway.store.registry.newest_banks() is None
+    for banks in ((Bank("SBI"),), (), None):
+        await change_registry(gateway.store, banks=banks, currency="INR")
+    registry = (await gateway.restart()).registry
+    assert await registry.newest_banks() == RegistryChange(2, "priya", 'März "1"', 7, banks=(), currency="INR")
+    assert [each.entry for each in (await registry.changes(1))[0]] == [2, 3]
+    assert [each.entry for each in (await registry.changes(offset=1, limit=1))[0]] == [2]
+
+
+async def test_an_opened_account_keeps_its_iban_and_is_not_pending_again_when_its_user_changes(gateway):
+    store = gateway.store
+    await change_registry(store, [user("alice", ibans={"HDFC": "DE1"}), user("bob")])
+    await store.commit(GatewayChanges(registry=RegistryWrites(opened=[("alice", "HDFC")])))
+    assert await store.registry.find_ibans(["DE1", ""]) == ["alice"]
+    await change_registry(store, [user("alice", ibans={"HDFC": "DE2"})])
+    registry = (await gateway.restart()).registry
+    assert (await registry.find_ibans(["DE1"]), await registry.find_ibans(["DE2"])) == ([], ["alice"])
+    assert await registry.count_pending() == {"HDFC": 1, "SBI": 2}
+    assert await registry.load_pending(["alice", "nobody"]) == {"alice": ["SBI"]}
+    assert await registry.read_pending("HDFC", "", 9) == ["bob"]
+    assert await registry.read_pending("SBI", "", 1) == ["alice"]
+
+
+async def test_passwords_and_notes_are_overwritten(gateway):
+    for value in ("old", "new"):
+        passwords = {name: StoredPassword(value, "" if value == "new" else "file") for name in ("bob", "alice")}
+        await gateway.store.commit(
+            GatewayChanges(registry=RegistryWrites(passwords=passwords, notes={"a": value}))
+        )
+    registry = (await gateway.restart()).registry
+    assert await registry.load_passwords(["alice", "nobody"]) == {"alice": StoredPassword("new")}
+    assert await registry.read_passwords(1, 9) == {"bob": StoredPassword("new")}
+    assert (await registry.note("a"), await registry.note("b")) == ("new", "")
+
+
+async def test_a_change_of_the_registry_is_stored_wholly_or_not_at_all(gateway):
+    with pytest.raises(Exception, match=r"(?i)constraint"):
+        await change_registry(gateway.store, [user("alice")] * 2, {"alice": StoredPassword("new")})
+    store = await gateway.restart()
+    assert (await store.registry.changes(), await store.registry.read_passwords(0, 9)) == (([], []), {})
+    assert (await store.chain_head()).number == 0
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "UPDATE registry_change SET record = replace(record, 'priya', 'alice')",
+        "UPDATE registry_change SET record = replace(record, ':500', ':900')",
+        "UPDATE registry_change SET record = '{}'",
+        "DELETE FROM registry_change WHERE entry = 2",
+    ],
+)
+async def test_a_gateway_refuses_a_registry_whose_changes_were_altered(gateway, tamper, statement):
+    await change_registry(gateway.store, [user("alice")])
+    await change_registry(gateway.store, banks=(Bank("SBI", "", 500),), currency="INR")
+    await gateway.stop()
+    tamper(gateway.database, statement)
+    with pytest.raises(TamperDetected):
+        await gateway.restart()
+
+
+@pytest.mark.parametrize(
+    ("statement", "finding"),
+    [
+        ("UPDATE user_record SET record = replace(record, 'true', 'false')", "were altered (chain entry 2)"),
+        ("DELETE FROM user_record WHERE entry = 2", "were altered (chain entry 2)"),
+        ("UPDATE user_record SET name = 'mallory' WHERE entry = 1", "were altered (chain entry 1)"),
+        ("INSERT INTO user_record SELECT name, 9, record FROM user_record WHERE entry = 1", "is not covered"),
+    ],
+)
+async def test_the_audit_finds_an_altered_record_of_a_user(gateway, tamper, statement, finding):
+    for is_disabled in (False, True):
+        await change_registry(gateway.store, [user("alice", is_disabled=is_disabled)])
+    await gateway.stop()
+    tamper(gateway.database, statement)
+    with gateway.database.read_gateway() as records:
+        [found] = audit(records, []).findings
+    assert finding in found.message
+
+
+async def test_a_copy_of_the_registry_has_all_records_no_notes_and_only_pending_accounts(
+    gateway, new_database, start
+):
+    newest = user("alice", ibans={"SBI": "DE2"})
+    for each in (user("alice", ibans={"SBI": "DE1"}), newest):
+        await change_registry(gateway.store, [each], {"alice": StoredPassword("hash")}, banks=(Bank("SBI"),))
+    await gateway.store.commit(
+        GatewayChanges(registry=RegistryWrites(opened=[("alice", "SBI")], notes={"a": "b"}))
+    )
+    await gateway.stop()
+    copy = await start(GATEWAY, new_database("copy"))
+    with gateway.database.read_gateway() as original:
+        await copy_gateway(original, copy.store)
+        await copy.stop()
+        with copy.database.read_gateway() as copied:
+            assert (copied.registry, len(copied.registry.users)) == (original.registry, 2)
+            assert not audit(copied, []).findings
+    registry = (await copy.restart()).registry
+    assert (await registry.load_users(["alice"]), (await registry.newest_banks()).entry) == ({"alice": newest}, 2)
+    assert (await registry.find_ibans(["DE1"]), await registry.find_ibans(["DE2"])) == ([], ["alice"])
+    assert (await registry.count_pending(), await registry.note("a")) == ({"HDFC": 1, "SBI": 1}, "")

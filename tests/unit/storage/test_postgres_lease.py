@@ -21,6 +21,7 @@ from nodes.storage.interface import (
     SessionChanges,
 )
 from nodes.storage.postgres import lease, store
+from nodes.storage.registry import RegistryWrites
 from tests.support.postgres import PASSWORD, Postgres
 from tests.support.stored_records import (
     DECLINED,
@@ -105,12 +106,13 @@ async def test_an_idle_leader_notices_that_it_was_deposed_and_does_not_free_the_
 
 
 SESSION = Session("a", "alice", "d", "client/shell", "t", 1, 2)
-OVERRIDE = StoredPassword("new", "old")
+CHOSEN = StoredPassword("new")
 WRITES = {
     "fence": lambda old: old.fence(),
     "epoch": lambda old: old.begin_epoch(),
     "batch": lambda old: commit_gateway(old, [decision(1)], resolutions=[RESOLVED]),
-    "logout": lambda old: old.commit_sessions(SessionChanges(["a"], overrides={"alice": None, "bob": OVERRIDE})),
+    "logout": lambda old: old.commit_sessions(SessionChanges(["a"])),
+    "password": lambda old: old.commit(GatewayChanges(registry=RegistryWrites(passwords={"bob": CHOSEN}))),
     "register": lambda old: old.save_bank("SBI", "a:2"),
     "forget": lambda old: old.forget_banks([]),
 }
@@ -120,7 +122,7 @@ WRITES = {
 async def test_a_deposed_gateway_writes_nothing(postgres, location, replicas, no_renewals, write):
     old = await replicas.lead(location)
     await old.save_bank("SBI", "a:1")
-    await old.commit_sessions(SessionChanges(created=[SESSION], overrides={"alice": OVERRIDE}))
+    await old.commit_sessions(SessionChanges(created=[SESSION]))
     await replicas.lead(location)
     before = dump(postgres, location)
     with pytest.raises(LeaseLost):

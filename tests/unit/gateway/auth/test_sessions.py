@@ -2,97 +2,44 @@
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
+from unittest.mock import patch
 
 import grpc
 import pytest
-from cryptography.hazmat.primitives.asymmetric import ec
 
-from interbank.names import Identity, PeerKind
+from nodes.core.registry import DeclaredUser
 from nodes.core.roles import Role
 from nodes.gateway.auth import sessions as module
 from nodes.gateway.auth.login_limiter import PER_USER_AND_SOURCE
 from nodes.gateway.auth.sessions import SessionManager
-from nodes.rpc.context import Caller
 from nodes.rpc.errors import ResourceExhausted, RpcError, Unauthenticated, Unavailable
 from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
-from nodes.storage.interface import GatewayStore, SessionChanges
-from orchestrator.config.users_json import User
-from tests.support.timing import Clock, run_ready_tasks, until
+from nodes.storage.interface import SessionChanges
+from tests.support.timing import Clock, run_ready_tasks
+from tests.unit.gateway.administered import KEY, SHELL, Administered, caller, entry, hash_cheaply
+from tests.unit.gateway.support import settle
 
 ENDED = "this session has ended: log in again"
-SHELL, OTHER = "thumbprint-of-shell", "thumbprint-of-another"
-KEY = ec.generate_private_key(ec.SECP256R1())
-
-
-def hash_cheaply(password: str) -> str:
-    """Hash too cheaply for any users file, so that a login takes no time."""
-    return hash_password(password, "$argon2id$v=19$m=8,t=1,p=1$")
-
-
-USERS = {
-    "alice": User("alice", Role.CUSTOMER, hash_cheaply("alice123"), {}, banks=("ICICI",)),
-    "eve": User("eve", Role.AUDITOR, hash_cheaply("eve123"), {}),
-}
-
-
-def caller(thumbprint: str = SHELL) -> Caller:
-    name = thumbprint.rpartition("-")[2]
-    return Caller(Identity("payments.local", PeerKind.CLIENT, name), thumbprint, None)
-
-
-class Gateway:
-    """What a gateway keeps across restarts: clock, key and store. Commits wait for ``may_commit``."""
-
-    def __init__(self, store: GatewayStore) -> None:
-        self.clock = Clock()
-        self.store = store
-        self.started: list[SessionManager] = []
-        self.commits: list[asyncio.Task[None]] = []
-        self._in_order = asyncio.Lock()
-        self.may_commit = asyncio.Event()
-        self.may_commit.set()
-
-    def _commit(self, changes: SessionChanges) -> "asyncio.Future[None]":
-        async def commit() -> None:
-            async with self._in_order:
-                await self.may_commit.wait()
-                await self.store.commit_sessions(changes)
-
-        self.commits.append(asyncio.create_task(commit()))
-        return asyncio.shield(self.commits[-1])
-
-    async def start(
-        self,
-        users: Mapping[str, User] = USERS,
-        key: ec.EllipticCurvePrivateKey = KEY,
-        monotonic: Clock | None = None,
-    ) -> SessionManager:
-        await asyncio.gather(*self.commits)
-        tokens = TokenIssuer(TokenKeys(key), "payments.local")
-        stored = await self.store.sessions(), await self.store.password_overrides()
-        clocks = {"clock": self.clock, "monotonic": monotonic or self.clock}
-        self.started.append(SessionManager(users, tokens, self._commit, stored, **clocks))
-        return self.started[-1]
+OTHER = "thumbprint-of-another"
+ALICE, EVE = USERS = entry("alice"), entry("eve", Role.AUDITOR)
 
 
 @pytest.fixture
-async def gateway(store: GatewayStore) -> AsyncIterator[Gateway]:
-    gateway = Gateway(store)
-    yield gateway
-    await asyncio.gather(*gateway.commits)
-    for sessions in gateway.started:
-        sessions.close()
+async def gateway(administered: Administered) -> Administered:
+    await administered.start()
+    await administered.apply(USERS)
+    return administered
 
 
 @pytest.fixture
-async def sessions(gateway: Gateway) -> SessionManager:
-    return await gateway.start()
+def sessions(gateway: Administered) -> SessionManager:
+    return gateway.sessions
 
 
 async def test_all_spellings_of_a_user_share_one_login_limit(sessions: SessionManager) -> None:
@@ -107,15 +54,15 @@ async def test_all_spellings_of_a_user_share_one_login_limit(sessions: SessionMa
 
 async def test_a_logout_whose_caller_has_left_is_not_final_until_it_is_durable(gateway, sessions) -> None:
     token = (await sessions.log_in("alice", "alice123", caller())).token
-    gateway.may_commit.clear()
+    gateway.store.may_commit.clear()
     logout = asyncio.create_task(sessions.log_out(sessions.authenticate(token, SHELL)))
     await run_ready_tasks()
     logout.cancel()
     await run_ready_tasks()
     with pytest.raises(Unavailable):
         sessions.require_durable_endings()
-    gateway.may_commit.set()
-    await asyncio.gather(*gateway.commits)
+    gateway.store.may_commit.set()
+    await settle(gateway.engine)
     await run_ready_tasks()
     sessions.require_durable_endings()
 
@@ -167,7 +114,7 @@ def token_error(sessions: SessionManager, token: str, thumbprint: str = SHELL) -
 # -- logging in ---------------------------------------------------------------
 
 
-async def test_the_correct_password_gives_a_valid_token(gateway: Gateway, sessions: SessionManager) -> None:
+async def test_the_correct_password_gives_a_valid_token(gateway: Administered, sessions: SessionManager) -> None:
     result = await sessions.log_in("eve", "eve123", caller())
     assert (result.user, result.role) == ("eve", 3)
     assert result.expires_at == gateway.clock.now_s + 3600
@@ -197,28 +144,31 @@ def cost_of(password_hash: str) -> tuple[str, int, int]:
 
 
 async def test_an_unknown_user_costs_as_much_as_a_real_one_and_always_the_same(
-    gateway: Gateway, monkeypatch: pytest.MonkeyPatch
+    gateway: Administered, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So response times reveal neither the users with a costlier hash nor the others."""
     verified: list[str] = []
     # Not even a matching password lets an unknown user in.
     monkeypatch.setattr(module, "verify_password", lambda _, password_hash: verified.append(password_hash) or True)
-    users = USERS | {"rich": replace(USERS["alice"], name="rich", password_hash=COSTLY)}
+    users = [*USERS, replace(ALICE, name="rich", password_hash=COSTLY)]
+    await gateway.apply(users)
     costs = []
     for _ in range(2):  # a restart changes nothing
-        sessions = await gateway.start(users)
+        sessions = await gateway.start()
         for number in range(300):
             gateway.clock.now_s += 60
             await login_error(sessions, f"stranger{number}", "guess")
         costs.append([cost_of(password_hash) for password_hash in verified])
         verified.clear()
     assert costs[0] == costs[1]
-    assert set(costs[0]) == {cost_of(user.password_hash) for user in users.values()}
+    assert set(costs[0]) == {cost_of(user.password_hash) for user in users}
     assert 50 < costs[0].count(cost_of(COSTLY)) < 150
 
 
-async def test_nobody_can_log_in_if_there_are_no_users(gateway: Gateway) -> None:
-    error = await login_error(await gateway.start({}), "alice", "alice123")
+async def test_nobody_can_log_in_if_there_are_no_users(administered: Administered) -> None:
+    sessions = await administered.start()
+    await administered.apply([])
+    error = await login_error(sessions, "alice", "alice123")
     assert error.code == grpc.StatusCode.UNAUTHENTICATED
 
 
@@ -315,7 +265,7 @@ async def test_a_canceled_login_frees_its_slot(sessions: SessionManager, hashing
 
 
 async def test_a_logout_ends_only_its_own_token_and_survives_a_restart(
-    gateway: Gateway, sessions: SessionManager
+    gateway: Administered, sessions: SessionManager
 ) -> None:
     token = (await sessions.log_in("alice", "alice123", caller())).token
     other = (await sessions.log_in("alice", "alice123", caller())).token
@@ -326,65 +276,67 @@ async def test_a_logout_ends_only_its_own_token_and_survives_a_restart(
 
 
 async def test_a_session_ends_at_once_and_its_logout_returns_when_that_is_durable(
-    gateway: Gateway, sessions: SessionManager
+    gateway: Administered, sessions: SessionManager
 ) -> None:
     token = (await sessions.log_in("alice", "alice123", caller())).token
-    gateway.may_commit.clear()
+    gateway.store.may_commit.clear()
     logout = asyncio.create_task(sessions.log_out(sessions.authenticate(token, SHELL)))
     await run_ready_tasks()
     assert (token_error(sessions, token), logout.done()) == (ENDED, False)
-    gateway.may_commit.set()
+    gateway.store.may_commit.set()
     await logout
     assert await gateway.store.sessions() == []
 
 
 async def test_a_session_is_neither_returned_nor_listed_before_it_is_durable(
-    gateway: Gateway, sessions: SessionManager
+    gateway: Administered, sessions: SessionManager
 ) -> None:
-    gateway.may_commit.clear()
+    gateway.store.may_commit.clear()
     login = asyncio.create_task(sessions.log_in("alice", "alice123", caller()))
-    await until(lambda: gateway.commits)
+    await gateway.store.is_suspended.wait()
     await run_ready_tasks()
     assert (login.done(), sessions.list_sessions("alice")) == (False, [])
-    gateway.may_commit.set()
+    gateway.store.may_commit.set()
     assert sessions.authenticate((await login).token, SHELL).user == "alice"
 
 
 @pytest.mark.parametrize("cause", ["logout everywhere", "new password", "user removed"])
 async def test_a_session_that_ends_while_its_commit_is_suspended_never_becomes_valid(
-    gateway: Gateway, sessions: SessionManager, cause: str
+    gateway: Administered, sessions: SessionManager, cause: str
 ) -> None:
     principal = sessions.authenticate((await sessions.log_in("alice", "alice123", caller())).token, SHELL)
-    gateway.may_commit.clear()
+    gateway.store.may_commit.clear()
     tasks: list[asyncio.Task[Any]] = [asyncio.create_task(sessions.log_in("alice", "alice123", caller()))]
-    await until(lambda: len(gateway.commits) == 2)
+    await gateway.store.is_suspended.wait()
     if cause == "logout everywhere":
         tasks.append(asyncio.create_task(sessions.log_out(principal, everywhere=True)))
     elif cause == "new password":
         tasks.append(asyncio.create_task(sessions.log_in("alice", "alice123", caller(), NEW)))
     else:
-        sessions.use_users({"eve": USERS["eve"]})
-        sessions.use_users(USERS)
-    await until(lambda: len(gateway.commits) == 3)
-    gateway.may_commit.set()
+        tasks.append(asyncio.create_task(gateway.apply([EVE])))
+    await run_ready_tasks()
+    gateway.store.may_commit.set()
     login, *_ = await asyncio.gather(*tasks)
+    await gateway.apply(USERS)
     for later in (sessions, await gateway.start()):
         assert token_error(later, login.token) == ENDED
 
 
 async def test_the_old_password_lets_nobody_in_while_its_change_is_being_committed(
-    gateway: Gateway, sessions: SessionManager
+    gateway: Administered, sessions: SessionManager
 ) -> None:
-    gateway.may_commit.clear()
+    gateway.store.may_commit.clear()
     change = asyncio.create_task(sessions.log_in("alice", "alice123", caller(), NEW))
-    await until(lambda: gateway.commits)
-    assert (await login_error(sessions, "alice", "alice123")).code is grpc.StatusCode.UNAUTHENTICATED
-    gateway.may_commit.set()
+    await gateway.store.is_suspended.wait()
+    login = asyncio.create_task(login_error(sessions, "alice", "alice123"))
+    await run_ready_tasks()
+    gateway.store.may_commit.set()
+    assert (await login).code is grpc.StatusCode.UNAUTHENTICATED
     await change
 
 
 async def test_logging_out_everywhere_ends_all_sessions_of_that_user_only(
-    gateway: Gateway, sessions: SessionManager
+    gateway: Administered, sessions: SessionManager
 ) -> None:
     tokens = [(await sessions.log_in("alice", "alice123", caller())).token for _ in range(3)]
     eve = (await sessions.log_in("eve", "eve123", caller())).token
@@ -394,7 +346,9 @@ async def test_logging_out_everywhere_ends_all_sessions_of_that_user_only(
         assert later.authenticate(eve, SHELL).user == "eve"
 
 
-async def test_users_see_their_valid_sessions_newest_first(gateway: Gateway, sessions: SessionManager) -> None:
+async def test_users_see_their_valid_sessions_newest_first(
+    gateway: Administered, sessions: SessionManager
+) -> None:
     began = gateway.clock.now_s
     for _ in range(3):
         await sessions.log_in("alice", "alice123", caller())
@@ -408,7 +362,7 @@ async def test_users_see_their_valid_sessions_newest_first(gateway: Gateway, ses
 
 
 async def test_a_session_beyond_the_limit_ends_the_oldest(
-    gateway: Gateway, sessions: SessionManager, monkeypatch: pytest.MonkeyPatch
+    gateway: Administered, sessions: SessionManager, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "SESSIONS_PER_USER_MAX", 3)
     tokens = [(await sessions.log_in("alice", "alice123", caller())).token for _ in range(5)]
@@ -417,7 +371,7 @@ async def test_a_session_beyond_the_limit_ends_the_oldest(
 
 
 async def test_expired_sessions_are_deleted_at_the_users_next_login(
-    gateway: Gateway, sessions: SessionManager
+    gateway: Administered, sessions: SessionManager
 ) -> None:
     for _ in range(3):
         await sessions.log_in("alice", "alice123", caller())
@@ -427,7 +381,7 @@ async def test_expired_sessions_are_deleted_at_the_users_next_login(
 
 
 @pytest.mark.parametrize("restart", [False, True])
-async def test_no_session_lasts_longer_because_a_clock_is_set_back(gateway: Gateway, restart: bool) -> None:
+async def test_no_session_lasts_longer_because_a_clock_is_set_back(gateway: Administered, restart: bool) -> None:
     """A token issued while the clock was hours ahead must not become valid when that time arrives."""
     steady = Clock()
     sessions = await gateway.start(monotonic=steady)
@@ -455,7 +409,7 @@ NEW = "violet ladder tuesday"
 
 
 async def test_a_new_password_ends_all_sessions_but_the_one_that_chose_it(
-    gateway: Gateway, sessions: SessionManager
+    gateway: Administered, sessions: SessionManager
 ) -> None:
     old = (await sessions.log_in("alice", "alice123", caller())).token
     eve = (await sessions.log_in("eve", "eve123", caller())).token
@@ -494,39 +448,40 @@ async def test_an_invalid_new_password_is_reported_whatever_the_current_one_is(s
 
 
 async def test_a_password_set_later_by_the_operator_replaces_the_users_own_permanently(
-    gateway: Gateway, sessions: SessionManager
+    gateway: Administered, sessions: SessionManager
 ) -> None:
     await sessions.log_in("alice", "alice123", caller(), "first of two choices")
     token = (await sessions.log_in("alice", "first of two choices", caller(), NEW)).token
-    sessions.use_users(USERS | {"alice": replace(USERS["alice"], accounts={"HDFC": 1})})
+    await gateway.apply([replace(ALICE, accounts={"HDFC": 1}), EVE])
     assert sessions.authenticate(token, SHELL).user == "alice", "a new account does not change the user"
-    reset = USERS | {"alice": replace(USERS["alice"], password_hash=hash_cheaply("reset by hand"))}
-    sessions.use_users(reset)
+    await gateway.apply([replace(ALICE, password_hash=hash_cheaply("reset by hand")), EVE])
     assert token_error(sessions, token) == ENDED
     assert (await sessions.log_in("alice", "reset by hand", caller())).user == "alice"
-    sessions.use_users(USERS)
+    await gateway.apply(USERS)
     for later in (sessions, await gateway.start()):
         assert (await login_error(later, "alice", NEW)).code is grpc.StatusCode.UNAUTHENTICATED
         assert (await later.log_in("alice", "alice123", caller())).user == "alice"
 
 
-@pytest.mark.parametrize("changed", [{}, {"alice": replace(USERS["alice"], is_disabled=True)}])
+@pytest.mark.parametrize("changed", [[], [replace(ALICE, is_disabled=True)]])
 async def test_a_user_who_was_removed_or_disabled_returns_with_the_password_they_chose(
-    sessions: SessionManager, changed: dict[str, User]
+    gateway: Administered, sessions: SessionManager, changed: list[DeclaredUser]
 ) -> None:
     await sessions.log_in("alice", "alice123", caller(), NEW)
-    sessions.use_users({"eve": USERS["eve"], **changed})
-    sessions.use_users(USERS)
+    await gateway.apply([EVE, *changed])
+    await gateway.apply(USERS)
     assert (await login_error(sessions, "alice", "alice123")).code is grpc.StatusCode.UNAUTHENTICATED
     assert (await sessions.log_in("alice", NEW, caller())).user == "alice"
 
 
-async def test_a_users_own_password_is_hashed_at_the_cost_set_in_the_users_file(gateway: Gateway) -> None:
+async def test_a_users_own_password_is_hashed_at_the_cost_set_in_the_users_file(gateway: Administered) -> None:
     """Otherwise response times would reveal which users exist and have chosen a password."""
-    costly = replace(USERS["alice"], password_hash=hash_password("alice123", COSTLY))
+    costly = replace(ALICE, password_hash=hash_password("alice123", COSTLY))
     assert cost_of(costly.password_hash) == cost_of(COSTLY)
-    await (await gateway.start({"alice": costly})).log_in("alice", "alice123", caller(), NEW)
-    assert cost_of((await gateway.store.password_overrides())["alice"].password_hash) == cost_of(COSTLY)
+    await gateway.apply([costly])
+    await gateway.log_in("alice", new_password=NEW)
+    chosen = (await gateway.store.registry.load_passwords(["alice"]))["alice"].password_hash
+    assert (cost_of(chosen), chosen == costly.password_hash) == (cost_of(COSTLY), False)
 
 
 # -- users that change while the gateway runs -------------------------------------
@@ -536,42 +491,40 @@ async def test_a_users_own_password_is_hashed_at_the_cost_set_in_the_users_file(
 @pytest.mark.parametrize(
     "changed",
     [
-        {},
-        {"alice": replace(USERS["alice"], role=Role.AUDITOR)},
-        {"alice": replace(USERS["alice"], password_hash=hash_cheaply("another1"))},
-        {"alice": replace(USERS["alice"], password_hash=hash_cheaply("alice123"))},
-        {"alice": replace(USERS["alice"], is_disabled=True)},
+        [],
+        [replace(ALICE, role=Role.AUDITOR)],
+        [replace(ALICE, password_hash=hash_cheaply("another1"))],
+        [entry("alice")],
+        [replace(ALICE, is_disabled=True)],
+        [replace(ALICE, disabled_at="noon")],
     ],
-    ids=["removed", "another role", "another password", "hashed again", "disabled"],
+    ids=["removed", "another role", "another password", "hashed again", "disabled", "disabled and enabled"],
 )
 async def test_a_changed_user_has_no_session_any_more(
-    gateway: Gateway, sessions: SessionManager, changed: dict[str, User], restart: bool
+    gateway: Administered, sessions: SessionManager, changed: list[DeclaredUser], restart: bool
 ) -> None:
     alice = (await sessions.log_in("alice", "alice123", caller())).token
     eve = (await sessions.log_in("eve", "eve123", caller())).token
-    users = {"eve": USERS["eve"], **changed}
     if restart:
-        sessions = await gateway.start(users)
-    else:
-        sessions.use_users(users)
+        sessions = await gateway.start("up")
+    await gateway.apply([EVE, *changed], start_id="up")
     assert token_error(sessions, alice) == ENDED
     assert sessions.authenticate(eve, SHELL).user == "eve"
 
 
 @pytest.mark.parametrize("restart", [False, True])
-@pytest.mark.parametrize("changed", [{}, {"alice": replace(USERS["alice"], is_disabled=True)}])
+@pytest.mark.parametrize("changed", [[], [replace(ALICE, is_disabled=True)]])
 async def test_reverting_a_change_does_not_revive_the_sessions_it_ended(
-    gateway: Gateway, sessions: SessionManager, changed: dict[str, User], restart: bool
+    gateway: Administered, sessions: SessionManager, changed: list[DeclaredUser], restart: bool
 ) -> None:
     """Disabling a user for a moment is meant to end the session of a thief."""
     stolen = (await sessions.log_in("alice", "alice123", caller())).token
     gateway.clock.now_s += 0.001
     if restart:
-        sessions = await gateway.start(changed)
-    else:
-        sessions.use_users(changed)
+        sessions = await gateway.start("up")
+    await gateway.apply(changed, start_id="up")
     gateway.clock.now_s += 0.001
-    sessions.use_users(USERS)
+    await gateway.apply(USERS)
     gateway.clock.now_s += 0.001
     new = (await sessions.log_in("alice", "alice123", caller())).token
     for now_or_later in (sessions, await gateway.start()):
@@ -579,25 +532,39 @@ async def test_reverting_a_change_does_not_revive_the_sessions_it_ended(
         assert now_or_later.authenticate(new, SHELL).user == "alice"
 
 
-async def test_a_disabled_user_gets_the_same_error_as_an_unknown_one(sessions: SessionManager) -> None:
-    sessions.use_users({"alice": replace(USERS["alice"], is_disabled=True)})
+async def test_a_disabled_user_gets_the_same_error_as_an_unknown_one(gateway, sessions: SessionManager) -> None:
+    await gateway.change("alice", is_disabled=True)
     with pytest.raises(RpcError, match="user or password is wrong"):
         await sessions.log_in("alice", "alice123", caller())
 
 
+@pytest.mark.parametrize("is_reverted", [False, True])
 @pytest.mark.parametrize(
-    ("function", "result", "new"), [("verify_password", True, ""), ("hash_password", "a hash", NEW)]
+    ("function", "result", "new"),
+    [("verify_password", True, ""), ("hash_password", hash_cheaply(NEW), NEW)],
+    ids=["login", "change"],
 )
-async def test_a_user_who_is_removed_during_the_password_check_is_not_logged_in(
-    gateway: Gateway, monkeypatch: pytest.MonkeyPatch, function: str, result: object, new: str
+async def test_a_user_who_is_disabled_while_a_password_is_hashed_gets_no_session_and_no_new_password(
+    gateway: Administered, function: str, result: object, new: str, is_reverted: bool
 ) -> None:
-    sessions, slow = await gateway.start(), SlowHashing()
-    monkeypatch.setattr(module, function, lambda *args: [slow(*args), result][1])
-    login = asyncio.create_task(sessions.log_in("alice", "alice123", caller(), new))
-    assert await asyncio.to_thread(slow.entered.acquire, timeout=10)
-    sessions.use_users({"eve": USERS["eve"]})
-    slow.go.set()
-    with pytest.raises(RpcError, match="user or password is wrong"):
-        await login
-    sessions.use_users(USERS)
-    assert sessions.list_sessions("alice") == []
+    slow = SlowHashing()
+    with patch.object(module, function, lambda *args: [slow(*args), result][1]):
+        login = asyncio.create_task(gateway.log_in("alice", new_password=new))
+        assert await asyncio.to_thread(slow.entered.acquire, timeout=10)
+        await gateway.change("alice", is_disabled=True)
+        await gateway.change("alice", is_disabled=not is_reverted)
+        slow.go.set()
+        with pytest.raises(RpcError, match="user or password is wrong"):
+            await login
+    assert (await gateway.change("alice", is_disabled=False)).sessions == 0
+    assert await gateway.log_in("alice")
+
+
+async def test_a_session_that_a_crash_has_left_of_a_user_who_was_disabled_and_enabled_is_not_valid(
+    gateway,
+) -> None:
+    token, stored = await gateway.log_in("alice"), await gateway.store.sessions()
+    for is_disabled in (True, False):
+        await gateway.change("alice", is_disabled=is_disabled)
+    await gateway.store.commit_sessions(SessionChanges(created=stored))
+    assert token_error(await gateway.start(), token) == ENDED

@@ -51,7 +51,7 @@ class GatewayParts:
         self.state, self.store, self.coordinator, self.engine = state, state.store, state.coordinator, engine
         self.audit = Mock()
         self.banks = {name: FakeConnection(name) for name in ("HDFC", "ICICI", "SBI")}
-        self.engine.banks.allow(self.banks)
+        self.engine.banks.admit(self.banks.keys())
         for name, connection in self.banks.items():
             self.engine.banks.add(connection)
             self.engine.bank_connected(name, bank_pb2.TransactResponse())

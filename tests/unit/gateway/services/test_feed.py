@@ -13,7 +13,7 @@ from interbank.feed import statements_from_proto, statements_to_csv
 from interbank.v1 import feed_pb2 as pb
 from interbank.v1.payment_pb2 import Balance
 from nodes.core.models import BY_OPERATOR, Decision, Kind, Outcome, Reason, Transaction
-from nodes.gateway.directory import Directory
+from nodes.gateway.registry import Registry
 from nodes.gateway.services import statements
 from nodes.gateway.services.feed import FeedService
 from nodes.rpc.context import set_caller
@@ -34,7 +34,7 @@ async def service(gateway, sessions, monkeypatch):
         gateway.banks[bank].balances = [Balance(account=f"alice@{bank}", currency="INR")]
     gateway.store.history_after = Mock(wraps=gateway.store.history_after)
     set_caller(ALICE)
-    return FeedService(sessions, gateway.engine, gateway.audit, UTC, Directory({}, {}))
+    return FeedService(sessions, gateway.engine, gateway.audit, UTC, Registry(gateway.audit))
 
 
 def payment(number, payer="bob@HDFC", payee="alice@ICICI", memo="", **fields):

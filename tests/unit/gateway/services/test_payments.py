@@ -77,7 +77,7 @@ async def test_a_retry_with_the_same_idempotency_key_replays_the_outcome(service
 async def test_a_rejected_payment_has_its_status_code_and_is_not_started(
     service, gateway, changes, error, message
 ):
-    gateway.engine.banks.allow(["AXIS"])
+    gateway.engine.banks.admit({*gateway.banks, "AXIS"})
     with pytest.raises(error, match=message):
         await service.Pay(request(**changes), None)
     assert not gateway.coordinator.in_flight
@@ -154,7 +154,7 @@ async def test_a_slow_bank_delays_no_balance_at_another(service, gateway):
 
 
 async def test_balances_distinguish_unavailable_banks_from_unknown_ones(service, gateway):
-    gateway.engine.banks.allow(["AXIS"])
+    gateway.engine.banks.admit({*gateway.banks, "AXIS"})
     gateway.banks["SBI"].error = ConnectionError("SBI is unavailable")
     assert (await service.GetBalance(pb.GetBalanceRequest(), None)).unavailable_banks == ["AXIS", "SBI"]
     for bank, error in (("AXIS", Unavailable), ("SBI", Unavailable), ("YES", NotFound), ("HDFC", NotFound)):

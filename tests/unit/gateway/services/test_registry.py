@@ -24,7 +24,7 @@ def banks():
 
 @pytest.fixture
 def service(gateway, banks):
-    return RegistryService(gateway.engine, gateway.audit, banks)
+    return RegistryService(gateway.engine, gateway.audit, banks, Mock())
 
 
 def call_as(bank):

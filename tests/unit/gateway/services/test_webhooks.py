@@ -1,6 +1,7 @@
 """When the grant of a webhook endpoint ends, and what renews it."""
 
 from dataclasses import replace
+from hashlib import sha256
 from unittest.mock import Mock
 
 import pytest
@@ -8,14 +9,13 @@ import pytest
 from interbank.names import Identity, PeerKind
 from interbank.v1 import webhook_pb2 as pb
 from nodes.core.roles import Role
-from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.services.webhooks import WebhookService
 from nodes.rpc.context import forwarded_host, set_caller
 from nodes.rpc.interceptors.base import current_call
-from orchestrator.config.users_json import User
+from tests.unit.gateway.administered import entry, hash_cheaply
 from tests.unit.gateway.support import ALICE
 
-USER = User("alice", Role.CUSTOMER, "hash", {})
+USER, NEW_HASH = entry("alice"), hash_cheaply("new")
 TILL, SHOP = (Identity("payments.local", PeerKind.CLIENT, name) for name in ("till", "shop"))
 
 
@@ -25,11 +25,12 @@ class Grants:
         set_caller(ALICE)
         forwarded_host.set("192.0.2.1")
 
-    async def start(self, user=USER, *, is_restored=False):
-        await self.gateway.engine.confirm_lease()
-        stored = [] if is_restored else await self.gateway.store.credential_versions()
-        sessions = SessionManager({user.name: user}, None, Mock(), ([], {}))
-        self.service = WebhookService(sessions, self.gateway.engine, Mock(), lambda: self.revoked, stored)
+    async def start(self, user=USER):
+        """Start the gateway, and apply a file with this user."""
+        gateway = self.gateway
+        await gateway.start()
+        await gateway.apply([user])
+        self.service = WebhookService(gateway.registry, Mock(), gateway.engine, Mock(), lambda: self.revoked)
         return self
 
     async def change(self, grant=None, *, client=TILL, valid_from=100, confirm=True):
@@ -46,16 +47,16 @@ class Grants:
 @pytest.mark.parametrize(
     "change",
     [
-        {"password_hash": "new"},
+        {"password_hash": NEW_HASH},
         {"is_disabled": True},
         {"disabled_at": "noon"},
         {"role": Role.AUDITOR},
         {"name": "bob"},
     ],
-    ids=str,
+    ids=lambda change: next(iter(change)),
 )
-async def test_a_change_of_the_user_ends_a_grant_even_if_it_is_reverted_before_any_check(gateway, change):
-    grants = await Grants(gateway).start()
+async def test_a_change_of_the_user_ends_a_grant_even_if_it_is_reverted_before_any_check(administered, change):
+    grants = await Grants(administered).start()
     grant = await grants.change()
     await grants.start(replace(USER, accounts={"HDFC": 1}))
     assert await grants.check(grant)
@@ -69,18 +70,18 @@ async def test_a_change_of_the_user_ends_a_grant_even_if_it_is_reverted_before_a
 @pytest.mark.parametrize(
     ("revoked", "holds"), [({TILL: 100, SHOP: 100}, True), ({TILL: 101}, False), ({SHOP: 101}, False)]
 )
-async def test_a_grant_ends_with_any_certificate_that_has_changed_the_endpoint(gateway, revoked, holds):
-    grants = await Grants(gateway).start()
+async def test_a_grant_ends_with_any_certificate_that_has_changed_the_endpoint(administered, revoked, holds):
+    grants = await Grants(administered).start()
     grant = await grants.change(await grants.change(await grants.change(), client=SHOP), valid_from=200)
     grants.revoked = revoked
     assert bool(await grants.check(grant)) == holds
     assert await grants.check(await grants.change(grant, valid_from=200))
 
 
-async def test_a_confirmed_endpoint_still_ends_with_the_client_that_registered_it(gateway):
-    grants = await Grants(gateway).start()
+async def test_a_confirmed_endpoint_still_ends_with_the_client_that_registered_it(administered):
+    grants = await Grants(administered).start()
     grant = await grants.change()
-    await grants.start(replace(USER, password_hash="new"))
+    await grants.start(replace(USER, password_hash=NEW_HASH))
     for revoked_before in (101, 300):
         grant = await grants.change(grant, client=SHOP)
         assert await grants.check(grant)
@@ -88,8 +89,8 @@ async def test_a_confirmed_endpoint_still_ends_with_the_client_that_registered_i
         assert not await grants.check(grant)
 
 
-async def test_an_endpoint_of_an_unknown_client_ends_with_the_next_client_unless_it_was_confirmed(gateway):
-    grants = await Grants(gateway).start()
+async def test_an_endpoint_of_an_unknown_client_ends_with_the_next_client_unless_it_was_confirmed(administered):
+    grants = await Grants(administered).start()
     grants.revoked[SHOP] = 1
     adopted = await grants.check(None)
     confirmed = await grants.change(adopted)
@@ -101,9 +102,28 @@ async def test_an_endpoint_of_an_unknown_client_ends_with_the_next_client_unless
     assert not await grants.check(None)
 
 
-async def test_a_restore_ends_only_the_grants_of_another_password(gateway):
-    grants, changed = await Grants(gateway).start(), replace(USER, password_hash="new")
-    old = await grants.change()
-    new = await (await grants.start(changed)).change()
-    await grants.start(changed, is_restored=True)
-    assert (await grants.check(old), await grants.check(new)) == (None, new)
+async def test_disabling_and_enabling_a_user_revives_no_grant(administered):
+    grants = await Grants(administered).start()
+    grant = await grants.change()
+    for is_disabled in (True, False):
+        await administered.change("alice", is_disabled=is_disabled)
+        assert not await grants.check(grant)
+
+
+@pytest.mark.parametrize(("counted", "holds"), [((0, 0), True), ((2, 2), True), ((2, 0), False)], ids=str)
+async def test_a_grant_of_release_1_0_holds_unless_that_release_had_ended_it(administered, counted, holds):
+    digest = sha256(f"1 {USER.password_hash}".encode()).hexdigest()[:16]
+    administered.store._connection.execute(
+        "INSERT INTO credential_version VALUES ('alice', ?, ?)", (digest, counted[0])
+    )
+    grants = await Grants(administered).start()
+    assert bool(await grants.check(pb.Grant(credential_digest=digest, credential_version=counted[1]))) == holds
+
+
+async def test_a_grant_that_release_1_0_had_ended_stays_so_if_the_old_password_returns_with_the_upgrade(
+    administered,
+):
+    digest = sha256(f"1 {USER.password_hash}".encode()).hexdigest()[:16]
+    administered.store._connection.execute("INSERT INTO credential_version VALUES ('alice', 'another', 1)")
+    grants = await Grants(administered).start()
+    assert not await grants.check(pb.Grant(credential_digest=digest, credential_version=1))

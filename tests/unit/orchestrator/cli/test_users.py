@@ -31,23 +31,22 @@ def invoke(users, command, password=PASSWORD):
     return CliRunner().invoke(user, [*command.split(), "-f", str(users.with_name("cluster.yaml"))], input=password)
 
 
-def test_adding_a_user_keeps_the_other_entries_and_the_mode_and_names_the_remote_bank(users):
+def test_adding_a_user_keeps_the_other_entries_and_the_mode_and_says_when_it_takes_effect(users):
     [alice] = json.loads(users.read_text())["users"]
     output = invoke(users, "add Frank --account hdfc --account SBI=1,500").output
     kept, frank = json.loads(users.read_text())["users"]
     assert (kept, "10.10" in users.read_text(), stat.S_IMODE(users.stat().st_mode)) == (alice, True, 0o640)
     assert verify_password(PASSWORD, frank.pop("password_hash"))
     assert frank == {"name": "frank", "role": "customer", "accounts": {"HDFC": "0.00", "SBI": "1,500.00"}}
-    assert "SBI runs elsewhere" in output
-    exported = load_config(users.with_name("cluster.yaml")).folder.accounts("SBI")
-    assert json.loads(exported.read_text())["accounts"] == {"frank": 150_000}
+    assert "takes effect at `cluster up`" in output
 
 
 def test_a_user_is_disabled_enabled_and_given_a_password_that_the_list_does_not_show(users):
     for command, status in ("disable", "disabled"), ("passwd", "disabled"), ("enable", "enabled"):
         assert invoke(users, f"{command} alice").exit_code == 0
         listed = json.loads(invoke(users, "ls -o json").output)["users"]
-        assert listed == [{"name": "alice", "role": "customer", "status": status, "banks": ["HDFC"]}]
+        limits = {"per_payment_minor": None, "per_day_minor": None}
+        assert listed == [{"name": "alice", "role": "customer", "status": status, "banks": ["HDFC"], **limits}]
     assert json.loads(users.read_text())["users"][0]["disabled_at"], "a gateway that was down learns of it"
     assert verify_password(PASSWORD, json.loads(users.read_text())["users"][0]["password_hash"])
 
@@ -61,6 +60,7 @@ def test_a_user_is_disabled_enabled_and_given_a_password_that_the_list_does_not_
         ("add frank --account HDFC --account hdfc", PASSWORD, "only once"),
         ("add frank --account HDFC=-1", PASSWORD, "--account"),
         ("add zaphod", "zaphod2026", "easy to guess"),
+        ("set alice --per-day 5", "", "the cluster is not running"),
         ("passwd frank", PASSWORD, "there is no user frank"),
     ],
 )

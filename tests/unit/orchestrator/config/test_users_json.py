@@ -10,7 +10,7 @@ from nodes.core.roles import Role
 from nodes.security.passwords import verify_password
 from orchestrator.config.users_json import parse_users, read_users_file
 
-SUPPLIED = Path(__file__).parents[3] / "users.json"
+SUPPLIED = Path(__file__).parents[4] / "users.json"
 HASH = "$argon2id$v=19$m=19456,t=2,p=1$wV9m2hG5t8z0MFeuJRJ9jQ$8KJA8D0n+nCcOBOeNjxd1ib1X7d+fii+tOVuEsCnBoU"
 ALICE = {"name": "alice", "role": "customer", "password_hash": HASH, "accounts": {"HDFC": "5,000.00"}}
 BOB = {"name": "bob", "role": "customer", "password_hash": HASH}
@@ -39,12 +39,6 @@ def test_the_supplied_file_has_five_users_with_demo_passwords():
     assert "argon2" not in repr(users)
 
 
-def test_without_a_currency_amounts_are_not_parsed():
-    [user] = parse_users(to_json(ALICE | {"accounts": {"HDFC": "1.005"}}))
-    assert (user.accounts, user.banks) == ({}, ("HDFC",))
-    assert "must be an amount" in errors(to_json(ALICE | {"accounts": {"HDFC": None}}), None)[0]
-
-
 @pytest.mark.parametrize(
     ("number", "minor"),
     [("5000", 500_000), ("3372.7", 337_270), ("0.29", 29), ("1e3", 100_000), ("9999999999999.99", 10**15 - 1)],
@@ -55,11 +49,13 @@ def test_a_balance_may_be_a_json_number_and_is_read_exactly(number, minor):
 
 def test_names_are_folded():
     [user] = parse_users(to_json(ALICE | {"name": "Bob.Kumar", "accounts": {"kotak-811": "1"}}), "INR")
-    assert (user.name, user.accounts, user.banks) == ("bob.kumar", {"KOTAK-811": 100}, ("KOTAK-811",))
+    assert (user.name, user.accounts) == ("bob.kumar", {"KOTAK-811": 100})
 
 
 def test_a_user_can_be_disabled():
-    users = [parse_users(to_json(ALICE | more))[0] for more in ({}, {"disabled": False}, {"disabled": True})]
+    users = [
+        parse_users(to_json(ALICE | more), "INR")[0] for more in ({}, {"disabled": False}, {"disabled": True})
+    ]
     assert [user.is_disabled for user in users] == [False, False, True]
 
 
@@ -162,7 +158,7 @@ IBAN = "DE89370400440532013000"
 
 
 def test_an_iban_may_be_written_in_groups():
-    [user] = parse_users(to_json(ALICE | {"ibans": {"hdfc": "de89 3704 0044 0532 0130 00"}}))
+    [user] = parse_users(to_json(ALICE | {"ibans": {"hdfc": "de89 3704 0044 0532 0130 00"}}), "INR")
     assert user.ibans == {"HDFC": IBAN}
 
 

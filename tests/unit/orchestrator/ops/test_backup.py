@@ -4,6 +4,7 @@ import os
 import shutil
 import signal
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from types import SimpleNamespace
@@ -19,6 +20,7 @@ from nodes.core.models import Contradiction
 from nodes.core.records import StoredPassword
 from nodes.storage import database_at
 from nodes.storage.interface import GatewayChanges, SchemaVersionError, Session, SessionChanges
+from nodes.storage.registry import RegistryWrites
 from orchestrator.cli.backup import restore
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.lock import file_lock
@@ -27,7 +29,7 @@ from orchestrator.ops import backup as backup_module
 from orchestrator.ops import restore as restore_module
 from orchestrator.ops.audit import read_stopped
 from orchestrator.ops.backup import relative_users_path, take_backup
-from orchestrator.ops.restore import recover_node, restore_backup
+from orchestrator.ops.restore import recover_node
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.preflight import require_databases
 from tests.support.databases import alter
@@ -37,6 +39,9 @@ from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
 CONFIG = "banks:\n" + "".join(
     f"  {bank}:\n    address: localhost:{port}\n" for port, bank in enumerate(BANKS, 7000)
 )
+
+
+restore_backup = partial(restore_module.restore_backup, actor="priya")
 
 
 @pytest.fixture
@@ -110,23 +115,29 @@ def test_a_recorded_contradiction_blocks_neither_backup_nor_restore(folder):
 
 @pytest.mark.parametrize("is_backup", [True, False], ids=["backup", "copied folder"])
 @pytest.mark.parametrize("is_here", [True, False])
-def test_a_restore_revives_no_session_and_no_replaced_password(folder, is_here, is_backup):
+def test_a_restore_revives_no_session_and_no_password_that_was_replaced_under_release_1_0(
+    folder, is_here, is_backup
+):
     """If the present gateway.db is lost, the passwords are those of the backup, but still nobody is logged in."""
+
+    def choose(**passwords):
+        at_gateway(
+            folder, lambda store: store.commit(GatewayChanges(registry=RegistryWrites(passwords=passwords)))
+        )
+
     session = Session("stolen", "alice", "stamp", "client/shell", "", 1.0, 2e9)
     then, now = StoredPassword("of then", "first"), StoredPassword("of now", "first")
-    at_gateway(
-        folder, lambda store: store.commit_sessions(SessionChanges([], [session], {"alice": then, "bob": then}))
-    )
+    at_gateway(folder, lambda store: store.commit_sessions(SessionChanges([], [session])))
+    choose(alice=then, bob=then)
     backup = save(folder)[0] if is_backup else Path(shutil.copytree(folder.root, folder.root.with_name("copied")))
-    at_gateway(
-        folder, lambda store: store.commit_sessions(SessionChanges(["stolen"], [], {"alice": now, "bob": None}))
-    )
+    at_gateway(folder, lambda store: store.commit_sessions(SessionChanges(["stolen"])))
+    choose(alice=now)
     if not is_here:
         folder.database("gateway").unlink()
     restore_backup(folder, backup)
     assert at_gateway(folder, lambda store: store.sessions()) == []
-    overrides = at_gateway(folder, lambda store: store.password_overrides())
-    assert overrides == ({"alice": now} if is_here else {"alice": then, "bob": then})
+    overrides = at_gateway(folder, lambda store: store.registry.read_passwords(0, 9))
+    assert overrides == {"alice": now if is_here else then, "bob": then}
 
 
 @pytest.mark.parametrize("is_in_backup", [True, False])

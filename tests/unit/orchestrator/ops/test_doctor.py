@@ -17,7 +17,6 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.lock import file_lock
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
-from orchestrator.config.users import ensure_accounts
 from orchestrator.ops import doctor as checks
 from orchestrator.ops.doctor import run_checks
 from orchestrator.pki.certificates import ensure_certificates
@@ -35,7 +34,7 @@ def folder(tmp_path):
     )
     write_user(tmp_path, HASH)
     folder = ClusterFolder(tmp_path)
-    ensure_accounts(load_config(folder.config))
+    folder.state.mkdir(mode=0o700)
     list(ensure_certificates(load_config(folder.config)))
     return folder
 

@@ -6,7 +6,6 @@ from itertools import pairwise
 import pytest
 
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.config.files import atomic_write
 from orchestrator.ops.export import export_bank
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.certificates import ensure_certificates
@@ -31,7 +30,7 @@ def test_an_export_has_only_the_banks_own_files_and_relative_paths(config, tmp_p
     for flag in ("--listen 127.0.0.2:1002", "--gateway localhost:50052", "--database state/SBI.db"):
         assert flag in script
     files = {path.name for path in (tmp_path / "export").rglob("*") if path.is_file()}
-    assert files == {"start", "SBI.crt", "SBI.key", "ca.crt", "revoked.json", "SBI.accounts.json"}
+    assert files == {"start", "SBI.crt", "SBI.key", "ca.crt", "revoked.json"}
 
 
 def test_only_a_remote_bank_with_certificates_can_be_exported(config, tmp_path):
@@ -69,10 +68,10 @@ def test_a_remote_replica_gets_its_files_and_database_but_not_the_password(tmp_p
     )
     config = load_config(tmp_path / "cluster.yaml")
     list(ensure_certificates(config))
-    atomic_write(config.folder.bank_list, b"{}")
     words = export_bank(config, "gateway-2", tmp_path / "export").read_text().split()
     flags = dict(pairwise(words))
     assert (flags["--database"], flags["--database-password-file"]) == (config.gateway.database, "db.password")
-    for flag in ("--users", "--banks", "--caps", "--token-key", "--key", "--certificate", "--ca"):
+    for flag in ("--token-key", "--key", "--certificate", "--ca"):
         assert (tmp_path / "export" / flags[flag]).is_file()
+    assert not list(tmp_path.glob("export/**/users.json"))
     assert not any(b"hunter2" in path.read_bytes() for path in tmp_path.glob("export/**/*.*"))

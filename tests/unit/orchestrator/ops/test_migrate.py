@@ -148,7 +148,7 @@ def test_up_and_doctor_name_what_is_wrong_with_a_database(
     code, _, stderr = run("up")
     assert (code, len(stderr.splitlines()), PASSWORD in stderr) == (1, 1, False)
     assert error in stderr
-    assert not folder.bank_list.exists()
+    assert not folder.control_socket.exists()
     assert error in run("doctor").stdout
 
 

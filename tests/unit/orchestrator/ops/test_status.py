@@ -295,17 +295,9 @@ def test_the_counters_are_the_leaders_not_the_last_ones_of_a_frozen_leader():
     assert "money balanced" in summarize([frozen, leader, replica(3)])
 
 
-@pytest.mark.parametrize(
-    ("fields", "file"), [({"users_digest": "1"}, "users.json"), ({"certificate": {"token_key": "1"}}, "token.key")]
-)
-def test_a_replica_whose_files_differ_from_the_leaders_is_named(fields, file):
-    [warning] = list_warnings([replica(1, **fields), replica(2, leads=True), replica(3)])
-    assert warning.startswith(f"gateway-1: its {file} differs from that of gateway-2")
-
-
-def test_a_replica_whose_caps_differ_from_the_leaders_is_named():
-    [warning] = list_warnings([replica(1, caps_digest="1"), replica(2, leads=True), replica(3)])
-    assert warning.startswith("gateway-1: its net debit caps differ from those of gateway-2")
+def test_a_replica_whose_token_key_differs_from_the_leaders_is_named():
+    [warning] = list_warnings([replica(1, certificate={"token_key": "1"}), replica(2, leads=True), replica(3)])
+    assert warning.startswith("gateway-1: its token.key differs from that of gateway-2")
 
 
 @pytest.mark.parametrize(

@@ -163,7 +163,7 @@ def test_an_invalid_request_is_rejected_with_the_reason(make_cluster):
     [
         (86_400, ["echo", "HDFC: renewed"], "HDFC: renewed"),
         (-60, ["sh", "-c", "echo 'error: no CA' >&2; exit 1"], "error: no CA"),
-        (86_400, ["/nowhere/cluster"], "certificates were not renewed: [Errno 2]"),
+        (86_400, ["/nowhere/cluster"], "the command cannot be started: [Errno 2]"),
     ],
 )
 async def test_renewals_follow_the_wall_clock_and_continue_after_a_failure(monkeypatch, step_s, command, expected):

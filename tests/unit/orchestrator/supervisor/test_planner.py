@@ -48,7 +48,14 @@ def test_a_bank_cannot_be_added_after_a_rename_or_to_a_test_cluster(config, runn
     assert addable_banks(config(extra), [node(name) for name in ("gateway", *running)]) == addable
 
 
-def test_the_gateway_gets_the_bic_of_a_new_bank_at_its_next_start(config):
-    before, plan = make_plan(config()), make_plan(config("  AXIS: {address: localhost:1003, bic: axisinbb002}"))
-    assert plan.nodes[0].command[-3:] == ["--bic", "AXIS", "AXISINBB002"]
-    assert [key for key, value in before.settings.items() if plan.settings[key] != value] == ["bic"]
+def test_a_new_bank_with_a_bic_and_a_cap_needs_no_restart_of_the_gateway(config):
+    before = make_plan(config())
+    plan = make_plan(config("  AXIS: {address: localhost:1003, bic: axisinbb002, net_debit_cap: '5'}"))
+    assert plan.nodes[0].command == before.nodes[0].command
+    assert [key for key, value in before.settings.items() if plan.settings[key] != value] == []
+
+
+def test_only_the_gateway_awaits_the_apply_of_this_start(config):
+    plan = make_plan(config()).awaiting_apply("7")
+    assert [node.name for node in plan.nodes if node.command[-2:] == ["--await-apply", "7"]] == ["gateway"]
+    assert plan.apply_command[-2:] == ["--start-id", "7"]

@@ -3,6 +3,7 @@
 import pytest
 
 from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.lock import cluster_lock
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.preflight import nodes_with_lost_database, require_databases, restrict_access
@@ -47,7 +48,6 @@ def test_a_bank_with_payments_cannot_be_renamed(paid, lost):
     with pytest.raises(CommandError, match=r"^ICICI has taken part in payments, but is not in .*: put it back.*$"):
         prepare(configure(paid, "HDFC", "ICICI2", "SBI"))
     assert not paid.has_certificates
-    assert not paid.accounts("ICICI2").exists()
 
 
 def test_a_dry_run_reports_a_removed_bank_with_payments(paid, run):
@@ -114,7 +114,8 @@ def test_the_folders_of_a_fresh_checkout_become_private_and_the_start_counts_as_
         directory.mkdir(mode=0o755)
         (directory / "README.md").write_text("")
     messages = []
-    prepare(configure(folder, "HDFC"), messages.append)
+    with cluster_lock(folder.state):
+        prepare(configure(folder, "HDFC"), messages.append)
     assert messages == ["certificates: created in certs, with a new certificate authority"]
     assert [mode(folder.certs), mode(folder.logs), mode(folder.state)] == [0o700] * 3
 

@@ -9,7 +9,6 @@ from dataclasses import replace
 
 import pytest
 
-from nodes.common.errors import ConfigError
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.lock import file_lock, is_held
 from orchestrator.output.errors import CommandError
@@ -186,11 +185,12 @@ def test_a_restart_fails_if_another_node_is_no_longer_ready(make_cluster, tmp_pa
         next(restart)
 
 
-@pytest.mark.parametrize("name", ["gateway", None])
-def test_a_gateway_that_could_not_start_again_is_not_stopped(config, name):
-    config.users.write_text('{"users": [,]}')
-    with pytest.raises(ConfigError, match=r"users\.json"):
-        next(restart_nodes(config.folder, name, TIMEOUT_S))
+def test_the_gateway_is_restarted_although_users_json_is_invalid(make_cluster):
+    cluster = make_cluster()
+    cluster.write_config()
+    cluster.up()
+    (cluster.folder.root / "users.json").write_text('{"users": [,]}')
+    assert next(restart_nodes(cluster.folder, "gateway", TIMEOUT_S))["is_ready"]
 
 
 def test_no_node_is_restarted_or_added_after_the_program_has_changed(cluster, tmp_path, monkeypatch):

@@ -1,0 +1,99 @@
+"""A gateway without a network or banks, whose engine, registry, sessions and admin service are real."""
+
+import asyncio
+from collections.abc import Iterable
+from functools import partial
+from unittest.mock import AsyncMock, Mock, patch
+
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from interbank.names import Identity, PeerKind
+from interbank.v1 import admin_pb2 as pb
+from nodes.common.tasks import cancel_all
+from nodes.core.registry import Bank, DeclaredUser
+from nodes.core.roles import Role
+from nodes.gateway.access import Access
+from nodes.gateway.auth.sessions import SessionManager
+from nodes.gateway.batch import begin_epoch
+from nodes.gateway.registry import Registry
+from nodes.gateway.services.admin import AdminService
+from nodes.rpc.context import Caller, set_caller
+from nodes.security.passwords import hash_password
+from nodes.security.signing_keys import TokenKeys
+from nodes.security.tokens import TokenIssuer
+from tests.support.registry import ACTOR, banks_request, users_request
+from tests.support.timing import Clock
+from tests.unit.gateway.support import OPERATOR, make_engine, settle
+
+KEY = ec.generate_private_key(ec.SECP256R1())
+SHELL = "thumbprint-of-shell"
+BANKS = {name: Bank(name) for name in ("HDFC", "ICICI")}
+
+
+def hash_cheaply(password: str) -> str:
+    """Hash too cheaply for any users file, so that a login takes no time."""
+    return hash_password(password, "$argon2id$v=19$m=8,t=1,p=1$")
+
+
+def entry(name: str, role: Role = Role.CUSTOMER, **fields) -> DeclaredUser:
+    """Return an entry of users.json whose password is the name followed by 123."""
+    return DeclaredUser(name, role, hash_cheaply(f"{name}123"), **fields)
+
+
+def caller(thumbprint: str = SHELL) -> Caller:
+    name = thumbprint.rpartition("-")[2]
+    return Caller(Identity("payments.local", PeerKind.CLIENT, name), thumbprint, None)
+
+
+class Administered:
+    """The clock, the key and the store outlast a `start`. The other attributes are those of the newest."""
+
+    def __init__(self, store) -> None:
+        self.store, self.clock, self.audit = store, Clock(), Mock()
+        self._started = []
+
+    async def start(self, start_id: str = "", monotonic: Clock | None = None) -> SessionManager:
+        """Start again. The sessions of earlier starts stay usable."""
+        if self._started:
+            await settle(self.engine)
+        self.state = await begin_epoch(self.store, timeout_ms=600_000)
+        self.engine, self.registry = await make_engine(self.state), Registry(self.audit, start_id)
+        banks = Mock(admit=AsyncMock(side_effect=lambda _, banks: self.engine.banks.admit(banks.keys())))
+        manager = partial(SessionManager, clock=self.clock, monotonic=monotonic or self.clock)
+        with patch("nodes.gateway.access.SessionManager", manager):
+            issuer = TokenIssuer(TokenKeys(KEY), "payments.local")
+            self.access = Access(self.engine, self.registry, banks, issuer, "INR")
+        self.sessions, self.admin = self.access.sessions, AdminService(self.engine, self.audit, self.access)
+        self._started.append((self.sessions, asyncio.create_task(self.engine.run())))
+        await self.engine.query(self.access.put_into_force)
+        return self.sessions
+
+    async def close(self) -> None:
+        for sessions, running in self._started:
+            sessions.close()
+            await cancel_all(running)
+
+    async def call(self, method: str, request):
+        """Call the admin service as the operator."""
+        set_caller(OPERATOR)
+        return await getattr(self.admin, method)(request, None)
+
+    async def apply(self, users: Iterable[DeclaredUser], banks=BANKS, start_id: str = "") -> dict[str, str]:
+        """Apply a file of one page, and return the description of each change of a user."""
+        response = await self.call("ApplyUsers", users_request(users))
+        await self.call("ApplyBanks", banks_request(banks, start_id=start_id))
+        return {each.name: each.description for each in response.changes}
+
+    async def add(self, name: str, **fields) -> pb.User:
+        fields = {"role": Role.CUSTOMER, "password_hash": hash_cheaply(f"{name}123")} | fields
+        return (await self.call("AddUser", pb.AddUserRequest(name=name, actor=ACTOR, reason="why", **fields))).user
+
+    async def change(self, name: str, **fields) -> pb.User:
+        request = pb.ChangeUserRequest(name=name, actor=ACTOR, reason="why", **fields)
+        return (await self.call("ChangeUser", request)).user
+
+    async def users(self, **fields) -> dict[str, pb.User]:
+        return {each.name: each for each in (await self.call("ListUsers", pb.ListUsersRequest(**fields))).users}
+
+    async def log_in(self, name: str, password: str = "", new_password: str = "") -> str:
+        return (await self.sessions.log_in(name, password or f"{name}123", caller(), new_password)).token
