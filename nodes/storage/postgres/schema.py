@@ -187,9 +187,11 @@ async def _set_replica_identities(connection: Connection, tables: list[str]) -> 
 
 
 def _table_names(node: str, version: int) -> list[str]:
-    """Return the tables that the first ``version`` migrations create. No migration drops or renames one."""
+    """Return the tables that the first ``version`` migrations leave. No migration drops one."""
     files = _MIGRATIONS / "common.sql", *migrations(node)[:version]
-    return re.findall(r"(?m)^CREATE TABLE (\w+)", "\n".join(file.read_text(encoding="utf-8") for file in files))
+    sql = "\n".join(file.read_text(encoding="utf-8") for file in files)
+    renamed = dict(re.findall(r"(?m)^ALTER TABLE (\w+) RENAME TO (\w+)", sql))
+    return [renamed.get(name, name) for name in re.findall(r"(?m)^CREATE TABLE (\w+)", sql)]
 
 
 def migrations(node: str) -> list[Path]:
