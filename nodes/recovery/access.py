@@ -98,9 +98,11 @@ def _find_passwords(users: Iterable[User], *sources: Mapping[str, StoredPassword
 
 
 def _find_gaps(logs: GatewayLogs, copied_at_us: int, replaced: RegistryRecords) -> list[tuple[int, int]]:
-    known_until_us = max(copied_at_us, replaced.changed_at_us)
-    first_us, last_us = logs.audit_period() or (0, 0)
-    return [
-        *([(known_until_us, first_us)] if first_us > known_until_us else []),
-        (max(known_until_us, last_us), 0),
-    ]
+    """Count ``replaced`` only from its first change on: it may have been created after the loss."""
+    first_change_us = min((change.at_us for change in replaced.changes), default=0)
+    gaps, known_until_us = [], copied_at_us
+    for first_us, last_us in sorted([(first_change_us, replaced.changed_at_us), logs.audit_period() or (0, 0)]):
+        if first_us > known_until_us:
+            gaps.append((known_until_us, first_us))
+        known_until_us = max(known_until_us, last_us)
+    return [*gaps, (known_until_us, 0)]

@@ -99,7 +99,9 @@ async def recover_gateway(  # noqa: PLR0913
                 rebuilt, is_stale = await _rebuild(
                     store, old, ledgers, logs, sort=sort, time_zone=time_zone, actor=actor, reason=reason
                 )
-                copied_at_us = old.registry.changed_at_us
+                # One that was created after the loss knows nothing of earlier changes. No bank has served it.
+                is_copy = any(each.is_committed for page in old.decisions() for each in page)
+                copied_at_us = old.registry.changed_at_us if is_copy else 0
                 registered = {(file.user, file.name) for file in old.files}
             files = [file for file in logs.files() if (file.user, file.name) not in registered]
             for page in pages(files):
