@@ -1,0 +1,305 @@
+"""The admin service: how a file is merged into the registry, what conflicts with it, and single changes."""
+
+from dataclasses import replace
+from hashlib import sha256
+
+import pytest
+
+from interbank.v1 import operator_pb2
+from nodes.core.limits import UserLimits
+from nodes.core.registry import Bank, StoredPassword
+from nodes.core.roles import Role
+from nodes.gateway.services import admin
+from nodes.rpc.errors import Aborted, FailedPrecondition, InvalidArgument, NotFound, Unauthenticated, Unavailable
+from nodes.security.signing_keys import TokenKeys
+from nodes.security.tokens import TokenIssuer
+from nodes.storage.interface import GatewayChanges, Session, SessionChanges
+from nodes.storage.registry import RegistryWrites
+from tests.support.registry import ACTOR, banks_request, users_request
+from tests.unit.gateway.administered import BANKS, KEY, SHELL, entry, hash_cheaply
+
+ALICE = entry("alice", accounts={"HDFC": 500}, limits=UserLimits(10, 100))
+BOB = entry("bob")
+NEW = "violet ladder tuesday"
+
+
+@pytest.fixture
+async def gateway(administered):
+    """Return a gateway that has applied alice and bob, and whose bank has opened alice's account."""
+    await administered.start()
+    assert await administered.apply([ALICE, BOB]) == {"alice": "created", "bob": "created"}
+    await write(administered, opened=[("alice", "HDFC")])
+    return administered
+
+
+async def write(gateway, **fields):
+    await gateway.store.commit(GatewayChanges(registry=RegistryWrites(**fields)))
+
+
+async def contents(gateway):
+    registry = gateway.store.registry
+    rows, passwords = await registry.read_rows(0, 99), await registry.read_passwords(0, 99)
+    return rows, passwords, await registry.changes(), await registry.note("users")
+
+
+async def can_log_in(gateway, name, password=""):
+    try:
+        return bool(await gateway.log_in(name, password))
+    except Unauthenticated:
+        return False
+
+
+def accounts_of(user):
+    return {each.bank: (each.opening_minor, each.is_pending) for each in user.accounts}
+
+
+# -- the merge ------------------------------------------------------------------
+
+
+async def test_an_unchanged_file_writes_nothing(gateway):
+    before = await contents(gateway)
+    assert (await gateway.apply([ALICE, BOB]), await contents(gateway)) == ({}, before)
+
+
+async def test_a_new_account_is_pending_and_one_that_has_left_the_file_stays(gateway):
+    assert await gateway.apply([replace(ALICE, accounts={"ICICI": 7}), BOB]) == {"alice": "accounts changed"}
+    assert accounts_of((await gateway.users())["alice"]) == {"HDFC": (500, False), "ICICI": (7, True)}
+
+
+async def test_a_changed_field_is_set_whatever_a_command_has_made_of_it(gateway):
+    await gateway.change("alice", role=Role.AUDITOR, password_hash=hash_cheaply(NEW), limits={"per_day_minor": 5})
+    edited = replace(ALICE, role=Role.OPERATOR, password_hash=hash_cheaply("edited"), limits=UserLimits(None, 7))
+    assert await gateway.apply([edited, BOB]) == {"alice": "password changed, role changed, limits changed"}
+    alice = (await gateway.users())["alice"]
+    assert (alice.role, alice.limits.per_day_minor) == (Role.OPERATOR, 7)
+    assert not alice.limits.HasField("per_payment_minor")
+    assert [await can_log_in(gateway, "alice", each) for each in (NEW, "edited")] == [False, True]
+
+
+async def test_an_unchanged_field_stays_as_a_command_has_set_it(gateway):
+    fields = {"role": Role.AUDITOR, "password_hash": hash_cheaply(NEW), "limits": {"per_day_minor": 5}}
+    await gateway.change("alice", is_disabled=True, **fields)
+    assert await gateway.apply([replace(ALICE, limits=UserLimits(20, 100)), BOB]) == {"alice": "limits changed"}
+    alice = (await gateway.users())["alice"]
+    assert (alice.is_disabled, alice.role) == (True, Role.AUDITOR)
+    assert (alice.limits.per_payment_minor, alice.limits.per_day_minor) == (20, 5)
+    await gateway.change("alice", is_disabled=False)
+    assert [await can_log_in(gateway, "alice", each) for each in ("alice123", NEW)] == [False, True]
+
+
+@pytest.mark.parametrize("is_disabled", [False, True])
+async def test_a_new_disabled_at_sets_the_status_that_the_file_already_had(gateway, is_disabled):
+    declared = replace(BOB, is_disabled=is_disabled)
+    await gateway.apply([ALICE, declared])
+    await gateway.change("bob", is_disabled=not is_disabled)
+    await gateway.apply([ALICE, replace(declared, disabled_at="noon")])
+    assert await can_log_in(gateway, "bob") != is_disabled
+
+
+async def test_a_removed_user_is_disabled_keeps_the_accounts_and_returns_with_the_same_entry(gateway):
+    assert await gateway.apply([BOB]) == {"alice": "disabled, because the file no longer has the user"}
+    alice = (await gateway.users())["alice"]
+    assert (alice.is_disabled, alice.is_declared, accounts_of(alice)) == (True, False, {"HDFC": (500, False)})
+    assert not await can_log_in(gateway, "alice")
+    assert await gateway.apply([ALICE, BOB]) == {"alice": "enabled"}
+
+
+async def test_a_disabled_user_is_not_enabled_by_leaving_the_file_and_returning(gateway):
+    await gateway.change("alice", is_disabled=True)
+    for users in ([BOB], [ALICE, BOB]):
+        await gateway.apply(users)
+    assert not await can_log_in(gateway, "alice")
+
+
+async def test_a_user_who_was_never_in_the_file_or_was_enabled_after_leaving_it_is_left_alone(gateway):
+    await gateway.add("carol")
+    await gateway.apply([BOB])
+    await gateway.change("alice", is_disabled=False)
+    assert await gateway.apply([BOB]) == {}
+    assert [await can_log_in(gateway, name) for name in ("alice", "carol")] == [True, True]
+
+
+async def test_the_opening_balance_of_a_pending_account_can_be_corrected(gateway):
+    for minor in (1, 2):
+        await gateway.apply([ALICE, replace(BOB, accounts={"HDFC": minor})])
+    assert accounts_of((await gateway.users())["bob"]) == {"HDFC": (2, True)}
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+@pytest.mark.parametrize(
+    ("conflicting", "message"),
+    [
+        (replace(ALICE, accounts={"HDFC": 501}), "alice@HDFC was opened with 5.00 INR, but the file has 5.01"),
+        (entry("bob"), "bob is the name of a user who was removed"),
+        (entry("carol"), "carol already exists, and is not from this file"),
+    ],
+    ids=["opening balance", "removed user", "added user"],
+)
+async def test_a_conflict_changes_nothing(gateway, conflicting, message, dry_run):
+    await gateway.add("carol")
+    await gateway.apply([ALICE])
+    before = await contents(gateway)
+    with pytest.raises(FailedPrecondition, match=message):
+        await gateway.call("ApplyUsers", users_request([entry("aaron"), conflicting], dry_run=dry_run))
+    assert await contents(gateway) == before
+
+
+async def test_a_dry_run_describes_the_changes_and_makes_none(gateway):
+    before = await contents(gateway)
+    users = await gateway.call("ApplyUsers", users_request([ALICE, entry("carol")], digest="2", dry_run=True))
+    banks = await gateway.call("ApplyBanks", banks_request({"SBI": Bank("SBI")}, dry_run=True))
+    assert [each.name for each in (*users.changes, *banks.changes)] == ["bob", "carol", "HDFC", "ICICI", "SBI"]
+    assert (await contents(gateway), gateway.registry.banks) == (before, BANKS)
+
+
+async def test_of_two_files_that_are_applied_at_once_the_earlier_is_aborted_and_neither_passes_for_applied(
+    gateway,
+):
+    async def send(digest, users, **fields):
+        await gateway.call("ApplyUsers", users_request(users, digest=digest, **fields))
+        return (await gateway.call("ApplyBanks", banks_request(BANKS, dry_run=True))).users_digest
+
+    assert [await send(digest, [ALICE], is_last=False) for digest in ("1", "2")] == ["", ""]
+    with pytest.raises(Aborted):
+        await send("1", [entry("carol")], after="alice")
+    assert [await send("2", [BOB], after="alice") for _ in range(2)] == ["2", "2"]
+    assert list(await gateway.users()) == ["alice", "bob"]
+
+
+# -- release 1.0 ----------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_reset", [False, True], ids=["chosen", "reset in the file since"])
+async def test_a_password_and_a_session_of_release_1_0_stay_valid_if_they_were(administered, is_reset):
+    gateway, chosen = administered, hash_cheaply(NEW)
+    await write(
+        gateway, passwords={"alice": StoredPassword(chosen, "earlier" if is_reset else ALICE.password_hash)}
+    )
+    issuer, now = TokenIssuer(TokenKeys(KEY), "payments.local"), gateway.clock()
+    token, expires_at = issuer.issue("alice", Role.CUSTOMER, token_id="old", thumbprint=SHELL, now=now)
+    digest = sha256(f"1 {chosen}".encode()).hexdigest()[:16]
+    session = Session("old", "alice", digest, "client/shell", SHELL, now, expires_at)
+    await gateway.store.commit_sessions(SessionChanges(created=[session]))
+    sessions = await gateway.start()
+    with pytest.raises(Unavailable):
+        sessions.authenticate(token, SHELL)
+    await gateway.apply([ALICE])
+    assert (await gateway.users())["alice"].sessions == (not is_reset)
+    assert is_reset or sessions.authenticate(token, SHELL).user == "alice"
+    assert [await can_log_in(gateway, "alice", each) for each in ("alice123", NEW)] == [is_reset, not is_reset]
+
+
+# -- what is in force -----------------------------------------------------------
+
+
+async def test_an_altered_password_hash_lets_nobody_in_until_the_file_restores_it(gateway):
+    await write(gateway, passwords={"alice": StoredPassword(hash_cheaply("mallory"))})
+    assert [await can_log_in(gateway, "alice", each) for each in ("mallory", "alice123")] == [False, False]
+    await gateway.apply([ALICE, BOB])
+    assert await can_log_in(gateway, "alice")
+
+
+async def test_limits_follow_each_change_and_hold_for_a_session_that_outlives_a_restart(gateway):
+    def limits():
+        return gateway.state.coordinator.limiter.users.get("alice")
+
+    token = await gateway.log_in("alice")
+    assert limits() == UserLimits(10, 100)
+    await gateway.change("alice", limits={"per_day_minor": 0}, remove_per_payment_limit=True)
+    assert limits() == UserLimits(None, 0)
+    assert (await gateway.start()).authenticate(token, SHELL).user == "alice"
+    assert limits() == UserLimits(None, 0)
+    await gateway.change("alice", remove_per_day_limit=True)
+    assert limits() is None
+
+
+async def test_a_gateway_that_awaits_an_apply_serves_nobody_until_that_one_and_does_not_wait_again(gateway):
+    token = await gateway.log_in("alice")
+    await gateway.start("up")
+    for start_id in ("", "earlier", "up"):
+        status = operator_pb2.GetStatusResponse()
+        gateway.access.describe(status)
+        assert "cluster apply" in status.not_ready_reason
+        assert not gateway.engine.banks.is_allowed("HDFC")
+        with pytest.raises(Unavailable):
+            gateway.sessions.authenticate(token, SHELL)
+        for call in (gateway.log_in, gateway.add, gateway.change):
+            with pytest.raises(Unavailable):
+                await call("bob")
+        await gateway.apply([ALICE, BOB], start_id=start_id)
+    for sessions in (gateway.sessions, await gateway.start("up")):
+        assert sessions.authenticate(token, SHELL).user == "alice"
+
+
+async def test_a_gateway_without_users_is_not_opened_by_its_banks_alone(administered):
+    await administered.start()
+    with pytest.raises(FailedPrecondition, match="has no users yet"):
+        await administered.call("ApplyBanks", banks_request(BANKS))
+    assert not administered.registry.is_open
+
+
+async def test_another_currency_is_refused(gateway):
+    with pytest.raises(FailedPrecondition, match="the accounts are in INR"):
+        await gateway.call("ApplyBanks", banks_request(BANKS, currency="EUR"))
+
+
+async def test_caps_are_in_force_at_once_and_after_a_restart(gateway):
+    await gateway.apply([ALICE, BOB], BANKS | {"HDFC": Bank("HDFC", net_debit_cap_minor=0)})
+    assert gateway.state.coordinator.limiter.caps == {"HDFC": 0}
+    await gateway.start()
+    assert gateway.state.coordinator.limiter.caps == {"HDFC": 0}
+
+
+# -- single users ---------------------------------------------------------------
+
+
+@pytest.mark.parametrize("name", ["alice", "BOB"])
+async def test_a_name_is_never_given_to_somebody_else(gateway, name):
+    await gateway.apply([ALICE])
+    with pytest.raises(FailedPrecondition, match="there is already a user"):
+        await gateway.add(name)
+
+
+async def test_a_repeated_request_is_recorded_once(gateway):
+    for _ in range(2):
+        await gateway.add("carol", idempotency_key="1")
+    for _ in range(2):
+        await gateway.change("carol", password_hash=hash_cheaply(NEW), idempotency_key="2")
+    rows = await gateway.store.registry.read_rows(2, 9)
+    assert [(row.name, row.user.changed_by) for row in rows] == [("carol", ACTOR)] * 2
+
+
+@pytest.mark.parametrize(
+    ("name", "account", "error"),
+    [
+        ("nobody", {"bank": "ICICI"}, NotFound),
+        ("alice", {"bank": "HDFC", "opening_minor": 1}, FailedPrecondition),
+        ("alice", {"bank": "AXIS"}, InvalidArgument),
+        ("alice", {"bank": "ICICI", "opening_minor": -1}, InvalidArgument),
+    ],
+)
+async def test_a_refused_change_sets_none_of_its_fields(gateway, name, account, error):
+    before = await contents(gateway)
+    with pytest.raises(error):
+        await gateway.change(name, is_disabled=True, accounts=[account])
+    assert await contents(gateway) == before
+
+
+async def test_ending_the_sessions_leaves_the_user_enabled(gateway):
+    token = await gateway.log_in("alice")
+    assert (await gateway.change("alice", end_sessions=True)).sessions == 0
+    with pytest.raises(Unauthenticated):
+        (await gateway.start()).authenticate(token, SHELL)
+    assert await can_log_in(gateway, "alice")
+
+
+async def test_users_are_listed_by_prefix_and_in_pages(gateway, monkeypatch):
+    for name in ("al", "akz", "al-x", "am"):
+        await gateway.add(name)
+    monkeypatch.setattr(admin, "USERS_PAGE", 2)
+    first = await gateway.call("ListUsers", admin.pb.ListUsersRequest(prefix="AL", page_size=9))
+    last = await gateway.call(
+        "ListUsers", admin.pb.ListUsersRequest(prefix="al", page_token=first.next_page_token)
+    )
+    assert [[each.name for each in page.users] for page in (first, last)] == [["al", "al-x"], ["alice"]]
+    assert not last.next_page_token

@@ -1,0 +1,99 @@
+"""`cluster apply` against a real admin service, with pages of two users."""
+
+import asyncio
+import json
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import pytest
+
+from nodes.rpc.errors import FailedPrecondition
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.ops import apply as module
+from orchestrator.output.errors import CommandError
+from tests.support.registry import cached_hash
+from tests.unit.gateway.conftest import administered, open_store, store  # noqa: F401 - fixtures
+
+# ruff: noqa: F811 - the imported fixtures
+
+NAMES = [f"user{number:02}" for number in range(12)]
+
+
+@pytest.fixture
+async def apply(administered, tmp_path, monkeypatch):
+    """Return a function that applies a file with these names. ``pages`` has the requests that it has sent."""
+    loop = asyncio.get_running_loop()
+
+    def call(method, request):
+        return asyncio.run_coroutine_threadsafe(administered.call(method, request), loop).result()
+
+    def apply_users(request):
+        apply.pages.append(request.after)
+        if len(apply.pages) == apply.fails_at:
+            raise ConnectionError
+        return call("ApplyUsers", request)
+
+    async def apply(names, mode=0o600, **options):
+        users = [{"name": name, "role": "customer", "password_hash": cached_hash("secret")} for name in names]
+        (tmp_path / "users.json").write_text(json.dumps({"users": users}))
+        (tmp_path / "users.json").chmod(mode)
+        apply.pages, config = [], load_config(tmp_path / "cluster.yaml")
+        return dict((await asyncio.to_thread(module.apply_declarations, config, "priya", **options)).changes)
+
+    apply.fails_at = 0
+    client = SimpleNamespace(apply_users=apply_users, apply_banks=lambda request: call("ApplyBanks", request))
+    monkeypatch.setattr(module, "connect_gateway", lambda _: nullcontext(client))
+    monkeypatch.setattr(module, "_PAGE_USERS", 2)
+    monkeypatch.setattr("nodes.gateway.services.admin.USERS_PAGE", 2)
+    (tmp_path / "cluster.yaml").write_text("banks: {HDFC: {address: localhost:1001}}")
+    await administered.start()
+    assert await apply(NAMES[::-1]) == dict.fromkeys(NAMES, "created") | {"HDFC": "admitted"}
+    return apply
+
+
+async def enabled(gateway):
+    return [user.name for user in await gateway.store.registry.read_users("", 99) if user.is_enabled]
+
+
+@pytest.mark.parametrize(
+    "names",
+    [[], ["user11"], ["user00"], ["a", "z"], ["user03", "user04"], ["user035", "user07", "user11", "z"]],
+    ids=str,
+)
+async def test_every_user_is_dealt_with_although_the_registry_has_many_that_the_file_lacks(
+    apply, administered, names
+):
+    assert (await apply(names)).keys() == set(names) ^ set(NAMES)
+    assert await enabled(administered) == names
+
+
+async def test_a_conflict_on_the_last_page_changes_nothing_on_the_first(apply, administered):
+    await administered.add("zed")
+    with pytest.raises(FailedPrecondition, match="zed already exists"):
+        await apply(["aaron", *NAMES[1:], "zed"])
+    assert await enabled(administered) == [*NAMES, "zed"]
+
+
+async def test_a_dry_run_reports_what_an_apply_then_changes(apply, administered):
+    changes = await apply(["aaron", *NAMES[:-1]], dry_run=True)
+    assert (list(changes), await enabled(administered)) == (["aaron", "user11"], NAMES)
+    assert await apply(["aaron", *NAMES[:-1]]) == changes
+
+
+async def test_the_file_that_was_applied_last_is_not_sent_again(apply):
+    assert (await apply(NAMES[::-1]), apply.pages) == ({}, [])
+
+
+async def test_the_previous_file_undoes_an_apply_that_was_interrupted(apply, administered):
+    await apply(NAMES[1:], dry_run=True)
+    apply.fails_at = len(apply.pages) + 2
+    with pytest.raises(ConnectionError):
+        await apply(NAMES[1:])
+    apply.fails_at = 0
+    assert await apply(NAMES[::-1]) == {"user00": "enabled"}
+
+
+async def test_a_file_that_everybody_can_change_is_refused(apply, administered):
+    with pytest.raises(CommandError, match="can be changed by everybody"):
+        await apply(["mallory"], mode=0o606)
+    assert await enabled(administered) == NAMES
