@@ -53,13 +53,12 @@ class FileWatch:
         """A message for each watched file that is invalid."""
         return [watched.error for watched in self._watched if watched.error]
 
-    def add(self, reload: Reload, *paths: Path, loaded: FileVersions | None = None) -> None:
+    def add(self, reload: Reload, *paths: Path) -> None:
         """Call ``reload`` whenever one of ``paths`` changes.
 
-        The first poll calls it too, because the files may have changed since start-up, unless ``loaded`` gives
-        their versions from before they were first loaded.
+        The first poll calls it too, because the files may have changed since start-up.
         """
-        self._watched.append(_Watched(paths, reload, loaded))
+        self._watched.append(_Watched(paths, reload))
 
     def poll(self) -> None:
         """Reload the files that have changed."""

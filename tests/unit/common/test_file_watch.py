@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from nodes.common.errors import ConfigError, TransientError
-from nodes.common.file_watch import FileWatch, file_versions
+from nodes.common.file_watch import FileWatch
 
 
 @dataclass
@@ -42,16 +42,6 @@ def test_the_first_poll_loads_a_file_because_it_may_have_changed_since_start_up(
     watch.poll()
     watch.poll()
     assert reader.read == ["one"]
-
-
-@pytest.mark.parametrize(("has_changed", "read"), [(False, []), (True, ["two, longer"])])
-def test_a_file_with_a_known_version_is_reloaded_only_if_it_has_changed(reader, reported, has_changed, read):
-    watch = FileWatch(reported.append)
-    watch.add(reader.reload, reader.path, loaded=file_versions(reader.path))
-    if has_changed:
-        reader.path.write_text("two, longer")
-    watch.poll()
-    assert reader.read == read
 
 
 def test_a_replaced_file_is_noticed_even_if_its_size_and_time_are_the_same(watch, reader, tmp_path):
