@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from interbank.names import Identity, PeerKind
 from interbank.v1 import (
     account_pb2_grpc,
+    admin_pb2_grpc,
     audit_pb2_grpc,
     bank_pb2,
     bank_pb2_grpc,
@@ -46,18 +47,20 @@ from nodes.core.consent import fingerprint
 from nodes.core.coordinator import Coordinator, Request
 from nodes.core.hash_chain import HashChain, genesis_head
 from nodes.core.models import Consent, Prepare, Transaction
+from nodes.core.registry import Bank, DeclaredUser
 from nodes.core.roles import Role
+from nodes.gateway.access import Access
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.auth import sessions
 from nodes.gateway.auth.login_limiter import LoginLimiter
-from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.balance_monitor import BalanceMonitor
 from nodes.gateway.banks import handshake
 from nodes.gateway.banks.stream import Batch
 from nodes.gateway.batch import GatewayState, Tick
-from nodes.gateway.directory import Directory
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.registry import Registry
 from nodes.gateway.services.accounts import AccountService
+from nodes.gateway.services.admin import AdminService
 from nodes.gateway.services.feed import FeedService
 from nodes.gateway.services.files import FileService
 from nodes.gateway.services.operator import OperatorService
@@ -85,9 +88,9 @@ from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from nodes.storage.sqlite.schema import migrate
 from nodes.telemetry.logs import event_log
 from nodes.wire.codec import decisions_to_proto, prepares_to_proto
-from orchestrator.config.users_json import User
 from tests.integration.fuzz import history
 from tests.support.in_process_cluster import complete
+from tests.support.registry import seed_registry
 
 
 class _Discard:
@@ -102,12 +105,20 @@ OPENING_BALANCES = {"alice": 10**15, "bob": 10**15}
 BANKS = ("HDFC", "ICICI")
 AUDITOR, OPERATOR_USER = "eve", "dave"
 _ROLES = {**dict.fromkeys(OPENING_BALANCES, Role.CUSTOMER), AUDITOR: Role.AUDITOR, OPERATOR_USER: Role.OPERATOR}
-_PASSWORD_HASH = hash_password("alice123")
+PASSWORD_HASH = hash_password("alice123")
+USERS = [
+    DeclaredUser(
+        name, role, PASSWORD_HASH, dict.fromkeys(BANKS, OPENING_BALANCES[name]) if role is Role.CUSTOMER else {}
+    )
+    for name, role in _ROLES.items()
+]
+ADMITTED = {"HDFC": Bank("HDFC", bic="HDFCINBB"), "ICICI": Bank("ICICI")}
 _COMMON_SERVICES = ["interbank.v1.AuditService", "interbank.v1.NodeService", "grpc.health.v1.Health"]
 SERVICES = {
     "gateway": [
         "interbank.v1.PaymentService",
         "interbank.v1.AccountService",
+        "interbank.v1.AdminService",
         "interbank.v1.FeedService",
         "interbank.v1.FileService",
         "interbank.v1.WebhookService",
@@ -316,17 +327,20 @@ class FuzzCluster:
             name: issuer.issue(name, role, token_id=name, thumbprint="", now=time.time())[0]
             for name, role in _ROLES.items()
         }
-        users = {name: User(name, role, _PASSWORD_HASH, {}) for name, role in _ROLES.items()}
         # Password hashing and deliberate delays would take up all the time.
         self._patches = ExitStack()
-        checking = patch.multiple(sessions, hash_password=lambda *_: _PASSWORD_HASH, verify_password=_is_password)
+        checking = patch.multiple(sessions, hash_password=lambda *_: PASSWORD_HASH, verify_password=_is_password)
         self._patches.enter_context(checking)
         self._patches.enter_context(patch.object(handshake, "_STARTUP_GRACE_S", 0))
-        self.sessions = SessionManager(users, issuer, self._commit_sessions, ([], {}))
-        self.sessions._limiter = LoginLimiter(count().__next__)
         self._coordinator = _ManualClockCoordinator(epoch=epoch, last_sequence=0, timeout_ms=1)
         state = GatewayState(self._coordinator, HashChain(genesis_head("gateway")), self.store)
         self.gateway = PaymentEngine(state, Counters(0, 0), record=_record_nothing, report=lambda _: None)
+        complete(seed_registry(self.store, USERS, ADMITTED.values(), state.chain))
+        dialer: Any = SimpleNamespace(admit=self._admit)
+        self._access = Access(self.gateway, Registry(_NullAuditLog()), dialer, issuer, "INR")
+        self.sessions = self._access.sessions
+        self.sessions._limiter = LoginLimiter(count().__next__)
+        complete(self._access.put_into_force(state))
         self.banks = {name: LocalBank(name, self.gateway, issuer) for name in BANKS}
         for bank in self.banks.values():
             self.gateway.banks.add(bank)  # type: ignore[arg-type]
@@ -428,10 +442,8 @@ class FuzzCluster:
         """Add the payer's authorization to a prepare."""
         return replace(prepare, consent=self._authorization(prepare.transaction))
 
-    def _commit_sessions(self, changes: Any) -> "asyncio.Future[None]":
-        done = asyncio.get_running_loop().create_future()
-        done.set_result(complete(self.store.commit_sessions(changes)))
-        return done
+    async def _admit(self, _: Any, banks: Any) -> None:
+        self.gateway.banks.admit(banks.keys())
 
     def _authenticate(self, token: str, thumbprint: str) -> Principal:
         claims = self._issuer.verify(token, thumbprint, time.time())
@@ -442,8 +454,7 @@ class FuzzCluster:
 
     async def issue_token(self, user: str, thumbprint: str) -> str:
         """Create a session of ``user`` for that certificate, and return its token."""
-        caller = Caller(SHELL, thumbprint, None)
-        return (await self.sessions._create_session(self.sessions._users[user], caller, ended=[])).token
+        return (await self.sessions.log_in(user, "alice123", Caller(SHELL, thumbprint, None))).token
 
     @property
     def token_keys(self) -> list[str]:
@@ -458,7 +469,6 @@ class FuzzCluster:
         # The token of the calls has no session, since a fuzzed logout would end it.
         manager: Any = SimpleNamespace(
             authenticate=self._authenticate,
-            is_enabled=self.sessions.is_enabled,
             log_in=self.sessions.log_in,
             log_out=self.sessions.log_out,
             list_sessions=self.sessions.list_sessions,
@@ -468,24 +478,29 @@ class FuzzCluster:
         payment_pb2_grpc.add_PaymentServiceServicer_to_server(payments, services)
         accounts = AccountService(self.gateway, submitter)
         account_pb2_grpc.add_AccountServiceServicer_to_server(accounts, services)
-        directory = Directory(self.sessions._users, {"HDFC": "HDFCINBB"})
+        admin_pb2_grpc.add_AdminServiceServicer_to_server(
+            AdminService(self.gateway, audit_log, self._access), services
+        )
+        registry = self._access.registry
         file_pb2_grpc.add_FileServiceServicer_to_server(
-            FileService(self.gateway, audit_log, directory, "INR", UTC), services
+            FileService(self.gateway, audit_log, registry, "INR", UTC), services
         )
         feed_pb2_grpc.add_FeedServiceServicer_to_server(
-            FeedService(manager, self.gateway, audit_log, UTC, directory), services
+            FeedService(manager, self.gateway, audit_log, UTC, registry), services
         )
-        webhooks = WebhookService(self.sessions, self.gateway, audit_log, dict, [])
+        webhooks = WebhookService(registry, manager, self.gateway, audit_log, dict)
         webhook_pb2_grpc.add_WebhookServiceServicer_to_server(webhooks, services)
-        registry = RegistryService(self.gateway, audit_log, SimpleNamespace(dial=lambda *_: None))
-        registry_pb2_grpc.add_RegistryServiceServicer_to_server(registry, services)
+        banks = RegistryService(self.gateway, audit_log, SimpleNamespace(dial=lambda *_: None), registry)
+        registry_pb2_grpc.add_RegistryServiceServicer_to_server(banks, services)
         operator = OperatorService(self.gateway, audit_log)
         operator_pb2_grpc.add_OperatorServiceServicer_to_server(operator, services)
         settlement = SettlementService(self.gateway, audit_log, submitter)
         settlement_pb2_grpc.add_SettlementServiceServicer_to_server(settlement, services)
         audit = GatewayAuditService(self.gateway.query, audit_log)
         audit_pb2_grpc.add_AuditServiceServicer_to_server(audit, services)
-        status = GatewayStatusReporter(self.gateway, BalanceMonitor(self.gateway.snapshots, _LOG))
+        status = GatewayStatusReporter(
+            self.gateway, BalanceMonitor(self.gateway.snapshots, _LOG), self._access.describe
+        )
         _add_monitoring(services, status.describe)
         return services
 

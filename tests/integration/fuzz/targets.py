@@ -26,6 +26,7 @@ from interbank.names import Identity
 from interbank.payment_files import FileResult, InvalidFile, file_payment_id, read_payment_file
 from interbank.v1 import (
     account_pb2,
+    admin_pb2,
     audit_pb2,
     bank_pb2,
     feed_pb2,
@@ -46,6 +47,7 @@ from orchestrator.config.users_json import parse_users
 from orchestrator.shell import parser as shell_parser
 from tests.integration.fuzz import history
 from tests.integration.fuzz.cluster import (
+    ADMITTED,
     API,
     AUDITOR,
     CONSOLE,
@@ -53,15 +55,17 @@ from tests.integration.fuzz.cluster import (
     HDFC,
     OPERATOR,
     OPERATOR_USER,
+    PASSWORD_HASH,
     SERVICES,
     SHELL,
+    USERS,
     CallResult,
     FuzzCluster,
 )
 from tests.integration.fuzz.mutation import Mutator, change_text
 from tests.support.example_files import CSV, pain001
-from tests.support.in_process_cluster import complete
 from tests.support.prepares import make_prepare
+from tests.support.registry import banks_request, users_request
 
 CODE = grpc.StatusCode
 NEVER = frozenset({CODE.UNKNOWN, CODE.UNIMPLEMENTED, CODE.DEADLINE_EXCEEDED, CODE.CANCELLED, CODE.DATA_LOSS})
@@ -327,15 +331,14 @@ class TokenTarget(TextTarget):
     def __init__(self) -> None:
         super().__init__("a token", ["a.b.c"], lambda _: None)
         self._cluster: FuzzCluster | None = None
-        self._token, self._principal = "", None
+        self._token, self._principal = "a.b.c", None
 
     def mutate(self, rng: random.Random) -> bytes:
-        self._open()
         return change_text(rng, self._token).encode(errors="replace")
 
     async def run(self, content: bytes) -> None:
         try:
-            principal = self._open().sessions.authenticate(content.decode(errors="replace"), "t")
+            principal = (await self._open()).sessions.authenticate(content.decode(errors="replace"), "t")
         except RpcError as error:
             self.codes[error.code.name] += 1
         except Exception as error:
@@ -346,10 +349,10 @@ class TokenTarget(TextTarget):
                 raise Finding(f"{self.name}: {content!r} authenticates {principal}")
             self.codes["accepted"] += 1
 
-    def _open(self) -> FuzzCluster:
+    async def _open(self) -> FuzzCluster:
         if self._cluster is None:
             self._cluster = FuzzCluster()
-            self._token = complete(self._cluster.issue_token("alice", "t"))
+            self._token = await self._cluster.issue_token("alice", "t")
             self._principal = self._cluster.sessions.authenticate(self._token, "t")
         return self._cluster
 
@@ -380,6 +383,13 @@ def all_targets() -> list[Target]:
         RpcTarget("AccountService/ChangeAccount", OPERATOR, _change_account),
         RpcTarget("AccountService/VoidAuthorization", OPERATOR, _void_authorization),
         RpcTarget("AccountService/ListAccounts", OPERATOR, lambda _: account_pb2.ListAccountsRequest(page_size=3)),
+        RpcTarget("AdminService/ApplyUsers", OPERATOR, _apply_users),
+        RpcTarget("AdminService/ApplyBanks", OPERATOR, _apply_banks),
+        RpcTarget("AdminService/AddUser", CONSOLE, _add_user),
+        RpcTarget("AdminService/ChangeUser", OPERATOR, _change_user),
+        RpcTarget(
+            "AdminService/ListUsers", CONSOLE, lambda _: admin_pb2.ListUsersRequest(prefix="a", page_size=1)
+        ),
         RpcTarget("FeedService/ListEvents", SHELL, lambda _: feed_pb2.ListEventsRequest(user="alice")),
         RpcTarget("FeedService/WatchEvents", SHELL, lambda _: feed_pb2.WatchEventsRequest(after="start")),
         RpcTarget("FeedService/WatchUserEvents", API, lambda _: feed_pb2.WatchUserEventsRequest(user="alice")),
@@ -508,6 +518,33 @@ def _change_account(rng: random.Random) -> account_pb2.ChangeAccountRequest:
     kind = rng.choice([Kind.DEPOSIT, Kind.WITHDRAWAL, Kind.FREEZE, Kind.UNFREEZE, Kind.CLOSE])
     terms = {"kind": kind, "account": "alice@HDFC", "amount_minor": 5 * (kind < Kind.FREEZE), "currency": "INR"}
     return account_pb2.ChangeAccountRequest(**terms, **_operators_order(rng))
+
+
+def _apply_users(rng: random.Random) -> admin_pb2.ApplyUsersRequest:
+    request = users_request(rng.sample(USERS, 3), is_last=rng.random() < 0.7, dry_run=rng.random() < 0.2)
+    request.users[0].limits.per_day_minor = rng.randrange(3)
+    return request
+
+
+def _apply_banks(rng: random.Random) -> admin_pb2.ApplyBanksRequest:
+    request = banks_request(ADMITTED, start_id="start", dry_run=rng.random() < 0.2)
+    request.banks.add(name=rng.choice(["AXIS", "SBI"]), addresses="localhost:1", net_debit_cap_minor=5)
+    return request
+
+
+def _add_user(rng: random.Random) -> admin_pb2.AddUserRequest:
+    return admin_pb2.AddUserRequest(name=f"user{rng.randrange(10**6)}", **_user_fields(rng))
+
+
+def _change_user(rng: random.Random) -> admin_pb2.ChangeUserRequest:
+    flags = {name: rng.random() < 0.5 for name in ("is_disabled", "end_sessions", "remove_per_payment_limit")}
+    return admin_pb2.ChangeUserRequest(name=rng.choice(["dave", "eve"]), **flags, **_user_fields(rng))
+
+
+def _user_fields(rng: random.Random) -> dict[str, object]:
+    terms = {"accounts": [{"bank": "HDFC", "opening_minor": 5}], "limits": {"per_day_minor": 5}}
+    why = {"actor": "eve", "reason": "why", "idempotency_key": rng.randbytes(1).hex()}
+    return {"role": rng.randint(1, 3), "password_hash": PASSWORD_HASH, **terms, **why}
 
 
 def _void_authorization(rng: random.Random) -> account_pb2.VoidAuthorizationRequest:
