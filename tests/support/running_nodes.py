@@ -257,7 +257,9 @@ class RunningNodes:
         tls = load_tls(self.operator_files, kind=PeerKind.OPERATOR)
         with ExitStack() as stack:
             gateway = stack.enter_context(AdminClient(self.addresses["gateway"], tls))
-            banks = {name: stack.enter_context(AdminClient(self.addresses[name], tls, name)) for name in BANKS}
+            banks = {
+                name: stack.enter_context(AdminClient(self.addresses[name], tls, name)) for name in self.banks
+            }
             with read_snapshot(gateway, banks) as records:
                 return audit(*records)
 

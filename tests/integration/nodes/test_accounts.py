@@ -1,8 +1,8 @@
 """Funding, freezing, closing and listing accounts, on real nodes. Each test has its own accounts."""
 
-import json
 import signal
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from uuid import uuid4
 
 import pytest
@@ -26,8 +26,7 @@ EMPTY = sorted(f"u{number}" for number in range(2100))
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory):
     with RunningNodes(tmp_path_factory.mktemp("nodes")) as nodes:
-        accounts = BANKS["HDFC"] | dict.fromkeys(EMPTY, 0)
-        (nodes.folder / "HDFC.accounts.json").write_text(json.dumps({"currency": "INR", "accounts": accounts}))
+        nodes.users |= {name: replace(nodes.users["bob"], name=name, accounts={"HDFC": 0}) for name in EMPTY}
         nodes.start()
         yield nodes
         assert not nodes.audit().findings

@@ -1,6 +1,5 @@
 """The audit of running nodes raises no false alarm under load, and detects tampering."""
 
-import json
 import signal
 import subprocess
 import sys
@@ -67,10 +66,9 @@ PRELOADED = 30_000
 def preload(folder):
     options = [f"--gateway={folder / 'gateway.db'}", f"--transactions={folder / 'transactions.json'}"]
     for bank in BANKS:
-        accounts = folder / f"{bank}.accounts.json"
-        opening = dict.fromkeys(("alice", "bob", "charlie"), OPENING_MINOR)
-        accounts.write_text(json.dumps({"currency": "INR", "accounts": opening}))
-        options += ["--bank", bank, str(folder / f"{bank}.db"), str(accounts)]
+        options += ["--bank", bank, str(folder / f"{bank}.db")]
+    for payer in ("alice", "bob", "charlie"):
+        options += ["--payer", payer, str(OPENING_MINOR)]
     command = [sys.executable, "-m", "nodes.recovery.preload", *options, "--payees=3", f"--payments={PRELOADED}"]
     subprocess.run(command, check=True, timeout=60)
 
@@ -145,9 +143,8 @@ def test_a_removed_bank_that_never_paid_is_not_admitted_and_blocks_no_snapshot(f
     fresh_nodes.kill("SBI")
     with pytest.raises(grpc.RpcError, match="SBI is unavailable"):
         snapshot()
-    fresh_nodes.kill("gateway")
-    fresh_nodes.spawn("gateway", fresh_nodes.bank_list_option("HDFC", "ICICI"))
-    fresh_nodes.wait_ready("gateway")
+    del fresh_nodes.banks["SBI"]
+    wait_until(lambda: fresh_nodes.apply().changes, "the removal")
     assert snapshot().snapshot_number
     with fresh_nodes.channel("gateway", fresh_nodes.leafs["SBI"], PeerKind.BANK) as as_bank:
         request = registry_pb2.RegisterBankRequest(name="SBI", address=fresh_nodes.addresses["SBI"])

@@ -1,6 +1,5 @@
 """Events and statements from real nodes, through both clients: crashes, restores, and the ends of streams."""
 
-import json
 import shutil
 import signal
 from contextlib import ExitStack
@@ -14,7 +13,6 @@ from interbank.names import PeerKind
 from interbank.v1 import feed_pb2, feed_pb2_grpc
 from tests.integration.nodes.test_client import connect
 from tests.support.running_nodes import BANKS, DEADLINE_S, UserClient
-from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
@@ -138,26 +136,19 @@ def test_a_logout_ends_an_idle_stream_and_a_shutdown_ends_the_others(nodes, log_
 
 
 def test_the_api_gets_no_event_of_a_disabled_user_until_that_is_enabled_again(nodes, log_in):
-    def use_users(text):
-        before = nodes.status("gateway").users_digest
-        users.write_text(text)
-        wait_until(lambda: nodes.status("gateway").users_digest != before, "the new users")
-
     def watch_user(user, after):
         request = feed_pb2.WatchUserEventsRequest(user=user, after=after)
         return feed_pb2_grpc.FeedServiceStub(channel).WatchUserEvents(request, timeout=DEADLINE_S)
 
-    users, alice = nodes.folder / "users.json", log_in("alice")
-    original, api = users.read_text(), nodes.authority.leaf(nodes.authority.identity(PeerKind.API))
+    alice, api = log_in("alice"), nodes.authority.leaf(nodes.authority.identity(PeerKind.API))
     with nodes.channel("gateway", api, PeerKind.API) as channel:
         stream = watch_user("bob", "now")
         start = next(stream).cursor
-        changed = [each | {"disabled": each["name"] == "bob"} for each in json.loads(original)["users"]]
-        use_users(json.dumps({"users": changed}))
+        nodes.change_user("bob", is_disabled=True)
         paid = pay(alice)
         for each in (stream, watch_user("bob", start), watch_user("nobody", start)):
             assert end_of(each)[0] is grpc.StatusCode.NOT_FOUND
-        use_users(original)
+        nodes.change_user("bob", is_disabled=False)
         assert ids(next(watch_user("bob", start)).events) == paid
 
 

@@ -1,6 +1,5 @@
 """What the gateway provides for payment files: their hashes, IBANs and BICs, and end-to-end ids."""
 
-import json
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
@@ -11,9 +10,9 @@ import pytest
 from interbank import IdempotencyConflict, PaymentRequest
 from interbank.names import PeerKind
 from interbank.v1 import feed_pb2, feed_pb2_grpc, file_pb2, file_pb2_grpc, payment_pb2, payment_pb2_grpc
+from nodes.core.registry import Bank
 from tests.integration.nodes.test_client import connect
 from tests.support.running_nodes import DEADLINE_S, read_lines
-from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
@@ -90,22 +89,23 @@ def test_of_concurrent_files_with_the_same_payments_one_is_registered_and_the_ot
     assert "submitted as 'old'" in register("renamed", b"")
 
 
-def test_accounts_resolve_by_a_reloaded_iban_and_by_bic_within_the_rate_limit(nodes):
+def test_accounts_resolve_by_an_applied_iban_and_by_bic_within_the_rate_limit(nodes):
     def resolve(*accounts):
         response = call_files(nodes, token, file_pb2.ResolveAccountsRequest(accounts=accounts))
         assert (response.currency, response.local_time[-6:]) == ("INR", "+05:30")
         return [each.account or each.error for each in response.results]
 
     nodes.kill("gateway")
-    nodes.spawn("gateway", "--bic", "HDFC", "HDFCINBBXXX", "--rate-limit=200", "--time-zone=Asia/Kolkata")
+    nodes.spawn("gateway", "--rate-limit=200", "--time-zone=Asia/Kolkata")
     nodes.wait_ready("gateway")
+    nodes.banks["HDFC"] = Bank("HDFC", bic="HDFCINBBXXX")
+    nodes.apply()
     token, iban = token_of(nodes, "bob"), "DE89370400440532013000"
     assert resolve(f"iban:{iban}") == [f"no account has the IBAN {iban}"]
     assert call_files(nodes, token, file_pb2.ResolveAccountsRequest()).bics["HDFC"] == "HDFCINBB"
-    file = json.loads((nodes.folder / "users.json").read_text())
-    file["users"][1]["ibans"] = {"HDFC": iban}
-    (nodes.folder / "users.json").write_text(json.dumps(file))
-    wait_until(lambda: resolve(f"iban:{iban.lower()}") == ["bob@HDFC"], "the reload")
+    nodes.declare("bob", ibans={"HDFC": iban})
+    nodes.apply()
+    assert resolve(f"iban:{iban.lower()}") == ["bob@HDFC"]
     assert resolve("Bob@hdfc", "bob@bic:HDFCINBB", "bob@BIC:hdfcinbbxxx") == ["bob@HDFC"] * 3
     assert resolve("bob@SBI", "zed@HDFC", "bob@bic:HDFCINBB123", "iban:DE88370400440532013000") == [
         "there is no account bob@SBI",

@@ -75,7 +75,9 @@ def test_a_copied_gateway_does_not_connect_to_the_banks_of_the_original(tmp_path
         nodes.start("gateway", "HDFC")
         nodes.kill("gateway")
         nodes.addresses |= {name: f"localhost:{reserve_port()}" for name in ("gateway", "HDFC")}
-        nodes.spawn("gateway", nodes.bank_list_option("HDFC"))
+        nodes.spawn("gateway", "--await-apply=copy")
+        nodes.status("gateway")
+        nodes.apply(start_id="copy")
         nodes.wait_ready("gateway")
         assert not nodes.status("gateway").gateway.banks
 

@@ -1,6 +1,5 @@
 """Two replicas of the gateway and of HDFC on PostgreSQL, as real processes. ICICI and SBI stay on SQLite."""
 
-import json
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -13,6 +12,8 @@ from interbank import Client, InvalidArgument
 from interbank.names import PeerKind
 from interbank.v1 import bank_pb2, bank_pb2_grpc, feed_pb2, feed_pb2_grpc, payment_pb2_grpc, replica_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
+from nodes.core.limits import UserLimits
+from nodes.core.registry import Bank
 from orchestrator.config.ports import reserve_port
 from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes, node_of, read_lines
 from tests.support.timing import wait_until
@@ -24,11 +25,13 @@ REPLICAS = {"gateway": ("gateway-1", "gateway-2"), "HDFC": ("HDFC-1", "HDFC-2")}
 class ReplicatedNodes(RunningNodes):
     def __init__(self, folder, postgres):
         super().__init__(folder)
-        (folder / "caps.json").write_text("{}")
         self.locations = {node: postgres.create_database() for node in REPLICAS}
         for node, names in REPLICAS.items():
             self.addresses |= {name: f"127.0.0.1:{reserve_port()}" for name in names}
             self.addresses[node] = ",".join(self.addresses[name] for name in names)
+
+    def location(self, node):
+        return self.locations.get(node) or super().location(node)
 
     def options(self, name):
         options = super().options(name)
@@ -36,7 +39,6 @@ class ReplicatedNodes(RunningNodes):
             options += [f"--database={location.url}", f"--database-password-file={location.password_file}"]
         if node_of(name) == "gateway":
             options += [f"--transactions={self.folder / name}.json", "--payment-timeout=20s"]
-            options += [f"--caps={self.folder / 'caps.json'}"]
         return options
 
     def roles(self, node):
@@ -245,12 +247,23 @@ def test_the_gateway_moves_to_a_banks_new_leader(nodes, number):
     assert nodes.status(follower).replica.is_leader
 
 
-def test_leader_and_follower_report_the_users_file_in_force(nodes):
-    assert len({nodes.status(name).users_digest for name in REPLICAS["gateway"]}) == 1
-    before, path = nodes.status("gateway-1").users_digest, nodes.folder / "users.json"
-    path.write_text(json.dumps(json.loads(path.read_text()), indent=1))
-    for name in REPLICAS["gateway"]:
-        wait_until(lambda name=name: nodes.status(name).users_digest != before, f"the reload at {name}")
+@pytest.mark.slow
+def test_a_user_who_is_disabled_while_the_leader_is_killed_is_locked_out_at_both_replicas(nodes):
+    leader, follower = nodes.roles("gateway")
+    login = pb.LoginRequest(user="bob", password="bob123")
+    with nodes.client("bob", at=follower) as bob, ThreadPoolExecutor(1) as pool:
+        nodes.kill(leader, signal.SIGSTOP)
+        disabling = pool.submit(nodes.change_user, "bob", is_disabled=True, idempotency_key="once")
+        nodes.kill(leader)
+        assert disabling.result().is_disabled
+        nodes.start(leader)
+        for name in (follower, leader):
+            with nodes.channel(name, nodes.client_files, PeerKind.CLIENT) as channel:
+                stub = payment_pb2_grpc.PaymentServiceStub(channel)
+                paying = code_of(stub.Pay, bob.request("alice@HDFC", 1), metadata=bob.metadata)
+                assert paying is code_of(stub.Login, login) is grpc.StatusCode.UNAUTHENTICATED
+        nodes.change_user("bob", is_disabled=False)
+        assert code_of(bob.pay, "alice@HDFC", 1) is grpc.StatusCode.UNAUTHENTICATED
 
 
 @pytest.mark.slow
@@ -294,21 +307,13 @@ def test_a_feed_and_a_statement_pass_through_a_follower_and_the_feed_through_a_f
 
 
 @pytest.mark.slow
-def test_a_new_leader_starts_with_the_last_valid_limits_and_with_their_use(nodes):
-    def digests(name):
-        status = nodes.status(name)
-        return {status.users_digest, status.caps_digest}
-
+def test_a_new_leader_starts_with_the_limits_and_with_their_use(nodes):
     leader, follower = nodes.roles("gateway")
-    users, caps, before = nodes.folder / "users.json", nodes.folder / "caps.json", digests(leader)
-    original = users.read_text()
-    users.write_text(original.replace('"name": "charlie"', '"name": "charlie", "limits": {"per_day": "10.00"}'))
-    caps.write_text('{"SBI": "0"}')
-    wait_until(lambda: not before & (digests(leader) | digests(follower)), "the reload at both replicas")
+    nodes.declare("charlie", limits=UserLimits(per_day_minor=1000))
+    nodes.banks["SBI"] = Bank("SBI", net_debit_cap_minor=0)
+    nodes.apply(follower)
     with nodes.client("charlie", at=follower) as charlie, nodes.client("alice", at=follower) as alice:
         assert pay_until_decided(charlie, charlie.request("bob@HDFC", 600)) == pb.OUTCOME_COMMITTED
-        caps.write_text('{"SBI": "plenty"}')
-        wait_until(lambda: "caps.json is missing or invalid" in str(nodes.status(follower).warnings), "a warning")
         nodes.kill(leader)
         for client, request, reason in (
             (charlie, charlie.request("bob@HDFC", 401), pb.DECLINE_REASON_USER_LIMIT_EXCEEDED),
@@ -317,5 +322,6 @@ def test_a_new_leader_starts_with_the_last_valid_limits_and_with_their_use(nodes
         ):
             pay_until_decided(client, request)
             assert client.stub.Pay(request, metadata=client.metadata).reason == reason
-    users.write_text(original)
-    caps.write_text("{}")
+    nodes.declare("charlie", limits=None)
+    nodes.banks["SBI"] = Bank("SBI")
+    nodes.apply(follower)

@@ -7,13 +7,12 @@ the folder sample of github.com/IBM/AMLSim. The replay takes about six minutes o
 import asyncio
 import csv
 import io
-import json
 import os
 import tarfile
+import time
 from collections import Counter, defaultdict
-from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -25,13 +24,12 @@ from interbank.names import PeerKind
 from interbank.tls import certificate_thumbprint, dial, load_tls
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
-from nodes.gateway.auth import sessions
-from nodes.gateway.auth.users import load_users
-from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import load_token_keys
 from nodes.security.tokens import TokenIssuer
 from nodes.storage import database_at
-from nodes.storage.interface import SessionChanges
+from nodes.storage.interface import Session, SessionChanges
+from tests.support.credentials import CLUSTER
+from tests.support.registry import declare
 from tests.support.running_nodes import BANKS, RunningNodes
 
 SAMPLE_DATA = os.environ.get("SAMPLE_DATA")
@@ -54,31 +52,26 @@ def account(number):
     return f"u{number}@{list(BANKS)[int(number) % len(BANKS)]}"
 
 
-def open_accounts(folder, balances):
-    customer, owners = {"role": "customer", "password_hash": hash_password("x")}, [a.split("@") for a in balances]
-    (folder / "users.json").write_text(json.dumps({"users": [{"name": user, **customer} for user, _ in owners]}))
-    for bank in BANKS:
-        accounts = {user: balances[f"{user}@{bank}"] for user, own in owners if own == bank}
-        (folder / f"{bank}.accounts.json").write_text(json.dumps({"currency": "INR", "accounts": accounts}))
+def declare_users(nodes, balances):
+    customer, owners = declare("x"), [each.split("@") for each in balances]
+    nodes.users = {
+        user: replace(customer, name=user, accounts={bank: balances[f"{user}@{bank}"]}) for user, bank in owners
+    }
 
 
-async def store_sessions(nodes, monkeypatch):
+async def store_sessions(nodes):
     """Give every user a session before the gateway starts: verifying 20,000 passwords would take ten minutes."""
-    monkeypatch.setattr(sessions, "verify_password", lambda *_: True)
-    identity, created = nodes.authority.identity(PeerKind.CLIENT, "shell"), []
     certificate = x509.load_pem_x509_certificate(nodes.client_files.certificate.read_bytes())
-    caller = SimpleNamespace(identity=identity, thumbprint=certificate_thumbprint(certificate))
-
-    async def commit(changes):
-        created.extend(changes.created)
-
-    users, issuer = (
-        load_users(nodes.folder / "users.json", "INR"),
-        TokenIssuer(load_token_keys(nodes.token_key), identity.cluster),
-    )
-    with closing(sessions.SessionManager(users, issuer, commit, ((), {}))) as manager:
-        tokens = {user: (await manager.log_in(user, "x", caller)).token for user in users}
-    async with await database_at(nodes.folder / "gateway.db").open_gateway() as store:
+    issuer = TokenIssuer(load_token_keys(nodes.token_key), CLUSTER)
+    thumbprint, now, tokens, created = certificate_thumbprint(certificate), time.time(), {}, []
+    nodes.seed("gateway")
+    async with await database_at(nodes.location("gateway")).open_gateway() as store:
+        for user in await store.registry.read_users("", len(nodes.users)):
+            name = user.name
+            tokens[name], expires_at = issuer.issue(name, user.role, token_id=name, thumbprint=thumbprint, now=now)
+            created.append(
+                Session(name, name, user.credential_digest, "client/shell", thumbprint, now, expires_at)
+            )
         await store.commit_sessions(SessionChanges(created=created))
     return tokens
 
@@ -120,7 +113,7 @@ async def replay(nodes, transfers, tokens):
     return outcomes
 
 
-async def test_the_transfers_of_amlsim_have_the_outcomes_of_a_sequential_calculation(tmp_path, monkeypatch):
+async def test_the_transfers_of_amlsim_have_the_outcomes_of_a_sequential_calculation(tmp_path):
     balances = {
         account(row["nodeid"]): parse_amount(row["init_balance"], "INR") for row in read_table("nodes.csv")
     }
@@ -129,8 +122,8 @@ async def test_the_transfers_of_amlsim_have_the_outcomes_of_a_sequential_calcula
         for row in read_table("transactions.csv")
     ]
     with RunningNodes(tmp_path) as nodes:
-        open_accounts(tmp_path, balances)
-        tokens = await store_sessions(nodes, monkeypatch)
+        declare_users(nodes, balances)
+        tokens = await store_sessions(nodes)
         nodes.spawn("gateway", "--payment-timeout=30s")
         nodes.start(*BANKS)
         assert await replay(nodes, transfers, tokens) == {

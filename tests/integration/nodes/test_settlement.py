@@ -1,6 +1,5 @@
 """Settlement windows on real processes. Each test starts and ends with everything settled."""
 
-import json
 import signal
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -12,6 +11,7 @@ import pytest
 from interbank import ClientError
 from interbank.v1 import payment_pb2
 from interbank.v1 import settlement_pb2 as pb
+from nodes.core.registry import Bank
 from tests.support.load import ROUTES, Load
 from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes, read_lines
 from tests.support.timing import wait_until
@@ -22,13 +22,13 @@ OWED = {("ICICI", "HDFC"): 700, ("SBI", "HDFC"): 20, ("ICICI", "SBI"): 3}
 
 class PatientNodes(RunningNodes):
     def options(self, name):
-        (caps := self.folder / "caps.json").write_text(json.dumps(dict.fromkeys(BANKS, "1000000")))
-        return super().options(name) + (["--payment-timeout=15s", f"--caps={caps}"] if name == "gateway" else [])
+        return super().options(name) + (["--payment-timeout=15s"] if name == "gateway" else [])
 
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory):
     with PatientNodes(tmp_path_factory.mktemp("settlement")) as nodes:
+        nodes.banks = {name: Bank(name, net_debit_cap_minor=100_000_000) for name in BANKS}
         nodes.start()
         yield nodes
 

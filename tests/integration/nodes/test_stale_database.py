@@ -21,7 +21,8 @@ def test_a_committed_payment_is_not_aborted_where_it_is_still_held(tmp_path, has
         for bank in ("HDFC", "ICICI"):
             nodes.spawn(bank)
             nodes.status(bank)  # the gateway waits only briefly for an unavailable bank
-        nodes.spawn("gateway", nodes.bank_list_option("HDFC", "ICICI"))
+        del nodes.banks["SBI"]
+        nodes.spawn("gateway")
 
         def has_inquired():
             is_resolved = not nodes.status("ICICI").bank.in_doubt

@@ -25,6 +25,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 def test_a_node_refuses_to_serve_a_tampered_database(tmp_path, name, statement, message):
     with RunningNodes(tmp_path) as nodes:
         InProcessCluster(tmp_path).stop()
+        nodes.seed(name)
         alter(tmp_path / f"{name}.db", statement)
         assert nodes.spawn(name).wait(DEADLINE_S) == EXIT_CONFIG
         assert message in nodes.stderr(name)
