@@ -37,6 +37,7 @@ class ReplicatedNodes(RunningNodes):
         options = super().options(name)
         if location := self.locations.get(node_of(name)):
             options += [f"--database={location.url}", f"--database-password-file={location.password_file}"]
+            options += [f"--cluster-id={location.cluster_id}"]
         if node_of(name) == "gateway":
             options += [f"--transactions={self.folder / name}.json", "--payment-timeout=20s"]
         return options
