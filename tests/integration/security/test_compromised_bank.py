@@ -9,6 +9,7 @@ import pytest
 from interbank.names import PeerKind
 from interbank.tls import dial, load_tls
 from interbank.v1 import bank_pb2, bank_pb2_grpc, payment_pb2, registry_pb2, registry_pb2_grpc
+from nodes.core.registry import Bank
 from orchestrator.config.ports import reserve_port
 from tests.integration.security.target import CODE, run_target
 from tests.support.prepares import acknowledge
@@ -23,6 +24,9 @@ BANK = "AXIS"
 def target(tmp_path):
     """Run a cluster for one test, because what a compromised bank leaves behind is permanent."""
     with run_target(tmp_path, "gateway", "HDFC", "ICICI") as target:
+        del target.nodes.banks["SBI"]
+        target.nodes.banks[BANK] = Bank(BANK)
+        target.nodes.apply()
         yield target
 
 
