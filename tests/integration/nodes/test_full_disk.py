@@ -76,6 +76,8 @@ def small_disk(tmp_path):
 def test_a_node_whose_disk_is_nearly_full_refuses_new_payments_until_there_is_space(nodes, small_disk, name):
     pid, mount_point = small_disk
     inside = ["nsenter", f"--target={pid}", "--mount"]
+    nodes.seed(name)
+    shutil.copy(nodes.location(name), f"/proc/{pid}/root{mount_point}/node.db")
     nodes.spawn(name, f"--database={mount_point / 'node.db'}", prefix=inside)
     nodes.start(*{"gateway", "HDFC", "ICICI", "SBI"} - {name})
     nodes.wait_ready(name)

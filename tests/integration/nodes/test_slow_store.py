@@ -38,6 +38,7 @@ async def test_status_and_health_answer_during_a_commit_and_shutdown_waits_for_i
 
     monkeypatch.setattr(SqliteBankStore, "commit", commit_holds_slowly)
     with RunningNodes(tmp_path) as nodes:
+        nodes.seed("HDFC")
         options = bank.BankOptions(**bank.main.make_context("bank", nodes.options("HDFC")).params)
         serving = asyncio.create_task(bank.Bank(options).serve(stop))
         await asyncio.to_thread(nodes.start, "gateway", "ICICI")

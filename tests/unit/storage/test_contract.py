@@ -989,7 +989,9 @@ async def test_passwords_and_notes_are_overwritten(gateway):
 
 async def test_a_change_of_the_registry_is_stored_wholly_or_not_at_all(gateway):
     with pytest.raises(Exception, match=r"(?i)constraint"):
-        await change_registry(gateway.store, [user("alice")] * 2, {"alice": StoredPassword("new")})
+        await change_registry(
+            gateway.store, [replace(user("alice"), accounts=())] * 2, {"alice": StoredPassword("new")}
+        )
     store = await gateway.restart()
     assert (await store.registry.changes(), await store.registry.read_passwords(0, 9)) == (([], []), {})
     assert (await store.chain_head()).number == 0

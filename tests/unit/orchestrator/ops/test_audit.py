@@ -85,6 +85,6 @@ def test_a_read_only_folder_of_killed_nodes_can_be_audited_and_backed_up(config,
     finally:
         state.chmod(0o700)
     assert "| 1 decision, 8 entries | 0 in doubt | all records agree\n" in audited.stdout, audited.stderr
-    assert "saved has 1 payment, money OK" in saved.stderr
+    assert "saved has 1 transaction, money OK" in saved.stderr
     [item] = Outbox(tmp_path / "saved/state/outbox.db").all_items()
     assert item.request.payment_id == WAITING_ID
