@@ -198,6 +198,8 @@ def test_a_gateway_that_awaits_an_apply_serves_nobody_and_dials_no_bank_until_th
     with nodes.client() as alice:
         restart()
         nodes.apply(start_id="another")
+        nodes.kill("HDFC")
+        nodes.spawn("HDFC")
         wait_until(lambda: "cluster apply" in (nodes.folder / "HDFC.log").read_text(), "the refused registration")
         status = nodes.status("gateway")
         assert (status.is_ready, list(status.gateway.banks)) == (False, [])
