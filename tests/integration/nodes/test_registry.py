@@ -181,8 +181,9 @@ def test_a_bank_is_admitted_by_an_apply_and_removed_only_if_it_is_stopped_and_ha
     kept = nodes.apply()
     assert not kept.changes
     assert [note.rpartition("; ")[2] for note in kept.notes] == ["put it back", "stop it first"]
-    nodes.kill("SBI")
-    wait_until(lambda: nodes.connected() == ["HDFC"], "the loss of SBI")
+    for bank in ("HDFC", "SBI"):
+        nodes.kill(bank)
+    wait_until(lambda: not nodes.connected(), "the loss of both banks")
     assert [(each.name, each.description) for each in nodes.apply().changes] == [("SBI", "removed")]
     assert [bank.name for bank in nodes.status("gateway").gateway.banks] == ["HDFC"]
 
