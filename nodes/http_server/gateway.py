@@ -12,6 +12,7 @@ from interbank.resolver import resolve
 from interbank.tls import Tls, dial
 from interbank.v1 import (
     account_pb2_grpc,
+    admin_pb2_grpc,
     feed_pb2_grpc,
     file_pb2_grpc,
     operator_pb2_grpc,
@@ -34,6 +35,7 @@ class Stubs:
         self.feed = feed_pb2_grpc.FeedServiceStub(channel)
         self.operator = operator_pb2_grpc.OperatorServiceStub(channel)
         self.accounts = account_pb2_grpc.AccountServiceStub(channel)
+        self.admin = admin_pb2_grpc.AdminServiceStub(channel)
         self.settlement = settlement_pb2_grpc.SettlementServiceStub(channel)
         self.files = file_pb2_grpc.FileServiceStub(channel)
         self.webhooks = webhook_pb2_grpc.WebhookServiceStub(channel)

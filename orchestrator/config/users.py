@@ -13,7 +13,7 @@ from orchestrator.config.users_json import parse_users, read_users_file
 from orchestrator.output.errors import CommandError
 
 _UNKNOWN_BANK = "which is not a bank in cluster.yaml: correct the name, remove the account, or add the bank there"
-_DEMO_HASHES = {
+DEMO_HASHES = {
     "alice": "$argon2id$v=19$m=19456,t=2,p=1$wV9m2hG5t8z0MFeuJRJ9jQ$8KJA8D0n+nCcOBOeNjxd1ib1X7d+fii+tOVuEsCnBoU",
     "bob": "$argon2id$v=19$m=19456,t=2,p=1$vRSNFYN8+hTDaywq7Jky7Q$2+MWhJWMpNXSM2D8YL8WkEusTEiZocBVXQxBTmFN6iU",
     "charlie": "$argon2id$v=19$m=19456,t=2,p=1$B2iY4Sv8nIAUyJst/Y8pYQ$QTPjYaCHdK7JU+ajgvf1ecCLH6WZKWrkNdza9HZ+csw",
@@ -71,11 +71,11 @@ def find_demo_passwords(
     for index, user in enumerate(read_users(config) if users is None else users):
         if user.is_disabled and user.name != enabling:
             continue
-        names = [name for name, known in _DEMO_HASHES.items() if _salt(known) in user.password_hash]
-        if index < _FIRST_USERS or user.name in _DEMO_HASHES or user.role is not Role.CUSTOMER:
+        names = [name for name, known in DEMO_HASHES.items() if _salt(known) in user.password_hash]
+        if index < _FIRST_USERS or user.name in DEMO_HASHES or user.role is not Role.CUSTOMER:
             names.append(user.name)
         for name in names:
-            if user.password_hash == _DEMO_HASHES.get(name) or verify(f"{name}123", user.password_hash):
+            if user.password_hash == DEMO_HASHES.get(name) or verify(f"{name}123", user.password_hash):
                 found[user.name] = f"{name}123"
     return found
 

@@ -509,3 +509,81 @@ class ListUsersResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "users", b"users"]) -> None: ...
 
 Global___ListUsersResponse: typing_extensions.TypeAlias = ListUsersResponse
+
+@typing.final
+class MatchUsersRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class Candidate(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        NAME_FIELD_NUMBER: builtins.int
+        PASSWORD_DIGEST_FIELD_NUMBER: builtins.int
+        name: builtins.str
+        password_digest: builtins.str
+        """The first 32 hexadecimal digits of the SHA-256 of the password hash."""
+        def __init__(
+            self,
+            *,
+            name: builtins.str = ...,
+            password_digest: builtins.str = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["name", b"name", "password_digest", b"password_digest"]) -> None: ...
+
+    CANDIDATES_FIELD_NUMBER: builtins.int
+    @property
+    def candidates(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___MatchUsersRequest.Candidate]:
+        """At most 500."""
+
+    def __init__(
+        self,
+        *,
+        candidates: collections.abc.Iterable[Global___MatchUsersRequest.Candidate] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["candidates", b"candidates"]) -> None: ...
+
+Global___MatchUsersRequest: typing_extensions.TypeAlias = MatchUsersRequest
+
+@typing.final
+class MatchUsersResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class Match(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        NAME_FIELD_NUMBER: builtins.int
+        ROLE_FIELD_NUMBER: builtins.int
+        IS_DISABLED_FIELD_NUMBER: builtins.int
+        BANKS_FIELD_NUMBER: builtins.int
+        name: builtins.str
+        role: interbank.v1.access_pb2.Role.ValueType
+        is_disabled: builtins.bool
+        @property
+        def banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+            """The banks that have opened an account for the user."""
+
+        def __init__(
+            self,
+            *,
+            name: builtins.str = ...,
+            role: interbank.v1.access_pb2.Role.ValueType = ...,
+            is_disabled: builtins.bool = ...,
+            banks: collections.abc.Iterable[builtins.str] | None = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["banks", b"banks", "is_disabled", b"is_disabled", "name", b"name", "role", b"role"]) -> None: ...
+
+    USERS_FIELD_NUMBER: builtins.int
+    @property
+    def users(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___MatchUsersResponse.Match]:
+        """Ordered by name."""
+
+    def __init__(
+        self,
+        *,
+        users: collections.abc.Iterable[Global___MatchUsersResponse.Match] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["users", b"users"]) -> None: ...
+
+Global___MatchUsersResponse: typing_extensions.TypeAlias = MatchUsersResponse

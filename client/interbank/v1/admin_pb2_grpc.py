@@ -61,6 +61,11 @@ class AdminServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_admin__pb2.ListUsersRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_admin__pb2.ListUsersResponse.FromString,
                 _registered_method=True)
+        self.MatchUsers = channel.unary_unary(
+                '/interbank.v1.AdminService/MatchUsers',
+                request_serializer=interbank_dot_v1_dot_admin__pb2.MatchUsersRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_admin__pb2.MatchUsersResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServiceServicer(object):
@@ -105,6 +110,14 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def MatchUsers(self, request, context):
+        """Returns the users who still have a password hash that the caller knows, such as a demo user's.
+        The hash is salted, so this does not help to guess a password or a name.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -132,6 +145,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.ListUsers,
                     request_deserializer=interbank_dot_v1_dot_admin__pb2.ListUsersRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_admin__pb2.ListUsersResponse.SerializeToString,
+            ),
+            'MatchUsers': grpc.unary_unary_rpc_method_handler(
+                    servicer.MatchUsers,
+                    request_deserializer=interbank_dot_v1_dot_admin__pb2.MatchUsersRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_admin__pb2.MatchUsersResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -271,6 +289,33 @@ class AdminService(object):
             '/interbank.v1.AdminService/ListUsers',
             interbank_dot_v1_dot_admin__pb2.ListUsersRequest.SerializeToString,
             interbank_dot_v1_dot_admin__pb2.ListUsersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def MatchUsers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.AdminService/MatchUsers',
+            interbank_dot_v1_dot_admin__pb2.MatchUsersRequest.SerializeToString,
+            interbank_dot_v1_dot_admin__pb2.MatchUsersResponse.FromString,
             options,
             channel_credentials,
             insecure,

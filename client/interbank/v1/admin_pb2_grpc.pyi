@@ -105,7 +105,23 @@ _AdminServiceListUsersType = typing_extensions.TypeVar(
     ],
 )
 
-class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminServiceApplyBanksType, _AdminServiceAddUserType, _AdminServiceChangeUserType, _AdminServiceListUsersType]):
+_AdminServiceMatchUsersType = typing_extensions.TypeVar(
+    '_AdminServiceMatchUsersType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.MatchUsersRequest,
+        interbank.v1.admin_pb2.MatchUsersResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.MatchUsersRequest,
+        interbank.v1.admin_pb2.MatchUsersResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.MatchUsersRequest,
+        interbank.v1.admin_pb2.MatchUsersResponse,
+    ],
+)
+
+class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminServiceApplyBanksType, _AdminServiceAddUserType, _AdminServiceChangeUserType, _AdminServiceListUsersType, _AdminServiceMatchUsersType]):
     """Served by the gateway. When a call returns, its change is durable, is in the hash chain and in the
     audit log with its actor, and is in force on all replicas. Every call is safe to repeat.
     """
@@ -132,6 +148,10 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
             interbank.v1.admin_pb2.ListUsersRequest,
             interbank.v1.admin_pb2.ListUsersResponse,
         ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.admin_pb2.MatchUsersRequest,
+            interbank.v1.admin_pb2.MatchUsersResponse,
+        ],
     ], channel: grpc.Channel) -> None: ...
 
     @typing.overload
@@ -156,6 +176,10 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
             interbank.v1.admin_pb2.ListUsersRequest,
             interbank.v1.admin_pb2.ListUsersResponse,
         ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.admin_pb2.MatchUsersRequest,
+            interbank.v1.admin_pb2.MatchUsersResponse,
+        ],
     ], channel: grpc.aio.Channel) -> None: ...
 
     ApplyUsers: _AdminServiceApplyUsersType
@@ -177,6 +201,11 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
     ListUsers: _AdminServiceListUsersType
     """Returns a page of users, ordered by name."""
 
+    MatchUsers: _AdminServiceMatchUsersType
+    """Returns the users who still have a password hash that the caller knows, such as a demo user's.
+    The hash is salted, so this does not help to guess a password or a name.
+    """
+
 AdminServiceAsyncStub: typing_extensions.TypeAlias = AdminServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.admin_pb2.ApplyUsersRequest,
@@ -197,6 +226,10 @@ AdminServiceAsyncStub: typing_extensions.TypeAlias = AdminServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.admin_pb2.ListUsersRequest,
         interbank.v1.admin_pb2.ListUsersResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.MatchUsersRequest,
+        interbank.v1.admin_pb2.MatchUsersResponse,
     ],
 ]
 
@@ -248,5 +281,15 @@ class AdminServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.admin_pb2.ListUsersResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.ListUsersResponse]]:
         """Returns a page of users, ordered by name."""
+
+    @abc.abstractmethod
+    def MatchUsers(
+        self,
+        request: interbank.v1.admin_pb2.MatchUsersRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.admin_pb2.MatchUsersResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.MatchUsersResponse]]:
+        """Returns the users who still have a password hash that the caller knows, such as a demo user's.
+        The hash is salted, so this does not help to guess a password or a name.
+        """
 
 def add_AdminServiceServicer_to_server(servicer: AdminServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

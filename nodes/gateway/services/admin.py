@@ -272,6 +272,23 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             users=users[:size], next_page_token=users[size - 1].name if users[size:] else ""
         )
 
+    async def MatchUsers(self, request: pb.MatchUsersRequest, context: Context) -> pb.MatchUsersResponse:
+        """Return the candidates who have the password hash that is given for them."""
+        check_field("candidates", len(request.candidates) <= USERS_PAGE, f"must be at most {USERS_PAGE}")
+        candidates = {(codec.parse_name(each.name), each.password_digest) for each in request.candidates}
+        self._registry.require_open()
+
+        async def read(state: GatewayState) -> list[pb.User]:
+            users = await state.store.registry.load_users({name for name, _ in candidates})
+            matches = [user for name, user in sorted(users.items()) if (name, user.password_digest) in candidates]
+            return await self._describe(state, matches)
+
+        response = pb.MatchUsersResponse()
+        for user in await self._query(read):
+            banks = [each.bank for each in user.accounts if not each.is_pending]
+            response.users.add(name=user.name, role=user.role, is_disabled=user.is_disabled, banks=banks)
+        return response
+
     def _parse_accounts(self, messages: Iterable[pb.UserAccount], actor: str) -> tuple[rules.UserAccount, ...]:
         banks, accounts = self._registry.banks, codec.accounts_from_proto(messages)
         check_field("accounts", all(each.bank in banks for each in accounts), f"must be at {', '.join(banks)}")

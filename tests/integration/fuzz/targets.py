@@ -410,6 +410,11 @@ def all_targets() -> list[Target]:
         RpcTarget(
             "OperatorService/AuthorizeChaos", CONSOLE, lambda _: operator_pb2.AuthorizeChaosRequest(action="kill")
         ),
+        RpcTarget(
+            "AdminService/MatchUsers",
+            CONSOLE,
+            lambda _: admin_pb2.MatchUsersRequest(candidates=[{"name": "alice", "password_digest": "0" * 32}]),
+        ),
         RpcTarget("OperatorService/RecordBackup", OPERATOR, lambda _: operator_pb2.RecordBackupRequest()),
         RpcTarget("OperatorService/CollectTotals", OPERATOR, lambda _: operator_pb2.CollectTotalsRequest()),
         RpcTarget(
