@@ -84,7 +84,7 @@ async def _perform(console: Console, action: str, user: str) -> tuple[str, str]:
     processes = {node["name"]: node for node in console.monitor.nodes if node["role"] in PAYMENT_ROLES}
     match action.split():
         case ["load", "on" | "off" as position]:
-            if not console.load.routes:
+            if position == "on" and not await console.load.choose_routes():
                 raise CommandError("the demo load needs two accounts of customers who have their demo password")
             console.load.switch(is_on=position == "on")
             return f"The demo load is {position}.", ""

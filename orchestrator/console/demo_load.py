@@ -10,15 +10,17 @@ import time
 from collections import deque
 from collections.abc import Collection
 from dataclasses import dataclass
-from itertools import cycle, islice, permutations
+from itertools import permutations
 
 from interbank import ClientError, Rejected, Unauthenticated
 from interbank.connection import CALL_TIMEOUT_S
 from interbank.models import new_payment_id
 from interbank.v1 import payment_pb2 as pb
+from interbank.v1.access_pb2 import ROLE_CUSTOMER
+from nodes.core.registry import DeclaredUser
 from nodes.http_server.gateway import Gateway
 from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.config.users import read_users
+from orchestrator.console.demo_users import working_demo_users
 
 _PAYMENTS_PER_S = 30
 _RETRY_INTERVAL_S = 0.25
@@ -54,19 +56,15 @@ class DemoPayment:
 
 
 class DemoLoad:
-    """Pays as those of ``users`` who have accounts, with their demo passwords. It is off at first."""
+    """Pays as ``users``, with their demo passwords. Call `choose_routes` before starting it."""
 
-    def __init__(self, config: ClusterConfig, gateway: Gateway, users: Collection[str]) -> None:
+    def __init__(self, config: ClusterConfig, gateway: Gateway, users: Collection[DeclaredUser]) -> None:
         self.error = ""
         """Why the load has switched itself off."""
         self.delayed: deque[DemoPayment] = deque(maxlen=_DELAYED_MAX)
         """The latest payments that were slow to get their outcome."""
-        self._currency, self._gateway = config.currency, gateway
-        known = read_users(config) if users else ()
-        accounts = [(user.name, bank) for user in known if user.name in users for bank in user.accounts]
-        pairs = list(permutations(accounts, 2))
-        across_banks = [(payer, payee) for payer, payee in pairs if payer[0] != payee[0] and payer[1] != payee[1]]
-        self.routes = [("@".join(payer), "@".join(payee)) for payer, payee in across_banks or pairs]
+        self._currency, self._gateway, self._users = config.currency, gateway, users
+        self._routes: list[tuple[str, str]] = []
         self._on = asyncio.Event()
         self._open: set[DemoPayment] = set()
         self._tokens: dict[str, str] = {}
@@ -82,6 +80,17 @@ class DemoLoad:
         """The payments whose outcome is overdue."""
         return [payment for payment in self._open if payment.duration_s > _DELAYED_AFTER_S]
 
+    async def choose_routes(self) -> bool:
+        """Pair the accounts of those who can pay now; return whether there are two. Raises `ClientError`."""
+        users = await working_demo_users(self._gateway, self._users)
+        accounts = [(user.name, bank) for user in users if user.role == ROLE_CUSTOMER for bank in user.banks]
+        pairs = list(permutations(accounts, 2))
+        across_banks = [(payer, payee) for payer, payee in pairs if payer[0] != payee[0] and payer[1] != payee[1]]
+        routes = [("@".join(payer), "@".join(payee)) for payer, payee in across_banks or pairs]
+        if routes and set(routes) != set(self._routes):
+            self._routes = random.sample(routes, len(routes))
+        return bool(routes)
+
     def switch(self, *, is_on: bool, error: str = "") -> None:
         """Start or stop. Payments that have begun are still retried until they have an outcome."""
         self.error = error
@@ -89,15 +98,16 @@ class DemoLoad:
 
     async def run(self) -> None:
         """Run the workers until cancelled."""
-        routes = islice(cycle(random.sample(self.routes, len(self.routes))), _PAYMENTS_PER_S)
-        workers = (self._work(number, *route) for number, route in enumerate(routes))
-        await asyncio.gather(*workers, asyncio.Event().wait())  # there may be no route
+        await asyncio.gather(*map(self._work, range(_PAYMENTS_PER_S)))
 
-    async def _work(self, number: int, payer: str, payee: str) -> None:
+    async def _work(self, number: int) -> None:
+        is_returning = False
         while await self._on.wait():
             await asyncio.sleep((number / _PAYMENTS_PER_S - time.monotonic()) % 1)
             if not self.is_on:
                 continue
+            route = self._routes[number % len(self._routes)]
+            payer, payee = reversed(route) if is_returning else route
             request = pb.PayRequest(
                 payment_id=new_payment_id(),
                 payer_account=payer,
@@ -113,7 +123,7 @@ class DemoLoad:
             if payment.duration_s > _DELAYED_AFTER_S:
                 self.delayed.append(payment)
             if payment.outcome == "committed":
-                payer, payee = payee, payer
+                is_returning = not is_returning
 
     async def _pay(self, payment: DemoPayment) -> str:
         while True:

@@ -18,8 +18,7 @@ from nodes.http_server.gateway import Gateway
 from nodes.http_server.problems import EXPECTED_ERRORS
 from nodes.http_server.server import WebOptions, WebServer, web_options
 from orchestrator.chaos.harness.report import STATIC_FOLDER
-from orchestrator.config.cluster_yaml import ClusterConfig, load_config
-from orchestrator.config.users import read_users, users_with_demo_password
+from orchestrator.config.cluster_yaml import load_config
 from orchestrator.console import (
     account,
     accounts,
@@ -32,6 +31,7 @@ from orchestrator.console import (
     webhooks,
 )
 from orchestrator.console.demo_load import DemoLoad
+from orchestrator.console.demo_users import read_demo_users
 from orchestrator.console.monitor import Monitor
 from orchestrator.console.pages import respond_with_error
 from orchestrator.console.state import Console
@@ -79,7 +79,7 @@ async def _serve(options: ConsoleOptions, stop: asyncio.Event) -> None:
         options.trusted_proxies,
     )
     async with aclosing(Gateway(options.gateway, lambda: server.tls)) as gateway:
-        demo_users = _demo_users(config)
+        demo_users = read_demo_users(config)
         monitor, load = Monitor(config, lambda: server.tls), DemoLoad(config, gateway, demo_users)
         app = create_app(Console(config, server, gateway, demo_users, monitor, load))
         app.state.stop = stop
@@ -97,10 +97,3 @@ def create_app(console: Console) -> FastAPI:
     for kind in (*EXPECTED_ERRORS, Exception):
         app.add_exception_handler(kind, respond_with_error)
     return app
-
-
-def _demo_users(config: ClusterConfig) -> dict[str, str]:
-    if not config.demo:
-        return {}
-    names = users_with_demo_password(config)
-    return {user.name: user.role.name.lower() for user in read_users(config) if user.name in names}

@@ -27,6 +27,7 @@ from nodes.http_server.gateway import Stubs
 from nodes.http_server.problems import Problem, to_problem
 from nodes.rpc.context import FORWARDED_FOR_KEY
 from orchestrator.console import cookies
+from orchestrator.console.demo_users import working_demo_users
 from orchestrator.console.pages import page, redirect
 from orchestrator.console.state import Console, CurrentConsole
 
@@ -166,9 +167,19 @@ async def home(session: CurrentSession) -> Response:
 
 
 @router.get("/login")
-async def login_form(request: Request) -> Response:
+async def login_form(request: Request, console: CurrentConsole) -> Response:
     """Show the form. The parameter ``next`` is the page to return to."""
-    return page(request, "login.html.j2", error="", user="", query=request.url.query)
+    return await _login_page(request, console)
+
+
+async def _login_page(
+    request: Request, console: Console, status: int = 200, error: str = "", user: str = ""
+) -> Response:
+    offered = {}
+    with suppress(ClientError):  # nobody can log in then
+        working = await working_demo_users(console.gateway, console.demo_users)
+        offered = {each.name: describe_role(each.role) for each in working}
+    return page(request, "login.html.j2", status, error=error, user=user, offered=offered, query=request.url.query)
 
 
 @router.post("/login")
@@ -181,8 +192,7 @@ async def log_in(
     try:
         return await start_session(request, console, pb.LoginRequest(user=user, password=password), response)
     except ClientError as error:
-        status = to_problem(error).status
-        return page(request, "login.html.j2", status, error=error.message, user=user, query=request.url.query)
+        return await _login_page(request, console, to_problem(error).status, error.message, user)
 
 
 @router.post("/logout")

@@ -5,6 +5,7 @@ from typing import Annotated
 
 from fastapi import Depends, Request
 
+from nodes.core.registry import DeclaredUser
 from nodes.http_server.gateway import Gateway
 from nodes.http_server.server import WebServer
 from orchestrator.config.cluster_yaml import ClusterConfig
@@ -19,8 +20,8 @@ class Console:
     config: ClusterConfig
     server: WebServer
     gateway: Gateway
-    demo_users: dict[str, str]
-    """With ``demo: true``, the role of each user who still has the demo password."""
+    demo_users: list[DeclaredUser]
+    """The result of `read_demo_users` at the start."""
     monitor: Monitor
     load: DemoLoad
 

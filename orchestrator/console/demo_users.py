@@ -1,0 +1,46 @@
+"""The users who have a demo password. users.json says who had one, and only the gateway knows who still does."""
+
+from collections.abc import Collection, Iterable, Sequence
+
+from interbank.v1 import admin_pb2 as pb
+from nodes.common.errors import ConfigError
+from nodes.core.registry import DeclaredUser, digest_password
+from nodes.http_server.gateway import Gateway
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.users import DEMO_HASHES, read_users, users_with_demo_password
+
+_Match = pb.MatchUsersResponse.Match
+
+_TIMEOUT_S = 2.0
+"""The login page waits for the response."""
+_USERS_MAX = 100
+
+
+def read_demo_users(config: ClusterConfig) -> list[DeclaredUser]:
+    """With ``demo: true``, return the users who have the demo password in users.json, if that can be read."""
+    if not config.demo:
+        return []
+    try:
+        names = users_with_demo_password(config)[:_USERS_MAX]
+        return [user for user in read_users(config) if user.name in names]
+    except ConfigError:
+        return []
+
+
+async def working_demo_users(gateway: Gateway, declared: Collection[DeclaredUser]) -> list[_Match]:
+    """Return those of ``declared`` who can log in with their declared password. Raises `ClientError`."""
+    matches = await _match(gateway, ((user.name, user.password_hash) for user in declared)) if declared else ()
+    return [user for user in matches if not user.is_disabled]
+
+
+async def has_supplied_password(gateway: Gateway, name: str) -> bool:
+    """Return whether a user has a password hash of the supplied users.json. Raises `ClientError`."""
+    return bool(await _match(gateway, ((name, each) for each in DEMO_HASHES.values())))
+
+
+async def _match(gateway: Gateway, hashes: Iterable[tuple[str, str]]) -> Sequence[_Match]:
+    request = pb.MatchUsersRequest()
+    for name, password_hash in hashes:
+        request.candidates.add(name=name, password_digest=digest_password(password_hash))
+    with gateway.connect() as stubs:
+        return (await stubs.admin.MatchUsers(request, timeout=_TIMEOUT_S)).users
