@@ -30,7 +30,7 @@ from interbank.models import (
 from interbank.v1 import feed_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.http_server.problems import to_problem
-from orchestrator.console.pages import live, page, redirect, render
+from orchestrator.console.pages import live, page, receipt, redirect, render
 from orchestrator.console.sessions import CurrentSession, Session
 from orchestrator.console.state import Console, CurrentConsole
 
@@ -109,9 +109,7 @@ async def transact(
     quote = "'" if '"' in order.memo else '"'
     line += f" memo {quote}{order.memo}{quote}" if order.memo else ""
     command = f"./cluster shell -u {session.user} -e {shlex.quote(f'{line} id {result.payment_id}')}"
-    response = page(request, "account_receipt.html.j2", order=order, result=result, command=command)
-    response.headers.update({"HX-Retarget": "closest form", "HX-Reswap": "outerHTML"})
-    return response
+    return receipt(request, "account_receipt.html.j2", order=order, result=result, command=command)
 
 
 async def _send(console: Console, session: Session, order: _Order) -> tuple[PaymentResult | PaymentView, str]:

@@ -26,7 +26,7 @@ from interbank.names import fold_bank, split_account
 from interbank.v1 import account_pb2 as pb
 from interbank.v1.payment_pb2 import AccountStatus, TransactionKind
 from nodes.http_server.problems import to_problem
-from orchestrator.console.pages import page
+from orchestrator.console.pages import page, receipt
 from orchestrator.console.sessions import CurrentSession
 from orchestrator.console.state import CurrentConsole
 
@@ -159,6 +159,4 @@ async def change_account(
     amount = [str(result.amount)] if result.amount_minor else []
     options = "--id", result.payment_id, "--reason", order.reason, "--by", session.user
     command = shlex.join(["./cluster", "account", order.verb, account, *amount, *options])
-    receipt = page(request, "accounts_receipt.html.j2", account=account, result=result, command=command)
-    receipt.headers.update({"HX-Retarget": "closest form", "HX-Reswap": "outerHTML"})
-    return receipt
+    return receipt(request, "accounts_receipt.html.j2", account=account, result=result, command=command)

@@ -15,7 +15,7 @@ from fastapi.responses import HTMLResponse, RedirectResponse, StreamingResponse
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from interbank import ClientError, PaymentView, PermissionDenied, Unauthenticated
-from interbank.models import describe_reason
+from interbank.models import describe_reason, describe_role
 from interbank.money import format_money
 from nodes.http_server.problems import to_problem
 from orchestrator.chaos.harness.report import template_environment
@@ -38,7 +38,7 @@ def _to_sentence(message: str) -> str:
 
 _TEMPLATES = template_environment(Path(__file__).parent / "templates")
 _TEMPLATES.filters.update(money=format_money, time=_format_time, reason=describe_reason, sentence=_to_sentence)
-_TEMPLATES.filters["view"] = PaymentView.from_proto
+_TEMPLATES.filters.update(view=PaymentView.from_proto, role=describe_role)
 
 
 def render(request: Request, template: str, **context: object) -> str:
@@ -52,6 +52,13 @@ def render(request: Request, template: str, **context: object) -> str:
 def page(request: Request, template: str, status: int = 200, **context: object) -> Response:
     """Respond with a template."""
     return HTMLResponse(render(request, template, **context), status)
+
+
+def receipt(request: Request, template: str, **context: object) -> Response:
+    """Respond to a form of htmx with a template that replaces the form."""
+    response = page(request, template, 200, **context)
+    response.headers.update({"HX-Retarget": "closest form", "HX-Reswap": "outerHTML"})
+    return response
 
 
 def redirect(path: str) -> Response:

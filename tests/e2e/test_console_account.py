@@ -22,7 +22,7 @@ from nodes.security.passwords import hash_password
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.console.main import create_app
 from orchestrator.ops.users import wait_until_applied, write_user
-from tests.support.browser import assert_accessible
+from tests.support.browser import assert_accessible, assert_finished, button, confirm
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
 
@@ -97,17 +97,6 @@ def fill_payment(page, amount, memo):
     page.get_by_label("To", exact=True).fill("bob@HDFC")
     page.get_by_label("Amount").fill(amount)
     page.get_by_label("Memo").fill(memo)
-
-
-def button(page, name):
-    return page.get_by_role("button", name=name, exact=True)
-
-
-def assert_finished(page):
-    """Require that the page is accessible, and fits a narrow window."""
-    page.set_viewport_size({"width": 380, "height": 800})
-    assert page.evaluate("document.documentElement.scrollWidth") <= 380
-    assert_accessible(page)
 
 
 # -- sessions -------------------------------------------------------------------
@@ -456,11 +445,6 @@ def test_a_page_is_live_though_one_of_its_scripts_arrives_late(cluster, open_pag
 
 
 # -- Accounts -------------------------------------------------------------------
-
-
-def confirm(page, reason):
-    page.get_by_label("Reason").fill(reason)
-    button(page, "Confirm").click()
 
 
 def test_an_operator_finds_an_account_and_a_deposit_sent_again_is_made_once(cluster, open_page, api):

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from playwright.sync_api import Browser, Page, expect, sync_playwright
+from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
 from tests.support.running_cluster import RunningCluster
 from tests.support.tools import skip_for_lack_of
@@ -66,3 +66,21 @@ def assert_accessible(page: Page) -> None:
         results = Axe().run(page, options={"resultTypes": ["violations"], **rules})
         serious = [each for each in results.response["violations"] if each["impact"] in ("serious", "critical")]
         assert not serious, f"{page.url}, {scheme}: {results.generate_report()}"
+
+
+def assert_finished(page: Page) -> None:
+    """Require that the page is accessible, and fits a narrow window."""
+    page.set_viewport_size({"width": 380, "height": 800})
+    assert page.evaluate("document.documentElement.scrollWidth") <= 380
+    assert_accessible(page)
+
+
+def button(page: Page, name: str) -> Locator:
+    """Return the button with exactly this name."""
+    return page.get_by_role("button", name=name, exact=True)
+
+
+def confirm(page: Page, reason: str) -> None:
+    """Send an operator's form."""
+    page.get_by_label("Reason").fill(reason)
+    button(page, "Confirm").click()
