@@ -28,6 +28,7 @@ from orchestrator.console import (
     security,
     sessions,
     settlement,
+    users,
     webhooks,
 )
 from orchestrator.console.demo_load import DemoLoad
@@ -36,7 +37,7 @@ from orchestrator.console.monitor import Monitor
 from orchestrator.console.pages import respond_with_error
 from orchestrator.console.state import Console
 
-_SCREENS = (overview, chaos, sessions, security, account, webhooks, accounts, settlement, payments)
+_SCREENS = (overview, chaos, sessions, security, account, webhooks, accounts, users, settlement, payments)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,0 +1,244 @@
+"""The Users screen: the users in the gateway's registry, and the changes that an operator orders.
+
+A change takes two requests. The first shows what it will do, in a form with an idempotency key. The second
+orders it, and is the only one with a password.
+"""
+
+import asyncio
+import hmac
+import shlex
+from typing import Annotated, Any, Literal
+from urllib.parse import urlencode
+from uuid import uuid4
+
+from fastapi import APIRouter, Form, Query, Request, Response
+from pydantic import BaseModel, BeforeValidator, Field, SecretStr
+
+from interbank import ClientError, InvalidArgument, NotFound, PermissionDenied, Unauthenticated
+from interbank.money import format_amount, parse_amount
+from interbank.names import fold_user, normalize_user
+from interbank.v1 import admin_pb2 as pb
+from nodes.http_server.problems import to_problem
+from nodes.security.passwords import hash_password, validate_new_password
+from orchestrator.console.demo_users import has_supplied_password
+from orchestrator.console.pages import load_page, page, receipt
+from orchestrator.console.sessions import CurrentSession, Session
+from orchestrator.console.state import Console, CurrentConsole
+
+_PAGE_SIZE = 50
+
+_Name = Annotated[str, BeforeValidator(lambda text: fold_user(text.strip()))]
+
+router = APIRouter(prefix="/users")
+
+
+@router.get("")
+async def list_users(
+    request: Request, console: CurrentConsole, session: CurrentSession, q: _Name = "", after: str = ""
+) -> Response:
+    """Show a page of the users whose names start with ``q``. ``after`` is a page token."""
+    query = pb.ListUsersRequest(prefix=q, page_size=_PAGE_SIZE, page_token=after)
+    try:
+        listed = await session.call(console, lambda gateway: gateway.admin.ListUsers, query)
+    except InvalidArgument as error:
+        return page(request, "users.html.j2", 400, q=q, error=error.message)
+    next_query = listed.next_page_token and urlencode({"q": q, "after": listed.next_page_token})
+    return page(request, "users.html.j2", q=q, after=after, users=listed.users, next_query=next_query)
+
+
+async def _find_user(console: Console, session: Session, name: str) -> pb.User | None:
+    query = pb.ListUsersRequest(prefix=name, page_size=1)
+    listed = await session.call(console, lambda gateway: gateway.admin.ListUsers, query)
+    return next((user for user in listed.users if user.name == name), None)
+
+
+class _Change(BaseModel):
+    """A change of a user. An empty limit is none, and ``bank`` and ``opening`` are parallel lists."""
+
+    verb: Literal["", "add", "disable", "enable", "passwd", "limits", "role", "open", "end-sessions"] = ""
+    role: Literal["customer", "operator", "auditor"] = "customer"
+    per_payment: str = ""
+    per_day: str = ""
+    bank: list[str] = []
+    opening: list[str] = []
+
+    @property
+    def openings(self) -> dict[str, str]:
+        """The opening balance, as it was typed, at each bank that has one."""
+        return {bank: text for bank, text in zip(self.bank, self.opening, strict=False) if text.strip()}
+
+    def accounts(self, currency: str) -> dict[str, int]:
+        """Return `openings` in minor units. Raises `InvalidArgument`."""
+        texts = self.openings
+        if self.verb == "open" and not texts:
+            raise InvalidArgument("give a bank and an opening balance, which may be 0")
+        return {bank: _parse_amount(f"opening balance at {bank}", text, currency) for bank, text in texts.items()}
+
+    def limits(self, currency: str) -> dict[str, int | None]:
+        """Return both limits by field. Raises `InvalidArgument`."""
+        return {
+            name: _parse_amount(f"limit {name.replace('_', ' ')}", text, currency) if text.strip() else None
+            for name, text in (("per_payment", self.per_payment), ("per_day", self.per_day))
+        }
+
+
+def _parse_amount(field: str, text: str, currency: str) -> int:
+    try:
+        return parse_amount(text, currency)
+    except ValueError as error:
+        raise InvalidArgument(f"{field}: {error}") from error
+
+
+def _preview(console: Console, change: _Change) -> dict[str, object]:
+    """Return what the form that orders ``change`` needs. Raises `InvalidArgument`."""
+    currency = console.config.currency
+    return {"accounts": change.accounts(currency), "limits": change.limits(currency), "key": uuid4().hex}
+
+
+class _NewUser(_Change):
+    name: _Name = ""
+
+
+@router.get("/_new")  # no user's name starts with _
+async def new_user(
+    request: Request, console: CurrentConsole, session: CurrentSession, change: Annotated[_NewUser, Query()]
+) -> Response:
+    """Ask for a new user's name, role and accounts, and then show the form that adds the user."""
+    try:
+        name = _parse_name(change.name) if change.verb else ""
+        if await _find_user(console, session, name):
+            raise InvalidArgument(f"there is already a user {name}, and a name is never given to somebody else")
+        preview = _preview(console, change)
+    except InvalidArgument as error:
+        return page(request, "users_new.html.j2", 400, change=change, error=error.message)
+    return page(request, "users_new.html.j2", 200, change=change, **preview)
+
+
+def _parse_name(text: str) -> str:
+    try:
+        return normalize_user(text)
+    except ValueError as error:
+        raise InvalidArgument(str(error)) from error
+
+
+@router.get("/{name}")
+async def show_user(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    name: _Name,
+    change: Annotated[_Change, Query()],
+) -> Response:
+    """Show a user and, with a change, what that will do and the form that orders it."""
+    if (user := await _find_user(console, session, name)) is None:
+        raise NotFound("there is no such user")
+    try:
+        preview = _preview(console, change)
+    except InvalidArgument as error:
+        return page(request, "users_details.html.j2", 400, user=user, change=change, error=error.message)
+    return page(request, "users_details.html.j2", 200, user=user, change=change, **preview)
+
+
+class _Order(_Change):
+    """The fields of the form. It has no actor, because the gateway takes that from the token."""
+
+    idempotency_key: str = Field("", max_length=64)
+    reason: str = ""
+    password: SecretStr = SecretStr("")
+    repeated: SecretStr = SecretStr("")
+
+    def key(self, session: Session) -> str:
+        """Return the request's idempotency key, which differs if the form is sent again with another password.
+
+        The gateway would take that for a repeat, and confirm a password that it has not set. It records the key,
+        which therefore depends on a secret that it does not have.
+        """
+        values = repr((self.model_dump(exclude={"reason"}), self.password.get_secret_value()))
+        return hmac.digest(session.csrf_token.encode(), values.encode(), "sha256").hex()
+
+
+@router.post("/{name}")
+async def change_user(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    name: _Name,
+    order: Annotated[_Order, Form()],
+) -> Response:
+    """Make one attempt. A receipt replaces the form; any other answer replaces only its message."""
+    try:
+        fields, arguments = await _translate(console, session, name, order)
+        fields |= {"name": name, "reason": order.reason, "idempotency_key": order.key(session)}
+        if order.verb == "add":
+            addition = pb.AddUserRequest(**fields)
+            user = (await session.call(console, lambda gateway: gateway.admin.AddUser, addition)).user
+        else:
+            change = pb.ChangeUserRequest(**fields)
+            user = (await session.call(console, lambda gateway: gateway.admin.ChangeUser, change)).user
+    except (Unauthenticated, PermissionDenied):
+        raise
+    except ClientError as error:
+        problem = to_problem(error)
+        return page(request, "users_answer.html.j2", problem.status, problem=problem)
+    if not order.verb:  # only now, so that the gateway has recorded a caller who may not change users
+        raise InvalidArgument("the form does not say what to change")
+    if user.name == session.user and not user.sessions:
+        session.has_ended = True  # at once, and so that an outage does not revive it
+        return load_page("/login")
+    verb, *options = arguments
+    command = shlex.join(
+        ["./cluster", "user", verb, name, *options, "--reason", order.reason, "--by", session.user]
+    )
+    return receipt(request, "users_receipt.html.j2", user=user, verb=order.verb, command=command)
+
+
+async def _translate(
+    console: Console, session: Session, name: str, order: _Order
+) -> tuple[dict[str, Any], list[str]]:
+    """Return the fields of the request, and the arguments of `cluster user` that do the same."""
+    currency, fields, options = console.config.currency, dict[str, Any](), []
+    if order.verb in ("add", "passwd", "enable"):
+        # The gateway refuses a customer here, who could otherwise keep the console hashing, or probe a password.
+        await _find_user(console, session, name)
+    if order.verb in ("add", "passwd"):
+        context_words = [name, *map(str.lower, console.config.banks)]
+        fields["password_hash"] = await asyncio.to_thread(_hash_new_password, order, context_words)
+    if order.verb in ("add", "role"):
+        fields["role"] = f"ROLE_{order.role.upper()}"
+        options += ["--role", order.role]
+    if order.verb in ("add", "open"):
+        for bank, minor in order.accounts(currency).items():
+            fields.setdefault("accounts", []).append({"bank": bank, "opening_minor": minor})
+            options += ["--account", f"{bank}={format_amount(minor, currency)}"]
+    if order.verb == "limits":
+        for limit, minor_or_none in order.limits(currency).items():
+            fields.setdefault("limits", {})[f"{limit}_minor"] = minor_or_none
+            fields[f"remove_{limit}_limit"] = minor_or_none is None
+            text = "none" if minor_or_none is None else format_amount(minor_or_none, currency)
+            options += [f"--{limit.replace('_', '-')}", text]
+    if order.verb == "enable":
+        await _refuse_demo_password(console, name)
+    if order.verb in ("disable", "enable"):
+        fields["is_disabled"] = order.verb == "disable"
+    if order.verb == "end-sessions":
+        fields["end_sessions"] = True
+        options.append("--end-sessions")
+    return fields, [order.verb if order.verb in ("add", "disable", "enable", "passwd") else "set", *options]
+
+
+def _hash_new_password(order: _Order, context_words: list[str]) -> str:
+    if order.password != order.repeated:
+        raise InvalidArgument("the two passwords differ; type it again in both fields")
+    try:
+        validate_new_password(order.password.get_secret_value(), context_words)
+    except ValueError as error:
+        raise InvalidArgument(f"the password {error}") from None
+    return hash_password(order.password.get_secret_value())
+
+
+async def _refuse_demo_password(console: Console, name: str) -> None:
+    """Refuse as `cluster user enable` does. A cluster can be exported with demo users who are only disabled."""
+    config = console.config
+    is_allowed = config.allow_demo_passwords or (config.demo and not config.exposures)
+    if not is_allowed and await has_supplied_password(console.gateway, name):
+        raise InvalidArgument(f"{name} has a demo password, which everybody knows: reset the password first")
