@@ -16,13 +16,15 @@ from interbank.errors import Rejected
 from interbank.names import PeerKind
 from nodes.common.process import DatabaseOptions, database_options, exit_with_parent, run_node
 from nodes.common.tasks import first_to_end
-from nodes.http_api import accounts, payment_files, payments, webhooks
+from nodes.http_api import accounts, backup, payment_files, payments, webhooks
+from nodes.http_api.election import Election
 from nodes.http_api.openapi import add_documentation
 from nodes.http_api.webhook_client import WebhookClient
-from nodes.http_api.webhook_sender import Sender
+from nodes.http_api.webhook_sender import Sender, Webhooks
 from nodes.http_server.gateway import Gateway
 from nodes.http_server.problems import EXPECTED_ERRORS, to_problem
 from nodes.http_server.server import WebOptions, WebServer, web_options
+from nodes.storage import database_at
 from nodes.storage.webhooks import WebhookStore
 
 _HTTP_NAMES = {
@@ -44,7 +46,7 @@ class ApiOptions(WebOptions, DatabaseOptions):
 
 @click.command()
 @web_options
-@database_options("The store of webhooks.")
+@database_options("The store of webhooks: a SQLite file, or a PostgreSQL database, which replicas share.")
 @click.option(
     "--webhook-allow", multiple=True, metavar="CIDR", help="A private network that webhooks may reach. Repeatable."
 )
@@ -67,6 +69,7 @@ def create_app(gateway: Gateway) -> FastAPI:
     app.include_router(payment_files.router)
     app.include_router(accounts.router)
     app.include_router(webhooks.router)
+    app.include_router(backup.router)
     add_documentation(app)
     app.state.gateway = gateway
     for kind in (*EXPECTED_ERRORS, Exception):
@@ -96,12 +99,15 @@ def _to_http_names(message: str) -> str:
 
 async def _serve(options: ApiOptions, stop: asyncio.Event) -> None:
     server = WebServer("api", options, PeerKind.API, "mutual")
+    database, client = database_at(options.location), WebhookClient(options.webhook_allow)
     async with (
         aclosing(Gateway(options.gateway, lambda: server.tls)) as gateway,
-        aclosing(WebhookStore(options.location)) as store,
-        aclosing(Sender(store, gateway, WebhookClient(options.webhook_allow), server.log)) as sender,
+        aclosing(WebhookStore(database)) as store,
     ):
+        election = Election(
+            database, options.listen, lambda own: Sender(own, gateway, client, server.log), server.log
+        )
         app = create_app(gateway)
-        app.state.sender = sender
-        server.list_warnings = lambda: [f"webhooks are delayed: {store.error}"] if store.error else []
-        await first_to_end(server.serve(app, stop), store.monitor())
+        app.state.server, app.state.webhooks = server, Webhooks(store, gateway, client)
+        server.describe = lambda status: election.describe(status, store)
+        await first_to_end(server.serve(app, stop), store.monitor(), election.run(store))

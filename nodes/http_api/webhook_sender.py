@@ -5,6 +5,8 @@ Each endpoint has two tasks, which sleep while there is nothing to do:
     reader      watches the feed, and stores each page as deliveries in the transaction that advances the cursor
     dispatcher  attempts the deliveries that are due, and records when each is due again
 
+They learn of a change, at whichever replica it was made, from its notice in the store.
+
 A delivery stays due until its attempt is recorded, so a crash repeats an event and never loses one.
 
 Before each attempt the gateway checks the endpoint's grant. While it cannot be asked, nothing is sent.
@@ -17,8 +19,8 @@ import random
 import secrets
 import time
 from base64 import b64decode, b64encode
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from email.utils import parsedate_to_datetime
 from functools import partial
 from http import HTTPStatus
@@ -45,6 +47,7 @@ _RETENTION_S = 7 * 24 * _HOUR_S
 _REQUESTS_PER_ENDPOINT = 8
 _SECRET_PREFIX = "whsec_"  # noqa: S105
 _RECONNECT_S = 1
+_NOTICE_INTERVAL_S = 0.2
 
 
 def retry_delay_s(age_s: float, retry_after_s: float | None, chance: float) -> float | None:
@@ -99,35 +102,11 @@ def grant_of(endpoint: Endpoint) -> webhook_pb2.Grant | None:
     return None if endpoint.grant is None else webhook_pb2.Grant.FromString(endpoint.grant)
 
 
-class Sender:
-    """Runs from its creation until `aclose`, and outlasts outages of the gateway and the store."""
+class Webhooks:
+    """What every replica has, whether it sends or not."""
 
-    def __init__(self, store: WebhookStore, gateway: Gateway, client: WebhookClient, log: EventLog) -> None:
-        self.store, self.client = store, client
-        self._gateway, self._log = gateway, log
-        self._readers: dict[str, asyncio.Task[None]] = {}
-        self._dispatchers: dict[str, asyncio.Task[None]] = {}
-        self._wakeups: dict[str, asyncio.Event] = {}
-        self._change = asyncio.Lock()
-        self._requests = asyncio.Semaphore(REQUESTS_MAX)
-        self._user_requests = WeakValueDictionary[str, asyncio.Semaphore]()
-        self._maintenance = spawn_or_die(self._persist(self._maintain))
-
-    async def aclose(self) -> None:
-        """Stop. The next start repeats the attempts that were in flight."""
-        await cancel_all(self._maintenance, *self._dispatchers.values())  # first, because these start readers
-        await cancel_all(*self._readers.values())
-
-    @asynccontextmanager
-    async def changing(self, endpoint_id: str) -> AsyncIterator[None]:
-        """Enclose each write that adds, updates or deletes an endpoint. One such block runs at a time."""
-        async with self._change:
-            try:
-                if reader := self._readers.pop(endpoint_id, None):
-                    await cancel_all(reader)  # or it would overwrite a new cursor
-                yield
-            finally:
-                self._start(endpoint_id)  # also after an error, because the write may have been committed
+    def __init__(self, store: WebhookStore, gateway: Gateway, client: WebhookClient) -> None:
+        self.store, self.client, self._gateway = store, client, gateway
 
     async def check(self, endpoint_id: str) -> Endpoint | None:
         """Return an endpoint, suspended if its grant has ended. Raises `ClientError`, `DatabaseError`."""
@@ -148,18 +127,41 @@ class Sender:
                 return await self.store.endpoint(endpoint_id)
         return endpoint
 
-    def wake(self, endpoint_id: str) -> None:
+
+class Sender(Webhooks):
+    """Runs from its creation until `aclose`, and outlasts outages of the gateway and the store."""
+
+    def __init__(self, store: WebhookStore, gateway: Gateway, client: WebhookClient, log: EventLog) -> None:
+        super().__init__(store, gateway, client)
+        self._log = log
+        self._readers: dict[str, asyncio.Task[None]] = {}
+        self._dispatchers: dict[str, asyncio.Task[None]] = {}
+        self._wakeups: dict[str, asyncio.Event] = {}
+        self._change = asyncio.Lock()
+        self._requests = asyncio.Semaphore(REQUESTS_MAX)
+        self._user_requests = WeakValueDictionary[str, asyncio.Semaphore]()
+        self._maintenance = spawn_or_die(self._follow_changes()), spawn_or_die(self._persist(self._prune))
+
+    async def aclose(self) -> None:
+        """Stop. The next start repeats the attempts that were in flight."""
+        await cancel_all(*self._maintenance)  # first, because it starts the others
+        await cancel_all(*self._dispatchers.values(), *self._readers.values())
+
+    def _wake(self, endpoint_id: str) -> None:
         """Announce that a delivery has become due."""
         if wakeup := self._wakeups.get(endpoint_id):
             wakeup.set()
 
-    def _start(self, endpoint_id: str) -> None:
-        if endpoint_id not in self._readers:
+    async def _restart(self, endpoint_id: str) -> None:
+        """Start the endpoint's tasks. A reader that runs is replaced, because it may be at an old cursor."""
+        async with self._change:
+            if reader := self._readers.get(endpoint_id):
+                await cancel_all(reader)
             self._readers[endpoint_id] = spawn_or_die(self._persist(partial(self._read, endpoint_id)))
-        if endpoint_id not in self._dispatchers:
-            self._wakeups[endpoint_id] = asyncio.Event()
-            self._dispatchers[endpoint_id] = spawn_or_die(self._run_dispatcher(endpoint_id))
-        self.wake(endpoint_id)
+            if endpoint_id not in self._dispatchers:
+                self._wakeups[endpoint_id] = asyncio.Event()
+                self._dispatchers[endpoint_id] = spawn_or_die(self._run_dispatcher(endpoint_id))
+            self._wake(endpoint_id)
 
     async def _persist(self, work: Callable[[], Awaitable[None]]) -> None:
         """Repeat ``work`` until it returns."""
@@ -173,10 +175,23 @@ class Sender:
                     self._log.warning("webhooks_delayed", error=str(error))
                 await asyncio.sleep(_RECONNECT_S)
 
-    async def _maintain(self) -> None:
-        async with self._change:
-            for endpoint in await self.store.endpoints():
-                self._start(endpoint.id)
+    async def _follow_changes(self) -> None:
+        await self._persist(self._start_all)
+        await self._persist(self._act_on_notices)
+
+    async def _start_all(self) -> None:
+        for endpoint in await self.store.endpoints():
+            await self._restart(endpoint.id)
+
+    async def _act_on_notices(self) -> None:
+        while True:
+            if notices := await self.store.notices():
+                for endpoint_id in set(notices.values()):
+                    await self._restart(endpoint_id)
+                await self.store.delete_notices(notices)
+            await asyncio.sleep(_NOTICE_INTERVAL_S)
+
+    async def _prune(self) -> None:
         while True:
             await self.store.prune(time.time() - _RETENTION_S)
             await asyncio.sleep(_HOUR_S)
@@ -190,25 +205,28 @@ class Sender:
                     raise
                 # The gateway was restored or recovered, so nothing tells which of its events have been sent.
                 self._log.warning("webhook_cursor_lost", endpoint=endpoint_id)
-                await self.store.update_endpoint(endpoint_id, cursor="")
+                await self.store.enqueue(endpoint_id, [], "", after=endpoint.cursor)
 
     async def _watch(self, endpoint: Endpoint) -> None:
         with self._gateway.connect() as gateway:
             request = feed_pb2.WatchUserEventsRequest(user=endpoint.user, after=endpoint.cursor)
-            stream = gateway.feed.WatchUserEvents(request)
+            stream, cursor = gateway.feed.WatchUserEvents(request), endpoint.cursor
             try:
                 async for page in stream:
                     if page.events:
-                        if not (current := await self.store.endpoint(endpoint.id)) or current.disabled_reason:
+                        # The notice of a change may not have been seen yet.
+                        current = await self.store.endpoint(endpoint.id)
+                        if not current or current.disabled_reason or current.cursor != cursor:
                             return
-                        types = endpoint.event_types
+                        types = current.event_types
                         events = (event_to_json(each) for each in page.events if not types or each.type in types)
                         deliveries = [new_delivery(endpoint.id, each) for each in events]
-                        await self.store.enqueue(endpoint.id, deliveries, page.cursor)
-                        self.wake(endpoint.id)
+                        await self.store.enqueue(endpoint.id, deliveries, page.cursor, after=cursor)
+                        cursor = page.cursor
+                        self._wake(endpoint.id)
             finally:
                 stream.cancel()
-                self.wake(endpoint.id)  # a write that failed may have been committed
+                self._wake(endpoint.id)  # a write that failed may have been committed
 
     async def _run_dispatcher(self, endpoint_id: str) -> None:
         # Results outlive an error of the store: while the disk is full, the same events must not be sent forever.
@@ -279,8 +297,7 @@ class Sender:
 
     async def _record(self, endpoint_id: str, attempts: list[Attempt]) -> None:
         if any(each.status_code == HTTPStatus.GONE for each in attempts):
-            async with self.changing(endpoint_id):
-                await self.store.update_endpoint(endpoint_id, disabled_reason="gone")
+            await self.store.update_endpoint(endpoint_id, disabled_reason="gone")
             self._log.warning("webhook_endpoint_gone", endpoint=endpoint_id)
         await self.store.record(attempts)
         for each in attempts:

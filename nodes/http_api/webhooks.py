@@ -18,7 +18,7 @@ from nodes.http_api.caller import Caller, CurrentCaller, CurrentCustomer
 from nodes.http_api.openapi import CONFLICT
 from nodes.http_api.schemas import JsonRoute, OptionalText, Page, Resource, StrictModel
 from nodes.http_api.webhook_client import ForbiddenUrl
-from nodes.http_api.webhook_sender import Sender, grant_of, new_delivery, new_secret
+from nodes.http_api.webhook_sender import Webhooks, grant_of, new_delivery, new_secret
 from nodes.http_server.problems import Problem, invalid_request
 from nodes.storage.interface import DatabaseError
 from nodes.storage.webhooks import Endpoint
@@ -132,19 +132,19 @@ class AttemptsQuery(BaseModel, extra="forbid"):
     cursor: str = Field("", pattern=_ID, description="The `next_cursor` of the previous page.")
 
 
-async def _current_sender(request: Request) -> AsyncIterator[Sender]:
+async def _current_webhooks(request: Request) -> AsyncIterator[Webhooks]:
     try:
-        yield request.app.state.sender
+        yield request.app.state.webhooks
     except DatabaseError:  # its message is for the operator
         raise Problem(503, "unavailable", "the store of webhooks is unavailable; retry later") from None
 
 
-_Sender = Annotated[Sender, Depends(_current_sender)]
+_Webhooks = Annotated[Webhooks, Depends(_current_webhooks)]
 
 
-async def _own_endpoint(endpoint_id: str, user: CurrentCustomer, sender: _Sender) -> Endpoint:
-    is_own = any(each.id == endpoint_id for each in await sender.store.endpoints(user))
-    return _found(await sender.check(endpoint_id) if is_own else None)
+async def _own_endpoint(endpoint_id: str, user: CurrentCustomer, webhooks: _Webhooks) -> Endpoint:
+    is_own = any(each.id == endpoint_id for each in await webhooks.store.endpoints(user))
+    return _found(await webhooks.check(endpoint_id) if is_own else None)
 
 
 _OwnEndpoint = Annotated[Endpoint, Depends(_own_endpoint)]
@@ -152,26 +152,25 @@ _OwnEndpoint = Annotated[Endpoint, Depends(_own_endpoint)]
 
 @router.post("/webhook_endpoints", status_code=201, responses=CONFLICT)
 async def create_webhook_endpoint(
-    body: WebhookEndpointRequest, user: CurrentCustomer, caller: CurrentCaller, sender: _Sender
+    body: WebhookEndpointRequest, user: CurrentCustomer, caller: CurrentCaller, webhooks: _Webhooks
 ) -> WebhookEndpointWithSecret:
     """Register a URL for your events from now on. You may have 10 endpoints."""
-    await _check_url(sender, body.url, user)
+    await _check_url(webhooks, body.url, user)
     cursor, types = await _check_cursor(caller, "now"), tuple(body.event_types)
     endpoint = Endpoint(
         f"we_{secrets.token_hex(12)}", user, body.url, new_secret(), cursor, time.time(), body.description, types
     )
-    async with sender.changing(endpoint.id):
-        if len(await sender.store.endpoints(user)) >= _ENDPOINTS_PER_USER:
-            raise Problem(409, "too_many_endpoints", f"you have {_ENDPOINTS_PER_USER} endpoints; delete one first")
+    if len(await webhooks.store.endpoints(user)) < _ENDPOINTS_PER_USER:  # before the gateway records a creation
         grant = await _authorize(caller, endpoint, "create", confirm=True)
-        await sender.store.add_endpoint(replace(endpoint, grant=grant))
-    return WebhookEndpointWithSecret.model_validate(endpoint)
+        if await webhooks.store.add_endpoint(replace(endpoint, grant=grant), _ENDPOINTS_PER_USER):
+            return WebhookEndpointWithSecret.model_validate(endpoint)
+    raise Problem(409, "too_many_endpoints", f"you have {_ENDPOINTS_PER_USER} endpoints; delete one first")
 
 
 @router.get("/webhook_endpoints")
-async def list_webhook_endpoints(user: CurrentCustomer, sender: _Sender) -> WebhookEndpointList:
+async def list_webhook_endpoints(user: CurrentCustomer, webhooks: _Webhooks) -> WebhookEndpointList:
     """List your endpoints, without their secrets."""
-    checked = [await sender.check(each.id) for each in await sender.store.endpoints(user)]
+    checked = [await webhooks.check(each.id) for each in await webhooks.store.endpoints(user)]
     return WebhookEndpointList.whole(filter(None, checked))
 
 
@@ -183,75 +182,72 @@ async def get_webhook_endpoint(endpoint: _OwnEndpoint) -> WebhookEndpoint:
 
 @router.patch("/webhook_endpoints/{endpoint_id}")
 async def update_webhook_endpoint(
-    body: WebhookEndpointUpdate, endpoint: _OwnEndpoint, caller: CurrentCaller, sender: _Sender
+    body: WebhookEndpointUpdate, endpoint: _OwnEndpoint, caller: CurrentCaller, webhooks: _Webhooks
 ) -> WebhookEndpoint:
     """Change, disable, enable or confirm an endpoint. Pending retries go to the new URL."""
     changes = body.model_dump(exclude_none=True, exclude={"enabled"})
     names = [*changes]
     if body.url is not None:
-        await _check_url(sender, body.url, endpoint.user)
+        await _check_url(webhooks, body.url, endpoint.user)
     if body.enabled is not None:
         changes["disabled_reason"] = "" if body.enabled else "requested"
         names.append("enable" if body.enabled else "disable")
-    return WebhookEndpoint.model_validate(await _update(sender, caller, endpoint.id, " ".join(names), **changes))
+    return WebhookEndpoint.model_validate(await _update(webhooks, caller, endpoint.id, " ".join(names), **changes))
 
 
 @router.delete("/webhook_endpoints/{endpoint_id}", status_code=204)
-async def delete_webhook_endpoint(endpoint: _OwnEndpoint, caller: CurrentCaller, sender: _Sender) -> None:
+async def delete_webhook_endpoint(endpoint: _OwnEndpoint, caller: CurrentCaller, webhooks: _Webhooks) -> None:
     """Delete an endpoint with its pending deliveries and its attempts."""
     await _authorize(caller, endpoint, "delete", confirm=False)
-    async with sender.changing(endpoint.id):
-        await sender.store.delete_endpoint(endpoint.id)
+    await webhooks.store.delete_endpoint(endpoint.id)
 
 
 @router.post("/webhook_endpoints/{endpoint_id}/rotate_secret")
 async def rotate_webhook_secret(
-    endpoint: _OwnEndpoint, caller: CurrentCaller, sender: _Sender
+    endpoint: _OwnEndpoint, caller: CurrentCaller, webhooks: _Webhooks
 ) -> WebhookEndpointWithSecret:
     """Replace the secret. For 24 hours, requests are signed with the previous one as well."""
     previous = {"previous_secret": endpoint.secret, "previous_secret_expires_at": time.time() + _ROTATION_S}
-    rotated = await _update(sender, caller, endpoint.id, "rotate_secret", secret=new_secret(), **previous)
+    rotated = await _update(webhooks, caller, endpoint.id, "rotate_secret", secret=new_secret(), **previous)
     return WebhookEndpointWithSecret.model_validate(rotated)
 
 
 @router.post("/webhook_endpoints/{endpoint_id}/test", status_code=202, responses=CONFLICT)
-async def send_test_webhook(endpoint: _OwnEndpoint, sender: _Sender) -> WebhookDelivery:
+async def send_test_webhook(endpoint: _OwnEndpoint, webhooks: _Webhooks) -> WebhookDelivery:
     """Send an event of the type `webhook.test`, which is not part of the feed."""
     _require_enabled(endpoint)
     event = {"id": f"evt_{secrets.token_hex(16)}", "type": "webhook.test", "data": {"endpoint_id": endpoint.id}}
     delivery = new_delivery(endpoint.id, {**event, "timestamp": f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"})
-    await sender.store.enqueue(endpoint.id, [delivery])
-    sender.wake(endpoint.id)
+    await webhooks.store.enqueue(endpoint.id, [delivery])
     return WebhookDelivery.model_validate(delivery)
 
 
 @router.post("/webhook_endpoints/{endpoint_id}/replay", status_code=202)
 async def replay_webhooks(
-    body: WebhookReplayRequest, endpoint: _OwnEndpoint, caller: CurrentCaller, sender: _Sender
+    body: WebhookReplayRequest, endpoint: _OwnEndpoint, caller: CurrentCaller, webhooks: _Webhooks
 ) -> WebhookEndpoint:
     """Move the endpoint's position in your feed: every event after the cursor is sent, even if it was before."""
     cursor = await _check_cursor(caller, body.cursor)
-    return WebhookEndpoint.model_validate(await _update(sender, caller, endpoint.id, "replay", cursor=cursor))
+    return WebhookEndpoint.model_validate(await _update(webhooks, caller, endpoint.id, "replay", cursor=cursor))
 
 
 @router.post("/webhook_endpoints/{endpoint_id}/deliveries/{event_id}/retry", status_code=202, responses=CONFLICT)
 async def retry_webhook(
-    event_id: Annotated[str, Path(pattern=_ID)], endpoint: _OwnEndpoint, sender: _Sender
+    event_id: Annotated[str, Path(pattern=_ID)], endpoint: _OwnEndpoint, webhooks: _Webhooks
 ) -> WebhookDelivery:
     """Send one event again now, even if it has succeeded or was given up."""
     _require_enabled(endpoint)
-    if not (delivery := await sender.store.retry(endpoint.id, event_id, time.time())):
+    if not (delivery := await webhooks.store.retry(endpoint.id, event_id, time.time())):
         raise Problem(404, "not_found", "this endpoint has no such delivery in the last 7 days; use a replay")
-    sender.wake(endpoint.id)
     return WebhookDelivery.model_validate(delivery)
 
 
 @router.get("/webhook_attempts")
 async def list_webhook_attempts(
-    query: Annotated[AttemptsQuery, Query()], user: CurrentCustomer, sender: _Sender
+    query: Annotated[AttemptsQuery, Query()], user: CurrentCustomer, webhooks: _Webhooks
 ) -> WebhookAttemptList:
     """List the attempts of the last 7 days, newest first."""
-    found = await sender.store.attempts(
+    found = await webhooks.store.attempts(
         user, query.limit + 1, endpoint_id=query.endpoint, payment_id=query.payment_id.lower(), before=query.cursor
     )
     data, has_more = (
@@ -273,12 +269,16 @@ def _require_enabled(endpoint: Endpoint) -> None:
         raise Problem(409, "endpoint_disabled", detail)
 
 
-async def _update(sender: Sender, caller: Caller, endpoint_id: str, change: str, **changes: Any) -> Endpoint:
-    async with sender.changing(endpoint_id):
-        # Read again, or the client of a concurrent change would be dropped from the grant.
-        changed = replace(_found(await sender.store.endpoint(endpoint_id)), **changes)
-        grant = await _authorize(caller, changed, change, confirm=changes.get("disabled_reason") == "")
-        return _found(await sender.store.update_endpoint(endpoint_id, grant=grant, **changes))
+async def _update(webhooks: Webhooks, caller: Caller, endpoint_id: str, change: str, **changes: Any) -> Endpoint:
+    while True:
+        stored = _found(await webhooks.store.endpoint(endpoint_id))
+        confirm = changes.get("disabled_reason") == ""
+        grant = await _authorize(caller, replace(stored, **changes), change, confirm=confirm)
+        # Only over the grant that was read, or the client of a concurrent change would be dropped from it.
+        if updated := await webhooks.store.update_endpoint(
+            endpoint_id, if_grant_of=stored, grant=grant, **changes
+        ):
+            return updated
 
 
 async def _authorize(caller: Caller, endpoint: Endpoint, change: str, *, confirm: bool) -> bytes:
@@ -298,9 +298,9 @@ async def _authorize(caller: Caller, endpoint: Endpoint, change: str, *, confirm
     return response.grant.SerializeToString()
 
 
-async def _check_url(sender: Sender, url: str, user: str) -> None:
+async def _check_url(webhooks: Webhooks, url: str, user: str) -> None:
     try:
-        await sender.client.check(url, user)
+        await webhooks.client.check(url, user)
     except ForbiddenUrl as error:
         raise invalid_request(("url", str(error))) from None
 

@@ -23,8 +23,9 @@ from starlette.exceptions import HTTPException
 from starlette.responses import HTMLResponse, JSONResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from interbank.names import PeerKind
+from interbank.names import Identity, PeerKind
 from interbank.tls import Tls
+from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.common.errors import TransientError
 from nodes.common.file_watch import FileWatch
 from nodes.common.process import ProcessOptions, combine_options, process_options
@@ -32,7 +33,7 @@ from nodes.common.tasks import cancel_all, first_to_end
 from nodes.http_server.connections import Acceptor, Connection
 from nodes.http_server.problems import Problem
 from nodes.rpc.node_service import process_status
-from nodes.security.tls import diagnose_certificate, load_server_tls, reload_server_tls
+from nodes.security.tls import diagnose_certificate, load_server_tls, read_der_peer, reload_server_tls
 from nodes.telemetry.logs import open_event_log, truncate
 
 Security = Literal["plain", "tls", "mutual"]
@@ -95,8 +96,8 @@ class WebServer:
         self.tls = load_server_tls(options.tls_files, kind=kind)
         self.watch = FileWatch(lambda message: self.log.warning("reload_failed", error=message))
         self.watch.add(self._reload, *options.tls_files.paths)
-        self.list_warnings: Callable[[], list[str]] = list
-        """Returns the application's own warnings, for the status."""
+        self.describe: Callable[[GetStatusResponse], None] = lambda _: None
+        """Adds the application's own part to the status."""
         self._name, self._options, self._security = name, options, security
         self._context = _ssl_context(self.tls, security)
         self._hosts = {*LOOPBACK_HOSTS, self.tls.identity.tls_name, *map(str.lower, options.hosts)}
@@ -143,13 +144,28 @@ class WebServer:
             finally:
                 await cancel_all(accepting)
 
+    def is_operator(self, scope: Scope) -> bool:
+        """Return whether a request comes with the operator's certificate, and that is valid now.
+
+        A connection, and a resumed TLS session, outlive the certificate that the handshake has checked.
+        """
+        if not (der := scope["state"].get("client_certificate")):
+            return False
+        peer = read_der_peer(der)
+        return (
+            peer.identity == Identity(self.tls.identity.cluster, PeerKind.OPERATOR)
+            and time.time() <= peer.valid_until
+            and peer.is_signed_by_any(self.tls.ca_pem)
+            and not peer.is_revoked(self.tls.revoked)
+        )
+
     def _reload(self) -> None:
         if (tls := reload_server_tls(self.tls)) != self.tls:
             self.tls, self._context = tls, _ssl_context(tls, self._security)
 
     async def _handle(self, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["path"] == "/readyz":  # before the check of Host: a probe may use any address
-            return await self._readiness(scope["query_string"])(scope, receive, send)
+            return await self._readiness(scope)(scope, receive, send)
         started_s, status = time.perf_counter(), 0
 
         async def send_and_note(message: Message) -> None:
@@ -173,16 +189,17 @@ class WebServer:
             path = truncate(scope["path"])
             self.log.info("http", method=scope["method"], path=path, status=status, duration_ms=duration_ms)
 
-    def _readiness(self, query: bytes) -> JSONResponse:
-        """Return a ``GetStatusResponse``. Only the supervisor knows the instance id, and gets the details."""
+    def _readiness(self, scope: Scope) -> JSONResponse:
+        """Return a ``GetStatusResponse``. The details are for the operator, and for who knows the instance id."""
         problem = diagnose_certificate(self.tls)
         body: dict[str, object] = (
             {"is_ready": False, "not_ready_reason": problem} if problem else {"is_ready": True}
         )
-        if self._options.instance and query == f"instance={self._options.instance}".encode():
+        instance = self._options.instance
+        if (instance and scope["query_string"] == f"instance={instance}".encode()) or self.is_operator(scope):
             status = process_status(self._name, self.tls, self.watch)
-            status.warnings.extend(self.list_warnings())
-            body |= MessageToDict(status) | {"instance": self._options.instance}
+            self.describe(status)
+            body |= MessageToDict(status) | {"instance": instance}
         return JSONResponse(body, 503 if problem else 200)
 
     def _check_headers(self, scope: Scope) -> Problem | None:

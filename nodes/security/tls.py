@@ -5,6 +5,7 @@
 
 import math
 import re
+import ssl
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -153,7 +154,16 @@ def encode_forwarded_certificate(pem: bytes) -> str:
 def read_forwarded_peer(value: str) -> Peer:
     """Return the certificate in a value of `FORWARDED_CERTIFICATE_KEY`. Raises ValueError unless there is one."""
     [encoded] = _FORWARDED_PEM.findall(value)
-    pem = unquote_to_bytes(encoded)
+    return _read_pem_peer(unquote_to_bytes(encoded))
+
+
+def read_der_peer(der: bytes) -> Peer:
+    """Return the client certificate of a connection of the standard library."""
+    return _read_pem_peer(ssl.DER_cert_to_PEM_cert(der).encode())
+
+
+@lru_cache(maxsize=_PEERS_CACHED)
+def _read_pem_peer(pem: bytes) -> Peer:
     uris = [
         uri.encode()
         for extension in x509.load_pem_x509_certificate(pem).extensions

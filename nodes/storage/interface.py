@@ -401,6 +401,10 @@ class Follower(ABC):
         """
 
     @abstractmethod
+    async def take_api_lease(self, seen: Lease, address: str) -> "LeasedExecutor | None":
+        """Like `take_lease`, for the API's database."""
+
+    @abstractmethod
     async def read_decisions(self, after: int, until: int) -> list[Decision]:
         """Like `GatewayStore.read_decisions`, but only those that a leader has seen acknowledged as durable."""
 
@@ -431,6 +435,18 @@ class Executor(ABC):
         """Close the connection."""
 
 
+class LeasedExecutor(Executor):
+    """The executor of the API's replica with the lease. Once another has taken that, `run` raises `LeaseLost`."""
+
+    @abstractmethod
+    async def keep_lease(self) -> None:
+        """Renew the lease, also after an outage of the database. Raises `LeaseLost`."""
+
+    @abstractmethod
+    async def resign(self) -> None:
+        """Free the lease, so that another replica need not wait for its expiry. Raises `DatabaseError`."""
+
+
 class Database(ABC):
     """The place where one node keeps its data. ``str`` gives its name for messages.
 
@@ -441,11 +457,14 @@ class Database(ABC):
     """Whether replicas can share it, which means that it implements `follow`."""
 
     async def follow(self, node: str) -> Follower:
-        """Connect as a replica of ``node``, a bank's name or ``gateway``.
+        """Connect as a replica of ``node``: a bank's name, ``gateway`` or ``api``.
 
         This creates or migrates it, and refuses settings that would lose commits.
         """
         raise NotImplementedError
+
+    def require_free_lease(self) -> None:  # noqa: B027 - only a shared database has a lease
+        """Raise `DatabaseInUse` if a replica is renewing the lease."""
 
     def check(self, node: str) -> list[str]:  # noqa: ARG002
         """Raise if ``node`` would refuse to start on it, and return warnings. This creates and changes nothing."""

@@ -1,7 +1,8 @@
 """The store of the HTTP API: webhook endpoints, their deliveries, and a log of attempts.
 
-One set of SQL serves both databases. It is meant for one API process: nothing claims a delivery, so a second
-process would send each event again. Times are in seconds since 1970. Text must not contain NUL.
+One set of SQL serves both databases. Any replica may change an endpoint, and leaves a notice for the sender in
+the same database transaction. Nothing claims a delivery, because only one replica sends
+(`nodes.http_api.election`). Times are in seconds since 1970. Text must not contain NUL.
 """
 
 # ruff: noqa: S608 - only names of columns and placeholders are interpolated
@@ -9,7 +10,7 @@ process would send each event again. Times are in seconds since 1970. Text must 
 import asyncio
 import secrets
 import time
-from collections.abc import Iterable
+from collections.abc import AsyncIterable, AsyncIterator, Iterable
 from contextlib import aclosing, suppress
 from typing import Any
 
@@ -20,7 +21,7 @@ from nodes.common.location import Location
 from nodes.core.models import Record
 from nodes.storage import database_at
 from nodes.storage.columns import Row
-from nodes.storage.interface import Database, DatabaseError, Statement
+from nodes.storage.interface import Database, DatabaseError, Executor, Statement
 
 _BATCH_ROWS = 1000
 _PROBE_INTERVAL_S = 1.0
@@ -82,6 +83,14 @@ class Attempt(Record, frozen=True):
     """Ids ascend with time."""
 
 
+class DumpPage(Record, frozen=True):
+    """A part of a copy of the store. An endpoint comes no later than its deliveries and attempts."""
+
+    endpoints: tuple[Endpoint, ...] = ()
+    deliveries: tuple[Delivery, ...] = ()
+    attempts: tuple[Attempt, ...] = ()
+
+
 class WebhookStore:
     """Connects when it is first used, and again after a failure. Tasks of one event loop may call it concurrently.
 
@@ -90,8 +99,10 @@ class WebhookStore:
     `DatabaseError`. The outcome of a write is then unknown.
     """
 
-    def __init__(self, location: Location | Database) -> None:
-        self._executor = (location if isinstance(location, Database) else database_at(location)).open_api()
+    def __init__(self, location: Location | Database | Executor) -> None:
+        if not isinstance(location, Executor):
+            location = (location if isinstance(location, Database) else database_at(location)).open_api()
+        self._executor = location
         self.error = ""
         """The latest error of the database. `monitor` clears it."""
         self._failures = 0
@@ -122,10 +133,14 @@ class WebhookStore:
         """Close it."""
         await self._executor.close()
 
-    async def add_endpoint(self, endpoint: Endpoint) -> None:
-        """Insert an endpoint, whose id must be new."""
+    async def add_endpoint(self, endpoint: Endpoint, limit: int = 2**31) -> bool:
+        """Insert an endpoint, whose id must be new. Return False if its user already has ``limit``."""
         row = tuple(_to_columns(asdict(endpoint)).values())
-        await self._run((f"INSERT INTO endpoint VALUES ({_placeholders(row)})", row))
+        has_room = f'(SELECT count(*) FROM endpoint WHERE "user" = $2) < ${len(row) + 1}'
+        insert = f"INSERT INTO endpoint SELECT {_placeholders(row)} WHERE {has_room} RETURNING 1", (*row, limit)
+        return bool(
+            await self._run(("UPDATE registration SET total = total + 1", ()), _notice(endpoint.id), insert)
+        )
 
     async def endpoints(self, user: str | None = None) -> list[Endpoint]:
         """Return the endpoints of ``user``, or of all users, newest first."""
@@ -152,20 +167,35 @@ class WebhookStore:
         if if_grant_of:
             parameters += (if_grant_of.grant,)
             where += f' AND "grant" IS NOT DISTINCT FROM ${len(parameters)}'
-        rows = await self._run((f"UPDATE endpoint SET {assignments} WHERE {where} RETURNING *", parameters))
+        update = f"UPDATE endpoint SET {assignments} WHERE {where} RETURNING *", parameters
+        rows = await self._run(_notice(endpoint_id), update)
         return _to_endpoint(rows[0]) if rows else None
 
     async def delete_endpoint(self, endpoint_id: str) -> None:
         """Delete an endpoint with its deliveries and attempts."""
-        await self._run(("DELETE FROM endpoint WHERE id = $1", (endpoint_id,)))
+        await self._run(_notice(endpoint_id), ("DELETE FROM endpoint WHERE id = $1", (endpoint_id,)))
 
-    async def enqueue(self, endpoint_id: str, deliveries: Iterable[Delivery], cursor: str | None = None) -> None:
-        """Insert deliveries and, if given, set the endpoint's cursor. An event that exists already starts over."""
+    async def notices(self) -> dict[str, str]:
+        """Return, by the ids of some notices, the endpoints that have changed or have a delivery on request."""
+        return dict(await self._run(("SELECT id, endpoint_id FROM notice LIMIT $1", (_BATCH_ROWS,))))
+
+    async def delete_notices(self, notice_ids: Iterable[str]) -> None:
+        """Delete notices that the sender has acted on."""
+        await self._run(*(("DELETE FROM notice WHERE id = $1", (each,)) for each in notice_ids))
+
+    async def enqueue(
+        self, endpoint_id: str, deliveries: Iterable[Delivery], cursor: str | None = None, after: str | None = None
+    ) -> None:
+        """Insert deliveries. An event that exists already starts over.
+
+        The sender also sets the endpoint's ``cursor``, unless a replay has moved that away from ``after``.
+        """
         restart = """ON CONFLICT (endpoint_id, event_id) DO UPDATE SET next_attempt_at = excluded.next_attempt_at,
             payload = excluded.payload, attempts = excluded.attempts,
             first_attempt_at = excluded.first_attempt_at"""
-        advance = "UPDATE endpoint SET cursor = coalesce($2, cursor) WHERE id = $1", (endpoint_id, cursor)
-        await self._run(*(_insert("delivery", astuple(each), restart) for each in deliveries), advance)
+        advance = "UPDATE endpoint SET cursor = $2 WHERE id = $1 AND cursor = coalesce($3, cursor)"
+        last = _notice(endpoint_id) if cursor is None else (advance, (endpoint_id, cursor, after))
+        await self._run(*(_insert("delivery", astuple(each), restart) for each in deliveries), last)
 
     async def pending(self, endpoint_id: str, limit: int) -> list[Delivery]:
         """Return unfinished deliveries by ``next_attempt_at``: those that are due, and then those that are not."""
@@ -176,7 +206,7 @@ class WebhookStore:
     async def retry(self, endpoint_id: str, event_id: str, at: float) -> Delivery | None:
         """Make a delivery due at ``at``, even if it has finished. Return it, or None if there is none."""
         sql = "UPDATE delivery SET next_attempt_at = $3 WHERE endpoint_id = $1 AND event_id = $2 RETURNING *"
-        rows = await self._run((sql, (endpoint_id, event_id, at)))
+        rows = await self._run(_notice(endpoint_id), (sql, (endpoint_id, event_id, at)))
         return Delivery(*rows[0]) if rows else None
 
     async def record(self, attempts: Iterable[Attempt]) -> None:
@@ -216,22 +246,47 @@ class WebhookStore:
             while await self._run((f"DELETE FROM {table} WHERE ({key}) IN ({some}) RETURNING 1", (before,))):
                 pass
 
+    async def dump(self) -> AsyncIterator[DumpPage]:
+        """Yield all contents, while the store may be in use.
+
+        Cursors are read first. Every event up to a copied cursor is therefore among the copied deliveries.
+        """
+        for endpoint in await self.endpoints():
+            yield DumpPage(endpoints=(endpoint,))
+            async for rows in self._read_rows("delivery", "event_id", endpoint.id):
+                yield DumpPage(deliveries=tuple(Delivery(*row) for row in rows))
+            async for rows in self._read_rows("attempt", "id", endpoint.id):
+                yield DumpPage(attempts=tuple(Attempt(*row) for row in rows))
+
+    async def _read_rows(self, table: str, key: str, endpoint_id: str) -> AsyncIterator[list[Row]]:
+        sql = f"SELECT *, {key} FROM {table} WHERE endpoint_id = $1 AND {key} > $2 ORDER BY {key} LIMIT $3"
+        after = ""
+        while rows := await self._run((sql, (endpoint_id, after, _BATCH_ROWS))):
+            yield [row[:-1] for row in rows]
+            after = rows[-1][-1]
+
+
+async def load_webhooks(pages: AsyncIterable[DumpPage], target: Database) -> None:
+    """Write the pages of `WebhookStore.dump` into the empty ``target``. Raises `DatabaseError`."""
+    async with aclosing(WebhookStore(target)) as store:
+        await store.connect()
+        async for page in pages:
+            for endpoint in page.endpoints:
+                await store.add_endpoint(endpoint)
+            await store._run(
+                *(_insert("delivery", astuple(each)) for each in page.deliveries),
+                *(_insert("attempt", astuple(each)) for each in page.attempts),
+            )
+
 
 async def copy_webhooks(source: Database, target: Database) -> None:
-    """Copy the store at ``source``, which may be in use, into the empty ``target``. Raises `DatabaseError`.
+    """Copy the store at ``source``, which may be in use, into the empty ``target``. Raises `DatabaseError`."""
+    async with aclosing(WebhookStore(source)) as store:
+        await load_webhooks(store.dump(), target)
 
-    Cursors are read first. Every event up to a copied cursor is therefore among the copied deliveries.
-    """
-    async with aclosing(WebhookStore(source)) as old, aclosing(WebhookStore(target)) as new:
-        await new.connect()
-        for endpoint in await old.endpoints():
-            await new.add_endpoint(endpoint)
-            for table, key in (("delivery", "event_id"), ("attempt", "id")):
-                sql = f"SELECT *, {key} FROM {table} WHERE endpoint_id = $1 AND {key} > $2 ORDER BY {key} LIMIT $3"
-                after = ""
-                while rows := await old._run((sql, (endpoint.id, after, _BATCH_ROWS))):
-                    await new._run(*(_insert(table, row[:-1]) for row in rows))
-                    after = rows[-1][-1]
+
+def _notice(endpoint_id: str) -> Statement:
+    return "INSERT INTO notice VALUES ($1, $2)", (secrets.token_hex(12), endpoint_id)
 
 
 def _insert(table: str, row: Row, on_conflict: str = "") -> Statement:

@@ -264,7 +264,8 @@ def _replace_postgres_databases(staging: ClusterFolder, config: ClusterConfig) -
 
 def _require_replaceable(database: Database, node: str) -> None:
     database.check(node)
-    if node == API:  # It has no lease.
+    if node == API:
+        database.require_free_lease()
         return
     try:
         with read_node(database, node):

@@ -7,7 +7,7 @@ schema          checks the server and the database's owner, and migrates it
 tables          inserts and selects records
 lease           the follower, which takes the lease
 gateway, bank   the stores; `store` has the fence, and what else they share
-executor        runs the SQL of the API's store
+executor        runs the SQL of the API's store, with or without the lease
 reader          reads the database of a stopped node
 """
 
@@ -81,6 +81,11 @@ class PostgresDatabase(Database):
     def check(self, node: str) -> list[str]:
         with self._connect() as connection:
             return block_on(schema.check(connection, node))
+
+    def require_free_lease(self) -> None:
+        with self._connect() as connection:
+            if block_on(schema.exists(connection)):
+                block_on(await_expiry(connection))
 
     def exists(self) -> bool:
         with self._connect() as connection:

@@ -1,4 +1,4 @@
-"""Reading and taking the lease. `nodes.core.lease` says when, and `nodes.storage.postgres.store` keeps it."""
+"""Reading and taking the lease. `nodes.core.lease` says when, and the store or the executor keeps it."""
 
 import asyncio
 import secrets
@@ -11,6 +11,7 @@ from nodes.core.records import GATEWAY
 from nodes.storage.interface import DatabaseError, DatabaseInUse, Follower
 from nodes.storage.postgres.bank import PostgresBankStore
 from nodes.storage.postgres.connection import Connection
+from nodes.storage.postgres.executor import LeasedPostgresExecutor
 from nodes.storage.postgres.gateway import PostgresGatewayStore
 from nodes.storage.postgres.schema import prepare
 from nodes.storage.postgres.store import PostgresStore
@@ -44,26 +45,15 @@ class PostgresFollower(Follower):
         self._connection = connection
         self._schema = schema
         self._node = node
+        self._holder_name = f"lease:{node}"
 
     async def read_lease(self) -> Lease:
         return await _read_lease(self._connection)
 
     async def take_lease(self, seen: Lease, address: str) -> PostgresStore | None:
-        location, name, holder = self._connection.location, f"lease:{self._node}", secrets.token_hex(16)
         async with AsyncExitStack() as unless_taken:
-            # Not through the URL's list again, in which a lost host would cost another connect_timeout.
-            server = self._connection.server
-            connection = await Connection.open(location, self._schema, name, FOLLOWER_TIMEOUT_S, **server)
-            unless_taken.push_async_callback(connection.close)
-            await prepare(connection, self._schema, self._node)  # It may be another server by now.
-            await connection.execute("SET lock_timeout = '500ms'", prepare=False)
-            try:
-                if not await connection.value(_TAKE, holder, address, seen.holder, seen.renewals):
-                    return None
-            except DatabaseError:
-                if connection.sqlstate != _LOCK_NOT_AVAILABLE:
-                    raise
-                await self._connection.execute(_EVICT, name)
+            connection = await self._connect_as_holder(unless_taken)
+            if not (holder := await self._take(connection, seen, address)):
                 return None
             connection.timeout_s = _HOLDER_TIMEOUT_S
             kind = PostgresGatewayStore if self._node == GATEWAY else PostgresBankStore
@@ -71,6 +61,33 @@ class PostgresFollower(Follower):
             await store.start()
             unless_taken.pop_all()
         return store
+
+    async def take_api_lease(self, seen: Lease, address: str) -> LeasedPostgresExecutor | None:
+        async with AsyncExitStack() as stack:
+            holder = await self._take(await self._connect_as_holder(stack), seen, address)
+        if not holder:
+            return None
+        return LeasedPostgresExecutor(self._connection.location, self._schema, self._holder_name, holder)
+
+    async def _connect_as_holder(self, stack: AsyncExitStack) -> Connection:
+        # Not through the URL's list again, in which a lost host would cost another connect_timeout.
+        location, server = self._connection.location, self._connection.server
+        connection = await Connection.open(location, self._schema, self._holder_name, FOLLOWER_TIMEOUT_S, **server)
+        stack.push_async_callback(connection.close)
+        await prepare(connection, self._schema, self._node)  # It may be another server by now.
+        await connection.execute("SET lock_timeout = '500ms'", prepare=False)
+        return connection
+
+    async def _take(self, connection: Connection, seen: Lease, address: str) -> str:
+        """Return the new fencing token, or an empty string if the lease has changed or is locked."""
+        holder = secrets.token_hex(16)
+        try:
+            return holder if await connection.value(_TAKE, holder, address, seen.holder, seen.renewals) else ""
+        except DatabaseError:
+            if connection.sqlstate != _LOCK_NOT_AVAILABLE:
+                raise
+            await self._connection.execute(_EVICT, self._holder_name)
+            return ""
 
     async def read_decisions(self, after: int, until: int) -> list[Decision]:
         told = await self._connection.value("SELECT told FROM lease")

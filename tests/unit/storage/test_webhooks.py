@@ -8,8 +8,15 @@ import apsw
 import pytest
 from msgspec.structs import replace
 
+from nodes.common.tasks import cancel_all
 from nodes.storage import database_at, webhooks
-from nodes.storage.interface import DatabaseError, DatabaseUnavailable, SchemaVersionError
+from nodes.storage.interface import (
+    DatabaseError,
+    DatabaseInUse,
+    DatabaseUnavailable,
+    LeaseLost,
+    SchemaVersionError,
+)
 from nodes.storage.webhooks import Attempt, Delivery, Endpoint, WebhookStore, copy_webhooks
 
 SHOP = Endpoint("we_1", "alice", "https://shop.example/", "whsec_a", "start", 1.25, "café", ("a.b", "c.d"))
@@ -44,6 +51,38 @@ async def test_a_suspension_does_not_overwrite_a_later_confirmation(store):
     confirmed = await store.update_endpoint(read.id, if_grant_of=read, grant=b"new")
     assert await store.update_endpoint(read.id, if_grant_of=read, disabled_reason="suspended") is None
     assert await store.update_endpoint(read.id, if_grant_of=confirmed) == confirmed is not None
+
+
+async def test_the_sender_does_not_overwrite_the_cursor_of_a_replay(store):
+    await store.enqueue(SHOP.id, [], "c1", after="start")
+    await store.update_endpoint(SHOP.id, cursor="replay")
+    await store.enqueue(SHOP.id, [], "c2", after="c1")
+    assert (await store.endpoint(SHOP.id)).cursor == "replay"
+
+
+async def test_two_replicas_do_not_both_give_away_the_last_place(store, location):
+    async with aclosing(WebhookStore(location)) as other:
+        await other.connect()
+        for limit in range(2, 12):
+            adding = (each.add_endpoint(replace(BOBS, id=f"{limit}{id(each)}"), limit) for each in (store, other))
+            assert sorted(await asyncio.gather(*adding)) == [False, True]
+
+
+async def test_a_sender_whose_lease_was_taken_can_write_nothing(postgres):
+    database = database_at(postgres.create_database("api"))
+    async with await database.follow("api") as follower:
+        first, second = [await follower.take_api_lease(await follower.read_lease(), "a:1") for _ in range(2)]
+        async with aclosing(WebhookStore(first)) as old, aclosing(WebhookStore(second)) as new:
+            await new.add_endpoint(SHOP)
+            for refused in (old.enqueue(SHOP.id, [], "c1"), old.endpoint(SHOP.id), first.resign()):
+                with pytest.raises(LeaseLost):
+                    await refused
+            renewing = asyncio.create_task(second.keep_lease())
+            with pytest.raises(DatabaseInUse):
+                await asyncio.to_thread(database.require_free_lease)
+            await cancel_all(renewing)
+            await second.resign()
+        assert not (await follower.read_lease()).holder
 
 
 async def test_an_update_changes_only_the_given_fields_of_one_endpoint(store):
