@@ -60,7 +60,7 @@ banks:
 # The HTTP API and its webhooks; see docs/http.md. Remove this section or the next to switch it off.
 api:
   address: localhost:5443
-  # `listen`, `database` and `password_file` are as for the gateway. The database has the webhook endpoints.
+  # `listen`, `replicas`, `database` and `password_file` are as for the gateway. The database has the webhooks.
   # Webhooks reach only public addresses over HTTPS, except in these networks. By default, there is no exception.
   webhooks: {allow: [127.0.0.0/8, "::1/128"]}
 

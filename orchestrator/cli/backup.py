@@ -56,10 +56,11 @@ def backup(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
         f"{target} has {payments}, money {describe_money(report)}; all records agree.",
         "It contains keys and password hashes: protect it like the cluster itself. It does not contain logs.",
     ]
-    if config.deployment and config.api:
-        lines.append("It does not contain the webhook endpoints: back up the database of the API separately.")
     if config.deployment and config.deployment.is_operator_copy:
-        lines[1] = "It contains password hashes, but no keys or logs: restore it in the cluster's own folder."
+        lines[1] = (
+            "It contains password hashes and webhook secrets, but no keys or logs:"
+            " restore it in the cluster's own folder."
+        )
     elif not relative_users_path(config):
         lines.append(f"It does not contain {config.users} either, which is outside the cluster's folder.")
     print_result(output, "\n".join(lines), backup=str(target), decisions=report.decisions, entries=report.entries)

@@ -232,9 +232,12 @@ def _show_outcome(config: "ClusterConfig", nodes: Nodes, wait_s: float, output: 
             click.echo(format_last_output(node), err=True, nl=False)
         elif node["state"] == "REMOTE" and not node["is_responding"] and node["name"] == node["node"]:
             click.echo(f"{export_hint(node['name'])}, and start it there.", err=True)
-        elif node.get("url") and node["is_ready"] and output != "json":
-            click.echo(f"The {'HTTP API' if node['name'] == API else 'console'} is at {node['url']}", err=True)
-            if node["name"] != API and config.console and config.console.public_url:
+    for name, section in config.web.items() if output != "json" else ():
+        if urls := [node["url"] for node in nodes if node["node"] == name and node["is_ready"]]:
+            click.echo(f"The {'HTTP API' if name == API else 'console'} is at {' and '.join(urls)}", err=True)
+            if section.balancer:
+                click.echo(f"Behind its load balancer, it is at {section.url}", err=True)
+            if name != API and config.console and config.console.public_url:
                 click.echo(f"Behind its proxy, it is at {config.console.public_url}", err=True)
     if has_program_changed(config.folder.control_socket):
         _warn(PROGRAM_CHANGED)

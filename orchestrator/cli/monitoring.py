@@ -207,7 +207,7 @@ def _select_logs(folder: ClusterFolder, requested: tuple[str, ...]) -> tuple[str
     """Return the requested nodes, or by default all that have a log. Raises if there is nothing to read."""
     stems = sorted(path.stem for path in folder.logs.glob("*.log"))
     known = tuple(name for name in stems if re.fullmatch(r"gateway(-\d+)?", name) or is_bank_name(name))
-    known += tuple(name for name in stems if name in WEB)
+    known += tuple(name for name in stems if name.partition("-")[0] in WEB)
     if not (requested or known):
         raise CommandError(f"there are no logs in {folder.logs} yet: `cluster up` starts the cluster")
     logged = {*stems, *(path.stem for path in folder.logs.glob("*.stderr"))}
@@ -225,7 +225,8 @@ def _find_replicas(folder: ClusterFolder, node: str) -> list[str]:
     from orchestrator.config.cluster_yaml import load_config
 
     with suppress(ConfigError):
-        members = load_config(folder.config).members
+        config = load_config(folder.config)
+        members = config.members + config.web_members
         return [each.name for each in members if each.is_local and each.node.lower() == node.lower()]
     return []
 

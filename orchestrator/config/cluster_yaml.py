@@ -285,19 +285,48 @@ class WebhooksConfig(_Section):
     allow: tuple[Annotated[str, AfterValidator(_parse_network)], ...] = ()
 
 
-class ApiConfig(ServerConfig, _StoreConfig):
+class _WebConfig(ServerConfig):
+    replicas: tuple[Annotated[ServerConfig, BeforeValidator(_expand_replica)], ...] = ()
+    """In place of ``listen``. With them, ``address`` is optional, and is that of their load balancer."""
+
+    @property
+    def servers(self) -> tuple[ServerConfig, ...]:
+        """Its replicas, or its only process."""
+        return self.replicas or (self,)
+
+    @property
+    def balancer(self) -> str:
+        """The address of the replicas' load balancer; empty if there is none."""
+        return self.address if self.replicas and "address" in self.model_fields_set else ""
+
+    @property
+    def addresses(self) -> list[str]:
+        """Every address at which clients may reach it, the preferred one first."""
+        return [*filter(None, [self.balancer]), *(each.address for each in self.servers)]
+
+    @property
+    def has_tls(self) -> bool:
+        """Whether it serves HTTPS."""
+        return True
+
+    @property
+    def url(self) -> str:
+        """Where clients reach it, unless there is a reverse proxy."""
+        return self.url_at(self.addresses[0])
+
+    def url_at(self, address: str) -> str:
+        """Return the URL of one of its addresses."""
+        return f"{'https' if self.has_tls else 'http'}://{address}"
+
+
+class ApiConfig(_WebConfig, _StoreConfig):
     """Where the HTTP API listens, and where it keeps its webhook endpoints."""
 
     address: Address = "localhost:5443"
     webhooks: WebhooksConfig = WebhooksConfig()
 
-    @property
-    def url(self) -> str:
-        """Where clients reach it."""
-        return f"https://{self.address}"
 
-
-class ConsoleConfig(ServerConfig):
+class ConsoleConfig(_WebConfig):
     """Where the console listens, and the reverse proxy in front of it, if any."""
 
     address: Address = "localhost:5080"
@@ -308,13 +337,9 @@ class ConsoleConfig(ServerConfig):
 
     @property
     def has_tls(self) -> bool:
-        """Whether it serves HTTPS, as it does on any address but loopback."""
-        return not _LOOPBACK_HOST.fullmatch(split_address(self.listen_address)[0])
-
-    @property
-    def url(self) -> str:
-        """Where it is reached without a proxy."""
-        return f"{'https' if self.has_tls else 'http'}://{self.address}"
+        """Whether it serves HTTPS, as all replicas do unless they and their load balancer are on loopback."""
+        addresses = [each.listen_address for each in self.servers] + [self.balancer] * bool(self.balancer)
+        return not all(_LOOPBACK_HOST.fullmatch(split_address(each)[0]) for each in addresses)
 
 
 class PostgresConfig(_Section):
@@ -418,13 +443,14 @@ class ClusterConfig(_Section):
         """The processes of `web`, which are not among `members`."""
         return [
             Member(
-                name,
+                f"{name}-{number}" if section.replicas else name,
                 name,
                 ProcessConfig(address=each.address, listen=each.listen_address),
                 True,
                 bool(self.deployment),
             )
-            for name, each in self.web.items()
+            for name, section in self.web.items()
+            for number, each in enumerate(section.servers, 1)
         ]
 
     @property
@@ -432,6 +458,8 @@ class ClusterConfig(_Section):
         """The settings by which other hosts can reach a login, as in ``console.listen is 0.0.0.0:5080``."""
         servers: dict[str, ServerConfig] = {member.name: member.config for member in self.members_of(GATEWAY)}
         servers |= {**self.web, "envoy": self.envoy}
+        for name, section in self.web.items():
+            servers |= {f"{name}-{number}": each for number, each in enumerate(section.replicas, 1)}
         found = [
             f"{name}.{key} is {address}"
             for name, server in servers.items()
@@ -576,10 +604,10 @@ def load_config(path: Path) -> ClusterConfig:
     if document.content is not None:
         _check_names(document)
         nodes = _valid_nodes(document)
-        _check_nodes(document, nodes)
-        api = _valid_section(document, ApiConfig, API)
-        _check_databases(document, {**nodes, **({(API,): api} if api else {})})
-        _check_addresses(document, nodes)
+        web = _valid_web(document)
+        _check_nodes(document, {**nodes, **web})
+        _check_databases(document, {**nodes, **{k: v for k, v in web.items() if isinstance(v, ApiConfig)}})
+        _check_addresses(document, nodes, web)
         _check_durations(document)
         _check_caps(document)
         _check_bics(document, nodes)
@@ -623,11 +651,12 @@ def _report_validation_errors(document: YamlDocument, errors: ValidationError) -
 def _suggest_key(key: tuple[str, ...]) -> str:
     section: type[BaseModel] = ClusterConfig
     optional: dict[str, type[BaseModel]] = {POSTGRES: PostgresConfig, API: ApiConfig, CONSOLE: ConsoleConfig}
+    replica = ServerConfig if key[0] in (API, CONSOLE) else ReplicaConfig
     if key[0] == "banks":
         section, key = BankConfig, key[2:]
     for name in key[:-1]:
         if name == "replicas":
-            section = ReplicaConfig
+            section = replica
             break
         section = optional.get(name) or type(section.model_fields[name].default)
     similar = get_close_matches(key[-1], section.model_fields, n=1)
@@ -663,6 +692,12 @@ def _valid_nodes(document: YamlDocument) -> dict[KeyPath, _NodeConfig]:
     return {key: node for key, node in nodes.items() if node}
 
 
+def _valid_web(document: YamlDocument) -> dict[KeyPath, _WebConfig]:
+    models: dict[str, type[_WebConfig]] = {API: ApiConfig, CONSOLE: ConsoleConfig}
+    sections = {name: _valid_section(document, model, name) for name, model in models.items()}
+    return {(name,): each for name, each in sections.items() if each and name in document.section()}
+
+
 def _processes(key: KeyPath, node: _NodeConfig) -> Iterator[tuple[KeyPath, ProcessConfig, bool]]:
     """Yield the key and the section of each process of a node, and whether it runs elsewhere."""
     is_elsewhere = isinstance(node, BankConfig) and node.runs == "elsewhere"
@@ -672,14 +707,15 @@ def _processes(key: KeyPath, node: _NodeConfig) -> Iterator[tuple[KeyPath, Proce
         yield key, node, is_elsewhere
 
 
-def _check_nodes(document: YamlDocument, nodes: dict[KeyPath, _NodeConfig]) -> None:
+def _check_nodes(document: YamlDocument, nodes: dict[KeyPath, _NodeConfig | _WebConfig]) -> None:
     """Report keys of a node that exclude or need each other, and banks that are named like another process."""
     processes = [POSTGRES] if POSTGRES in document.section() else []
     for key, node in nodes.items():
         processes += [f"{key[-1].lower()}-{number + 1}" for number in range(len(node.replicas))]
-        for name in node.model_fields_set & ProcessConfig.model_fields.keys() if node.replicas else ():
+        of_process = {"listen"} if isinstance(node, _WebConfig) else ProcessConfig.model_fields.keys()
+        for name in node.model_fields_set & of_process if node.replicas else ():
             document.report((*key, name), "cannot be combined with replicas: move it into an entry of that list")
-        if node.replicas and not node.database:
+        if node.replicas and isinstance(node, _StoreConfig) and not node.database:
             message = (
                 "share one PostgreSQL database: add `database: postgresql://...`,"
                 " and run `cluster migrate` if the node has data in SQLite"
@@ -710,7 +746,9 @@ def _check_databases(document: YamlDocument, nodes: dict[KeyPath, _StoreConfig])
                 document.report((*key, "database"), message)
 
 
-def _check_addresses(document: YamlDocument, nodes: dict[KeyPath, _NodeConfig]) -> None:
+def _check_addresses(
+    document: YamlDocument, nodes: dict[KeyPath, _NodeConfig], web: dict[KeyPath, _WebConfig]
+) -> None:
     is_test = document.section().get("profile") == "test"
     if document.section().get("banks") == {}:
         document.report(("banks",), "needs at least one bank")
@@ -727,19 +765,26 @@ def _check_addresses(document: YamlDocument, nodes: dict[KeyPath, _NodeConfig]) 
             document.report((*key, "runs"), "in a test cluster, every bank runs here: remove this")
     if POSTGRES in document.section() and (postgres := _valid_section(document, PostgresConfig, POSTGRES)):
         ports.append(((POSTGRES, "address"), postgres.address, False))
-    for name, model in ((API, ApiConfig), (CONSOLE, ConsoleConfig)):
-        if name in document.section() and (server := _valid_section(document, model, name)):
-            ports.append(((name, _bound_key(server)), server.listen_address, False))
+    remote = [key[1] if key[0] == "banks" else "a replica" for key, _, is_remote in ports if is_remote]
+    ports += [port for key, section in web.items() for port in _web_ports(key, section)]
     owners: dict[tuple[str, int], KeyPath] = {}
     for key, address, is_remote in ports:
         host, port = split_address(address)
         if (owner := owners.setdefault((host if is_remote else "", port), key)) != key:
             document.report(key, f"port {port} is also the port of {'.'.join(owner)}")
-    remote = [key[1] if key[0] == "banks" else "a replica" for key, _, is_remote in ports if is_remote]
     for key, process, _ in processes if remote and not is_test else ():
         if key[0] == GATEWAY and _is_local(process.address):
             message = f"{remote[0]} runs elsewhere and must be able to reach it: write this host's name or address"
             document.report((*key, "address"), message)
+
+
+def _web_ports(key: KeyPath, section: _WebConfig) -> Iterator[tuple[KeyPath, str, bool]]:
+    for index, server in enumerate(section.servers):
+        own = (*key, "replicas", str(index)) if section.replicas else key
+        if section.replicas and not _is_local(server.address):  # An export gives each a host of its own.
+            yield (*own, "address"), server.address, True
+        else:
+            yield (*own, _bound_key(server)), server.listen_address, False
 
 
 def _bound_key(node: ServerConfig) -> str:

@@ -84,6 +84,8 @@ async def _perform(console: Console, action: str, user: str) -> tuple[str, str]:
     processes = {node["name"]: node for node in console.monitor.nodes if node["role"] in PAYMENT_ROLES}
     match action.split():
         case ["load", "on" | "off" as position]:
+            if console.config.console and len(console.config.console.replicas) > 1:
+                raise CommandError("the demo load needs a console without replicas: no other could switch it off")
             if position == "on" and not await console.load.choose_routes():
                 raise CommandError("the demo load needs two accounts of customers who have their demo password")
             console.load.switch(is_on=position == "on")

@@ -196,7 +196,7 @@ async def log_in(
 
 
 @router.post("/logout")
-async def log_out(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
+async def log_out(console: CurrentConsole, session: CurrentSession) -> Response:
     """End the session: here at once, and at the gateway as soon as that is available."""
     session.has_ended = True
     logout = asyncio.create_task(_end_at_gateway(console, session))
@@ -204,7 +204,7 @@ async def log_out(request: Request, console: CurrentConsole, session: CurrentSes
     logout.add_done_callback(_logouts.discard)
     await asyncio.wait([logout], timeout=_CONFIRM_TIMEOUT_S)
     response = redirect("/login")
-    cookies.delete_token(request, response)
+    cookies.delete_token(response, console.server.tls)
     return response
 
 

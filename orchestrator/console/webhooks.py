@@ -1,6 +1,5 @@
 """A customer's webhook endpoints and deliveries. The HTTP API has them, and is called with the user's token."""
 
-import ssl
 from contextlib import suppress
 from typing import Annotated, Any
 
@@ -8,12 +7,11 @@ import httpx
 from fastapi import APIRouter, Path, Request, Response
 
 from interbank import Unavailable
-from interbank.connection import CALL_TIMEOUT_S
-from interbank.names import Identity, PeerKind
 from nodes.http_server.problems import Problem
 from orchestrator.console.pages import load_page, page
 from orchestrator.console.sessions import CurrentSession, Session
 from orchestrator.console.state import Console, CurrentConsole
+from orchestrator.ops.api_client import request_api
 
 _EndpointId = Annotated[str, Path(pattern="^[0-9A-Za-z_-]{1,64}$")]
 
@@ -56,19 +54,12 @@ async def delete_endpoint(console: CurrentConsole, session: CurrentSession, endp
 
 async def _call_api(console: Console, session: Session, method: str, path: str, **options: Any) -> httpx.Response:
     """Return a successful response. Raises `Unavailable`, or the `Problem` with which the API has refused."""
-    if api := console.config.api:
-        tls = console.server.tls
-        context = ssl.create_default_context(cadata=tls.ca_pem.decode())
-        context.load_cert_chain(tls.files.certificate, tls.files.key)
-        # Other nodes' certificates may be valid for the same host, but only the API's has this name.
-        extensions = {"sni_hostname": Identity(tls.identity.cluster, PeerKind.API).tls_name}
-        with suppress(httpx.HTTPError):
-            async with httpx.AsyncClient(verify=context, trust_env=False, timeout=CALL_TIMEOUT_S) as client:
-                url = f"https://{api.address}/v1/{path}"
-                response = await client.request(
-                    method, url, headers=session.metadata, extensions=extensions, **options
-                )
-            if response.is_client_error:
-                raise Problem(response.status_code, response.json()["code"], response.json()["detail"])
-            return response.raise_for_status()
-    raise Unavailable("the HTTP API is unavailable; try again later")
+    options["headers"] = session.metadata
+    try:
+        async with request_api(console.config, console.server.tls, method, f"/v1/{path}", **options) as response:
+            await response.aread()
+    except Unavailable:  # its message has internal addresses
+        raise Unavailable("the HTTP API is unavailable; try again later") from None
+    if response.is_client_error:
+        raise Problem(response.status_code, response.json()["code"], response.json()["detail"])
+    return response

@@ -156,8 +156,6 @@ def describe_process(config: ClusterConfig, member: Member, subfolder: str = "")
 
     moved[str(folder.logs / f"{member.name}.log")] = str(STDOUT)
     _, *arguments = node_command(config, folder, replace(member, is_local=False))
-    if node == API and config.api and config.api.address != member.config.address:
-        arguments += ["--host", split_address(config.api.address)[0]]  # its name among the containers
     return Process(member, list(map(move, arguments)), files, files_path, data_path)
 
 
@@ -180,7 +178,9 @@ def _console_yaml(config: ClusterConfig) -> bytes:
     settings = config.model_dump(include={"name", "currency", "time_zone"})
     settings |= {"gateway": describe(GATEWAY), "banks": banks}
     if config.api:
-        settings["api"] = {"address": config.api.address}
+        replicas = [each.address for each in config.api.replicas]
+        shared = {"replicas": replicas, "database": f"postgresql://unused/{API}"}
+        settings[API] = shared if replicas else {"address": config.api.address}
     return yaml.safe_dump(settings, sort_keys=False).encode()
 
 

@@ -10,6 +10,7 @@ import re
 import secrets
 import shutil
 from base64 import b64encode
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
@@ -151,7 +152,7 @@ def export_kubernetes(config: ClusterConfig, target: Path, image: str, namespace
     services = {
         node: f"bank-{node.lower()}" if node in config.banks else node for node in config.nodes | config.web
     }
-    web = {member.name: [member] for member in config.web_members}
+    web = {name: [each for each in config.web_members if each.node == name] for name in config.web}
     pods = {
         member.name: f"{service}-{ordinal}.{service}.{namespace}.svc"
         for node, service in services.items()
@@ -179,12 +180,21 @@ def export_kubernetes(config: ClusterConfig, target: Path, image: str, namespace
 
 def _prepare_containers(config: ClusterConfig) -> ClusterConfig:
     """Call `prepare_sources` with the API and the console on all interfaces, where the console needs TLS."""
-    listen = {name: {"listen": f"0.0.0.0:{port}"} for name, port in _WEB_PORTS.items()}
-    config = replace_nodes(
-        config, {name: each.model_copy(update=listen[name]) for name, each in config.web.items()}
-    )
+    config = _update_web(config, config.web_members, lambda each: {"listen": f"0.0.0.0:{_WEB_PORTS[each.node]}"})
     prepare_sources(config)
     return config
+
+
+def _update_web(
+    config: ClusterConfig, members: list[Member], changes: Callable[[Member], dict[str, str]]
+) -> ClusterConfig:
+    """Return the cluster with other addresses for ``members``, which are all processes of the API or console."""
+    sections = {}
+    for name in {member.node for member in members}:
+        section, updates = config.web[name], [changes(each) for each in members if each.node == name]
+        servers = tuple(each.model_copy(update=new) for each, new in zip(section.servers, updates, strict=True))
+        sections[name] = section.model_copy(update={"replicas": servers}) if section.replicas else servers[0]
+    return replace_nodes(config, sections)
 
 
 def _containerize(config: ClusterConfig, hosts: dict[str, str]) -> tuple[ClusterConfig, list[Member]]:
@@ -194,10 +204,8 @@ def _containerize(config: ClusterConfig, hosts: dict[str, str]) -> tuple[Cluster
     place = partial(ReplicaConfig, listen=listen, monitoring=monitoring)
     inside = {each.name: f"{hosts[each.name]}:{_GRPC_PORT}" for each in config.members if each.node in nodes}
     config = relocate(config, lambda member: place(address=inside.get(member.name, member.config.address)))
-    if config.api:  # for the console
-        config = replace_nodes(
-            config, {API: config.api.model_copy(update={"address": f"{hosts[API]}:{_WEB_PORTS[API]}"})}
-        )
+    api = [member for member in config.web_members if member.node == API]  # The console calls it by these names.
+    config = _update_web(config, api, lambda member: {"address": f"{hosts[member.name]}:{_WEB_PORTS[API]}"})
     return config, [member for node in nodes for member in config.members_of(node)]
 
 

@@ -7,25 +7,30 @@ and writes them into new SQLite files, whatever the nodes use. Every backup is a
 import asyncio
 import os
 import shutil
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import nullcontext, suppress
+from http import HTTPStatus
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from zoneinfo import ZoneInfo
 
-from interbank import ClientError
+import msgspec
+
+from interbank import ClientError, Unavailable
 from nodes.audit.checks import AuditReport, audit
 from nodes.audit.reconcile import summarize_findings
 from nodes.common.platform import fsync, fsync_directory
 from nodes.core.records import BankRecords, GatewayRecords
 from nodes.storage import database_at
 from nodes.storage.copy import copy_node
-from nodes.storage.webhooks import copy_webhooks
+from nodes.storage.interface import Database
+from nodes.storage.webhooks import DumpPage, copy_webhooks, load_webhooks
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.config.lock import cluster_read_lock
 from orchestrator.config.paths import API, README, ClusterFolder
-from orchestrator.ops.admin_client import connect_gateway
+from orchestrator.ops.admin_client import connect_gateway, load_operator_tls
+from orchestrator.ops.api_client import request_api
 from orchestrator.ops.audit import (
     audit_files,
     bank_databases,
@@ -42,6 +47,7 @@ from orchestrator.supervisor.control import is_responding
 
 _INCONSISTENT = "no backup was made, because the databases are inconsistent"
 _ATTEMPTS = 3
+_PAGE_TIMEOUT_S = 30.0
 _CHUNK_BYTES = 1024 * 1024
 
 
@@ -118,10 +124,8 @@ def _copy_cluster(config: ClusterConfig, staging: ClusterFolder) -> None:
             # The outbox is copied first, so that the snapshot contains every outcome in it.
             with open_outbox(folder.outbox) as outbox:
                 outbox.copy_to(staging.outbox)
-        # So are the webhooks, so that it contains the event of every cursor. The file outlasts `api:`.
-        webhooks = database_at(config.database(API) if config.api else folder.database(API))
-        if not config.deployment and webhooks.exists():  # only a deployed API itself can reach its store
-            asyncio.run(copy_webhooks(webhooks, database_at(staging.database(API))))
+        # So are the webhooks, so that it contains the event of every cursor.
+        _copy_webhooks(config, database_at(staging.database(API)))
         if _is_running(config):
             source = read_running(config, include_passwords=True)
         elif config.remote_banks:
@@ -142,6 +146,40 @@ def _copy_cluster(config: ClusterConfig, staging: ClusterFolder) -> None:
             atomic_write(staging.config, folder.config.read_bytes())
         else:
             copy_configuration(config, staging)
+
+
+def _copy_webhooks(config: ClusterConfig, target: Database) -> None:
+    if not config.deployment:
+        # The file outlasts `api:`.
+        source = database_at(config.database(API) if config.api else config.folder.database(API))
+        if source.exists():
+            asyncio.run(copy_webhooks(source, target))
+    elif config.api:  # only a deployed API itself can reach its store
+        try:
+            asyncio.run(load_webhooks(_fetch_webhooks(config), target))
+        except Unavailable as error:
+            message = f"no backup was made, because the webhook endpoints cannot be read: {error.message}"
+            raise CommandError(f"{message}; see `cluster status`") from error
+
+
+async def _fetch_webhooks(config: ClusterConfig) -> AsyncIterator[DumpPage]:
+    """Yield the pages of `nodes.http_api.backup`. Raises `Unavailable` unless all have arrived."""
+    tls, decoder = load_operator_tls(config.folder), msgspec.json.Decoder(DumpPage | str | None)
+    async with request_api(config, tls, "GET", "/operator/webhooks", _PAGE_TIMEOUT_S) as response:
+        if response.status_code == HTTPStatus.NOT_FOUND:
+            raise Unavailable("the API is of an earlier release, so upgrade it first")
+        if not response.is_success:
+            raise Unavailable(f"the API has refused the operator's certificate (HTTP {response.status_code})")
+        unparsed = b""
+        async for chunk in response.aiter_bytes():  # aiter_lines would also split at U+2028 within a string
+            *lines, unparsed = (unparsed + chunk).split(b"\n")
+            for page in map(decoder.decode, lines):
+                if page is None:
+                    return
+                if isinstance(page, str):
+                    raise Unavailable(page)
+                yield page
+    raise Unavailable("the API's response is incomplete")
 
 
 def _copy_records(

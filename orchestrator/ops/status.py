@@ -107,9 +107,10 @@ def list_warnings(nodes: Nodes) -> list[str]:
 
 def _node_warnings(node: Node, nodes: Nodes) -> Iterator[str]:
     yield from node["warnings"]
-    if node["role"] in WEB and not node["is_ready"] and not is_down(nodes):
+    others = _other_replicas(node, nodes)
+    if node["role"] in WEB and not any(each["is_ready"] for each in (node, *others)) and not is_down(nodes):
         yield "is not serving; payments over gRPC do not depend on it"
-    yield from _replica_warnings(node, _other_replicas(node, nodes))
+    yield from _replica_warnings(node, others)
     if (error := node["counters"].get("balance_check_error")) and _is_balance_check_overdue(nodes):
         yield f"cannot check whether the ledgers balance: {error}; run `cluster audit`"
     for problem in _stale_exports(node, nodes):
@@ -119,7 +120,8 @@ def _node_warnings(node: Node, nodes: Nodes) -> Iterator[str]:
 
 
 def _replica_warnings(node: Node, others: Nodes) -> Iterator[str]:
-    if not (node["is_ready"] or is_leader(node)) and any(each["is_ready"] for each in others):
+    is_needed = is_leader(node) and node["role"] not in WEB
+    if not (node["is_ready"] or is_needed) and any(each["is_ready"] for each in others):
         yield f"is not serving, so {node['node']} has one replica fewer"
     for leader in filter(is_leader, others) if node["is_responding"] else ():
         if node["certificate"].get("token_key") != leader["certificate"].get("token_key"):

@@ -132,9 +132,11 @@ def list_leaves(config: ClusterConfig, *, with_proxy: bool = False) -> list[Leaf
     hosts = {
         GATEWAY: _host_names(config.gateway.public_address),
         PROXY: (gateway.tls_name, expected_server_name(gateway, revoked), *_host_names(config.envoy.address)),
-        **{name: _host_names(each.address) for name, each in config.web.items() if each.url.startswith("https:")},
+        **{name: _host_names(",".join(each.addresses)) for name, each in config.web.items() if each.has_tls},
     }
-    addresses = config.addresses | {each.name: each.address for each in config.web_members}
+    addresses = config.addresses | {
+        name: ",".join(each.address for each in config.web_members if each.node == name) for name in config.web
+    }
     addresses[PROXY] = config.envoy.address
     return [
         LeafSpec(

@@ -17,7 +17,7 @@ import nodes as nodes_package
 import orchestrator
 from interbank.names import match_name
 from nodes.common.platform import peer_credentials, short_socket_path
-from orchestrator.config.paths import WEB
+from orchestrator.config.paths import CONSOLE, WEB
 from orchestrator.output.errors import CommandError
 
 Message = dict[str, Any]
@@ -146,6 +146,8 @@ def find_process(path: Path, name: str) -> str:
 
     def candidates(nodes: Nodes) -> list[str]:
         replicas = [node for node in nodes if node["node"] == name != node["name"]]
+        if replicas and name == CONSOLE:
+            raise CommandError(f"the replicas of {name} have no leader: name one of them, such as {name}-1")
         leaders = [each for each in replicas if each["is_responding"] and (each["replica"] or {}).get("is_leader")]
         return [each["name"] for each in leaders] if replicas else [match_name(name, (n["name"] for n in nodes))]
 

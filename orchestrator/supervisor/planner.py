@@ -63,7 +63,7 @@ def cluster_settings(config: ClusterConfig) -> dict[str, Any]:
         exclude={"banks": True, "clients": True, "gateway": {"address", "listen"}, API: True, CONSOLE: True},
     )
     for name, server in config.web.items():
-        settings[name] = server.model_dump(mode="json", exclude={"address", "listen"})
+        settings[name] = server.model_dump(mode="json", exclude=None if server.replicas else {"address", "listen"})
     for name, bank in config.banks.items():
         settings[f"banks.{name}"] = bank.model_dump(
             mode="json", exclude={"address", "listen", "runs", "net_debit_cap", "bic"}
@@ -156,15 +156,19 @@ def _web_command(
     # The console bypasses the fault proxy, so that it can show and heal a cut between clients and the gateway.
     local = config.address_for(CLIENT if member.node == API else CONSOLE, GATEWAY)
     gateway = local if member.is_local else config.gateway.public_address
-    flags = {**flags, "host": split_address(member.config.address)[0], "gateway": gateway}
+    flags = {**flags, "gateway": gateway}
+    addresses = member.config.address, *config.web[member.node].addresses
+    hosts = [
+        word for host in dict.fromkeys(split_address(each)[0] for each in addresses) for word in ("--host", host)
+    ]
     if member.node == API and config.api:
         allowed = [word for network in config.api.webhooks.allow for word in ("--webhook-allow", network)]
-        return module_command("nodes.http_api", **flags) + allowed
+        return module_command("nodes.http_api", **flags) + allowed + hosts
     assert config.console is not None
     options = ["--tls"] if config.console.has_tls else []
     options += ["--public-url", config.console.public_url] if config.console.public_url else []
     options += [word for network in config.console.trusted_proxies for word in ("--trusted-proxy", network)]
-    return module_command("orchestrator.console", file=folder.config, **flags) + options
+    return module_command("orchestrator.console", file=folder.config, **flags) + options + hosts
 
 
 def _advertised_address(config: ClusterConfig, member: Member) -> str:
@@ -198,5 +202,5 @@ def _node_spec(config: ClusterConfig, member: Member, certificate_ends_at: str) 
         certificate_ends_at=certificate_ends_at,
         listen=member.config.listen_address if member.is_local else "",
         replica_of=member.node if member.is_replica else "",
-        url=config.web[member.node].url if member.node in WEB else "",
+        url=config.web[member.node].url_at(member.config.address) if member.node in WEB else "",
     )

@@ -111,7 +111,9 @@ def guarded_routes():
 def test_every_route_refuses_an_anonymous_caller_and_an_invented_token(cluster):
     routes = list(guarded_routes())
     assert ("POST", "/account/transactions") in routes
-    for cookies in ({}, {f"session-{cluster.ports['5080']}": "invented"}):
+    form = {"user": "charlie", "password": "charlie123"}
+    [name] = httpx.post(f"{cluster.console_url}/login", data=form, trust_env=False).cookies
+    for cookies in ({}, {name: "invented"}):
         with httpx.Client(base_url=cluster.console_url, cookies=cookies, trust_env=False) as client:
             assert [route for route in routes if client.request(*route).status_code != 401] == []
 

@@ -64,6 +64,10 @@ PAIR = "replicas: [localhost:1, localhost:2]"
     ("text", "error"),
     [
         (f"gateway: {{{PAIR}}}", "gateway.replicas: share one PostgreSQL database"),
+        (f"api: {{{PAIR}}}", "api.replicas: share one PostgreSQL database"),
+        (f"console: {{{PAIR}, listen: 0.0.0.0}}", "console.listen: cannot be combined with replicas"),
+        ("console: {replicas: [a:1, b:1, a:1]}", "port 1 is also the port of console.replicas.0"),
+        ("console: {replicas: [localhost:1001]}", "port 1001 is also the port of banks.HDFC"),
         (f"gateway: {{{PAIR}, database: {URL}, address: a:3}}", "gateway.address: cannot be combined with"),
         (f"gateway: {{replicas: 2, database: {URL}}}", "gateway.replicas: must be a list, such as [localhost"),
         (f"gateway: {{replicas: [a:1, a:1], database: {URL}}}", "port 1 is also the port of gateway.replicas.0"),

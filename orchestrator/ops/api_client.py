@@ -1,0 +1,57 @@
+"""Requests to the HTTP API, at whichever of its replicas responds."""
+
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager
+from typing import Any
+
+import httpx
+
+from interbank import Unavailable
+from interbank.connection import CALL_TIMEOUT_S
+from interbank.names import Identity, PeerKind
+from interbank.tls import Tls, expected_server_name
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.paths import API
+
+_NEXT_REPLICA_AFTER_S = 2.0
+"""A frozen replica accepts the connection, and never completes the handshake."""
+
+
+@asynccontextmanager
+async def request_api(
+    config: ClusterConfig, tls: Tls, method: str, path: str, timeout_s: float = CALL_TIMEOUT_S, **options: Any
+) -> AsyncIterator[httpx.Response]:
+    """Provide the first response that is not a server error, with its body unread. Raises `Unavailable`.
+
+    The request may reach several replicas, so it must be safe to repeat. ``options`` are those of httpx.
+    """
+    addresses = [member.address for member in config.web_members if member.node == API]
+    addresses += [config.api.balancer] if config.api and config.api.balancer else []
+    context = ssl.create_default_context(cadata=tls.ca_pem.decode())
+    context.load_cert_chain(tls.files.certificate, tls.files.key)
+    # Other nodes' certificates may be valid for the same host, but only the API's has these names.
+    api = Identity(tls.identity.cluster, PeerKind.API)
+    options["extensions"] = {"sni_hostname": expected_server_name(api, tls.revoked)}
+    failures = []
+    async with httpx.AsyncClient(verify=context, trust_env=False, headers={"host": api.tls_name}) as client:
+        for address in addresses:
+            timeout = httpx.Timeout(
+                timeout_s, connect=timeout_s if address == addresses[-1] else _NEXT_REPLICA_AFTER_S
+            )
+            request = client.build_request(method, f"https://{address}{path}", timeout=timeout, **options)
+            try:
+                response = await client.send(request, stream=True)
+            except (httpx.HTTPError, ssl.SSLError) as error:
+                failures.append(f"{address}: {str(error) or 'timed out'}")
+                continue
+            async with aclosing(response):
+                if response.is_server_error:
+                    failures.append(f"{address}: HTTP {response.status_code}")
+                    continue
+                try:
+                    yield response
+                except httpx.HTTPError as error:
+                    raise Unavailable(f"the response of the HTTP API at {address} broke off") from error
+                return
+    raise Unavailable(f"the HTTP API is unavailable ({'; '.join(failures) or 'it is switched off'})")
