@@ -13,12 +13,14 @@ from pathlib import Path
 from cachetools import TTLCache
 from msgspec import json, to_builtins
 
+from interbank.v1.operator_pb2 import SearchAuditLogRequest, SearchAuditLogResponse
 from nodes.common.failpoints import failpoint
 from nodes.core.models import Transaction
 from nodes.core.records import RegisteredFile
 from nodes.core.registry import User
 from nodes.core.settlement import Window
 from nodes.core.validation import format_payment_id
+from nodes.gateway.audit_search import AuditSearch
 from nodes.rpc.context import Caller, peer_host
 from nodes.rpc.interceptors.base import Call, require_decoded
 from nodes.telemetry.audit_log import Actor, AuditLog, Denial, encode_actor
@@ -35,12 +37,17 @@ class PaymentAuditLog(AuditLog):
         self, path: Path, retention_days: int | None = None, *, clock: Callable[[], float] = time.time
     ) -> None:
         super().__init__(path, retention_days, clock=clock)
+        self._search = AuditSearch(path)
         self._recent_reads: TTLCache[tuple[str, str, str], None] = TTLCache(_READS_TRACKED, _REPEATED_READ_S)
         self.last_backup_s = 0
         """As Unix time; 0 if none is known."""
         self._last_backup_file = path.with_name("last-backup")
         with suppress(OSError, ValueError):
             self.last_backup_s = int(datetime.fromisoformat(self._last_backup_file.read_text()).timestamp())
+
+    async def search(self, request: SearchAuditLogRequest) -> SearchAuditLogResponse:
+        """Return one page of records, newest first. Raises `RpcError`."""
+        return await self._search.search(request)
 
     def record_backup(self, caller: Actor) -> None:
         """Record that a backup has been completed."""

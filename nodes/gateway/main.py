@@ -205,6 +205,7 @@ class Gateway(Node[GatewayStore]):
         )
         server.watch.add(self._reload_token_keys, options.token_key, retired_keys_path(options.token_key))
         super().__init__("gateway", options, server, log, _SERVICES)
+        self._own_files["/interbank.v1.OperatorService/SearchAuditLog"] = self._audit.search
 
     async def serve(self, stop: asyncio.Event) -> None:
         """Serve until ``stop`` is set, and close the files."""

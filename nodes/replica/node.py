@@ -22,7 +22,7 @@ from nodes.common.tasks import cancel_all, first_to_end
 from nodes.core.lease import LeaseTimer
 from nodes.core.records import GATEWAY
 from nodes.replica.forwarding import forward_to
-from nodes.replica.router import Route, Router
+from nodes.replica.router import ReadOwnFiles, Route, Router
 from nodes.replica.service import ReplicaService
 from nodes.rpc.node_service import NodeService
 from nodes.rpc.server import AddToServer, NodeServer
@@ -77,6 +77,8 @@ class Node(ABC, Generic[NodeStore]):
         self._term: Term | None = None
         self._servicers: dict[AddToServer, object] = {}
         self._router: Router | None = None
+        self._own_files: dict[str, ReadOwnFiles] = {}
+        """See `Router`."""
         self._replica = pb.ReplicaStatus()
         self._database_error = ""
         self._refusal, self._refusal_until_s = "", 0.0
@@ -177,7 +179,7 @@ class Node(ABC, Generic[NodeStore]):
     # -- leader election --------------------------------------------------------
 
     async def _replicate(self, database: Database, stop: asyncio.Event) -> None:
-        self._router = router = Router(self._lease_duration_s + _TAKEOVER_S, self._server)
+        self._router = router = Router(self._lease_duration_s + _TAKEOVER_S, self._server, self._own_files)
         self._server.add(replica_pb2_grpc.add_ReplicaServiceServicer_to_server, self._forwarded)
         await self._server.start(router)
         self._link = _LeaderLink(self._server, router)

@@ -7,21 +7,25 @@ next route if its method declares an ``idempotency_level``, and otherwise fails.
 import asyncio
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cache
+from typing import Any
 
 from google.protobuf.descriptor_pb2 import MethodOptions
 from google.protobuf.message import Message
 
 from interbank.names import PeerKind
 from nodes.rpc.errors import RETRY_AFTER_S, RpcError, Unavailable
-from nodes.rpc.interceptors.base import Call, Interceptor, Proceed, find_method
+from nodes.rpc.interceptors.base import Call, Interceptor, Proceed, find_method, require_decoded
 from nodes.rpc.server import NodeServer
 
 _LOCAL_SERVICES = ("/grpc.", "/interbank.v1.NodeService/")
 _REPEAT_INTERVAL_S = 0.05
 _UNKNOWN_OUTCOME = "the leader changed during the call; retry, with the same id if it is a payment"
+
+ReadOwnFiles = Callable[[Any], Awaitable[Message]]
+"""Takes a request, and returns the response."""
 
 
 class RouteLost(Exception):
@@ -56,10 +60,15 @@ class Route:
 
 
 class Router(Interceptor):
-    """Holds a call for up to ``hold_s`` without a leader. ``server`` checks callers' certificates."""
+    """Holds a call for up to ``hold_s`` without a leader. ``server`` checks callers' certificates.
 
-    def __init__(self, hold_s: float, server: NodeServer) -> None:
+    ``own_files`` has the methods that read this replica's files. A follower runs one after the leader has
+    authorized the call.
+    """
+
+    def __init__(self, hold_s: float, server: NodeServer, own_files: Mapping[str, ReadOwnFiles]) -> None:
         super().__init__()
+        self._own_files = own_files
         self.route: Route | None = None
         self._hold_s = hold_s
         self._server = server
@@ -93,7 +102,9 @@ class Router(Interceptor):
                 route = self.route or await self._wait_for_route(deadline_s)
                 if route.forward is not None:
                     self._require_forwardable(call)
-                return await route.serve(call, proceed)
+                response = await route.serve(call, proceed)
+                read = self._own_files.get(call.method) if route.forward else None
+                return await read(require_decoded(call.request)) if read else response
             except RouteLost:
                 if not idempotency_of(call.method) or time.monotonic() > deadline_s:
                     raise Unavailable(_UNKNOWN_OUTCOME) from None

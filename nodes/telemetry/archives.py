@@ -59,7 +59,7 @@ class Archiver:
 
     def rotate(self) -> None:
         """Make the current file an archive. The caller must open a new one. Raises OSError."""
-        newest_ns = self._newest_ns or max(map(_archived_at_ns, list_archives(self._path)), default=0)
+        newest_ns = self._newest_ns or max(map(archived_at_ns, list_archives(self._path)), default=0)
         self._newest_ns = max(time.time_ns(), newest_ns + 1)  # in order, even if the clock is set back
         self._path.rename(f"{self._path}.{self._newest_ns}")
         self._wake.set()
@@ -90,7 +90,7 @@ class Archiver:
             self._wake.clear()
 
     def _tidy(self, archive: Path) -> None:
-        if self._retention_days and time.time_ns() - _archived_at_ns(archive) > self._retention_days * _DAY_NS:
+        if self._retention_days and time.time_ns() - archived_at_ns(archive) > self._retention_days * _DAY_NS:
             for suffix in ("", _SUFFIX):
                 Path(f"{archive}{suffix}").unlink(missing_ok=True)
         elif not self._is_closed:
@@ -143,7 +143,7 @@ def read_lines(file: Path, needle: bytes = b"") -> Iterator[bytes]:
 
     Raises OSError, also if an archive is damaged.
     """
-    with _open(file) as stream:
+    with open_file(file) as stream:
         while block := stream.read(_BLOCK_BYTES) + stream.readline():
             end = 0
             while end < len(block) and (at := block.find(needle, end)) >= 0:
@@ -152,7 +152,8 @@ def read_lines(file: Path, needle: bytes = b"") -> Iterator[bytes]:
 
 
 @contextmanager
-def _open(file: Path) -> Iterator[BufferedIOBase]:
+def open_file(file: Path) -> Iterator[BufferedIOBase]:
+    """Provide the uncompressed bytes of one file. Raises OSError, also if an archive is damaged."""
     stream: BufferedIOBase
     try:
         stream = file.open("rb")
@@ -176,5 +177,6 @@ def _log_of(name: str) -> str:
     return match["log"] if match else name
 
 
-def _archived_at_ns(archive: Path) -> int:
+def archived_at_ns(archive: Path) -> int:
+    """Return the Unix time in the name of an archive."""
     return int(archive.suffix[1:])

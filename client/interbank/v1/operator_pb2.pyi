@@ -796,7 +796,9 @@ class ResolveInDoubtRequest(google.protobuf.message.Message):
     """The bank that holds the transaction."""
     commit: builtins.bool
     actor: builtins.str
-    """Who makes the decision, and why. Both are recorded and appear in every audit."""
+    """Who makes the decision, and why. Both are recorded and appear in every audit. In a call of
+    the console, the actor is the user of the token.
+    """
     reason: builtins.str
     @property
     def transaction(self) -> interbank.v1.bank_pb2.TransactionKey: ...
@@ -823,6 +825,191 @@ class ResolveInDoubtResponse(google.protobuf.message.Message):
     ) -> None: ...
 
 Global___ResolveInDoubtResponse: typing_extensions.TypeAlias = ResolveInDoubtResponse
+
+@typing.final
+class CollectInDoubtRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAYMENT_ID_FIELD_NUMBER: builtins.int
+    payment_id: builtins.str
+    """If set, only the transactions with this id."""
+    def __init__(
+        self,
+        *,
+        payment_id: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["payment_id", b"payment_id"]) -> None: ...
+
+Global___CollectInDoubtRequest: typing_extensions.TypeAlias = CollectInDoubtRequest
+
+@typing.final
+class CollectInDoubtResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TRANSACTIONS_FIELD_NUMBER: builtins.int
+    TOTAL_FIELD_NUMBER: builtins.int
+    UNAVAILABLE_BANKS_FIELD_NUMBER: builtins.int
+    total: builtins.int
+    """How many there are, including those that are not listed."""
+    @property
+    def transactions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___InDoubtTransaction]:
+        """At most the 200 oldest. One that is in doubt at two banks is listed twice."""
+
+    @property
+    def unavailable_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        transactions: collections.abc.Iterable[Global___InDoubtTransaction] | None = ...,
+        total: builtins.int = ...,
+        unavailable_banks: collections.abc.Iterable[builtins.str] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["total", b"total", "transactions", b"transactions", "unavailable_banks", b"unavailable_banks"]) -> None: ...
+
+Global___CollectInDoubtResponse: typing_extensions.TypeAlias = CollectInDoubtResponse
+
+@typing.final
+class InDoubtTransaction(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    BANK_FIELD_NUMBER: builtins.int
+    HOLD_FIELD_NUMBER: builtins.int
+    STATUS_FIELD_NUMBER: builtins.int
+    NEEDS_RESOLUTION_FIELD_NUMBER: builtins.int
+    bank: builtins.str
+    status: builtins.str
+    """As in GetInDoubtStatusResponse."""
+    needs_resolution: builtins.bool
+    """Whether the gateway has no decision and will not make one, so that only ResolveInDoubt ends it."""
+    @property
+    def hold(self) -> interbank.v1.bank_pb2.BankTransaction: ...
+    def __init__(
+        self,
+        *,
+        bank: builtins.str = ...,
+        hold: interbank.v1.bank_pb2.BankTransaction | None = ...,
+        status: builtins.str = ...,
+        needs_resolution: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["hold", b"hold"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "hold", b"hold", "needs_resolution", b"needs_resolution", "status", b"status"]) -> None: ...
+
+Global___InDoubtTransaction: typing_extensions.TypeAlias = InDoubtTransaction
+
+@typing.final
+class RetryInDoubtRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    BANK_FIELD_NUMBER: builtins.int
+    PAYMENT_ID_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    bank: builtins.str
+    payment_id: builtins.str
+    """For the audit log: the transaction that the operator is concerned with, and why."""
+    reason: builtins.str
+    def __init__(
+        self,
+        *,
+        bank: builtins.str = ...,
+        payment_id: builtins.str = ...,
+        reason: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "payment_id", b"payment_id", "reason", b"reason"]) -> None: ...
+
+Global___RetryInDoubtRequest: typing_extensions.TypeAlias = RetryInDoubtRequest
+
+@typing.final
+class RetryInDoubtResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    REQUESTED_FIELD_NUMBER: builtins.int
+    DECIDED_FIELD_NUMBER: builtins.int
+    requested: builtins.int
+    """As in SendInquiryResponse."""
+    decided: builtins.int
+    def __init__(
+        self,
+        *,
+        requested: builtins.int = ...,
+        decided: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["decided", b"decided", "requested", b"requested"]) -> None: ...
+
+Global___RetryInDoubtResponse: typing_extensions.TypeAlias = RetryInDoubtResponse
+
+@typing.final
+class SearchAuditLogRequest(google.protobuf.message.Message):
+    """A condition that is empty matches every record."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    USER_FIELD_NUMBER: builtins.int
+    ACTION_FIELD_NUMBER: builtins.int
+    PAGE_SIZE_FIELD_NUMBER: builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    user: builtins.str
+    """The user of the session, or the person whom the operator's certificate has named as the actor."""
+    action: builtins.str
+    """Such as "login" or "denied"."""
+    page_size: builtins.int
+    """50 when 0; at most 200."""
+    page_token: builtins.str
+    """Valid only at the replica that has returned it. Empty for the newest records."""
+    def __init__(
+        self,
+        *,
+        user: builtins.str = ...,
+        action: builtins.str = ...,
+        page_size: builtins.int = ...,
+        page_token: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["action", b"action", "page_size", b"page_size", "page_token", b"page_token", "user", b"user"]) -> None: ...
+
+Global___SearchAuditLogRequest: typing_extensions.TypeAlias = SearchAuditLogRequest
+
+@typing.final
+class SearchAuditLogResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RECORDS_FIELD_NUMBER: builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    SEARCHED_BACK_TO_FIELD_NUMBER: builtins.int
+    next_page_token: builtins.str
+    """Empty if no older record can match."""
+    searched_back_to: builtins.str
+    """With `next_page_token`: the time (`at`) of the oldest record that was examined."""
+    @property
+    def records(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___AuditRecord]: ...
+    def __init__(
+        self,
+        *,
+        records: collections.abc.Iterable[Global___AuditRecord] | None = ...,
+        next_page_token: builtins.str = ...,
+        searched_back_to: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "records", b"records", "searched_back_to", b"searched_back_to"]) -> None: ...
+
+Global___SearchAuditLogResponse: typing_extensions.TypeAlias = SearchAuditLogResponse
+
+@typing.final
+class AuditRecord(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    JSON_FIELD_NUMBER: builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    json: builtins.str
+    """The line of the log: a JSON object with at least `at` and `action`."""
+    page_token: builtins.str
+    """The token of a page that begins with this record."""
+    def __init__(
+        self,
+        *,
+        json: builtins.str = ...,
+        page_token: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["json", b"json", "page_token", b"page_token"]) -> None: ...
+
+Global___AuditRecord: typing_extensions.TypeAlias = AuditRecord
 
 @typing.final
 class CreateSnapshotRequest(google.protobuf.message.Message):

@@ -136,6 +136,21 @@ class OperatorServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_operator__pb2.ResolveInDoubtRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_operator__pb2.ResolveInDoubtResponse.FromString,
                 _registered_method=True)
+        self.CollectInDoubt = channel.unary_unary(
+                '/interbank.v1.OperatorService/CollectInDoubt',
+                request_serializer=interbank_dot_v1_dot_operator__pb2.CollectInDoubtRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_operator__pb2.CollectInDoubtResponse.FromString,
+                _registered_method=True)
+        self.RetryInDoubt = channel.unary_unary(
+                '/interbank.v1.OperatorService/RetryInDoubt',
+                request_serializer=interbank_dot_v1_dot_operator__pb2.RetryInDoubtRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_operator__pb2.RetryInDoubtResponse.FromString,
+                _registered_method=True)
+        self.SearchAuditLog = channel.unary_unary(
+                '/interbank.v1.OperatorService/SearchAuditLog',
+                request_serializer=interbank_dot_v1_dot_operator__pb2.SearchAuditLogRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_operator__pb2.SearchAuditLogResponse.FromString,
+                _registered_method=True)
         self.CollectTotals = channel.unary_unary(
                 '/interbank.v1.OperatorService/CollectTotals',
                 request_serializer=interbank_dot_v1_dot_operator__pb2.CollectTotalsRequest.SerializeToString,
@@ -196,7 +211,31 @@ class OperatorServiceServicer(object):
     def ResolveInDoubt(self, request, context):
         """Records a heuristic decision on a transaction that the gateway cannot decide, because its
         epoch is unknown or its record was lost. The decision becomes the payment's final outcome.
-        Fails with FAILED_PRECONDITION if an outcome is recorded or the payment is in flight.
+        Fails with FAILED_PRECONDITION if an outcome is recorded or the payment is in flight. A repeat
+        of the recorded decision, with the same actor and reason, succeeds and changes nothing.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CollectInDoubt(self, request, context):
+        """Lists the in-doubt transactions of all banks, oldest first, each with the gateway's status.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RetryInDoubt(self, request, context):
+        """Makes a bank ask the gateway about its in-doubt transactions now. It is safe to repeat.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SearchAuditLog(self, request, context):
+        """Lists records of the audit log, newest first. Each replica has a log of its own, and responds
+        from that once the leader has authorized the call. One call reads a bounded part of the log,
+        so a page may be short or empty although older records match.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -257,6 +296,21 @@ def add_OperatorServiceServicer_to_server(servicer, server):
                     servicer.ResolveInDoubt,
                     request_deserializer=interbank_dot_v1_dot_operator__pb2.ResolveInDoubtRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_operator__pb2.ResolveInDoubtResponse.SerializeToString,
+            ),
+            'CollectInDoubt': grpc.unary_unary_rpc_method_handler(
+                    servicer.CollectInDoubt,
+                    request_deserializer=interbank_dot_v1_dot_operator__pb2.CollectInDoubtRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_operator__pb2.CollectInDoubtResponse.SerializeToString,
+            ),
+            'RetryInDoubt': grpc.unary_unary_rpc_method_handler(
+                    servicer.RetryInDoubt,
+                    request_deserializer=interbank_dot_v1_dot_operator__pb2.RetryInDoubtRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_operator__pb2.RetryInDoubtResponse.SerializeToString,
+            ),
+            'SearchAuditLog': grpc.unary_unary_rpc_method_handler(
+                    servicer.SearchAuditLog,
+                    request_deserializer=interbank_dot_v1_dot_operator__pb2.SearchAuditLogRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_operator__pb2.SearchAuditLogResponse.SerializeToString,
             ),
             'CollectTotals': grpc.unary_unary_rpc_method_handler(
                     servicer.CollectTotals,
@@ -415,6 +469,87 @@ class OperatorService(object):
             '/interbank.v1.OperatorService/ResolveInDoubt',
             interbank_dot_v1_dot_operator__pb2.ResolveInDoubtRequest.SerializeToString,
             interbank_dot_v1_dot_operator__pb2.ResolveInDoubtResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CollectInDoubt(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.OperatorService/CollectInDoubt',
+            interbank_dot_v1_dot_operator__pb2.CollectInDoubtRequest.SerializeToString,
+            interbank_dot_v1_dot_operator__pb2.CollectInDoubtResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RetryInDoubt(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.OperatorService/RetryInDoubt',
+            interbank_dot_v1_dot_operator__pb2.RetryInDoubtRequest.SerializeToString,
+            interbank_dot_v1_dot_operator__pb2.RetryInDoubtResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SearchAuditLog(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.OperatorService/SearchAuditLog',
+            interbank_dot_v1_dot_operator__pb2.SearchAuditLogRequest.SerializeToString,
+            interbank_dot_v1_dot_operator__pb2.SearchAuditLogResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -165,6 +165,54 @@ _OperatorServiceResolveInDoubtType = typing_extensions.TypeVar(
     ],
 )
 
+_OperatorServiceCollectInDoubtType = typing_extensions.TypeVar(
+    '_OperatorServiceCollectInDoubtType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.CollectInDoubtRequest,
+        interbank.v1.operator_pb2.CollectInDoubtResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.CollectInDoubtRequest,
+        interbank.v1.operator_pb2.CollectInDoubtResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.CollectInDoubtRequest,
+        interbank.v1.operator_pb2.CollectInDoubtResponse,
+    ],
+)
+
+_OperatorServiceRetryInDoubtType = typing_extensions.TypeVar(
+    '_OperatorServiceRetryInDoubtType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.RetryInDoubtRequest,
+        interbank.v1.operator_pb2.RetryInDoubtResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.RetryInDoubtRequest,
+        interbank.v1.operator_pb2.RetryInDoubtResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.RetryInDoubtRequest,
+        interbank.v1.operator_pb2.RetryInDoubtResponse,
+    ],
+)
+
+_OperatorServiceSearchAuditLogType = typing_extensions.TypeVar(
+    '_OperatorServiceSearchAuditLogType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.SearchAuditLogRequest,
+        interbank.v1.operator_pb2.SearchAuditLogResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.SearchAuditLogRequest,
+        interbank.v1.operator_pb2.SearchAuditLogResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.SearchAuditLogRequest,
+        interbank.v1.operator_pb2.SearchAuditLogResponse,
+    ],
+)
+
 _OperatorServiceCollectTotalsType = typing_extensions.TypeVar(
     '_OperatorServiceCollectTotalsType',
     grpc.UnaryUnaryMultiCallable[
@@ -229,7 +277,7 @@ _OperatorServiceAuthorizeChaosType = typing_extensions.TypeVar(
     ],
 )
 
-class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _OperatorServiceSearchPaymentsType, _OperatorServiceCreateSnapshotType, _OperatorServiceGetInDoubtStatusType, _OperatorServiceResolveInDoubtType, _OperatorServiceCollectTotalsType, _OperatorServiceRecordBackupType, _OperatorServiceAuthorizeOverviewType, _OperatorServiceAuthorizeChaosType]):
+class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _OperatorServiceSearchPaymentsType, _OperatorServiceCreateSnapshotType, _OperatorServiceGetInDoubtStatusType, _OperatorServiceResolveInDoubtType, _OperatorServiceCollectInDoubtType, _OperatorServiceRetryInDoubtType, _OperatorServiceSearchAuditLogType, _OperatorServiceCollectTotalsType, _OperatorServiceRecordBackupType, _OperatorServiceAuthorizeOverviewType, _OperatorServiceAuthorizeChaosType]):
     """Served by the gateway."""
 
     @typing.overload
@@ -253,6 +301,18 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.operator_pb2.ResolveInDoubtRequest,
             interbank.v1.operator_pb2.ResolveInDoubtResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.CollectInDoubtRequest,
+            interbank.v1.operator_pb2.CollectInDoubtResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.RetryInDoubtRequest,
+            interbank.v1.operator_pb2.RetryInDoubtResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.SearchAuditLogRequest,
+            interbank.v1.operator_pb2.SearchAuditLogResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.operator_pb2.CollectTotalsRequest,
@@ -295,6 +355,18 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
             interbank.v1.operator_pb2.ResolveInDoubtResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.CollectInDoubtRequest,
+            interbank.v1.operator_pb2.CollectInDoubtResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.RetryInDoubtRequest,
+            interbank.v1.operator_pb2.RetryInDoubtResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.SearchAuditLogRequest,
+            interbank.v1.operator_pb2.SearchAuditLogResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.operator_pb2.CollectTotalsRequest,
             interbank.v1.operator_pb2.CollectTotalsResponse,
         ],
@@ -333,7 +405,20 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
     ResolveInDoubt: _OperatorServiceResolveInDoubtType
     """Records a heuristic decision on a transaction that the gateway cannot decide, because its
     epoch is unknown or its record was lost. The decision becomes the payment's final outcome.
-    Fails with FAILED_PRECONDITION if an outcome is recorded or the payment is in flight.
+    Fails with FAILED_PRECONDITION if an outcome is recorded or the payment is in flight. A repeat
+    of the recorded decision, with the same actor and reason, succeeds and changes nothing.
+    """
+
+    CollectInDoubt: _OperatorServiceCollectInDoubtType
+    """Lists the in-doubt transactions of all banks, oldest first, each with the gateway's status."""
+
+    RetryInDoubt: _OperatorServiceRetryInDoubtType
+    """Makes a bank ask the gateway about its in-doubt transactions now. It is safe to repeat."""
+
+    SearchAuditLog: _OperatorServiceSearchAuditLogType
+    """Lists records of the audit log, newest first. Each replica has a log of its own, and responds
+    from that once the leader has authorized the call. One call reads a bounded part of the log,
+    so a page may be short or empty although older records match.
     """
 
     CollectTotals: _OperatorServiceCollectTotalsType
@@ -368,6 +453,18 @@ OperatorServiceAsyncStub: typing_extensions.TypeAlias = OperatorServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.operator_pb2.ResolveInDoubtRequest,
         interbank.v1.operator_pb2.ResolveInDoubtResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.CollectInDoubtRequest,
+        interbank.v1.operator_pb2.CollectInDoubtResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.RetryInDoubtRequest,
+        interbank.v1.operator_pb2.RetryInDoubtResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.SearchAuditLogRequest,
+        interbank.v1.operator_pb2.SearchAuditLogResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.operator_pb2.CollectTotalsRequest,
@@ -436,7 +533,35 @@ class OperatorServiceServicer(metaclass=abc.ABCMeta):
     ) -> typing.Union[interbank.v1.operator_pb2.ResolveInDoubtResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.ResolveInDoubtResponse]]:
         """Records a heuristic decision on a transaction that the gateway cannot decide, because its
         epoch is unknown or its record was lost. The decision becomes the payment's final outcome.
-        Fails with FAILED_PRECONDITION if an outcome is recorded or the payment is in flight.
+        Fails with FAILED_PRECONDITION if an outcome is recorded or the payment is in flight. A repeat
+        of the recorded decision, with the same actor and reason, succeeds and changes nothing.
+        """
+
+    @abc.abstractmethod
+    def CollectInDoubt(
+        self,
+        request: interbank.v1.operator_pb2.CollectInDoubtRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.operator_pb2.CollectInDoubtResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.CollectInDoubtResponse]]:
+        """Lists the in-doubt transactions of all banks, oldest first, each with the gateway's status."""
+
+    @abc.abstractmethod
+    def RetryInDoubt(
+        self,
+        request: interbank.v1.operator_pb2.RetryInDoubtRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.operator_pb2.RetryInDoubtResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.RetryInDoubtResponse]]:
+        """Makes a bank ask the gateway about its in-doubt transactions now. It is safe to repeat."""
+
+    @abc.abstractmethod
+    def SearchAuditLog(
+        self,
+        request: interbank.v1.operator_pb2.SearchAuditLogRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.operator_pb2.SearchAuditLogResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.SearchAuditLogResponse]]:
+        """Lists records of the audit log, newest first. Each replica has a log of its own, and responds
+        from that once the leader has authorized the call. One call reads a bounded part of the log,
+        so a page may be short or empty although older records match.
         """
 
     @abc.abstractmethod

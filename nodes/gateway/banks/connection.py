@@ -27,7 +27,13 @@ from nodes.gateway.banks.handshake import DivergenceCheck, StaleDatabaseError
 from nodes.gateway.banks.stream import CALL_TIMEOUT_S, OPEN_TIMEOUT_S, BankStream, Batch
 from nodes.gateway.batch import GatewayState
 from nodes.telemetry.logs import EventLog
-from nodes.wire.validation import validate_attempts, validate_balance_page, validate_balances, validate_totals
+from nodes.wire.validation import (
+    validate_attempts,
+    validate_balance_page,
+    validate_balances,
+    validate_holds,
+    validate_totals,
+)
 
 Response = TypeVar("Response")
 _OpenedStream = tuple[BankStream, pb.TransactResponse]
@@ -170,6 +176,18 @@ class BankConnection:
             response = await stub.GetTransactions(request, timeout=CALL_TIMEOUT_S)
             validate_attempts(response)
             return response
+
+    async def list_in_doubt(self) -> pb.ListInDoubtResponse:
+        """Return the holds of the bank's in-doubt attempts."""
+        async with self._query() as stub:
+            response = await stub.ListInDoubt(pb.ListInDoubtRequest(), timeout=CALL_TIMEOUT_S)
+            validate_holds(response)
+            return response
+
+    async def send_inquiry(self) -> pb.SendInquiryResponse:
+        """Make the bank ask about its in-doubt attempts now."""
+        async with self._query() as stub:
+            return await stub.SendInquiry(pb.SendInquiryRequest(), timeout=CALL_TIMEOUT_S)
 
     async def get_totals(self) -> pb.GetTotalsResponse:
         """Return the totals of the bank's ledger."""

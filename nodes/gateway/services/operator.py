@@ -1,7 +1,8 @@
 """The service for operators: payment traces and searches, snapshots, totals and in-doubt attempts."""
 
+import heapq
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
@@ -12,6 +13,7 @@ from nodes.core.coordinator import PendingAttempt
 from nodes.core.heuristic import (
     JUSTIFICATION_MAX,
     AttemptState,
+    InDoubtStatus,
     Resolution,
     ResolutionError,
     heuristic_decision,
@@ -26,14 +28,16 @@ from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import keys_from_request, payment_id_from_request, payment_to_proto
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.search import search_payments
-from nodes.gateway.services.transactions import describe_payment
+from nodes.gateway.services.transactions import actor_of, describe_payment
 from nodes.gateway.snapshots import SnapshotUnavailable
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, NotFound, PermissionDenied, Unavailable, invalid_fields
+from nodes.rpc.interceptors.base import current_call
 from nodes.telemetry.logs import describe
 from nodes.wire.codec import head_to_proto, hold_from_proto, key_from_proto, reference_to_proto
 
 _RETRY_AFTER_S = 1.0
+_IN_DOUBT_LISTED = 200
 _CUSTOMER_FIELDS = FieldMask(
     paths=["payment", "epoch", "kind", "reference", "payer_voted_at_us", "payee_voted_at_us", "initiator"]
 )
@@ -76,6 +80,15 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
     ) -> pb.SearchPaymentsResponse:
         """Return one page of the matching decisions, newest first."""
         return await search_payments(self._engine, request)
+
+    async def SearchAuditLog(
+        self, request: pb.SearchAuditLogRequest, context: Context
+    ) -> pb.SearchAuditLogResponse:
+        """Return a page of this replica's log. A follower asks only for the authorization, and reads its own."""
+        await self._engine.confirm_lease()  # A successor may have ended the session.
+        if current_call.get().proxy:
+            return pb.SearchAuditLogResponse()
+        return await self._audit.search(request)
 
     async def CreateSnapshot(
         self, request: pb.CreateSnapshotRequest, context: Context
@@ -126,23 +139,72 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         self, request: pb.GetInDoubtStatusRequest, context: Context
     ) -> pb.GetInDoubtStatusResponse:
         """Explain how the gateway would respond to an inquiry about each attempt."""
-        keys = keys_from_request(request.transactions)
+        statuses = await self._statuses(keys_from_request(request.transactions))
+        return pb.GetInDoubtStatusResponse(statuses=[each.explanation for each in statuses])
 
-        async def explain(state: GatewayState) -> list[str]:
+    async def CollectInDoubt(
+        self, request: pb.CollectInDoubtRequest, context: Context
+    ) -> pb.CollectInDoubtResponse:
+        """Return the oldest in-doubt attempts of the banks that respond."""
+        wanted = payment_id_from_request(request.payment_id) if request.payment_id else None
+        responses, errors = await fan_out(
+            self._engine.banks.sorted_connections(), lambda each: each.list_in_doubt()
+        )
+        holds = [
+            (bank, hold)
+            for bank, response in responses.items()
+            for hold in response.holds
+            if wanted in (None, hold.key.payment_id)
+        ]
+        oldest = heapq.nsmallest(_IN_DOUBT_LISTED, holds, key=lambda each: each[1].at_us)
+        result = pb.CollectInDoubtResponse(total=len(holds), unavailable_banks=errors.keys())
+        statuses = await self._statuses([key_from_proto(hold.key) for _, hold in oldest])
+        for (bank, hold), status in zip(oldest, statuses, strict=True):
+            is_stuck = status.commit is None and not status.is_in_flight
+            result.transactions.add(bank=bank, hold=hold, status=status.explanation, needs_resolution=is_stuck)
+        return result
+
+    async def _statuses(self, keys: Sequence[AttemptKey]) -> list[InDoubtStatus]:
+        async def load(state: GatewayState) -> list[InDoubtStatus]:
             decisions = await state.store.load_decisions([each.key for each in keys])
-            return [state.coordinator.in_doubt_status(each, decisions.get(each.key)).explanation for each in keys]
+            return [state.coordinator.in_doubt_status(each, decisions.get(each.key)) for each in keys]
 
-        return pb.GetInDoubtStatusResponse(statuses=await self._engine.query(explain))
+        return await self._engine.query(load)
+
+    async def RetryInDoubt(self, request: pb.RetryInDoubtRequest, context: Context) -> pb.RetryInDoubtResponse:
+        """Make a bank send an inquiry."""
+        payment_id_from_request(request.payment_id)
+        _validate_reason(request.reason)
+        if request.bank not in self._engine.banks.connections:
+            raise NotFound(f"there is no bank {request.bank[:40]!r}")
+        about = {"bank": request.bank, "payment_id": request.payment_id, "reason": request.reason}
+        self._audit.record(current_caller(), "retry", **about)
+        try:
+            response = await self._engine.banks.connections[request.bank].send_inquiry()
+        except ConnectionError as error:
+            raise Unavailable(str(error), retry_after_s=_RETRY_AFTER_S) from error
+        return pb.RetryInDoubtResponse(requested=response.requested, decided=response.decided)
 
     async def ResolveInDoubt(
         self, request: pb.ResolveInDoubtRequest, context: Context
     ) -> pb.ResolveInDoubtResponse:
         """Record a heuristic decision, unless the records of the gateway or of a participant rule it out."""
         [key] = keys_from_request([request.transaction])
+        request.actor = actor_of(current_caller(), request.actor)
         if not is_user_name(request.actor):
             raise invalid_fields(("actor", "must be a user name"))
-        if not is_valid_justification(request.reason):
-            raise invalid_fields(("reason", f"must be one line of 1 to {JUSTIFICATION_MAX} characters"))
+        _validate_reason(request.reason)
+        try:
+            await self._resolve(request, key)
+        except (NotFound, FailedPrecondition, Unavailable):
+            # Only afterwards, so that the later of two concurrent requests also succeeds.
+            recorded = await self._engine.query(lambda state: state.store.resolutions())
+            requested = key, request.commit, request.actor, request.reason
+            if all((each.attempt, each.commit, each.actor, each.reason) != requested for each in recorded):
+                raise
+        return pb.ResolveInDoubtResponse()
+
+    async def _resolve(self, request: pb.ResolveInDoubtRequest, key: AttemptKey) -> None:
         records = await self._participant_records(request.bank, key)
         states = {bank: AttemptState(record.state) if record else None for bank, record in records.items()}
         holds = {
@@ -169,7 +231,6 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
             "reason": request.reason,
         }
         self._audit.record(current_caller(), "resolve", **describe(request.transaction) | details)
-        return pb.ResolveInDoubtResponse()
 
     async def _participant_records(self, bank: str, key: AttemptKey) -> dict[str, bank_pb2.BankTransaction | None]:
         """Return each participant's record of an attempt that ``bank`` has prepared."""
@@ -190,6 +251,11 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
             message = f"the records of every bank in this payment are required, but {error}"
             raise Unavailable(message, retry_after_s=_RETRY_AFTER_S) from error
         return next((record for record in response.transactions if key_from_proto(record.key) == key), None)
+
+
+def _validate_reason(reason: str) -> None:
+    if not is_valid_justification(reason):
+        raise invalid_fields(("reason", f"must be one line of 1 to {JUSTIFICATION_MAX} characters"))
 
 
 def _terms(bank: str, hold: Hold) -> tuple[object, ...]:

@@ -12,6 +12,7 @@ from contextlib import ExitStack
 from datetime import UTC, datetime
 from functools import partial
 from itertools import count
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 from unittest.mock import patch
@@ -51,6 +52,7 @@ from nodes.core.registry import Bank, DeclaredUser
 from nodes.core.roles import Role
 from nodes.gateway.access import Access
 from nodes.gateway.audit_log import PaymentAuditLog
+from nodes.gateway.audit_search import AuditSearch
 from nodes.gateway.auth import sessions
 from nodes.gateway.auth.login_limiter import LoginLimiter
 from nodes.gateway.balance_monitor import BalanceMonitor
@@ -182,7 +184,9 @@ class StreamContext(FakeContext):
 
 
 class _NullAuditLog:
-    """An audit log that keeps nothing."""
+    """An audit log that keeps nothing. Searches read a fixed text."""
+
+    search = AuditSearch(Path(__file__).with_name("audit_log.jsonl")).search
 
     def __getattr__(self, name: str) -> Any:
         getattr(PaymentAuditLog, name)  # fails for a method that the real one lacks
@@ -233,8 +237,11 @@ class LocalBank:
     async def get_transactions(self, payment_id: bytes) -> bank_pb2.GetTransactionsResponse:
         return await self.service.GetTransactions(bank_pb2.GetTransactionsRequest(payment_id=payment_id), None)
 
-    async def in_doubt(self) -> bank_pb2.ListInDoubtResponse:
+    async def list_in_doubt(self) -> bank_pb2.ListInDoubtResponse:
         return await self.service.ListInDoubt(bank_pb2.ListInDoubtRequest(), None)
+
+    async def send_inquiry(self) -> bank_pb2.SendInquiryResponse:
+        return await self.service.SendInquiry(bank_pb2.SendInquiryRequest(), None)
 
     async def get_totals(self) -> bank_pb2.GetTotalsResponse:
         return await self.service.GetTotals(bank_pb2.GetTotalsRequest(), None)

@@ -424,6 +424,9 @@ def all_targets() -> list[Target]:
         ),
         RpcTarget("OperatorService/GetInDoubtStatus", OPERATOR, _get_in_doubt_status),
         RpcTarget("OperatorService/ResolveInDoubt", OPERATOR, _resolve),
+        RpcTarget("OperatorService/CollectInDoubt", CONSOLE, _collect_in_doubt),
+        RpcTarget("OperatorService/RetryInDoubt", CONSOLE, _retry_in_doubt),
+        RpcTarget("OperatorService/SearchAuditLog", CONSOLE, _search_audit_log),
         RpcTarget(
             "SettlementService/ListWindows", OPERATOR, lambda _: settlement_pb2.ListWindowsRequest(before=2)
         ),
@@ -590,6 +593,18 @@ def _resolve(rng: random.Random) -> operator_pb2.ResolveInDoubtRequest:
     return operator_pb2.ResolveInDoubtRequest(
         bank="ICICI", transaction=_known_key(rng), commit=rng.random() < 0.5, actor="eve", reason="lost"
     )
+
+
+def _collect_in_doubt(rng: random.Random) -> operator_pb2.CollectInDoubtRequest:
+    return operator_pb2.CollectInDoubtRequest(payment_id=rng.choice(["", _known_id(rng)]))
+
+
+def _retry_in_doubt(rng: random.Random) -> operator_pb2.RetryInDoubtRequest:
+    return operator_pb2.RetryInDoubtRequest(bank="ICICI", payment_id=_known_id(rng), reason="stuck")
+
+
+def _search_audit_log(_: random.Random) -> operator_pb2.SearchAuditLogRequest:
+    return operator_pb2.SearchAuditLogRequest(user="alice", action="pay", page_size=2, page_token="0.900")
 
 
 def _known_id(rng: random.Random) -> str:

@@ -40,8 +40,8 @@ def record(bank, state=PREPARED, epoch=FUTURE_EPOCH, amount_minor=5):
     )
 
 
-async def resolve(service, bank, **changes):
-    set_caller(ALICE)
+async def resolve(service, bank, caller=OPERATOR, **changes):
+    set_caller(caller)
     fields = {"bank": bank, "commit": True, "actor": "eve", "reason": "lost"} | changes
     await service.ResolveInDoubt(pb.ResolveInDoubtRequest(transaction=record("HDFC").key, **fields), None)
 
@@ -107,10 +107,18 @@ async def test_the_other_participants_record_of_this_attempt_counts(service, gat
 async def test_a_heuristic_decision_is_recorded_once(service, gateway):
     for bank in ACCOUNTS:
         gateway.banks[bank].transactions = [record(bank)]
-    await resolve(service, "HDFC")
-    with pytest.raises(FailedPrecondition):
-        await resolve(service, "HDFC", commit=False)
+    await asyncio.gather(resolve(service, "HDFC"), resolve(service, "HDFC"))
+    for other in ({"commit": False}, {"actor": "dave"}, {"reason": "another"}):
+        with pytest.raises(FailedPrecondition):
+            await resolve(service, "HDFC", **other)
     assert [(each.commit, each.actor) for each in await gateway.store.resolutions()] == [(True, "eve")]
+
+
+async def test_the_user_of_a_token_cannot_name_another_actor(service, gateway):
+    for bank in ACCOUNTS:
+        gateway.banks[bank].transactions = [record(bank)]
+    await resolve(service, "HDFC", ALICE)
+    assert [each.actor for each in await gateway.store.resolutions()] == ["alice"]
 
 
 @pytest.mark.parametrize(
