@@ -2,7 +2,7 @@
 
 import asyncio
 import sys
-from contextlib import aclosing
+from contextlib import AsyncExitStack, aclosing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -22,7 +22,9 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.console import (
     account,
     accounts,
+    audit_log,
     chaos,
+    in_doubt,
     overview,
     payments,
     security,
@@ -36,8 +38,22 @@ from orchestrator.console.demo_users import read_demo_users
 from orchestrator.console.monitor import Monitor
 from orchestrator.console.pages import respond_with_error
 from orchestrator.console.state import Console
+from orchestrator.proxy.addresses import GATEWAY
 
-_SCREENS = (overview, chaos, sessions, security, account, webhooks, accounts, users, settlement, payments)
+_SCREENS = (
+    overview,
+    chaos,
+    sessions,
+    security,
+    account,
+    webhooks,
+    accounts,
+    users,
+    settlement,
+    payments,
+    in_doubt,
+    audit_log,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -79,10 +95,19 @@ async def _serve(options: ConsoleOptions, stop: asyncio.Event) -> None:
         options.public_url,
         options.trusted_proxies,
     )
-    async with aclosing(Gateway(options.gateway, lambda: server.tls)) as gateway:
+    async with AsyncExitStack() as stack:
+
+        async def connect(address: str) -> Gateway:
+            return await stack.enter_async_context(aclosing(Gateway(address, lambda: server.tls)))
+
+        gateway = await connect(options.gateway)
+        replicas = {
+            each.name: await connect(each.address) if each.is_replica else gateway
+            for each in config.members_of(GATEWAY)
+        }
         demo_users = read_demo_users(config)
         monitor, load = Monitor(config, lambda: server.tls), DemoLoad(config, gateway, demo_users)
-        app = create_app(Console(config, server, gateway, demo_users, monitor, load))
+        app = create_app(Console(config, server, gateway, replicas, demo_users, monitor, load))
         app.state.stop = stop
         await first_to_end(server.serve(app, stop), monitor.run(), load.run())
 

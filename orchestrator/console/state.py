@@ -20,6 +20,8 @@ class Console:
     config: ClusterConfig
     server: WebServer
     gateway: Gateway
+    replicas: dict[str, Gateway]
+    """Each process of the gateway by name, for what only that one has."""
     demo_users: list[DeclaredUser]
     """The result of `read_demo_users` at the start."""
     monitor: Monitor

@@ -1,0 +1,167 @@
+"""The In doubt screen: what banks have prepared without knowing the decision, and an operator's remedies.
+
+Sending a form again changes nothing more: the gateway accepts a repeat of the heuristic decision that it has
+recorded, and an inquiry only fetches decisions that exist.
+"""
+
+import shlex
+from datetime import UTC, datetime
+from typing import Annotated, Literal, NamedTuple
+from urllib.parse import urlencode
+
+from fastapi import APIRouter, Form, Query, Request, Response
+from pydantic import BaseModel, Field
+
+from interbank import ClientError, InvalidArgument, NotFound, PermissionDenied, Unauthenticated, Unavailable
+from interbank.connection import ATTEMPT_TIMEOUT_S
+from interbank.v1 import bank_pb2
+from interbank.v1 import operator_pb2 as pb
+from nodes.core.heuristic import RESOLVE_HINT
+from nodes.core.ledger import counterparty_bank
+from nodes.core.models import Kind
+from nodes.core.validation import ValidationError, format_payment_id, parse_payment_id
+from nodes.http_server.problems import to_problem
+from orchestrator.console.pages import page
+from orchestrator.console.sessions import CurrentSession, Session
+from orchestrator.console.state import Console, CurrentConsole
+
+router = APIRouter(prefix="/in-doubt")
+
+
+class _Row(NamedTuple):
+    """An in-doubt attempt at one bank."""
+
+    listed: pb.InDoubtTransaction
+    payment_id: str
+    kind: str
+    since: datetime
+    debit: str
+    credit: str
+    status: str
+
+    @property
+    def url(self) -> str:
+        """Its page."""
+        key = self.listed.hold.key
+        return f"/in-doubt/{self.listed.bank}/{self.payment_id}?{urlencode({'of': key.payer, 'epoch': key.epoch})}"
+
+
+def _to_row(listed: pb.InDoubtTransaction) -> _Row:
+    def describe(account: str) -> str:
+        # A bank knows only its own customer. The other side is an account such as @HDFC/INR.
+        return counterparty_bank(account) or listed.bank if account.startswith("@") else f"{account}@{listed.bank}"
+
+    hold = listed.hold
+    return _Row(
+        listed,
+        payment_id=format_payment_id(hold.key.payment_id),
+        kind=Kind(hold.kind).name.lower(),
+        since=datetime.fromtimestamp(hold.at_us / 1_000_000, UTC),
+        debit=describe(hold.debit_account),
+        credit=describe(hold.credit_account),
+        status=listed.status.removesuffix(f"; {RESOLVE_HINT}"),
+    )
+
+
+async def _collect(console: Console, session: Session, payment_id: str = "") -> pb.CollectInDoubtResponse:
+    query = pb.CollectInDoubtRequest(payment_id=payment_id)
+    # Longer than the gateway waits for a bank that hangs, so that the others are still shown.
+    return await session.call(console, lambda gateway: gateway.operator.CollectInDoubt, query, ATTEMPT_TIMEOUT_S)
+
+
+@router.get("")
+async def list_in_doubt(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
+    """Show the oldest in-doubt transactions of all banks."""
+    collected = await _collect(console, session)
+    return page(request, "in_doubt.html.j2", collected=collected, rows=[*map(_to_row, collected.transactions)])
+
+
+class _Action(BaseModel):
+    """An attempt, by its initiator and its epoch, and what to do about it."""
+
+    of: str = ""
+    epoch: Annotated[int, Field(ge=0, lt=2**63)] = 0
+    verb: Literal["", "retry", "commit", "abort"] = ""
+
+
+@router.get("/{bank}/{payment_id}")
+async def show_in_doubt(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    bank: str,
+    payment_id: str,
+    action: Annotated[_Action, Query()],
+) -> Response:
+    """Show a transaction and, with a verb, what that will do and the form that orders it."""
+    collected = await _collect(console, session, payment_id)
+    if bank in collected.unavailable_banks:
+        raise Unavailable(f"{bank} is unavailable, so this transaction cannot be shown")
+    rows = {
+        each.bank: _to_row(each)
+        for each in collected.transactions
+        if (each.hold.key.payer, each.hold.key.epoch) == (action.of, action.epoch)
+    }
+    if bank not in rows:
+        raise NotFound(f"this transaction is not in doubt at {bank}; Payments has its outcome, if it has ended")
+    # Each bank names only its own customer.
+    debit = next((each.debit for each in rows.values() if "@" in each.debit), rows[bank].debit)
+    credit = next((each.credit for each in rows.values() if "@" in each.credit), rows[bank].credit)
+    row = rows[bank]._replace(debit=debit, credit=credit)
+    return page(request, "in_doubt_details.html.j2", row=row, banks=sorted(rows), action=action)
+
+
+class _Order(_Action):
+    """The fields of the form. It has no actor, because the gateway takes that from the token."""
+
+    verb: Literal["retry", "commit", "abort"] = "retry"
+    reason: str = ""
+
+
+@router.post("/{bank}/{payment_id}")
+async def act(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    bank: str,
+    payment_id: str,
+    order: Annotated[_Order, Form()],
+) -> Response:
+    """Make one attempt. A receipt replaces the form; any other answer replaces only its message."""
+    inquiry = None
+    try:
+        if order.verb == "retry":
+            retry = pb.RetryInDoubtRequest(bank=bank, payment_id=payment_id, reason=order.reason)
+            inquiry = await session.call(
+                console, lambda gateway: gateway.operator.RetryInDoubt, retry, ATTEMPT_TIMEOUT_S
+            )
+            arguments = ["retry", bank]
+        else:
+            key = _to_key(payment_id, order)
+            resolve = pb.ResolveInDoubtRequest(
+                bank=bank, transaction=key, commit=order.verb == "commit", reason=order.reason
+            )
+            await session.call(
+                console, lambda gateway: gateway.operator.ResolveInDoubt, resolve, ATTEMPT_TIMEOUT_S
+            )
+            options = f"--{order.verb}", "--reason", order.reason, "--by", session.user
+            arguments = ["resolve", bank, payment_id, *options]
+    except (Unauthenticated, PermissionDenied):
+        raise
+    except ClientError as error:
+        problem = to_problem(error)
+        return page(request, "in_doubt_answer.html.j2", problem.status, problem=problem)
+    command = shlex.join(["./cluster", "indoubt", *arguments])
+    context = {"bank": bank, "payment_id": payment_id, "order": order, "inquiry": inquiry, "command": command}
+    receipt = page(request, "in_doubt_receipt.html.j2", 200, **context)
+    receipt.headers.update({"HX-Retarget": "closest form", "HX-Reswap": "outerHTML"})
+    return receipt
+
+
+def _to_key(payment_id: str, action: _Action) -> bank_pb2.TransactionKey:
+    try:
+        return bank_pb2.TransactionKey(
+            payment_id=parse_payment_id(payment_id), payer=action.of, epoch=action.epoch
+        )
+    except ValidationError as error:
+        raise InvalidArgument(str(error)) from error

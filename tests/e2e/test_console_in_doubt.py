@@ -1,0 +1,113 @@
+"""The screens In doubt and Audit log, in a browser, on a console that has only the files of an export."""
+
+import subprocess
+import sys
+from contextlib import suppress
+from dataclasses import replace
+from urllib.parse import parse_qsl
+
+import httpx
+import pytest
+from playwright.sync_api import expect
+
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.deploy.processes import describe_process
+from tests.e2e.test_console_account import HOSTILE, assert_finished, button, confirm
+from tests.e2e.test_recover import LOST, insert_holds
+from tests.support.running_cluster import RunningCluster, environment
+from tests.support.timing import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
+
+DETAILS = f"/in-doubt/ICICI/{LOST}?of=alice&epoch=1"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    """Both banks hold a payment of ₹7, whose decision was lost with the gateway's database."""
+    with RunningCluster(tmp_path_factory.mktemp("cluster"), is_web=True, has_sbi=False) as cluster:
+        path, host = cluster.folder / "cluster.yaml", tmp_path_factory.mktemp("console")
+        cluster.run("up")
+        cluster.shell("alice", *["pay bob@HDFC 1 from ICICI"] * 55)
+        cluster.run("down")
+        config = load_config(path)
+        path.write_text(path.read_text().replace(f"console:\n  address: {config.console.address}\n", ""))
+        insert_holds(cluster)
+        for file in cluster.folder.glob("state/gateway.db*"):
+            file.unlink()
+        cluster.run("recover", "gateway", "--reason", "the disk failed", "--by", "eve")
+        cluster.run("up", expect=None)  # It fails if the start is so slow that the holds count as stuck.
+
+        process = describe_process(config, replace(config.web_members[-1], is_local=False))
+        for name, content in process.files.items():
+            (host / name).touch(mode=0o600)
+            (host / name).write_bytes(content)
+        arguments = [each.replace(str(process.files_path), str(host)) for each in process.arguments]
+
+        def is_ready():
+            with suppress(httpx.ConnectError):
+                return httpx.get(f"{cluster.console_url}/readyz", trust_env=False).is_success
+
+        with subprocess.Popen([sys.executable, *arguments], env=environment(), cwd=host) as console:
+            try:
+                wait_until(is_ready, "the console")
+                yield cluster
+            finally:
+                console.kill()
+
+
+def test_an_auditor_sees_what_is_in_doubt_and_the_gateway_refuses_them_a_resolution(cluster, open_page):
+    page = open_page(cluster, "eve", "/in-doubt")
+    expect(page.get_by_role("rowheader")).to_have_text(
+        ["Payment from ICICI to bob@HDFC", "Payment from alice@ICICI to HDFC"]
+    )
+    expect(page.get_by_text("needs an operator")).to_have_count(2)
+    assert_finished(page)
+    page.goto(f"{DETAILS}&verb=abort")
+    expect(page.locator(".facts")).to_contain_text("HDFC and ICICI")
+    expect(page.locator("main").get_by_role("button")).to_have_count(0)
+    form = {"csrf_token": page.locator("[name=csrf_token]").input_value(), "of": "alice", "epoch": "1"}
+    response = page.request.post(DETAILS, form=form | {"verb": "abort", "reason": "mine"})
+    assert (response.status, response.json()["code"]) == (403, "permission_denied")
+
+
+def test_an_operator_retries_and_resolves_and_a_form_sent_again_decides_once(cluster, open_page):
+    page = open_page(cluster, "dave", "/in-doubt")
+    page.get_by_role("link", name="Payment from alice@ICICI").click()
+    button(page, "Retry…").click()
+    confirm(page, "case 7")
+    expect(page.locator("#receipt")).to_contain_text("ICICI asked about 1, and the gateway had a decision on 0")
+    page.goto(DETAILS)
+    button(page, "Commit…").click()
+    expect(page.get_by_text("The banks post ₹7.00 from alice@ICICI to bob@HDFC")).to_be_visible()
+    assert_finished(page)
+    page.get_by_label("Reason").fill(HOSTILE)
+    with page.expect_request(lambda request: request.method == "POST") as sent:
+        button(page, "Confirm").dblclick()
+    expect(page.locator("#receipt")).to_have_text("Resolved as committed")
+    form = dict(parse_qsl(sent.value.post_data))
+    assert "Resolved as committed" in page.request.post(sent.value.url, form=form).text()
+    assert "Refused" in page.request.post(sent.value.url, form=form | {"verb": "abort"}).text()
+    assert page.request.post("/in-doubt/ICICI/1", form=form).status == 400
+    page.get_by_role("link", name="Done").click()
+    expect(page.get_by_text("Nothing is in doubt")).to_be_visible()
+    [resolved] = [line for line in cluster.run("audit").stdout.splitlines() if LOST in line]
+    assert "dave" in resolved
+
+
+def test_the_audit_log_is_filtered_and_paged_newest_first(cluster, open_page):
+    page = open_page(cluster, "eve", "/audit-log")
+    rows = page.locator(".records tr")
+    expect(rows.first).to_contain_text("SearchAuditLog")
+    assert_finished(page)
+    page.get_by_label("User").fill("Alice")
+    page.get_by_label("Action").fill("pay")
+    button(page, "Search").click()
+    expect(rows).to_have_count(50)
+    page.get_by_role("link", name="Older").click()
+    expect(rows).to_have_count(5)
+    expect(page.get_by_role("link", name="Older")).to_have_count(0)
+    for action, reason in ("retry", "case 7"), ("resolve", HOSTILE):
+        page.goto(f"/audit-log?user=dave&action={action}")
+        expect(rows.locator("summary")).to_contain_text([reason])
+        expect(rows).to_have_count(1)
