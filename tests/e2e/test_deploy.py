@@ -77,6 +77,12 @@ class Source(RunningCluster):
         ]
         (folder / "users.json").write_text(json.dumps({"users": users}))
 
+    def replicate(self, name, **settings):
+        """Give the API or the console two replicas. The first keeps the port, and the API its public name."""
+        self.ports |= {f"{name}-1": self.ports[name], f"{name}-2": reserve_port()}
+        self.config[name].pop("listen", None)
+        self.config[name] |= {"replicas": [f"localhost:{self.ports[f'{name}-{n}']}" for n in (1, 2)], **settings}
+
     def _process(self, name):
         return {"address": f"127.0.0.1:{self.ports[name]}", "monitoring": f"127.0.0.1:{reserve_port()}"}
 
@@ -161,7 +167,7 @@ def start_compose(source, host):
         (port,) = service["ports"]
         assert flag(arguments, "--listen") == f"0.0.0.0:{port['target']}"
         _, *test = service["healthcheck"]["test"]
-        probe = test if name in WEB else name + re.search(r"http://127.0.0.1(.*)'", test[-1])[1]
+        probe = test if name.partition("-")[0] in WEB else name + re.search(r"http://127.0.0.1(.*)'", test[-1])[1]
         yield Started(name, int(port["published"]), arguments, mounts, probe)
 
 
@@ -240,9 +246,11 @@ def assert_web_serves(source, console_scheme):
         account = http.post(f"{console}/login", data={"user": "alice", "password": "alice123"})
         assert (account.status_code, account.url.path) == (200, "/account")
         assert "₹92.00" in account.text
+        assert "No deliveries" in http.get(f"{console}/account/webhooks/attempts").text
         http.post(f"{console}/login", data={"user": "dave", "password": "dave123"})
         wait_until(lambda: "The ledgers add up" in http.get(f"{console}/overview").text, "the console's monitor")
         assert "ICICI" in http.get(f"{console}/payments/{paid.json()['id']}").text
+        assert paid.json()["id"] in http.get(f"{console}/audit-log?action=pay").text
 
 
 def assert_can_be_operated(source, elsewhere, stop_icici):
@@ -254,10 +262,11 @@ def assert_can_be_operated(source, elsewhere, stop_icici):
         assert done.returncode == expect, done.stdout + done.stderr
         return done.stdout + done.stderr
 
-    assert "7 of 7 serving" in operate("status")
+    assert "8 of 8 serving" in operate("status")
     assert "operator: 364 days left" in operate("doctor")
     assert re.search(r"alice@HDFC +bob@ICICI +₹1.00 +committed", operate("payment", "ls", "--of", "bob"))
     assert "has 2 payments" in operate("backup", "saved")
+    assert (elsewhere / "saved/state/api.db").exists()
     assert re.search(r"interbank_last_backup_seconds\S* 1", operate("metrics"))
     assert "has only the operator's certificate" in operate("user", "disable", "alice", expect=1)
     assert "would start a second one" in source.run("up", expect=1).stderr
@@ -280,13 +289,17 @@ def assert_can_be_operated(source, elsewhere, stop_icici):
     ids=TARGETS,
 )
 def test_the_exported_command_lines_make_a_cluster_that_pays_and_passes_an_audit(start, postgres, tmp_path):
-    locations = {node: postgres.create_database() for node in ("gateway", "hdfc")}
+    locations = {node: postgres.create_database() for node in ("gateway", "hdfc", "api")}
     database_host = re.search("@([^:]+)", locations["hdfc"].url)[1]
     databases = {
         node: (location.url.replace(f"@{database_host}", f"@{DATABASE_HOST}"), location.password_file.read_text())
         for node, location in locations.items()
     }
     source = Source(tmp_path / "source", databases)
+    if start is not start_compose:
+        source.replicate("console")
+    if start is not start_systemd:
+        source.replicate("api", database=databases["api"][0], password_file=str(locations["api"].password_file))
     (tmp_path / "host").mkdir()
     nodes = list(start(source, tmp_path / "host"))
     names = {DATABASE_HOST: database_host}
@@ -319,7 +332,7 @@ def test_the_exported_command_lines_make_a_cluster_that_pays_and_passes_an_audit
             )
 
         def passes_probe(node):
-            assert [child.poll() for child in children] == [None] * (len(MEMBERS) + len(WEB))
+            assert [child.poll() for child in children] == [None] * len(nodes)
             if isinstance(node.probe, str):
                 return fetch(translate(node, node.probe))
             command = [translate(node, each) for each in node.probe[1:]]
@@ -340,7 +353,8 @@ def test_the_exported_command_lines_make_a_cluster_that_pays_and_passes_an_audit
             icici = next(child for child in children if "ICICI" in child.args)
             assert_can_be_operated(source, tmp_path / "elsewhere", lambda: (icici.kill(), icici.wait()))
         else:
-            assert "7 of 7 serving" in source.run("status").stdout
+            count = 8 if start is start_compose else 9
+            assert f"{count} of {count} serving" in source.run("status").stdout
 
 
 # What an export contains
