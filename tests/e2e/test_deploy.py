@@ -302,7 +302,7 @@ def test_the_exported_command_lines_make_a_cluster_that_pays_and_passes_an_audit
         source.replicate("api", database=databases["api"][0], password_file=str(locations["api"].password_file))
     (tmp_path / "host").mkdir()
     nodes = list(start(source, tmp_path / "host"))
-    names = {DATABASE_HOST: database_host}
+    names = {DATABASE_HOST: database_host, "api.example.org:": "127.0.0.1:"}
     for node in (node for node in nodes if node.host):
         own_port = flag(node.arguments, "--listen").rpartition(":")[2]
         names[f"{node.host}:{own_port}"] = f"127.0.0.1:{node.port}"
