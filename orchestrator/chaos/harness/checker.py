@@ -48,6 +48,8 @@ _SNAPSHOT_TIMEOUT_S = 15.0
 _EXPIRY_TIMEOUT_S = 20.0
 _EXIT_EVENTS = ("backoff", "fatal", "proxy-exited")
 """The supervisor's events about a process that ended without a request to."""
+_GATEWAYS_KINDS = Kind.EXPIRY, Kind.SETTLEMENT, Kind.OPEN
+"""No client requests these."""
 _INJECTED_EXIT = re.compile("killed by chaos|killed by signal (9|15)|exit code 75|.*disk I/O error")
 
 
@@ -173,7 +175,7 @@ def _unrequested(
     requested = {(UUID(each.request.payment_id).bytes, each.payer) for each in attempts}
     requested |= {(UUID(each.payment_id).bytes, each.initiator) for each in told}
     for transaction in (each.transaction for page in gateway.decisions() for each in page):
-        if transaction.key not in requested and transaction.kind not in (Kind.EXPIRY, Kind.SETTLEMENT):
+        if transaction.key not in requested and transaction.kind not in _GATEWAYS_KINDS:
             yield f"payment {UUID(bytes=transaction.payment_id)} of {transaction.payer}"
 
 
@@ -300,7 +302,7 @@ def check_balances(cluster: ClusterHandle, history: History) -> Verdict:
 
 
 def count_committed(cluster: ClusterHandle) -> int:
-    """Return how many payments the gateway has recorded as committed."""
+    """Return how many transactions the gateway has recorded as committed, including those that open accounts."""
     return cluster.leader_status(GATEWAY).gateway.committed
 
 
