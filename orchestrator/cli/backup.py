@@ -171,7 +171,7 @@ def recover(
     _require_node(node, config.nodes)
     refuse_stale_files(config, needs_logs=node == GATEWAY)
     result = recover_node(config, node, files, actor=actor, reason=reason, dry_run=dry_run)
-    counts = f"{result['committed']:,} committed and {result['declined']:,} declined payments"
+    counts = f"{result['committed']:,} committed and {result['declined']:,} declined transactions"
     previous = f"; the previous database is {result['previous_file']}" if result["previous_file"] else ""
     lines = [
         f"{counts} would be rebuilt; nothing was changed." if dry_run else f"{counts} were rebuilt{previous}."
