@@ -25,6 +25,7 @@ class Access:
         self.opener = AccountOpener(engine, registry, issuer)
         self.in_force = asyncio.Event()
         self._coordinator = engine.coordinator
+        self._membership = engine.banks
         self._banks = banks
         self._limits = ConfiguredLimits(engine.coordinator.limiter, currency)
         self.sessions.on_user = self._limits.use_user
@@ -38,6 +39,8 @@ class Access:
             await self._banks.admit(state.store, self.registry.banks)
             await self.sessions.load(state.store)
             self.in_force.set()
+        else:  # Unavailable rather than unknown, so that an operator's command is retried.
+            self._membership.admit(self.registry.banks.keys())
 
     def is_starting(self) -> bool:
         """Return whether the registry is not in force yet, or a connected bank is opening accounts."""
