@@ -163,11 +163,12 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         if self._registry.currency not in ("", currency):
             raise RegistryError(
                 f"the accounts are in {self._registry.currency}, but cluster.yaml has another currency: change it"
-                " back, or start over with `cluster down --wipe`"
+                " back and run `cluster down` and `cluster up`, or start over with `cluster down --wipe`"
             )
         if currency != self._currency:
             raise RegistryError(
-                f"the gateway was started for {self._currency}: restart it with the new cluster.yaml"
+                f"the gateway was started for {self._currency}, but cluster.yaml has another currency: run"
+                " `cluster down` and `cluster up`, or export the deployment again"
             )
 
     # -- single users -----------------------------------------------------------
