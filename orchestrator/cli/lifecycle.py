@@ -260,11 +260,11 @@ def _next_steps(is_new: bool) -> str:
 
 
 def _warn_if_insecure(config: "ClusterConfig") -> None:
-    from orchestrator.config.users import find_demo_passwords
+    from orchestrator.config.users import peek_demo_passwords
 
     if config.is_test:
         _warn("This cluster has `profile: test`, which permits fault injection. Do not use it for real money.")
-    if found := find_demo_passwords(config):
+    if found := peek_demo_passwords(config):
         passwords = ", ".join(f"{name} / {password}" for name, password in list(found.items())[:10])
         _warn(f"users.json has demo passwords: {passwords}. Change them before any real use.")
 

@@ -268,12 +268,12 @@ class _Change:
     def make(self, change: str, fields: Mapping[str, Any], in_file: Mapping[str, object] | None) -> None:
         """Send ``fields`` of the request to the gateway, or write ``in_file`` into users.json, and report it."""
         from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest
-        from orchestrator.config.users import has_demo_password, refuse_demo_passwords
+        from orchestrator.config.users import peek_demo_passwords, refuse_demo_passwords
         from orchestrator.ops.users import is_running, send_change, write_user
 
         config, name, is_new = self.config, self.name, change == "added"
         if is_running(config):
-            is_demo = not is_new and has_demo_password(config, name)
+            is_demo = not is_new and name in peek_demo_passwords(config, enabling=name)
             if is_demo and change == "enabled":
                 refuse_demo_passwords(config, is_export=bool(config.deployment), enabling=name)
             values, opening = {**fields, **self._why, "name": name}, fields.get("accounts", {})

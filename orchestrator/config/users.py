@@ -50,13 +50,12 @@ def users_with_demo_password(config: ClusterConfig) -> list[str]:
     return [name for name, password in find_demo_passwords(config).items() if password == f"{name}123"]
 
 
-def has_demo_password(config: ClusterConfig, name: str) -> bool:
-    """Return whether users.json gives this user a demo password. A file too large for a demo is not read."""
+def peek_demo_passwords(config: ClusterConfig, *, enabling: str = "") -> dict[str, str]:
+    """Like `find_demo_passwords`, but empty if the file is invalid, or too large for a demo and slow to read."""
     with suppress(ConfigError, OSError):
-        return config.users.stat().st_size < _DEMO_FILE_MAX_BYTES and name in find_demo_passwords(
-            config, enabling=name
-        )
-    return False
+        if config.users.stat().st_size < _DEMO_FILE_MAX_BYTES:
+            return find_demo_passwords(config, enabling=enabling)
+    return {}
 
 
 def find_demo_passwords(
