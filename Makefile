@@ -90,6 +90,10 @@ bench-against: setup ## CPU time and rate, compared with another checkout; CHECK
 bench-history: setup ## rate and memory with 10,000,000 payments on record; OPTIONS="--payments 100000"
 	$(PY) -m tests.benchmarks.history $(OPTIONS)
 
+.PHONY: bench-users
+bench-users: setup ## changes of users, starts and memory with 1,000,000 users; OPTIONS="--users 20000 --replicas 2"
+	$(PY) -m tests.benchmarks.users $(OPTIONS)
+
 .PHONY: bench-disk
 bench-disk: setup ## the disk space of a payment, once the logs are compressed; OPTIONS="--seconds 10"
 	$(PY) -m tests.benchmarks.disk $(OPTIONS)

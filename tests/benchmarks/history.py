@@ -1,6 +1,5 @@
 """``make bench-history``: the rate and memory of a cluster with a long history, beside one with none."""
 
-import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -8,17 +7,20 @@ import click
 
 from orchestrator.chaos.bench import BenchLoad, bench_cluster
 from orchestrator.chaos.harness.generator import CallStyle
-from tests.benchmarks.slices import System, alternate, audit, errors_as_messages, median, median_ratio, node_pids
+from tests.benchmarks.slices import (
+    System,
+    alternate,
+    audit,
+    errors_as_messages,
+    median,
+    median_ratio,
+    node_pids,
+    peak_rss_mb,
+)
 from tests.benchmarks.table import format_table, judge
 
 _LOAD = BenchLoad("history", CallStyle.STREAM, callers=4, batch=1024)
 _RATE_TARGET, _MEMORY_TARGET_MB = 0.9, 300
-
-
-def _peak_rss_mb(pid: int) -> float:
-    """Return the most memory that a process has had resident since its start. Only Linux records it."""
-    (peak_kb,) = re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
-    return int(peak_kb) / 1024
 
 
 @click.command(context_settings={"show_default": True})
@@ -42,7 +44,7 @@ def main(payments: int, rounds: int, slice_s: float, scratch: Path) -> None:
         ratio = median_ratio(slices["old"], slices["new"]).payments_per_s
         lines = [["payments/s", *rates, f"**{ratio:.2f}**", judge(ratio, _RATE_TARGET, is_maximum=False)]]
         for node in old_pids:
-            old_mb, new_mb = _peak_rss_mb(old_pids[node]), _peak_rss_mb(new_pids[node])
+            old_mb, new_mb = peak_rss_mb(old_pids[node]), peak_rss_mb(new_pids[node])
             verdict = judge(old_mb, _MEMORY_TARGET_MB, is_maximum=True)
             lines.append([f"peak MB, {node}", f"{old_mb:.0f}", f"{new_mb:.0f}", "", verdict])
         click.echo(format_table(["", f"after {payments:,} payments", "no history", "ratio", "target"], lines))

@@ -12,6 +12,7 @@ from random import uniform
 import click
 
 from orchestrator.chaos.bench import BenchLoad, bench_cluster, describe_machine
+from orchestrator.chaos.harness.checker import count_committed
 from orchestrator.chaos.harness.cluster import ClusterHandle, ClusterSpec, TempCluster
 from orchestrator.chaos.harness.generator import CallStyle
 from orchestrator.chaos.harness.workload import COMMITTED, UNKNOWN, History, TransferWorker, Workload, new_request
@@ -97,6 +98,7 @@ def measure_rates(scratch: Path, rounds: int, slice_s: float) -> str:
             for name, replicas in _REPLICAS.items()
         }
         pids = {name: node_pids(cluster) for name, cluster in clusters.items()}
+        openings = {name: count_committed(cluster) for name, cluster in clusters.items()}
         systems = {name: System(name, list(pids[name].values())) for name in clusters}
         for title, load in _LOADS.items():
             click.echo(f"measuring {title}", err=True)
@@ -117,7 +119,7 @@ def measure_rates(scratch: Path, rounds: int, slice_s: float) -> str:
                 rate = f"{median(slices[name]).payments_per_s:,.0f}"
                 lines.append([f"{title}, {name}", rate, *comparison, ", ".join(costs)])
         for name, cluster in clusters.items():
-            click.echo(f"{name}: {audit(cluster, systems[name].committed)}", err=True)
+            click.echo(f"{name}: {audit(cluster, openings[name] + systems[name].committed)}", err=True)
     return format_table(["load", "payments/s", "ratio", "target", "CPU µs per payment († leads)"], lines)
 
 

@@ -4,12 +4,14 @@ A machine's speed drifts within minutes. So each contestant gets a short slice i
 and a comparison is the median of the ratios within each round.
 """
 
+import re
 import statistics
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from math import inf
+from pathlib import Path
 from typing import NamedTuple
 
 import click
@@ -129,6 +131,12 @@ def median_ratio(ours: Sequence[Slice], theirs: Sequence[Slice]) -> Slice:
 def node_pids(cluster: ClusterHandle) -> dict[str, int]:
     """Return the process ids of the gateway and the banks, by name."""
     return {name: node["pid"] for name, node in cluster.nodes().items() if node.get("pid")}
+
+
+def peak_rss_mb(pid: int) -> float:
+    """Return the most memory that a process has had resident since its start. Only Linux records it."""
+    (peak_kb,) = re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
+    return int(peak_kb) / 1024
 
 
 def audit(cluster: ClusterHandle, committed: int) -> str:

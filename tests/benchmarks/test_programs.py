@@ -18,12 +18,12 @@ BENCH_PYTHON = ROOT / ".venv-bench/bin/python"
 HAS_POSTGRES = shutil.which("initdb") or any(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
 
 
-def run(python, module, options):
+def run(python, module, options, *, has_slices=True):
     """Return the first cell of each line of the table, and the messages."""
     # Not pytest's folder, which the user postgres cannot enter.
     with tempfile.TemporaryDirectory() as scratch:
         Path(scratch).chmod(0o711)
-        small = ["--rounds", "1", "--slice", "0.1", "--scratch", scratch]
+        small = ["--rounds", "1", "--scratch", scratch, *(["--slice", "0.1"] if has_slices else [])]
         command = [python, "-m", f"tests.benchmarks.{module}", *small, *options.split()]
         env = environment(PYTHONPATH=f"{ROOT}:{ROOT}/client")
         done = subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True, check=False, timeout=400)
@@ -49,6 +49,12 @@ def test_a_history_is_compared_with_none_and_each_node_has_its_peak_memory():
     titles, messages = run(sys.executable, "history", "--payments 1000")
     assert titles == ["payments/s", "peak MB, gateway", "peak MB, BANK01", "peak MB, BANK02"]
     assert messages.count("money OK") == 2
+
+
+def test_changes_of_users_are_timed_until_they_are_in_force():
+    titles, messages = run(sys.executable, "users", "--users 1200", has_slices=False)
+    assert {"`user add`, s", "`user disable`, s", "start of the gateway, s"} <= set(titles)
+    assert "money OK" in messages
 
 
 def test_postgresql_is_compared_with_sqlite_with_and_without_replicas():
