@@ -6,9 +6,11 @@ import pytest
 
 from interbank import IdempotencyConflict
 from interbank.outbox import Outbox, OutboxState
+from nodes.security.passwords import hash_password
 from tests.compatibility import RECORDINGS
 from tests.compatibility.recording import PAYMENT_FILE, connect, pay, read, restore
 from tests.e2e.test_webhooks import ENDPOINTS, Customer
+from tests.support.databases import alter
 from tests.support.running_cluster import RunningCluster
 
 pytestmark = pytest.mark.cluster
@@ -59,4 +61,28 @@ def test_an_upgraded_cluster_has_its_history_pays_nothing_twice_and_passes_the_a
             assert bob.call("GET", endpoint)["enabled"]
             assert bob.log_in(new_password="battery staple 2")
             assert bob.call("GET", endpoint)["disabled_reason"] == "suspended"
+        assert cluster.run("audit").stdout.endswith("all records agree\n")
+
+
+@pytest.mark.slow
+def test_an_upgrade_keeps_a_chosen_password_and_a_ledger_of_1_0_can_then_be_recovered(tmp_path):
+    def balances(password="plum orbit lantern", expect=0):
+        done = cluster.run("shell", "-u", "alice", "-e", "balance", password=password, expect=expect)
+        return [line for line in done.stdout.splitlines() if line.startswith("alice@")]
+
+    with RunningCluster(tmp_path, is_web=True) as cluster:
+        restore(RECORDINGS[0], cluster, None)
+        alice, *_ = json.loads((tmp_path / "users.json").read_text())["users"]
+        row = "alice", hash_password("plum orbit lantern"), alice["password_hash"]
+        alter(tmp_path / "state/gateway.db", f"INSERT INTO password_override VALUES {row}")
+        cluster.run("up", "--wait", "60s")
+        assert len(before := balances()) == 3
+        balances("alice123", expect=1)
+
+        cluster.run("down")
+        for path in tmp_path.glob("state/ICICI.db*"):
+            path.unlink()
+        assert "Accounts from release 1.0 start with" in cluster.run("recover", "ICICI", "--reason", "lost").stderr
+        cluster.run("up", "--wait", "60s")
+        assert balances() == before
         assert cluster.run("audit").stdout.endswith("all records agree\n")
