@@ -25,9 +25,13 @@ def the_entrypoint_is_the_cluster_command(_: Project) -> None:
     assert subprocess.check_output(command, input="", text=True) == f"cluster {__version__}\n"
 
 
-def all_services_become_healthy(project: Project) -> None:
+def all_services_become_healthy_once_the_files_are_applied(project: Project) -> None:
     assert set(project.services) == _SERVICES
     project.up()
+    project.wait_until_healthy("gateway")
+    _cluster("apply")
+    for name in project.services:
+        project.wait_until_healthy(name)
 
 
 def no_service_is_root_or_has_a_capability(project: Project) -> None:
@@ -106,7 +110,7 @@ def main(folder: Path) -> None:
     project = Project(folder / "compose")
     for check in (
         the_entrypoint_is_the_cluster_command,
-        all_services_become_healthy,
+        all_services_become_healthy_once_the_files_are_applied,
         no_service_is_root_or_has_a_capability,
         the_shell_pays,
         the_api_pays,

@@ -28,7 +28,7 @@ class Project:
         self._running: dict[str, subprocess.Popen[bytes]] = {}
 
     def up(self) -> None:
-        """Create the network and the volumes, start every service, and wait until all are healthy."""
+        """Create the network and the volumes, and start every service."""
         assert psutil.Process().ppid() == 1, "only within run_isolated, which also ends every process"
         addresses = {name: f"10.0.0.{number}" for number, name in enumerate(self.services, 1)}
         hosts = {"localhost": "127.0.0.1", **addresses}
@@ -39,8 +39,6 @@ class Project:
             self._connect(name, address)
             self._create_volumes(name)
             self.start(name)
-        for name in self.services:
-            self.wait_until_healthy(name)
 
     def start(self, name: str) -> None:
         """Start a service."""

@@ -47,7 +47,9 @@ def _run(folder: Path, schedule: Sequence[str], seed: int, *, is_synchronous: bo
     prepare(cluster.config)
     history = History()
     deployment = Deployment(cluster.config, hosts, patroni, history, Random(seed))
+    deployment.apply()
     deployment.heal()
+    deployment.apply()  # Now that the banks are connected, it waits until they have opened the accounts.
 
     workload = Workload(make_workers(cluster, history, seed, BANKS), _PAUSE_S)
     outboxes = OutboxClients(cluster, OUTBOX_USERS)

@@ -14,6 +14,7 @@ from orchestrator.chaos.harness.cluster import poll
 from orchestrator.chaos.harness.workload import History
 from orchestrator.config.cluster_yaml import ClusterConfig, Member, role_name
 from orchestrator.ops.admin_client import connect_member
+from orchestrator.ops.apply import apply_declarations
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY, split_address
 from orchestrator.supervisor.planner import node_command
@@ -64,6 +65,12 @@ class Deployment:
         self._history, self._random = history, random
         for member in config.members:
             self._host_of(member).add(member.name, node_command(config, config.folder, member))
+
+    def apply(self) -> None:
+        """Give the new gateway its users and banks, as an operator does. No bank is ready before that."""
+        for member in self._config.members_of(GATEWAY):
+            wait_for(f"{member.name} to be ready", partial(self._is_ready, member))
+        apply_declarations(self._config, "failover")
 
     def inject(self, kind: str) -> Event:
         """Inject a fault of `KINDS` into the healthy system, and wait until payments commit in spite of it."""
