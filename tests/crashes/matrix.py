@@ -51,6 +51,8 @@ SPEC = ClusterSpec(
     "matrix.local",
     limits=kinds.LIMITS,
 )
+_ACCOUNTS = len(SPEC.banks) * len(SPEC.opening_balances)
+"""Each is opened by a transaction, which the gateway counts."""
 _PAID_IN_MINOR = len(BANKS) * sum(parse_amount(amount, CURRENCY) for amount in SPEC.opening_balances.values())
 
 _ACTIONS = ("kill", "full", "commit-then-error", "kill-twice")
@@ -182,7 +184,7 @@ class _LoadedCluster:
         acknowledged = sum(each.outcome == COMMITTED for each in self.history.attempts)
         funded_minor = kinds.Model(self.history.transactions).paid_in_minor()
         result.money += checker.check_money(self.cluster, _PAID_IN_MINOR + funded_minor)
-        result.money += checker.check_recorded(acknowledged, checker.count_committed(self.cluster))
+        result.money += checker.check_recorded(_ACCOUNTS + acknowledged, checker.count_committed(self.cluster))
         attempts = self.history.attempts[self._checked :]
         self._checked += len(attempts)
         result.outcomes += checker.all_findings(

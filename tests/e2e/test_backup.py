@@ -30,8 +30,8 @@ def test_a_cluster_continues_in_a_new_folder_from_a_backup_taken_under_load(clus
     with RunningCluster(tmp_path) as restored:
         output = restored.run("restore", str(backup)).stderr
         assert output.startswith("Restored the databases, configuration and certificates from")
-        assert f"{saved['decisions']:,} payments, money OK 38,000.00 INR" in output
-        assert "repeat each `cluster certs revoke`" in output
+        assert f"{saved['decisions']:,} transactions, money OK 38,000.00 INR" in output
+        assert "repeat `cluster certs revoke`" in output
         restored.run("up")
         restored.run("shell", "-u", "dave", "-e", "help", password=NEW_PASSWORD)
         restored.shell("alice", "pay bob@HDFC 10 from ICICI")

@@ -18,10 +18,11 @@ from fastapi.routing import iter_route_contexts
 from playwright.sync_api import expect
 from pycamt.parser import Camt053Parser
 
+from interbank.v1.admin_pb2 import AddUserRequest
 from nodes.security.passwords import hash_password
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.console.main import create_app
-from orchestrator.ops.users import wait_until_applied, write_user
+from orchestrator.ops.users import send_change
 from tests.support.browser import assert_accessible, assert_finished, button, confirm
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
@@ -342,8 +343,13 @@ def test_a_user_ends_a_thiefs_session_changes_the_password_and_reviews_endpoints
     cluster, open_page, api, other_site
 ):
     user, config = "frank", load_config(cluster.folder / "cluster.yaml")
-    write_user(config, user, {"role": "customer", "password_hash": hash_password("frank123")}, is_new=True)
-    wait_until_applied(config, user)
+    fields = {
+        "role": "ROLE_CUSTOMER",
+        "password_hash": hash_password("frank123"),
+        "actor": "dave",
+        "reason": "new",
+    }
+    send_change(config, AddUserRequest(name=user, **fields))
     for path in ("own", "thief"):
         api(user, "/webhook_endpoints", url=f"{other_site}/{path}")
     other_browser, page = open_page(cluster, user), open_page(cluster, user, "/security")

@@ -27,7 +27,6 @@ from orchestrator.chaos.harness.cluster import ClusterHandle
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
 from orchestrator.ops.admin_client import connect_gateway
-from orchestrator.ops.users import wait_until_applied, write_user
 from tests.support.prepares import acknowledge
 from tests.support.running_cluster import DEADLINE_S, RunningCluster
 from tests.support.running_nodes import read_lines
@@ -202,11 +201,8 @@ def test_a_stalled_gateway_lets_an_operator_watch_and_undo_but_a_disabled_one_cl
         eve.submit("/logout")
         eve.cookies = cookies
         assert eve.get("/overview").status_code == 401
-        write_user(handle.config, "dave", {"disabled": True})
-        closing = threads.submit(dave.submit, f"/settlement/{number}/close")
         assert dave.submit("/chaos", action="resume gateway").is_success
-        assert closing.result().is_error
-    wait_until_applied(handle.config, "dave")
+    cluster.run("user", "disable", "dave")
     assert dave.submit(f"/settlement/{number}/close").status_code == 401
     assert (open_window(cluster), cluster.nodes()["SBI"]["starts"]) == (number, 1)
     wait_until(lambda: audited(cluster, user="eve", action="logout"), "the logout has reached the gateway")

@@ -21,7 +21,9 @@ from typing import NamedTuple
 import httpx
 import pytest
 import yaml
+from click.testing import CliRunner
 
+from orchestrator.cli.users import user
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
 from tests.support.running_cluster import DEADLINE_S, ROOT, RunningCluster, call, environment
@@ -34,6 +36,7 @@ TARGETS = ("systemd", "compose", "kubernetes")
 MEMBERS = ("gateway-1", "gateway-2", "hdfc-1", "hdfc-2", "icici")
 WEB = {"api": 5443, "console": 5080}
 DATABASE_HOST = "db.example.org"
+PASSWORD = "correct horse battery"
 
 
 def run(*command, **options):
@@ -67,8 +70,8 @@ class Source(RunningCluster):
         self.config["api"] = {"address": f"api.example.org:{self.ports['api']}", "listen": "127.0.0.1"}
         self.config |= {"console": {"address": f"localhost:{self.ports['console']}"}, "demo": True}
         users = [
-            {**user, "accounts": {"HDFC": "100.00", "ICICI": "100.00"}}
-            for user in json.loads((folder / "users.json").read_text())["users"][:2]
+            {**each, "accounts": {"HDFC": "100.00", "ICICI": "100.00"}}
+            for each in json.loads((folder / "users.json").read_text())["users"][:2]
         ]
         users += [
             each
@@ -211,6 +214,12 @@ def process(*command, **options):
             child.kill()
 
 
+def kill(children, argument):
+    for child in (child for child in children if argument in child.args):
+        child.kill()
+        child.wait()
+
+
 def fetch(url):
     with suppress(httpx.HTTPError):
         return httpx.get(f"http://{url}", trust_env=False, timeout=5).raise_for_status().text
@@ -253,30 +262,57 @@ def assert_web_serves(source, console_scheme):
         assert paid.json()["id"] in http.get(f"{console}/audit-log?action=pay").text
 
 
-def assert_can_be_operated(source, elsewhere, stop_icici):
+def assert_users_can_be_changed(source, elsewhere, operate):
+    def pay(expect):
+        command = "shell", "-u", "frank", "-e", "pay bob@HDFC 2 from ICICI"
+        done = source.run(*command, password=PASSWORD, expect=expect)
+        return done.stdout + done.stderr
+
+    operate("user", "add", "frank", "--account", "ICICI=5", stdin=PASSWORD)
+    pay(expect=0)
+    operate("user", "set", "frank", "--per-payment", "1")
+    assert "limit" in pay(expect=3)
+    operate("user", "disable", "frank")
+    assert "wrong" in pay(expect=1)
+
+    assert "the users were left alone" in operate("apply")
+    declared = (source.folder / "users.json").read_text()
+    (elsewhere / "users.json").write_text(declared.replace('"name": "bob"', '"name": "bob", "disabled": true'))
+    assert operate("apply") == "bob: disabled\n"
+    statuses = re.findall(r"(\w+) +customer +(\w+)", operate("user", "ls"))
+    assert statuses == [("alice", "enabled"), ("bob", "disabled"), ("frank", "disabled")]
+
+
+def assert_can_be_operated(source, elsewhere, stop, monkeypatch):
     source.run("export", "operator", str(elsewhere))
     assert [path.name for path in elsewhere.rglob("*.key")] == ["operator.key"]
 
-    def operate(*arguments, expect=0):
-        done = call(elsewhere, *arguments)
+    def operate(*arguments, expect=0, **options):
+        done = call(elsewhere, *arguments, **options)
         assert done.returncode == expect, done.stdout + done.stderr
         return done.stdout + done.stderr
 
     assert "8 of 8 serving" in operate("status")
     assert "operator: 364 days left" in operate("doctor")
     assert re.search(r"alice@HDFC +bob@ICICI +₹1.00 +committed", operate("payment", "ls", "--of", "bob"))
-    assert "has 2 payments" in operate("backup", "saved")
+    assert "has 6 transactions" in operate("backup", "saved")
     assert (elsewhere / "saved/state/api.db").exists()
     assert re.search(r"interbank_last_backup_seconds\S* 1", operate("metrics"))
-    assert "has only the operator's certificate" in operate("user", "disable", "alice", expect=1)
+    assert_users_can_be_changed(source, elsewhere, operate)
     assert "would start a second one" in source.run("up", expect=1).stderr
-    assert "not in force" in source.run("user", "disable", "alice", expect=1).stderr
     assert "not in force" in source.run("certs", "revoke", "shell", expect=1).stderr
-    stop_icici()
+    stop("ICICI")
     status = source.run("status", expect=2 + 16).stdout
-    assert "gateway-2: the latest changes to users.json are not in force" in status
     assert "HDFC-1: the latest revocations are not in force" in status
     assert "cluster up" not in status
+
+    stop("nodes.gateway")
+    assert "may not be in force" in operate("apply", expect=7)
+    before = (source.folder / "users.json").read_text()
+    monkeypatch.setattr("orchestrator.ops.users._RETRY_FOR_S", 0.1)
+    refused = CliRunner().invoke(user, ["disable", "alice", "-f", str(source.folder / "cluster.yaml")])
+    assert "may not be in force" in refused.exception.__notes__[0]
+    assert (refused.output, (source.folder / "users.json").read_text()) == ("", before)
 
 
 @pytest.mark.parametrize(
@@ -288,7 +324,9 @@ def assert_can_be_operated(source, elsewhere, stop_icici):
     ],
     ids=TARGETS,
 )
-def test_the_exported_command_lines_make_a_cluster_that_pays_and_passes_an_audit(start, postgres, tmp_path):
+def test_the_exported_command_lines_make_a_cluster_that_pays_and_passes_an_audit(
+    start, postgres, tmp_path, monkeypatch
+):
     locations = {node: postgres.create_database() for node in ("gateway", "hdfc", "api")}
     database_host = re.search("@([^:]+)", locations["hdfc"].url)[1]
     databases = {
@@ -338,6 +376,10 @@ def test_the_exported_command_lines_make_a_cluster_that_pays_and_passes_an_audit
             command = [translate(node, each) for each in node.probe[1:]]
             return not command or not run(sys.executable, *command, env={}).returncode
 
+        # The banks are ready only once the gateway has admitted them.
+        for node in (node for node in nodes if "nodes.gateway" in node.arguments):
+            wait_until(partial(passes_probe, node), "a gateway that has no users yet")
+        assert "alice: created" in source.run("apply").stderr
         for node in sorted(nodes, key=lambda node: isinstance(node.probe, list)):
             wait_until(partial(passes_probe, node), f"the readiness probe of {node.arguments}")
         assert "Paid ₹1.00" in source.shell("alice", "pay bob@ICICI 1.00 from HDFC")
@@ -350,8 +392,7 @@ def test_the_exported_command_lines_make_a_cluster_that_pays_and_passes_an_audit
         assert len(re.findall(r"^interbank_node_ready\S* 1", metrics, re.MULTILINE)) == len(MEMBERS)
         assert '"event":"rpc"' in (tmp_path / "stdout").read_text()
         if start is start_systemd:
-            icici = next(child for child in children if "ICICI" in child.args)
-            assert_can_be_operated(source, tmp_path / "elsewhere", lambda: (icici.kill(), icici.wait()))
+            assert_can_be_operated(source, tmp_path / "elsewhere", partial(kill, children), monkeypatch)
         else:
             count = 8 if start is start_compose else 9
             assert f"{count} of {count} serving" in source.run("status").stdout
@@ -380,7 +421,7 @@ def test_a_node_gets_its_own_secrets_and_no_others(exported, target):
     paths = [*exported.glob("certs/*/*.key"), *exported.glob("*.password"), exported / "users.json"]
     secrets = {path.read_bytes(): path.name for path in paths}
     expected = {
-        "gateway": {"gateway.key", "token.key", "gateway.password", "users.json"},
+        "gateway": {"gateway.key", "token.key", "gateway.password"},
         "hdfc": {"HDFC.key", "hdfc.password"},
         "icici": {"ICICI.key"},
         "api": {"api.key"},
@@ -399,16 +440,15 @@ def test_a_node_gets_its_own_secrets_and_no_others(exported, target):
 
 
 @pytest.mark.slow
-def test_a_second_export_has_renewed_certificates_revocations_and_new_accounts(tmp_path):
+def test_a_second_export_has_renewed_certificates_and_revocations(tmp_path):
     source = Source(tmp_path)
     files = source.export("compose") / "files/icici"
     before = {path.name: path.read_bytes() for path in files.iterdir()}
     (tmp_path / "certs/bank/ICICI.crt").unlink()
-    (tmp_path / "users.json").write_text((tmp_path / "users.json").read_text().replace('"bob"', '"robert"'))
     source.run("certs", "revoke", "shell", expect=1)
     source.export("compose")
     changed = {name for name, content in before.items() if (files / name).read_bytes() != content}
-    assert changed == {"ICICI.crt", "ICICI.key", "revoked.json", "accounts.json"}
+    assert changed == {"ICICI.crt", "ICICI.key", "revoked.json"}
 
 
 @pytest.mark.parametrize(
@@ -454,7 +494,6 @@ def test_an_export_warns_of_data_that_it_leaves_behind_and_leaves_out_a_remote_b
     (tmp_path / "state/ICICI.db").touch()
     manifests = load_manifests(source.export("kubernetes"))
     assert {name for kind, name in manifests if kind == "Secret"} == {"gateway", "bank-icici", *WEB}
-    assert "HDFC" in json.loads(b64decode(manifests["Secret", "gateway"]["data"]["banks.json"]))
     seen = yaml.safe_load(b64decode(manifests["Secret", "console"]["data"]["cluster.yaml"]))
     assert seen["banks"]["HDFC"]["replicas"][0]["address"] == f"127.0.0.1:{source.ports['hdfc-1']}"
     assert "ICICI has data in" in source.result.stderr
@@ -475,9 +514,9 @@ def test_compose_gives_a_supervised_database_a_server_that_only_its_node_can_rea
     server = services["hdfc_db"]
     peers = {name for name, service in services.items() if service["networks"].keys() & server["networks"].keys()}
     assert peers == {"hdfc_db", "hdfc-1", "hdfc-2"}
-    user = server["environment"]["POSTGRES_USER"]
+    role = server["environment"]["POSTGRES_USER"]
     assert flag(services["hdfc-1"]["command"], "--database").startswith(
-        f"postgresql://{user}@hdfc_db:5432/{user}?"
+        f"postgresql://{role}@hdfc_db:5432/{role}?"
     )
     password_file = tmp_path / "compose/files/hdfc/password"
     mounts = {volume["target"]: volume["source"] for volume in server["volumes"]}

@@ -14,6 +14,8 @@ from tests.support.databases import alter
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 UNKNOWN_ID = "01890a5d-ac96-774b-bcce-b302099a8057"
+OPENINGS = 7
+"""The transactions that open the accounts of users.json."""
 SETTLEMENT = """\
 BANK   WITH HDFC  WITH ICICI  WITH SBI        NET  CURRENCY
 HDFC           -   +1,000.00      0.00  +1,000.00  INR
@@ -36,11 +38,15 @@ def explain(cluster, payment_id):
 @pytest.mark.usefixtures("payment_id")
 def test_a_running_cluster_is_audited_and_its_positions_sum_to_zero(cluster):
     report = json.loads(cluster.run("audit", "-o", "json").stdout)
-    assert (report["is_clean"], report["decisions"], report["in_doubt"]) == (True, 1, 0)
+    assert (report["is_clean"], report["decisions"], report["in_doubt"]) == (True, OPENINGS + 1, 0)
     assert report["money"]["INR"] == {"paid_in": 3_800_000, "customers": 3_800_000, "in_transit": 0}
     *positions, period = cluster.run("settlement").stdout.splitlines()
     assert positions == SETTLEMENT.splitlines()
-    assert period.endswith("Z, 1 decision")
+    assert period.endswith(f"Z, {OPENINGS + 1} decisions")
+
+
+def test_the_opening_of_an_account_is_listed_as_that(cluster):
+    assert re.search(r" open .* charlie@SBI +₹[\d,.]+ +committed", cluster.run("payment", "ls").stdout)
 
 
 def test_a_payment_is_listed_and_shown(cluster, payment_id):

@@ -75,13 +75,6 @@ def test_a_second_up_reports_changed_settings_and_applies_none(cluster, edit):
     assert not any("--failpoints" in psutil.Process(pid).cmdline() for pid in before.values())
 
 
-def test_up_reports_a_changed_opening_balance_until_it_is_reverted(cluster, edit):
-    edit("users.json", "5,000.00", "9,000.00")
-    assert "! HDFC: the account of alice was opened with 5,000.00 INR" in cluster.run("up", expect=16).stdout
-    edit("users.json", "9,000.00", "5,000.00")
-    cluster.run("up")
-
-
 def test_indoubt_and_a_watched_audit_report_an_unresponsive_bank(cluster):
     cluster.run("chaos", "pause", "HDFC", "--hold")
     with cluster.begin("audit", "-w", stdout=subprocess.PIPE, stderr=subprocess.PIPE) as audit:

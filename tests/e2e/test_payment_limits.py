@@ -120,20 +120,18 @@ def test_the_use_of_the_day_survives_a_crash_of_the_gateway(cluster, login):
     cluster.restore_service()
 
 
-def test_a_saved_limit_applies_at_once_and_an_invalid_one_changes_nothing(cluster, login):
+def test_an_applied_limit_holds_at_once_and_an_invalid_one_changes_nothing(cluster, login):
     edited = login("edited")
 
     def save(**limits):
-        digest = status(cluster).users_digest
         set_limits(cluster, "edited", **limits)
-        wait_until(lambda: status(cluster).users_digest != digest, "the reload")
+        return cluster.run("apply", check=False)
 
-    save(per_payment=0)
+    assert save(per_payment=0).returncode == 0
     assert pay(edited, "edited@A", "0.01") == USER_LIMIT
-    set_limits(cluster, "edited", per_payment="plenty")
-    wait_until(lambda: "limits.per_payment: 'plenty' is not an" in str([*status(cluster).warnings]), "the warning")
+    assert "limits.per_payment: 'plenty' is not an" in save(per_payment="plenty").stderr
     assert pay(edited, "edited@A", "0.01") == USER_LIMIT
-    save()
+    assert save().returncode == 0
     assert pay(edited, "edited@A", "0.01") == ""
 
 

@@ -48,7 +48,7 @@ def test_the_gateway_is_recovered_from_an_old_copy_and_an_operator_resolves_the_
 
     insert_holds(cluster)
     recover = ["recover", "gateway", "--reason", "the copy of last night", "--by", "eve"]
-    assert "2 committed and 1 declined payments would be rebuilt" in cluster.run(*recover, "--dry-run").stderr
+    assert "2 committed and 1 declined transactions would be rebuilt" in cluster.run(*recover, "--dry-run").stderr
     result = run_json(cluster, *recover)
     assert (result["committed"], result["declined"], len(result["unknown"])) == (2, 1, 2)
     cluster.run("up", expect=None)  # It fails if the start is so slow that the holds count as stuck.
@@ -81,7 +81,7 @@ def test_a_bank_that_lost_its_disk_is_recovered_from_the_gateways_decisions(clus
     assert "there is nothing to recover" in cluster.run(*recover, expect=1).stderr
     for path in (cluster.folder / "state").glob("HDFC.db*"):
         path.unlink()
-    assert "the current balances in users.json, 8,000.00 INR in total" in cluster.run(*recover).stderr
+    assert "users.json" not in cluster.run(*recover).stderr, "the decisions have the opening balances"
 
     cluster.run("up")
     assert [row["owed_by_minor"] for row in run_json(cluster, "settlement")] == [

@@ -84,7 +84,6 @@ def test_the_export_is_complete_and_private(cluster, host):
     files = [path for path in host.folder.rglob("*") if path.is_file()]
     assert {str(path.relative_to(host.folder)) for path in files} == {
         "start", "certs/ca/ca.crt", "certs/ca/revoked.json", "certs/bank/SBI.crt", "certs/bank/SBI.key",
-        "state/SBI.accounts.json",
     }  # fmt: skip
     assert not any(path.stat().st_mode & 0o077 for path in files)
     host.start()

@@ -5,7 +5,6 @@ import json
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
-from hashlib import sha256
 from subprocess import PIPE
 
 import psutil
@@ -86,13 +85,12 @@ def test_restart_takes_the_leader_last_and_no_payment_fails(cluster, node):
     assert restart.returncode == 0
 
 
-def test_a_new_user_is_usable_at_once_and_a_deposit_survives_a_failover(cluster, monkeypatch):
+def test_a_new_user_is_usable_at_once_and_a_deposit_survives_a_failover(cluster):
     """docs/accounts.md shows the rest of `cluster user` and `cluster account`."""
     # In this process, so that the nodes get no extra time from a command that exits and another that starts.
     add = ["add", "frank", "--account", "hdfc=5", "-o", "json", "-f", str(cluster.folder / "cluster.yaml")]
     added = CliRunner().invoke(user, add, input=PASSWORD)
     with connect_gateway(cluster.config) as gateway:
-        assert gateway.status().users_digest == sha256(cluster.config.users.read_bytes()).hexdigest()
         assert gateway.list_accounts(user="frank").accounts
     assert json.loads(added.stdout) == {"user": "frank", "change": "added", "notes": []}
     balance = "shell", "-u", "frank", "-e", "balance"
@@ -110,17 +108,7 @@ def test_a_new_user_is_usable_at_once_and_a_deposit_survives_a_failover(cluster,
 
     cluster.run("user", "disable", "frank")
     assert "wrong" in cluster.run(*balance, password=PASSWORD, expect=1).stderr
-
-    listed_users = cluster.config.users.read_text()
-    cluster.config.users.write_text(json.dumps({"users": json.loads(listed_users)["users"][:-1]}))
-    assert "frank@HDFC belongs to" in CliRunner().invoke(user, add, input=PASSWORD).exception.args[0]
-    cluster.config.users.write_text(listed_users)
-
-    cluster.config.users.chmod(0o666)  # the gateway refuses such a file
-    monkeypatch.setattr("orchestrator.ops.users._APPLY_TIMEOUT_S", 0.5)
-    refused = CliRunner().invoke(user, ["disable", "charlie", *add[-2:]])
-    cluster.config.users.chmod(0o600)
-    assert "has not applied it" in str(refused.exception)
+    assert "there is already a user frank" in cluster.run("user", *add, stdin=PASSWORD, expect=1).stderr
     pay_once_all_are_ready(cluster)
 
 
