@@ -221,8 +221,10 @@ def _show_outcome(config: "ClusterConfig", nodes: Nodes, wait_s: float, output: 
     from orchestrator.proxy.addresses import CLIENT, GATEWAY
     from orchestrator.supervisor.up import format_last_output, is_settled
 
-    # Replicas on other hosts may be started later.
-    code = exit_code([n for n in nodes if n["state"] != "REMOTE" or n["is_responding"] or n["name"] == n["node"]])
+    # Replicas on other hosts may be started later. So may a bank, whose accounts are pending until then.
+    counted = [n for n in nodes if n["state"] != "REMOTE" or n["is_responding"] or n["name"] == n["node"]]
+    pending = tuple(f"{bank} will open its new accounts" for bank in config.remote_banks)
+    code = exit_code([{**n, "warnings": [w for w in n["warnings"] if not w.startswith(pending)]} for n in counted])
     if all_ready([node for node in nodes if node["state"] != "REMOTE"]):
         code &= ~BANK_DOWN
     print_status(nodes, output, code, client_address=config.address_for(CLIENT, GATEWAY))
