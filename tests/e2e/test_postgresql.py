@@ -12,6 +12,7 @@ import yaml
 
 from interbank import ClientError, Unavailable
 from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.users import read_users
 from orchestrator.shell.session import connect
 from orchestrator.supervisor.postmaster import find_programs
 from tests.e2e.test_docs import ROOT, Reader, code_blocks
@@ -24,8 +25,10 @@ from tests.support.tools import require_programs
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
 
 
-def audited_decisions(cluster, *options):
-    return json.loads(cluster.run("audit", "-o", "json", *options).stdout)["decisions"]
+def audited_payments(cluster, *options):
+    """Count the decisions other than those that have opened the accounts."""
+    openings = sum(len(user.accounts) for user in read_users(load_config(cluster.folder / "cluster.yaml")))
+    return json.loads(cluster.run("audit", "-o", "json", *options).stdout)["decisions"] - openings
 
 
 def pay(client, key):
@@ -73,7 +76,7 @@ def test_a_migrated_gateway_keeps_its_sessions_and_results_and_can_be_recovered(
         postgres.sql("DROP SCHEMA interbank CASCADE", database)
         assert "cluster recover gateway" in cluster.run("doctor", expect=None).stdout
         cluster.run("recover", "gateway", "--reason", "the server was lost")
-        assert audited_decisions(cluster, "--files") == 1
+        assert audited_payments(cluster, "--files") == 1
 
 
 def test_every_command_works_with_replicas(tmp_path):
@@ -88,7 +91,7 @@ def test_every_command_works_with_replicas(tmp_path):
             os.kill(pid, signal.SIGSTOP)
         assert "cannot be queried" not in cluster.run("indoubt", "ls").stdout
         assert "requested by alice" in cluster.run("payment", "explain", paid).stdout
-        assert audited_decisions(cluster) == 1
+        assert audited_payments(cluster) == 1
         cluster.run("up", "--wait", "60s")  # The supervisor has to replace them first.
         assert paid in cluster.run("payment", "ls").stdout
         assert "+10.00" in cluster.run("settlement").stdout
@@ -100,14 +103,14 @@ def test_every_command_works_with_replicas(tmp_path):
         cluster.run("up", "--wait", "60s")
         backup = json.loads(cluster.run("backup", "-o", "json").stdout)["backup"]
         cluster.run("down")
-        assert audited_decisions(cluster, "--files") == 1
+        assert audited_payments(cluster, "--files") == 1
 
     with RunningCluster(tmp_path / "new") as restored:
         restored.run("restore", backup)
         assert not list(restored.folder.glob("state/*.db"))
         restored.run("up", "--wait", "60s")
         restored.shell("alice", "pay bob@HDFC 10 from ICICI")
-        assert audited_decisions(restored) == 2
+        assert audited_payments(restored) == 2
 
 
 def use_database(cluster, location, *keys):
