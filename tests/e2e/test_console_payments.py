@@ -62,7 +62,9 @@ def ids(clients):
 
 
 def amounts(page):
-    return page.get_by_role("group", name="Payments").get_by_role("link")
+    """Leave out the openings of the accounts, whose order varies."""
+    rows = page.get_by_role("group", name="Payments").get_by_role("row")
+    return rows.filter(has_not_text="opening balance").get_by_role("link")
 
 
 def steps(page):
@@ -103,6 +105,13 @@ def test_an_auditor_filters_and_pages_and_the_first_page_is_live(cluster, open_p
     page.get_by_label("Outcome").select_option("declined")
     search(page, "")
     expect(amounts(page)).to_have_text(["₹9,000.00"])
+
+
+def test_the_opening_of_an_account_is_not_shown_as_paid(cluster, open_page):
+    page = open_page(cluster, "dave", "/payments?kind=open&q=charlie@SBI")
+    page.get_by_role("link", name="₹6,000.00").click()
+    expect(page.locator("#conclusion")).to_contain_text("It was applied")
+    expect(page.locator(".headline")).to_contain_text("opened")
 
 
 def test_a_payment_shows_its_commit_its_memo_as_text_and_others_with_its_id(cluster, open_page, ids):
