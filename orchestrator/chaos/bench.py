@@ -167,7 +167,7 @@ def _preload(cluster: TempCluster, load: BenchLoad) -> None:
     )
     for bank in cluster.config.banks:
         command += ("--bank", bank, str(folder.database(bank)))
-    for user in read_users(cluster.config):
+    for user in (each for each in read_users(cluster.config) if each.accounts):
         command += ("--payer", user.name, str(max(user.accounts.values())))
     done = subprocess.run(command, stderr=subprocess.PIPE, pass_fds=(cluster.lifeline_fd,), text=True, check=False)
     if done.returncode:
