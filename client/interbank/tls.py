@@ -11,8 +11,8 @@ The revocation list is a JSON file::
 
     {"revoked": [{"identity": "spiffe://payments.local/bank/HDFC", "before": 1764030000}]}
 
-It revokes every certificate of that identity whose validity starts before that Unix time. It is not an RFC 5280
-CRL, because gRPC for Python cannot load one. Servers check the list on each call. A client learns from gRPC only
+It revokes every certificate of that identity whose validity starts before that Unix time. gRPC for Python cannot
+load a CRL in its place. Servers check the list on each call. A client learns from gRPC only
 that the server's name matched, so a certificate issued after a revocation has a second DNS name that contains the
 revocation time (`reissued_name`). Clients require that name, and a revoked certificate fails the handshake.
 
@@ -310,7 +310,7 @@ def _load_tls(files: TlsFiles, kind: PeerKind, name: str | None, contents: Mappi
 
     authorities = _valid_authorities(files.ca, read(files.ca, "its authority", "ca/ca.crt"))
     pem = read(files.certificate, "its own certificate", f"client/{name or 'NAME'}.crt")
-    leaf = _parse_certificates(files.certificate, pem)[0]
+    leaf, *chain = _parse_certificates(files.certificate, pem)
     key_pem = _matching_key(files, read(files.key, "its own key", f"client/{name or 'NAME'}.key"), leaf)
     issuers = [authority for authority in authorities if is_issued_by(leaf, authority)]
     if not issuers:
@@ -332,7 +332,8 @@ def _load_tls(files: TlsFiles, kind: PeerKind, name: str | None, contents: Mappi
         authorities=tuple(f"{authority.serial_number:x}" for authority in authorities),
         ca_not_after=max(issuer.not_valid_after_utc for issuer in issuers),
         ca_pem=b"".join(authority.public_bytes(serialization.Encoding.PEM) for authority in authorities),
-        certificate_pem=pem,
+        # Encoded again, because the file may also hold the key.
+        certificate_pem=b"".join(each.public_bytes(serialization.Encoding.PEM) for each in (leaf, *chain)),
         key_pem=key_pem,
         revoked=load_revocations(files.revoked) if files.revoked else NO_REVOCATIONS,
         contents=contents,

@@ -30,7 +30,7 @@ from nodes.common.tasks import cancel_all
 from nodes.core.ledger import BALANCE_MAX, clearing_account, counterparty_bank
 from nodes.replica.node import Node, Term
 from nodes.rpc.server import NodeServer
-from nodes.security.tls import load_server_tls
+from nodes.security.certificate_store import CertificateStore
 from nodes.storage import enable_storage_failpoints
 from nodes.storage.interface import BankStore, Database
 from nodes.telemetry.audit_log import AuditLog
@@ -86,12 +86,13 @@ class Bank(Node[BankStore]):
 
     def __init__(self, options: BankOptions) -> None:
         self._options = options
-        tls = load_server_tls(options.tls_files, kind=PeerKind.BANK, name=options.name)
+        certificates = CertificateStore(options.tls_files, options.certificate_store, PeerKind.BANK, options.name)
+        tls = certificates.load()
         self._customers = 0
         """At the start of the term."""
         log = open_event_log(options.log, options.name)
         self._audit = AuditLog(options.audit, options.retention_days)
-        server = NodeServer(options.listen, tls, log, denied=self._audit.deny)
+        server = NodeServer(options.listen, tls, log, store=certificates, denied=self._audit.deny)
         super().__init__(options.name, options, server, log, _SERVICES)
 
     async def serve(self, stop: asyncio.Event) -> None:
@@ -101,6 +102,9 @@ class Bank(Node[BankStore]):
 
     async def _open(self, database: Database) -> BankStore:
         return await database.open_bank(self._name)
+
+    def _list_gateways(self) -> list[str]:
+        return self._options.gateway.split(",")
 
     async def _lead(self, term: Term, store: BankStore, stop: asyncio.Event) -> None:
         """Serve until ``stop`` is set, and then shut down."""

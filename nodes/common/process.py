@@ -87,6 +87,7 @@ class ProcessOptions:
     certificate: Path
     key: Path
     revoked: Path | None
+    certificate_store: Path | None = None
     log: Path
     instance: str
     lifeline_fd: int | None
@@ -163,6 +164,12 @@ process_options = combine_options(
     click.option("--certificate", type=FILE, required=True, help="This process's certificate (PEM)."),
     click.option("--key", type=FILE, required=True, help="Its private key (PEM), readable only by the owner."),
     click.option("--revoked", type=FILE, help="Revocation list (JSON)."),
+    click.option(
+        "--certificate-store",
+        type=FILE,
+        metavar="DIR",
+        help="A writable folder for the certificates and revocation lists that arrive over the network.",
+    ),
     click.option("--log", type=FILE, required=True, help="Log of requests and events (JSON lines); - for stdout."),
     click.option("--instance", default="", help="An id for this process, which its status reports."),
     click.option("--lifeline-fd", type=int, metavar="FD", help="Exit when this pipe is closed."),

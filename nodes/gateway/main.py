@@ -68,8 +68,8 @@ from nodes.rpc.errors import Unauthenticated, Unavailable
 from nodes.rpc.interceptors.base import current_call
 from nodes.rpc.interceptors.limits import Limits
 from nodes.rpc.server import NodeServer
+from nodes.security.certificate_store import CertificateStore
 from nodes.security.signing_keys import load_token_keys, retired_keys_path
-from nodes.security.tls import load_server_tls
 from nodes.security.tokens import TokenIssuer
 from nodes.storage import enable_storage_failpoints
 from nodes.storage.interface import Database, Follower, GatewayStore
@@ -186,7 +186,8 @@ class Gateway(Node[GatewayStore]):
 
     def __init__(self, options: GatewayOptions) -> None:
         self._options = options
-        tls = load_server_tls(options.tls_files, kind=PeerKind.GATEWAY)
+        certificates = CertificateStore(options.tls_files, options.certificate_store, PeerKind.GATEWAY)
+        tls = certificates.load()
         self._issuer = TokenIssuer(load_token_keys(options.token_key), tls.identity.cluster)
         self._sessions: SessionManager | None = None
         log = open_event_log(options.log, "gateway")
@@ -197,6 +198,7 @@ class Gateway(Node[GatewayStore]):
             options.listen,
             tls,
             log,
+            store=certificates,
             authenticate=self._authenticate,
             denied=self._audit.deny,
             on_console_call=lambda call, rule: self._audit.record_console_call(call, is_read=rule.is_read_only),

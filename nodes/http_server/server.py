@@ -20,6 +20,7 @@ import uvicorn
 from google.protobuf.json_format import MessageToDict
 from starlette.datastructures import Headers, MutableHeaders
 from starlette.exceptions import HTTPException
+from starlette.requests import Request
 from starlette.responses import HTMLResponse, JSONResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
@@ -30,10 +31,13 @@ from nodes.common.errors import TransientError
 from nodes.common.file_watch import FileWatch
 from nodes.common.process import ProcessOptions, combine_options, process_options
 from nodes.common.tasks import cancel_all, first_to_end
+from nodes.http_server import certificates
 from nodes.http_server.connections import Acceptor, Connection
 from nodes.http_server.problems import Problem
+from nodes.rpc.certificate_service import CertificateService
 from nodes.rpc.node_service import process_status
-from nodes.security.tls import diagnose_certificate, load_server_tls, read_der_peer, reload_server_tls
+from nodes.security.certificate_store import CertificateStore
+from nodes.security.tls import diagnose_certificate, read_der_peer
 from nodes.telemetry.logs import open_event_log, truncate
 
 Security = Literal["plain", "tls", "mutual"]
@@ -93,9 +97,11 @@ class WebServer:
         trusted_proxies: Sequence[str] = (),
     ) -> None:
         self.log = open_event_log(options.log, name)
-        self.tls = load_server_tls(options.tls_files, kind=kind)
+        self.store = CertificateStore(options.tls_files, options.certificate_store, kind)
+        self.tls = self.store.load()
+        self._certificates = CertificateService(self)
         self.watch = FileWatch(lambda message: self.log.warning("reload_failed", error=message))
-        self.watch.add(self._reload, *options.tls_files.paths)
+        self.watch.add(self.reload_tls, *self.store.paths)
         self.describe: Callable[[GetStatusResponse], None] = lambda _: None
         """Adds the application's own part to the status."""
         self._name, self._options, self._security = name, options, security
@@ -132,7 +138,8 @@ class WebServer:
             try:
                 with _listening(self._options.listen) as sockets:
                     self.log.info("started", listen=self._options.listen)
-                    await first_to_end(stop.wait(), self.watch.run(), *map(acceptor.accept, sockets))
+                    exchange = self._certificates.exchange_revocations(lambda: self._options.gateway.split(","))
+                    await first_to_end(stop.wait(), self.watch.run(), exchange, *map(acceptor.accept, sockets))
             finally:
                 server.should_exit = True
 
@@ -159,9 +166,14 @@ class WebServer:
             and not peer.is_revoked(self.tls.revoked)
         )
 
-    def _reload(self) -> None:
-        if (tls := reload_server_tls(self.tls)) != self.tls:
+    def reload_tls(self) -> None:
+        """Put the content of `store` in force. Raises `ConfigError`."""
+        if (tls := self.store.load()) != self.tls:
             self.tls, self._context = tls, _ssl_context(tls, self._security)
+
+    async def _serve_certificates(self, scope: Scope, receive: Receive, send: Send) -> None:
+        response = await certificates.respond(self._certificates, self.tls, Request(scope, receive))
+        await response(scope, receive, send)
 
     async def _handle(self, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["path"] == "/readyz":  # before the check of Host: a probe may use any address
@@ -175,7 +187,9 @@ class WebServer:
 
         if not (scope["client"] and _is_ip_address(scope["client"][0])):  # uvicorn takes any text from a proxy
             scope["client"] = scope["state"]["peer"]
-        if problem := self._check_headers(scope):
+        if scope["path"] in certificates.METHODS:  # at any address, since no browser can sign for the operator
+            app = self._serve_certificates
+        elif problem := self._check_headers(scope):
             app = _refusal(problem, scope)
         elif self._public_url:
             self._use_public_url(scope)

@@ -13,8 +13,8 @@ from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppres
 from pathlib import Path
 from typing import Any, Generic, TypeVar, cast
 
+from interbank.v1 import certificate_pb2_grpc, operator_pb2_grpc, replica_pb2_grpc
 from interbank.v1 import operator_pb2 as pb
-from interbank.v1 import operator_pb2_grpc, replica_pb2_grpc
 from nodes.common.errors import TransientError
 from nodes.common.file_watch import FileWatch
 from nodes.common.process import NodeOptions, spawn_or_die
@@ -24,6 +24,7 @@ from nodes.core.records import GATEWAY
 from nodes.replica.forwarding import forward_to
 from nodes.replica.router import ReadOwnFiles, Route, Router
 from nodes.replica.service import ReplicaService
+from nodes.rpc.certificate_service import CertificateService
 from nodes.rpc.node_service import NodeService
 from nodes.rpc.server import AddToServer, NodeServer
 from nodes.storage import database_at
@@ -89,6 +90,8 @@ class Node(ABC, Generic[NodeStore]):
         )
         self._forwarded = ReplicaService(server)
         server.add(operator_pb2_grpc.add_NodeServiceServicer_to_server, self._status)
+        self._certificates = CertificateService(server)
+        server.add(certificate_pb2_grpc.add_CertificateServiceServicer_to_server, self._certificates)
         for service in services:
             server.add(service, _LeaderServicer(self._servicers, service))
 
@@ -107,6 +110,10 @@ class Node(ABC, Generic[NodeStore]):
 
     async def _follow(self, follower: Follower) -> None:
         """Do a follower's periodic work."""
+
+    def _list_gateways(self) -> list[str]:
+        """Return the gateway's replicas with which to exchange revocation lists: for one of them, its leader."""
+        return [] if self._replica.is_leader else [self._replica.leader_address]
 
     def _describe(self, status: pb.GetStatusResponse) -> None:
         """Fill in the status."""
@@ -136,6 +143,8 @@ class Node(ABC, Generic[NodeStore]):
                 await stack.enter_async_context(serve_monitoring(self._monitoring, self._status.status))
             stack.push_async_callback(cancel_all, spawn_or_die(self._server.watch.run()))
             stack.push_async_callback(cancel_all, spawn_or_die(self._server.track_validity()))
+            exchange = self._certificates.exchange_revocations(self._list_gateways)
+            stack.push_async_callback(cancel_all, spawn_or_die(exchange))
             if database.is_shared:
                 await self._replicate(database, stop)
             else:

@@ -20,7 +20,7 @@ from nodes.rpc.errors import RETRY_AFTER_S, RpcError, Unavailable
 from nodes.rpc.interceptors.base import Call, Interceptor, Proceed, find_method, require_decoded
 from nodes.rpc.server import NodeServer
 
-_LOCAL_SERVICES = ("/grpc.", "/interbank.v1.NodeService/")
+_LOCAL_SERVICES = ("/grpc.", "/interbank.v1.NodeService/", "/interbank.v1.CertificateService/")
 _REPEAT_INTERVAL_S = 0.05
 _UNKNOWN_OUTCOME = "the leader changed during the call; retry, with the same id if it is a payment"
 
@@ -93,7 +93,7 @@ class Router(Interceptor):
             route.interrupt()
 
     async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
-        """Serve or forward a call. Health, reflection and status always concern this replica."""
+        """Serve or forward a call. Health, reflection, status and certificates always concern this replica."""
         if call.method.startswith(_LOCAL_SERVICES):
             return await proceed(call)
         deadline_s, may_have_run = time.monotonic() + self._hold_s, False

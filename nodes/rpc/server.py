@@ -7,6 +7,7 @@ calls are denied once the client's certificate is revoked or has expired.
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
@@ -17,7 +18,7 @@ from grpc_health.v1 import health_pb2_grpc
 from grpc_reflection.v1alpha.reflection_pb2_grpc import add_ServerReflectionServicer_to_server
 
 from interbank.names import Identity
-from interbank.tls import Tls, reload_revocations
+from interbank.tls import Tls
 from nodes.common.errors import ConfigError, TransientError
 from nodes.common.failpoints import failpoint
 from nodes.common.file_watch import POLL_INTERVAL_S, FileWatch
@@ -31,7 +32,8 @@ from nodes.rpc.interceptors.limits import Limits, LimitsInterceptor
 from nodes.rpc.interceptors.logging import LoggingInterceptor
 from nodes.rpc.reflection_service import reflection_service
 from nodes.rpc.transport import require_free_address, server_options
-from nodes.security.tls import ServerCertificate, diagnose_certificate, reload_server_tls
+from nodes.security.certificate_store import CertificateStore
+from nodes.security.tls import ServerCertificate, diagnose_certificate
 from nodes.telemetry.audit_log import Denial
 from nodes.telemetry.logs import EventLog
 
@@ -40,7 +42,12 @@ AddToServer = Callable[[Any, grpc.aio.Server], None]
 
 _MESSAGE_BYTES_MAX = 4 * 1024 * 1024
 _MONITORING_METHODS = frozenset(
-    {"/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch", "/interbank.v1.NodeService/GetStatus"}
+    {
+        "/grpc.health.v1.Health/Check",
+        "/grpc.health.v1.Health/Watch",
+        "/interbank.v1.NodeService/GetStatus",
+        "/interbank.v1.CertificateService/GetCertificate",
+    }
 )
 
 
@@ -50,7 +57,7 @@ class NodeServer:
     ``authenticate`` verifies bearer tokens, and is required if any method needs a session. ``denied`` is called
     for each call that fails authentication or access control, and ``on_console_call`` as
     `AccessControlInterceptor` describes. A request larger than ``max_message_bytes`` fails with
-    RESOURCE_EXHAUSTED.
+    RESOURCE_EXHAUSTED. ``tls`` is reloaded from ``store``, by default from its own files.
     """
 
     def __init__(  # noqa: PLR0913 - keyword options
@@ -59,6 +66,7 @@ class NodeServer:
         tls: Tls,
         log: EventLog,
         *,
+        store: CertificateStore | None = None,
         authenticate: Authenticate | None = None,
         denied: Callable[[Denial], None] = lambda _: None,
         on_console_call: Callable[[Call, AccessRule], None] = lambda _call, _rule: None,
@@ -68,9 +76,10 @@ class NodeServer:
         self.port = 0
         self.tls = tls
         """The node's latest valid certificate, with the CAs and revocations in force."""
+        self.store = store or CertificateStore(tls.files, None, tls.identity.kind, tls.identity.name or None)
         self.watch = FileWatch(lambda error: log.warning("file_invalid", error=error))
         """Reloads the certificate files. The node adds its other files, and runs it."""
-        self.watch.add(self._reload_tls, *tls.files.paths)
+        self.watch.add(self.reload_tls, *self.store.paths)
         self.on_renewal: Callable[[Tls, Tls], None] = lambda _old, _new: None
         """Called after each change of `tls` on disk."""
         self._certificate = ServerCertificate(tls)
@@ -182,12 +191,14 @@ class NodeServer:
         if self._authentication is not None:
             self._authentication.update(tls)
 
-    def _reload_tls(self) -> None:
+    def reload_tls(self) -> None:
+        """Put the content of `store` in force. Raises `ConfigError`."""
         try:
-            self._apply_tls(reload_server_tls(self.tls))
+            self._apply_tls(self.store.load())
         except ConfigError:
             # A problem with the node's own certificate must not delay a revocation.
-            self._apply_tls(reload_revocations(self.tls))
+            with suppress(ConfigError):
+                self._apply_tls(self.store.with_revocations(self.tls))
             raise
 
     def _apply_tls(self, tls: Tls) -> None:

@@ -424,6 +424,11 @@ class ClusterConfig(_Section):
         return self._deployment
 
     @property
+    def is_operator_copy(self) -> bool:
+        """Whether the folder is from `cluster export operator`."""
+        return self.deployment is not None and self.deployment.is_operator_copy
+
+    @property
     def is_test(self) -> bool:
         """Whether faults may be injected. Only this file can permit that, never the environment."""
         return self.profile == "test"

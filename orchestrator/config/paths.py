@@ -92,6 +92,11 @@ class ClusterFolder:
         return self.certs / "ca" / "revoked.json"
 
     @property
+    def signed_revocations(self) -> Path:
+        """The revocation list as the CA has last signed it."""
+        return self.revoked.with_suffix(".crl")
+
+    @property
     def cluster_id(self) -> Path:
         """A random id, by which a PostgreSQL database tells this cluster from another with the same name."""
         return self.certs / "ca" / "cluster-id"
@@ -114,6 +119,16 @@ class ClusterFolder:
         """Return the private key of that certificate."""
         return self.certificate(name).with_suffix(".key")
 
+    def signing_request(self, name: str) -> Path:
+        """Return the request for that certificate, which is here in place of a key that its own host has."""
+        return self.certificate(name).with_suffix(".csr")
+
+    def credentials(self, name: str, *, is_replica: bool = False) -> list[Path]:
+        """Return the key and the certificate to export, without what only the process's own host has."""
+        if not self.signing_request(name).exists():
+            return [self.key(name), self.certificate(name)]
+        return [] if is_replica else [self.certificate(name)]
+
     # -- logs/ ------------------------------------------------------------------
 
     def transaction_log(self, member: str) -> Path:
@@ -135,6 +150,10 @@ class ClusterFolder:
     def database(self, node: str) -> Path:
         """Return a node's database."""
         return self.state / f"{node}.db"
+
+    def certificate_store(self, member: str) -> Path:
+        """Return the folder in which a process keeps the certificates and revocations that it receives."""
+        return self.state / f"{member}.certs"
 
     def database_marker(self, node: str) -> Path:
         """Return the file that names the PostgreSQL database which a node last used in place of `database`."""

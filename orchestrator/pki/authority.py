@@ -21,6 +21,7 @@ from datetime import UTC, datetime, timedelta
 from cryptography import x509
 
 from nodes.common.failpoints import failpoint
+from nodes.security.private_keys import key_pem
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.config.paths import ClusterFolder
@@ -33,7 +34,6 @@ from orchestrator.pki.x509 import (
     create_ca,
     diagnose_validity,
     distinguished_name,
-    key_pem,
     load_certificate,
     load_certificates,
     load_pair,
@@ -132,10 +132,21 @@ def require_signing_key(folder: ClusterFolder, purpose: str) -> KeyPair:
     authority = load_authority(folder)
     if authority is not None:
         return authority
+    if (deployment := folder.read_deployment()) and deployment.is_operator_copy:
+        raise CommandError(
+            f"the authority's key is needed for {purpose}, and {folder.root} does not have it: run this in the"
+            " cluster's own folder, or bring the key here with `cluster export operator --with-ca-key`"
+        )
     raise CommandError(
         f"{folder.ca_key}, the authority's key, is missing or invalid, and is needed for {purpose}: put it back;"
         f" if it is lost, delete {folder.ca_certificate}, and `cluster up` {_NEW_CA}"
     )
+
+
+def require_signing_ca(config: ClusterConfig) -> KeyPair:
+    """Return the signing CA with its key, or raise `CommandError` unless it can issue certificates."""
+    require_usable_authority(config)
+    return require_signing_key(config.folder, "new certificates")
 
 
 # Rotation

@@ -35,28 +35,30 @@ from interbank.tls import (
     load_revocations,
     reissued_name,
 )
+from nodes.security.private_keys import generate_key, key_pem
 from orchestrator.config.cluster_yaml import ClusterConfig, export_hint
 from orchestrator.config.files import atomic_write, chmod_own, is_folder_exposed
 from orchestrator.config.paths import API, CONSOLE, PROXY, ClusterFolder
 from orchestrator.output.errors import CommandError
 from orchestrator.pki import authority
-from orchestrator.pki.revocation import write_revocations
+from orchestrator.pki.revocation import learn_revocations, write_revocations
 from orchestrator.pki.x509 import (
     BACKDATE,
     KeyPair,
+    PublicKey,
     Validity,
     alternative_names,
-    create_leaf,
+    certificate_pem,
     diagnose_validity,
     distinguished_name,
-    generate_key,
     get_extension,
-    key_pem,
     load_certificate,
     load_keys,
     load_pair,
+    load_requested_key,
     remove_unused_keys,
     serial_of,
+    sign_leaf,
     valid_from,
     write_pair,
 )
@@ -80,12 +82,19 @@ class LeafSpec(NamedTuple):
     hosts: tuple[str, ...]
     certificate: Path
     key: Path
+    request: Path
+    """Exists in place of ``key`` if that was made on another host (`orchestrator.pki.signing_requests`)."""
     address: str
     """Where this host reaches its node, with commas between replicas; empty for a client."""
     remote: tuple[str, ...]
-    """The processes of its node that run on other hosts, to which the operator copies the files."""
+    """The processes of its node that run on other hosts."""
     revoked_before: int
     """Its entry in the revocation list, or 0."""
+
+    @property
+    def has_own_key(self) -> bool:
+        """Whether its key is on another host, and not in the folder."""
+        return self.request.exists()
 
     @property
     def is_server(self) -> bool:
@@ -130,9 +139,9 @@ def list_leaves(config: ClusterConfig, *, with_proxy: bool = False) -> list[Leaf
         identities[PROXY] = Identity(config.name, PeerKind.PROXY)
     revoked, gateway = _load_revocations(config.folder), identities[GATEWAY]
     hosts = {
-        GATEWAY: _host_names(config.gateway.public_address),
-        PROXY: (gateway.tls_name, expected_server_name(gateway, revoked), *_host_names(config.envoy.address)),
-        **{name: _host_names(",".join(each.addresses)) for name, each in config.web.items() if each.has_tls},
+        GATEWAY: host_names(config.gateway.public_address),
+        PROXY: (gateway.tls_name, expected_server_name(gateway, revoked), *host_names(config.envoy.address)),
+        **{name: host_names(",".join(each.addresses)) for name, each in config.web.items() if each.has_tls},
     }
     addresses = config.addresses | {
         name: ",".join(each.address for each in config.web_members if each.node == name) for name in config.web
@@ -145,6 +154,7 @@ def list_leaves(config: ClusterConfig, *, with_proxy: bool = False) -> list[Leaf
             hosts=hosts.get(name, ()),
             certificate=config.folder.certificate(name),
             key=config.folder.key(name),
+            request=config.folder.signing_request(name),
             address=addresses.get(name, ""),
             remote=tuple(each.name for each in config.remote_members if each.node == name),
             revoked_before=revoked.get(identity, 0),
@@ -153,7 +163,13 @@ def list_leaves(config: ClusterConfig, *, with_proxy: bool = False) -> list[Leaf
     ]
 
 
-def _host_names(addresses: str) -> tuple[str, ...]:
+def list_held_leaves(config: ClusterConfig) -> list[LeafSpec]:
+    """Return the leaves whose files belong in this folder. An operator's has only one."""
+    return [leaf for leaf in list_leaves(config) if leaf.name == "operator" or not config.is_operator_copy]
+
+
+def host_names(addresses: str) -> tuple[str, ...]:
+    """Return the hosts for the certificate of a server at these addresses, which commas separate."""
     # A certificate has no place for the zone of an IPv6 address, or for the final dot of a name.
     hosts = (split_address(each)[0].partition("%")[0].removesuffix(".").lower() for each in addresses.split(","))
     return "localhost", "127.0.0.1", "::1", *hosts
@@ -193,11 +209,19 @@ def ensure_certificates(config: ClusterConfig) -> Iterator[CertificateChange]:
         if not problem:  # a new CA has revoked nothing
             reason = "was missing: revoked certificates are accepted until you repeat `cluster certs revoke`"
             yield CertificateChange(folder.revoked, reason)
+    learn_revocations(folder)
     ensure_cluster_id(folder)
     yield from renew_leaves(config)
     if not config.remote_members and authority.drop_old(folder):
         yield CertificateChange(folder.ca_certificate, "the new authority has replaced the old one")
     yield from ensure_token_key(folder)
+
+
+def require_local_keys(config: ClusterConfig) -> None:
+    """Raise `CommandError` if a process that is to run here has its key on another host."""
+    for member in config.members + config.web_members:
+        if member.is_local and (request := config.folder.signing_request(member.node)).exists():
+            raise CommandError(f"{member.name} has its key on another host: to run it here, delete {request}")
 
 
 def ensure_cluster_id(folder: ClusterFolder) -> None:
@@ -209,7 +233,7 @@ def ensure_cluster_id(folder: ClusterFolder) -> None:
 def renew_leaves(config: ClusterConfig) -> Iterator[CertificateChange]:
     """Replace leaves that are unusable or about to expire; running nodes reload them. Raises `CommandError`."""
     ca = authority.load_signing_certificate(config.folder)
-    for leaf in list_leaves(config):
+    for leaf in list_held_leaves(config):
         if problem := diagnose_leaf(leaf, ca, margin=RENEWAL_WINDOW):
             yield CertificateChange(leaf.certificate, f"{problem}; {_renew(config.folder, leaf, ca, problem)}")
         elif remove_unused_keys(leaf.certificate, leaf.key):
@@ -235,15 +259,35 @@ def ensure_token_key(folder: ClusterFolder) -> Iterator[CertificateChange]:
         yield CertificateChange(folder.token_key, f"{problem}; replaced")
 
 
-def issue_leaf(leaf: LeafSpec, ca: KeyPair) -> x509.Certificate:
-    """Replace a leaf's files with a new key and certificate.
+def issue_leaf(leaf: LeafSpec, ca: KeyPair, start: int | None = None) -> x509.Certificate:
+    """Replace a leaf's certificate, and its key if the folder has that. Raises like `sign_certificate`."""
+    start = start or next_start(leaf)
+    if not leaf.has_own_key:
+        key = generate_key()
+        certificate = sign_certificate(leaf, ca, key.public_key(), start)
+        write_pair(leaf.certificate, leaf.key, KeyPair(certificate, key))
+        return certificate
+    if (requested := load_requested_key(leaf.request)) is None:
+        raise CommandError(f"{leaf.request} is damaged: repeat `cluster certs sign {leaf.name}`")
+    certificate = sign_certificate(leaf, ca, requested, start)
+    atomic_write(leaf.certificate, certificate_pem(certificate), mode=0o644)
+    return certificate
+
+
+def next_start(leaf: LeafSpec, *in_use: x509.Certificate | None) -> int:
+    """Return the Unix time from which the successor of a leaf's certificate, and of those ``in_use``, is valid."""
+    now, older = time.time(), filter(None, [load_certificate(leaf.certificate), *in_use])
+    # Start after the predecessors, so that they can be revoked alone, unless a wrong clock postdated one.
+    after_older = [valid_from(each) + 1 for each in older if valid_from(each) <= now]
+    return max(int(now - BACKDATE.total_seconds()), leaf.revoked_before, *after_older)
+
+
+def sign_certificate(leaf: LeafSpec, ca: KeyPair, key: PublicKey, start: int) -> x509.Certificate:
+    """Return a leaf's certificate for ``key``, once its ``start`` has come.
 
     Raises `CommandError` if its last revocation is dated far in the future.
     """
-    now, old = time.time(), load_certificate(leaf.certificate)
-    # Start after the predecessor, so that it can be revoked alone, unless a wrong clock dated it in the future.
-    after_old = valid_from(old) + 1 if old and valid_from(old) <= now else 0
-    start = max(int(now - BACKDATE.total_seconds()), leaf.revoked_before, after_old)
+    now = time.time()
     validity = Validity(datetime.fromtimestamp(start, UTC), datetime.now(UTC) + LEAF_LIFETIME)
     if start - now > _WAIT_S_MAX:
         raise CommandError(
@@ -252,17 +296,16 @@ def issue_leaf(leaf: LeafSpec, ca: KeyPair) -> x509.Certificate:
         )
     time.sleep(max(0.0, start - now))  # only if the predecessor was revoked in this second
     # Clients require the name of the last revocation now, and that of ``start`` if older certificates are revoked.
-    names = _alternative_names(leaf, leaf.revoked_before, start)
-    pair = create_leaf(ca, distinguished_name(leaf.name), validity, names, _key_usages(leaf))
-    write_pair(leaf.certificate, leaf.key, pair)
-    return pair.certificate
+    names = leaf_names(leaf, leaf.revoked_before, start)
+    return sign_leaf(ca, key, distinguished_name(leaf.name), validity, [_key_usages(leaf), names])
 
 
 def _renew(folder: ClusterFolder, leaf: LeafSpec, ca: x509.Certificate | None, problem: str) -> str:
     """Replace a leaf if that is allowed and possible; return what happened."""
     if problem == REVOKED:
-        return f"stays revoked until `cluster certs rotate {leaf.name}`"
-    if authority.load_authority(folder) is None and not diagnose_leaf(leaf, ca):
+        return f"stays revoked until `cluster certs {'sign' if leaf.has_own_key else 'rotate'} {leaf.name}`"
+    was_usable = not diagnose_leaf(leaf, ca)
+    if authority.load_authority(folder) is None and was_usable:
         return f"to renew it, put {folder.ca_key} back and run `cluster certs renew`"
     if leaf.certificate.exists() and not os.access(leaf.certificate.parent, os.W_OK):
         return f"{leaf.certificate.parent} is read-only: run `cluster certs renew` where its files come from"
@@ -270,8 +313,9 @@ def _renew(folder: ClusterFolder, leaf: LeafSpec, ca: x509.Certificate | None, p
     if leaf.name == PROXY:
         return f"replaced; {PROXY_HINT}"
     if leaf.identity.kind is PeerKind.CLIENT and leaf.name not in ("shell", CONSOLE) and problem != _MISSING:
-        return f"replaced; give {leaf.name} the new certificate and key"
-    return "; ".join(["replaced", *map(export_hint, leaf.remote if problem != _MISSING else ())])
+        return f"replaced; give {leaf.name} the new certificate{'' if leaf.has_own_key else ' and key'}"
+    # A process whose certificate is still usable is renewed over the network.
+    return "; ".join(["replaced", *map(export_hint, () if was_usable or problem == _MISSING else leaf.remote)])
 
 
 def _report_removed_clients(config: ClusterConfig, ca: x509.Certificate | None) -> Iterator[CertificateChange]:
@@ -298,7 +342,8 @@ def _restrict_permissions(folder: ClusterFolder) -> Iterator[CertificateChange]:
             yield CertificateChange(path, "could be read by others; access removed")
 
 
-def _alternative_names(leaf: LeafSpec, *revocation_times: int) -> x509.SubjectAlternativeName:
+def leaf_names(leaf: LeafSpec, *revocation_times: int) -> x509.SubjectAlternativeName:
+    """Return the names in a leaf's certificate that is issued after revocations at these times."""
     reissued = [reissued_name(leaf.identity, revoked_at) for revoked_at in revocation_times if revoked_at]
     names = [leaf.identity.tls_name, *reissued]
     direct = map(direct_name, names) if leaf.name == GATEWAY else ()
@@ -320,10 +365,10 @@ def list_certificates(config: ClusterConfig) -> list[CertificateStatus]:
     if not problem and authority.is_rotating(config.folder):
         problem = "is being replaced: `cluster certs rotate --ca` completes that"
     leaves = [
-        _status(leaf.name, load_certificate(leaf.certificate), diagnose_leaf(leaf, ca))
-        for leaf in list_leaves(config)
+        certificate_status(leaf.name, load_certificate(leaf.certificate), diagnose_leaf(leaf, ca))
+        for leaf in list_held_leaves(config)
     ]
-    return [_status("ca", ca, problem), *leaves]
+    return [certificate_status("ca", ca, problem), *leaves]
 
 
 def expiry_times(folder: ClusterFolder) -> dict[str, str]:
@@ -345,20 +390,29 @@ def diagnose_leaf(leaf: LeafSpec, ca: x509.Certificate | None, *, margin: timede
     """Describe why a leaf is unusable under ``ca`` or expires within ``margin``; otherwise return None."""
     if is_leaf_revoked(leaf):
         return REVOKED
-    pair = load_pair(leaf.certificate, leaf.key)
-    if pair is None:
+    certificate = _load_matching(leaf)
+    if certificate is None:
         return "is invalid or lacks its key" if leaf.certificate.exists() else _MISSING
-    certificate = pair.certificate
     if ca is None or not is_issued_by(certificate, ca):
         return "was not signed by this cluster's authority"
-    required = set(_alternative_names(leaf, leaf.revoked_before or valid_from(certificate)))
+    required = set(leaf_names(leaf, leaf.revoked_before or valid_from(certificate)))
     names = set(get_extension(certificate, x509.SubjectAlternativeName) or ())
     if not required <= names or certificate_identity(certificate) != leaf.identity:
         return "was issued for another name or address"
     return diagnose_validity(certificate, margin)
 
 
-def _status(name: str, certificate: x509.Certificate | None, problem: str | None) -> CertificateStatus:
+def _load_matching(leaf: LeafSpec) -> x509.Certificate | None:
+    """Return a leaf's certificate if it is for its key, or for its signing request."""
+    if not leaf.has_own_key:
+        pair = load_pair(leaf.certificate, leaf.key)
+        return pair.certificate if pair else None
+    certificate = load_certificate(leaf.certificate)
+    return certificate if certificate and certificate.public_key() == load_requested_key(leaf.request) else None
+
+
+def certificate_status(name: str, certificate: x509.Certificate | None, problem: str | None) -> CertificateStatus:
+    """Return the status of a certificate that has this ``problem``."""
     if certificate is None:
         return CertificateStatus(name, "", "", None, 0, problem or "")
     identity, not_after = certificate_identity(certificate), certificate.not_valid_after_utc

@@ -1,17 +1,22 @@
 """Writes the revocation list, ``ca/revoked.json``. `interbank.tls` defines its format and reads it.
 
+``ca/revoked.crl`` is the same list as the CA has last signed it, for the processes that get it over the network.
+
 An entry is never removed. To readmit a bank or client, ``cluster certs rotate NAME`` issues a newer certificate.
 """
 
 import json
 import time
+from collections.abc import Sequence
 
 from interbank.names import Identity, PeerKind, match_name, parse_identity
 from interbank.tls import RevocationList, certificate_identity, load_revocations
+from nodes.security.revocation_list import SignedList, covers, load_lists, merge, sign_list
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.config.paths import API, CONSOLE, PROXY, ClusterFolder
 from orchestrator.output.errors import CommandError
+from orchestrator.pki import authority
 from orchestrator.pki.x509 import load_certificates, valid_from
 
 
@@ -62,6 +67,39 @@ def revoke_before(folder: ClusterFolder, identity: Identity, before: int) -> Non
     revoked = dict(load_revocations(folder.revoked))
     revoked[identity] = max(before, revoked.get(identity, 0))
     write_revocations(folder, revoked)
+
+
+def learn_revocations(folder: ClusterFolder, received: Sequence[SignedList] = ()) -> None:
+    """Add the entries of the ``received`` lists and of the folder's signed ones. Raises `CertificateError`."""
+    if lists := [*received, *_load_signed(folder)]:
+        known = load_revocations(folder.revoked)
+        if (revoked := merge([known, *(each.revoked for each in lists)])) != known:
+            write_revocations(folder, revoked)
+
+
+def sign_revocations(folder: ClusterFolder, received: Sequence[SignedList]) -> SignedList:
+    """Return a signed list with all the folder's entries that is not older than any of those ``received``.
+
+    Raises `CommandError` if that takes a new one, and the CA's key is missing.
+    """
+    revoked, lists = load_revocations(folder.revoked), [*received, *_load_signed(folder)]
+    number = max((each.number for each in lists), default=0)
+    signed, *rivals = {each.pem: each for each in lists if each.number == number}.values() or [None]
+    if signed is None or rivals or not covers(signed.revoked, revoked):
+        ca = authority.require_signing_key(folder, "signing the revocation list")
+        # The time is higher than the number at a process that cannot be asked now, and that a restored folder has
+        # forgotten.
+        signed = sign_list(ca.certificate, ca.key, max(number + 1, time.time_ns() // 1_000_000), revoked)
+    if signed not in load_lists(folder.signed_revocations, authority.load_trusted(folder)):
+        atomic_write(folder.signed_revocations, signed.pem)
+    return signed
+
+
+def _load_signed(folder: ClusterFolder) -> list[SignedList]:
+    """Return the folder's signed list, and those that an operator elsewhere has sent to the local nodes."""
+    name, trusted = folder.signed_revocations.name, authority.load_trusted(folder)
+    paths = [folder.signed_revocations, *folder.state.glob(f"{folder.certificate_store('*').name}/{name}")]
+    return [each for path in paths for each in load_lists(path, trusted)]
 
 
 def write_revocations(folder: ClusterFolder, revoked: RevocationList) -> None:

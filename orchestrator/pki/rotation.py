@@ -13,7 +13,8 @@ from typing import Any, NamedTuple
 
 from cryptography import x509
 
-from interbank.names import Identity, PeerKind, match_name
+from interbank.names import Identity, match_name
+from nodes.security.private_keys import generate_key, key_pem
 from nodes.security.signing_keys import (
     RetiredKey,
     encode_retired_keys,
@@ -38,7 +39,7 @@ from orchestrator.pki.certificates import (
     list_leaves,
 )
 from orchestrator.pki.revocation import revoke_before
-from orchestrator.pki.x509 import KeyPair, generate_key, key_pem, load_certificate, serial_of, valid_from
+from orchestrator.pki.x509 import load_certificate, serial_of, valid_from
 from orchestrator.proxy.addresses import GATEWAY, split_address
 
 NodeReport = Mapping[str, Any]
@@ -83,7 +84,7 @@ class Rollout:
 
     ``list_nodes`` returns nothing while the cluster is down. A stopped local node is not awaited, since it starts
     with the new files. A bank or replica on another host is always awaited. With ``is_resumable``, the error for
-    one of those asks to repeat the command. A deployment is never awaited: it gets its files from the next export.
+    one of those asks to repeat the command. A deployment is never awaited: it does not read this folder.
     """
 
     def __init__(
@@ -99,18 +100,19 @@ class Rollout:
         self._remote = [member.name for member in config.remote_members]
         self._is_deployed = config.deployment is not None
         self._list_nodes = list_nodes
-        self._timeout_s = timeout_s
+        self.timeout_s = timeout_s
         self._resume = _RUN_AGAIN if is_resumable else ""
 
-    def wait_served(self, leaf: LeafSpec, serial: str) -> None:
-        """Wait until every replica of the node of ``leaf`` uses this certificate on all its connections."""
+    def wait_served(self, leaf: LeafSpec, serial: str, *, only_local: bool = False) -> None:
+        """Wait until every replica of the node of ``leaf``, or each one here, uses this certificate throughout."""
 
         def is_served(node: NodeReport) -> bool:
             served = served_serial(self._folder, node["address"], leaf.identity) if leaf.is_server else serial
             reported = node["certificate"]
             return served == reported.get("serial") == serial and not reported.get("has_stale_streams")
 
-        self._wait(self._names(leaf.name), is_served, "does not use its new certificate")
+        names = [name for name in self._names(leaf.name) if not (only_local and name in self._remote)]
+        self._wait(names, is_served, "does not use its new certificate")
 
     def wait_trusted(self, serials: set[str], *, only_remote: bool = False, only_local: bool = False) -> None:
         """Wait until every node, or every node on another host or on this one, trusts exactly these CAs."""
@@ -130,12 +132,9 @@ class Rollout:
         )
 
     def wait_revoked(self, identity: Identity, before: int) -> None:
-        """Wait until every node that ``identity`` may call has loaded this revocation."""
-        calls_banks = identity.kind in (PeerKind.GATEWAY, PeerKind.OPERATOR) or identity.is_console
-        # The replicas of a bank call each other.
-        called = self._names(GATEWAY) + [name for name in self._names(identity.name) if name != identity.name]
+        """Wait until every node on this host has loaded this revocation. The others get it over the network."""
         self._wait(
-            [name for name in self._names() if calls_banks or name in called or name not in self._remote],
+            [name for name in self._names() if name not in self._remote],
             lambda node: node["certificate"].get("revoked", {}).get(identity.uri, 0) >= before,
             f"has not loaded {self._folder.revoked}",
         )
@@ -152,11 +151,11 @@ class Rollout:
         for name in () if self._is_deployed else names:
             is_remote = name in self._remote
             advice = export_hint(name) + self._resume if is_remote else f"see `cluster doctor`{_RUN_AGAIN}"
-            deadline_s = time.monotonic() + self._timeout_s
+            deadline_s = time.monotonic() + self.timeout_s
             while (node := self._running().get(name)) is not None and not is_done(node):
                 if time.monotonic() >= deadline_s:
                     raise CommandError(
-                        f"{name} {problem} after {self._timeout_s:g} s; everything replaced so far works: {advice}"
+                        f"{name} {problem} after {self.timeout_s:g} s; everything replaced so far works: {advice}"
                     )
                 time.sleep(_POLL_INTERVAL_S)
             if node is None and is_remote:
@@ -181,7 +180,7 @@ def select_leaves(config: ClusterConfig, names: Collection[str]) -> list[LeafSpe
 
 def rotate_leaves(config: ClusterConfig, leaves: Sequence[LeafSpec], rollout: Rollout) -> Iterator[RotationStep]:
     """Replace certificates and their keys; yield each step once it is complete. Raises `CommandError`."""
-    ca = _require_signing_ca(config)
+    ca = authority.require_signing_ca(config)
     for leaf in leaves:
         if not leaf.remote:
             yield _wait_served(leaf, issue_leaf(leaf, ca), rollout)
@@ -191,15 +190,19 @@ def rotate_leaves(config: ClusterConfig, leaves: Sequence[LeafSpec], rollout: Ro
         yield _wait_served(leaf, certificate, rollout)
 
 
-def revoke_older(folder: ClusterFolder, leaves: Iterable[LeafSpec], rollout: Rollout) -> Iterator[RotationStep]:
-    """Revoke all but the current certificate of each leaf. Call it after `rotate_leaves`."""
+def revoke_older(
+    folder: ClusterFolder,
+    leaves: Iterable[LeafSpec],
+    rollout: Rollout,
+    issued: Mapping[str, x509.Certificate] | None = None,
+) -> Iterator[RotationStep]:
+    """Revoke all but the current certificate of each leaf: that in ``issued``, or else the folder's."""
     revoked = []
     for leaf in leaves:
-        current = load_certificate(leaf.certificate)
+        current = (issued or {}).get(leaf.name) or load_certificate(leaf.certificate)
         assert current is not None, "it was just issued"
         revoke_before(folder, leaf.identity, valid_from(current))
         revoked.append((leaf, current))
-    # Wait only after all are recorded, so that the operator copies the list to other hosts once.
     for leaf, current in revoked:
         rollout.wait_revoked(leaf.identity, valid_from(current))
         yield RotationStep(leaf.name, serial_of(current), f"{leaf.name}: all older certificates are revoked")
@@ -208,7 +211,7 @@ def revoke_older(folder: ClusterFolder, leaves: Iterable[LeafSpec], rollout: Rol
 def rotate_authority(config: ClusterConfig, rollout: Rollout) -> Iterator[RotationStep]:
     """Replace the CA and every leaf, or resume doing so. `orchestrator.pki.authority` lists the states."""
     folder = config.folder
-    _require_signing_ca(config)
+    authority.require_signing_ca(config)
     leaves = list_leaves(config)
     for leaf in leaves:
         if is_leaf_revoked(leaf):
@@ -219,7 +222,7 @@ def rotate_authority(config: ClusterConfig, rollout: Rollout) -> Iterator[Rotati
     if folder.next_authority.exists():
         rollout.wait_trusted(set(map(serial_of, authority.load_trusted(folder))))
         authority.promote_next(folder)
-    ca = _require_signing_ca(config).certificate
+    ca = authority.require_signing_ca(config).certificate
     serial = serial_of(ca)
     yield RotationStep("ca", serial, f"ca: every node trusts both authorities; the new one signs, serial {serial}")
     yield from rotate_leaves(config, [leaf for leaf in leaves if diagnose_leaf(leaf, ca)], rollout)
@@ -257,14 +260,13 @@ def rotate_token_key(folder: ClusterFolder, overlap_s: float, rollout: Rollout) 
     yield RotationStep("token", kid, f"token: {kid} signs tokens now; earlier sessions {effect}")
 
 
-def _require_signing_ca(config: ClusterConfig) -> KeyPair:
-    authority.require_usable_authority(config)
-    return authority.require_signing_key(config.folder, "new certificates")
+def describe_issue(name: str, certificate: x509.Certificate) -> RotationStep:
+    """Return the step after which the leaf or process ``name`` uses ``certificate``."""
+    serial, until = serial_of(certificate), f"{certificate.not_valid_after_utc:%Y-%m-%d}"
+    hint = f"; {PROXY_HINT}" if name == PROXY else ""
+    return RotationStep(name, serial, f"{name}: serial {serial}, until {until}{hint}")
 
 
 def _wait_served(leaf: LeafSpec, certificate: x509.Certificate, rollout: Rollout) -> RotationStep:
-    serial = serial_of(certificate)
-    rollout.wait_served(leaf, serial)
-    until = f"{certificate.not_valid_after_utc:%Y-%m-%d}"
-    hint = f"; {PROXY_HINT}" if leaf.name == PROXY else ""
-    return RotationStep(leaf.name, serial, f"{leaf.name}: serial {serial}, until {until}{hint}")
+    rollout.wait_served(leaf, serial_of(certificate))
+    return describe_issue(leaf.name, certificate)

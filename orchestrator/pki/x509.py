@@ -12,15 +12,17 @@ from typing import NamedTuple, TypeVar
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import NameOID
 
 from interbank.sanitize import decode_text
 from interbank.tls import PRIVATE_KEY_BLOCK
 from nodes.common.failpoints import failpoint
+from nodes.security.private_keys import generate_key, key_pem
 from orchestrator.config.files import atomic_write
 
 PrivateKey = ec.EllipticCurvePrivateKey
+PublicKey = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
 _Extension = TypeVar("_Extension", bound=x509.ExtensionType)
 
 BACKDATE = timedelta(minutes=5)
@@ -45,11 +47,6 @@ class Validity(NamedTuple):
 # Creating
 
 
-def generate_key() -> PrivateKey:
-    """Create a key on the curve P-256."""
-    return ec.generate_private_key(ec.SECP256R1())
-
-
 def distinguished_name(common_name: str) -> x509.Name:
     """Return a subject name that has only a common name, truncated to the length that RFC 5280 allows."""
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name[:_COMMON_NAME_MAX])])
@@ -69,9 +66,8 @@ def alternative_names(uris: Iterable[str], hosts: Iterable[str]) -> x509.Subject
 def create_ca(subject: x509.Name, validity: Validity) -> KeyPair:
     """Create a self-signed CA that can sign only leaf certificates."""
     key = generate_key()
-    return KeyPair(
-        _builder(subject, key, validity, is_ca=True).issuer_name(subject).sign(key, hashes.SHA256()), key
-    )
+    builder = certificate_builder(subject, key.public_key(), validity, is_ca=True).issuer_name(subject)
+    return KeyPair(builder.sign(key, hashes.SHA256()), key)
 
 
 def create_leaf(
@@ -83,17 +79,27 @@ def create_leaf(
 ) -> KeyPair:
     """Create a key and a leaf certificate that ``ca`` signs."""
     key = generate_key()
+    return KeyPair(sign_leaf(ca, key.public_key(), subject, validity, [usages, names]), key)
+
+
+def sign_leaf(
+    ca: KeyPair, key: PublicKey, subject: x509.Name, validity: Validity, extensions: Iterable[x509.ExtensionType]
+) -> x509.Certificate:
+    """Return a leaf certificate for ``key`` that ``ca`` signs."""
     builder = (
-        _builder(subject, key, validity, is_ca=False)
+        certificate_builder(subject, key, validity, is_ca=False)
         .issuer_name(ca.certificate.subject)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(ca.key.public_key()), critical=False)
-        .add_extension(usages, critical=False)
-        .add_extension(names, critical=False)
     )
-    return KeyPair(builder.sign(ca.key, hashes.SHA256()), key)
+    for extension in extensions:
+        builder = builder.add_extension(extension, critical=False)
+    return builder.sign(ca.key, hashes.SHA256())
 
 
-def _builder(subject: x509.Name, key: PrivateKey, validity: Validity, *, is_ca: bool) -> x509.CertificateBuilder:
+def certificate_builder(
+    subject: x509.Name, key: PublicKey, validity: Validity, *, is_ca: bool
+) -> x509.CertificateBuilder:
+    """Return what every certificate has, except for its issuer."""
     usage = x509.KeyUsage(
         digital_signature=not is_ca,
         key_cert_sign=is_ca,
@@ -108,12 +114,12 @@ def _builder(subject: x509.Name, key: PrivateKey, validity: Validity, *, is_ca: 
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
-        .public_key(key.public_key())
+        .public_key(key)
         .serial_number(x509.random_serial_number())
         .not_valid_before(validity.not_before)
         .not_valid_after(validity.not_after)
         # During a rotation two CAs have the same name, and only this identifier distinguishes them.
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
         .add_extension(x509.BasicConstraints(ca=is_ca, path_length=0 if is_ca else None), critical=True)
         .add_extension(usage, critical=True)
     )
@@ -151,13 +157,6 @@ def diagnose_validity(certificate: x509.Certificate, margin: timedelta) -> str |
 # Files
 
 
-def key_pem(key: PrivateKey) -> bytes:
-    """Return a key as unencrypted PEM."""
-    return key.private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
-
-
 def certificate_pem(*certificates: x509.Certificate) -> bytes:
     """Return certificates as concatenated PEM."""
     return b"".join(certificate.public_bytes(serialization.Encoding.PEM) for certificate in certificates)
@@ -184,6 +183,15 @@ def load_keys(path: Path) -> list[PrivateKey]:
     except (FileNotFoundError, ValueError, TypeError):
         return []
     return [key for key in keys if isinstance(key, PrivateKey)]
+
+
+def load_requested_key(path: Path) -> PublicKey | None:
+    """Return the key of the signing request in a file."""
+    try:
+        key = x509.load_pem_x509_csr(path.read_bytes()).public_key()
+    except (FileNotFoundError, ValueError):
+        return None
+    return key if isinstance(key, PublicKey) else None
 
 
 def load_pair(certificate_path: Path, key_path: Path) -> KeyPair | None:

@@ -39,7 +39,7 @@ def make_plan(config: ClusterConfig) -> Plan:
             key=folder.key("operator"),
             interval=config.liveness.interval,
         ),
-        renewal_command=[*module_command("orchestrator"), "certs", "renew", "--file", str(folder.config)],
+        renewal_command=renewal_command(folder),
         apply_command=[
             *module_command("orchestrator"),
             "apply",
@@ -84,6 +84,11 @@ def addable_banks(config: ClusterConfig, nodes: Nodes) -> list[str]:
     return [name for name, bank in config.banks.items() if name not in running and bank.database != SUPERVISED]
 
 
+def renewal_command(folder: ClusterFolder) -> list[str]:
+    """Return the command line that renews certificates."""
+    return [*module_command("orchestrator"), "certs", "renew", "--file", str(folder.config)]
+
+
 def proxy_command(links: list[Link]) -> list[str]:
     """Return the command line of the fault proxy."""
     command = module_command("orchestrator.proxy.relay")
@@ -108,6 +113,7 @@ def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -
         "certificate": folder.certificate(member.node),
         "key": folder.key(member.node),
         "revoked": folder.revoked,
+        "certificate_store": folder.certificate_store(member.name),
         "log": folder.logs / f"{member.name}.log",
     }
     if member.node in WEB:

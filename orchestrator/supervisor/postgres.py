@@ -21,6 +21,7 @@ from cryptography.x509 import ExtendedKeyUsage
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from nodes.common.platform import fsync_directory
+from nodes.security.private_keys import key_pem
 from nodes.storage.provisioning import provisioning_script
 from orchestrator.config.cluster_yaml import ClusterConfig, role_name
 from orchestrator.config.files import atomic_write
@@ -100,7 +101,7 @@ def _create_server(folder: ClusterFolder) -> None:
     server = x509.create_leaf(ca, x509.distinguished_name("localhost"), validity, names, usage)
     files = {
         "server.crt": x509.certificate_pem(server.certificate),
-        "server.key": x509.key_pem(server.key),
+        "server.key": key_pem(server.key),
         "pg_hba.conf": b"hostssl sameuser all samehost scram-sha-256\n",
     }
     for name, content in files.items():

@@ -106,7 +106,7 @@ def open_window(cluster):
 
 
 @pytest.mark.parametrize("node", ["gateway", "HDFC"])
-def test_the_consoles_key_reads_the_status_and_nothing_else(cluster, node):
+def test_the_consoles_key_reads_the_status_and_exchanges_signed_lists_and_nothing_else(cluster, node):
     with dial(cluster, "console", node) as channel:
         served = ProtoReflectionDescriptorDatabase(channel)
         pool = descriptor_pool.DescriptorPool(served)
@@ -115,7 +115,11 @@ def test_the_consoles_key_reads_the_status_and_nothing_else(cluster, node):
         admitted = {
             rpc for rpc in rpcs if call(channel, rpc) not in (CODE.PERMISSION_DENIED, CODE.UNAUTHENTICATED)
         }
-    assert admitted - {"PaymentService/Login"} == {"NodeService/GetStatus"}
+    assert admitted - {"PaymentService/Login"} == {
+        "NodeService/GetStatus",
+        "CertificateService/GetCertificate",
+        "CertificateService/UpdateRevocations",
+    }
 
 
 def test_an_operators_token_acts_only_through_the_console_and_under_its_own_name(cluster):

@@ -14,7 +14,9 @@ from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from interbank.names import Identity, PeerKind
-from interbank.tls import Tls, TlsFiles, direct_name, load_tls, reissued_name
+from interbank.tls import RevocationList, Tls, TlsFiles, direct_name, load_tls, reissued_name
+from nodes.security.private_keys import generate_key, key_pem
+from nodes.security.revocation_list import sign_list
 from orchestrator.pki.x509 import (
     KeyPair,
     Validity,
@@ -23,9 +25,8 @@ from orchestrator.pki.x509 import (
     create_ca,
     create_leaf,
     distinguished_name,
-    generate_key,
-    key_pem,
     serial_of,
+    sign_leaf,
     write_pair,
 )
 
@@ -81,6 +82,15 @@ class Authority:
             hosts += [name := reissued_name(identity, since), direct_name(name)]
         pair = self._sign("test", validity, alternative_names([identity.uri], hosts), _BOTH_USAGES)
         write_pair(files.certificate, files.key, pair)
+
+    def revocation_list(self, number: int, revoked: RevocationList) -> bytes:
+        return sign_list(*self._pair, number, revoked).pem
+
+    def sign(self, request: bytes, identity: Identity, days: tuple[int, int] = (-1, 365)) -> bytes:
+        """Return a certificate of ``identity`` for the key in a signing request."""
+        key: Any = x509.load_pem_x509_csr(request).public_key()
+        extensions = [alternative_names([identity.uri], _hosts(identity)), x509.ExtendedKeyUsage(_BOTH_USAGES)]
+        return certificate_pem(sign_leaf(self._pair, key, distinguished_name("test"), _validity(days), extensions))
 
     def twin(self, files: TlsFiles) -> TlsFiles:
         """Return the same certificate with the signature (r, -s), which is valid but changes the thumbprint."""

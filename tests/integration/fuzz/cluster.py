@@ -5,12 +5,15 @@ gateway reaches the banks through function calls. Log lines are formatted and di
 """
 
 import asyncio
+import atexit
+import shutil
+import tempfile
 import time
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import ExitStack
 from datetime import UTC, datetime
-from functools import partial
+from functools import cache, partial
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
@@ -31,6 +34,7 @@ from interbank.v1 import (
     audit_pb2_grpc,
     bank_pb2,
     bank_pb2_grpc,
+    certificate_pb2_grpc,
     feed_pb2_grpc,
     file_pb2_grpc,
     operator_pb2_grpc,
@@ -93,6 +97,7 @@ from nodes.wire.codec import decisions_to_proto, prepares_to_proto
 from tests.integration.fuzz import history
 from tests.support.in_process_cluster import complete
 from tests.support.registry import seed_registry
+from tests.support.stored_certificates import StoredCertificates
 
 
 class _Discard:
@@ -115,7 +120,12 @@ USERS = [
     for name, role in _ROLES.items()
 ]
 ADMITTED = {"HDFC": Bank("HDFC", bic="HDFCINBB"), "ICICI": Bank("ICICI")}
-_COMMON_SERVICES = ["interbank.v1.AuditService", "interbank.v1.NodeService", "grpc.health.v1.Health"]
+_COMMON_SERVICES = [
+    "interbank.v1.AuditService",
+    "interbank.v1.NodeService",
+    "interbank.v1.CertificateService",
+    "grpc.health.v1.Health",
+]
 SERVICES = {
     "gateway": [
         "interbank.v1.PaymentService",
@@ -508,7 +518,7 @@ class FuzzCluster:
         status = GatewayStatusReporter(
             self.gateway, BalanceMonitor(self.gateway.snapshots, _LOG), self._access.describe
         )
-        _add_monitoring(services, status.describe)
+        _add_node_services(services, status.describe)
         return services
 
     def _bank_services(self) -> ServiceRegistry:
@@ -517,7 +527,7 @@ class FuzzCluster:
         bank_pb2_grpc.add_BankServiceServicer_to_server(bank.service, services)
         audit = BankAuditService(bank.engine.query, bank.engine.snapshots)
         audit_pb2_grpc.add_AuditServiceServicer_to_server(audit, services)
-        _add_monitoring(services, lambda _: None)
+        _add_node_services(services, lambda _: None)
         return services
 
     async def _intercept(self, node: str, registry: ServiceRegistry) -> dict[tuple[str, str], Any]:
@@ -552,13 +562,22 @@ _STEPS = 4
 """How many steps in a row all must be idle after activity, since a response passes through several tasks."""
 
 
-def _add_monitoring(services: Any, describe: Any) -> None:
-    """Add the services that monitoring calls constantly."""
+@cache
+def stored_certificates() -> StoredCertificates:
+    """Return the certificate store that all nodes of all clusters share."""
+    folder = tempfile.mkdtemp()
+    atexit.register(shutil.rmtree, folder)
+    return StoredCertificates(Path(folder))
+
+
+def _add_node_services(services: Any, describe: Any) -> None:
+    """Add the services that every process serves for itself."""
     dates = dict.fromkeys(("not_before", "not_after", "ca_not_after"), datetime.now(UTC))
     tls = SimpleNamespace(serial="1", authorities=(), revoked={}, is_revoked=False, **dates)
     server = SimpleNamespace(tls=tls, watch=SimpleNamespace(errors=[]), rejections=Counter(), caller_expiries=dict)
     node: Any = NodeService(name="x", role="x", instance="", describe=describe, server=server)  # type: ignore[arg-type]
     operator_pb2_grpc.add_NodeServiceServicer_to_server(node, services)
+    certificate_pb2_grpc.add_CertificateServiceServicer_to_server(stored_certificates().service, services)
     health = HealthService()
     health.set_ready(True)
     health_pb2_grpc.add_HealthServicer_to_server(health, services)

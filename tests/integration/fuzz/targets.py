@@ -8,6 +8,7 @@ database. A text is accepted, or rejected with the one error of its parser.
 import asyncio
 import random
 import tempfile
+import time
 from collections import Counter, deque
 from collections.abc import Callable
 from pathlib import Path
@@ -29,6 +30,7 @@ from interbank.v1 import (
     admin_pb2,
     audit_pb2,
     bank_pb2,
+    certificate_pb2,
     feed_pb2,
     file_pb2,
     operator_pb2,
@@ -61,6 +63,7 @@ from tests.integration.fuzz.cluster import (
     USERS,
     CallResult,
     FuzzCluster,
+    stored_certificates,
 )
 from tests.integration.fuzz.mutation import Mutator, change_text
 from tests.support.example_files import CSV, pain001
@@ -461,6 +464,10 @@ _AT_EVERY_NODE: list[tuple[str, Callable[[random.Random], Message]]] = [
     ("AuditService/ReadRecords", lambda _: audit_pb2.ReadRecordsRequest(until=100)),
     ("AuditService/ReadChain", lambda _: audit_pb2.ReadChainRequest(until=100)),
     ("NodeService/GetStatus", lambda _: operator_pb2.GetStatusRequest()),
+    ("CertificateService/GetCertificate", lambda _: certificate_pb2.GetCertificateRequest()),
+    ("CertificateService/UpdateRevocations", lambda _: _update_revocations()),
+    ("CertificateService/CreateSigningRequest", lambda _: certificate_pb2.CreateSigningRequestRequest()),
+    ("CertificateService/InstallCertificate", lambda _: _install_certificate()),
     ("Health/Check", lambda _: health_pb2.HealthCheckRequest()),
     ("Health/Watch", lambda _: health_pb2.HealthCheckRequest()),
 ]
@@ -571,6 +578,17 @@ def _trace_payment(rng: random.Random) -> operator_pb2.TracePaymentRequest:
 def _search_payments(rng: random.Random) -> operator_pb2.SearchPaymentsRequest:
     subject = rng.choice([{"payment_id": _known_id(rng)}, {"user": "alice"}, {"bank": "HDFC"}])
     return operator_pb2.SearchPaymentsRequest(window=1, before=9, page_size=2, **subject)
+
+
+def _update_revocations() -> Message:
+    signed = stored_certificates().authority.revocation_list(time.time_ns(), {SHELL: 1})
+    return certificate_pb2.UpdateRevocationsRequest(revocation_list=signed)
+
+
+def _install_certificate() -> Message:
+    bank = stored_certificates()
+    certificate = bank.authority.sign(bank.store.create_request(bank.tls), bank.identity)
+    return certificate_pb2.InstallCertificateRequest(certificate=certificate)
 
 
 def _compare_heads(rng: random.Random) -> bank_pb2.CompareHeadsRequest:

@@ -1,0 +1,30 @@
+"""Atomic file writes: to a temporary file in the same folder, fsynced, then renamed into place."""
+
+import os
+from pathlib import Path
+
+from nodes.common.failpoints import failpoint
+from nodes.common.platform import fsync, fsync_directory
+
+
+def replace_file(path: Path, content: bytes, *, mode: int = 0o600) -> None:
+    """Write a file durably, so that a crash leaves either the old content or the new."""
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    temporary = path.with_name(f".{path.name}.{os.getpid()}.part")
+    # Never reuse an existing file: another user may own it, and could read a key that is written into it.
+    temporary.unlink(missing_ok=True)
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            os.fchmod(descriptor, mode)
+            file.write(content)
+            file.flush()
+            failpoint("up.file.before-fsync")
+            fsync(descriptor)
+        failpoint("up.file.before-rename")
+        temporary.replace(path)
+        failpoint("up.file.after-rename")
+    except BaseException:
+        temporary.unlink(missing_ok=True)
+        raise
+    fsync_directory(path.parent)

@@ -1,0 +1,119 @@
+"""CertificateService: the renewal of a process's certificate, and the spread of the signed revocation list."""
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from typing import Protocol
+
+import grpc
+
+from interbank.names import Identity, PeerKind
+from interbank.tls import NO_REVOCATIONS, CertificateError, Tls, dial
+from interbank.v1 import certificate_pb2 as pb
+from interbank.v1 import certificate_pb2_grpc
+from nodes.common.errors import ConfigError
+from nodes.rpc.channels import guard_channel
+from nodes.rpc.errors import FailedPrecondition, InvalidArgument, RpcError
+from nodes.security.certificate_store import CertificateStore, StoreConflict
+from nodes.security.proofs import prove
+
+_EXCHANGE_INTERVAL_S = 5.0
+_CALL_TIMEOUT_S = 5.0
+
+
+class TlsServer(Protocol):
+    """A server whose certificate and revocations come from ``store``."""
+
+    tls: Tls
+    store: CertificateStore
+
+    def reload_tls(self) -> None:
+        """Put the store's content in force. Raises `ConfigError`."""
+
+
+class CertificateService(certificate_pb2_grpc.CertificateServiceServicer):
+    """The service of one process. Its methods use no context, so that an HTTP server can call them too."""
+
+    def __init__(self, server: TlsServer) -> None:
+        self._server = server
+
+    async def GetCertificate(
+        self, request: pb.GetCertificateRequest, context: object
+    ) -> pb.GetCertificateResponse:
+        """Return the certificate in use, and the signed revocation lists."""
+        return pb.GetCertificateResponse(
+            certificate=self._server.tls.certificate_pem, revocation_lists=self._lists()
+        )
+
+    async def UpdateRevocations(
+        self, request: pb.UpdateRevocationsRequest, context: object
+    ) -> pb.UpdateRevocationsResponse:
+        """Keep and apply a newer list."""
+        self._accept(request.revocation_list)
+        return pb.UpdateRevocationsResponse()
+
+    async def CreateSigningRequest(
+        self, request: pb.CreateSigningRequestRequest, context: object
+    ) -> pb.CreateSigningRequestResponse:
+        """Return a request for a new key, signed with the old one."""
+        with _as_rpc_errors():
+            signing_request = self._server.store.create_request(self._server.tls)
+        proof = prove(self._server.tls, signing_request)
+        return pb.CreateSigningRequestResponse(signing_request=signing_request, proof=proof)
+
+    async def InstallCertificate(
+        self, request: pb.InstallCertificateRequest, context: object
+    ) -> pb.InstallCertificateResponse:
+        """Keep and present the certificate for the new key."""
+        with _as_rpc_errors():
+            self._server.store.install(self._server.tls, request.certificate)
+            self._server.reload_tls()
+        return pb.InstallCertificateResponse()
+
+    async def exchange_revocations(self, list_gateways: Callable[[], Iterable[str]]) -> None:
+        """Compare lists with the gateway's replicas at these addresses, now and periodically, until cancelled.
+
+        Every process does so, and the newer list travels in either direction. So it reaches one that was down.
+        """
+        while True:
+            if self._server.store.folder:
+                await asyncio.gather(*map(self._exchange, filter(None, list_gateways())))
+            await asyncio.sleep(_EXCHANGE_INTERVAL_S)
+
+    async def _exchange(self, address: str) -> None:
+        # With an outdated list, this process would require a name that the gateway's certificate no longer has.
+        # It need not know who answers, because lists are signed.
+        tls = replace(self._server.tls, revoked=NO_REVOCATIONS)
+        gateway = Identity(tls.identity.cluster, PeerKind.GATEWAY)
+        with suppress(grpc.aio.AioRpcError, ConnectionError, RpcError):
+            async with dial(address, tls, gateway) as channel:
+                stub = certificate_pb2_grpc.CertificateServiceStub(guard_channel(channel, gateway))
+                theirs = await stub.GetCertificate(
+                    pb.GetCertificateRequest(), timeout=_CALL_TIMEOUT_S, wait_for_ready=True
+                )
+                for newest in theirs.revocation_lists[:1]:
+                    with suppress(RpcError):  # ours is newer
+                        self._accept(newest)
+                if (ours := self._lists()) and ours[0] not in theirs.revocation_lists:
+                    update = pb.UpdateRevocationsRequest(revocation_list=ours[0])
+                    await stub.UpdateRevocations(update, timeout=_CALL_TIMEOUT_S)
+
+    def _lists(self) -> list[bytes]:
+        with _as_rpc_errors():
+            return [each.pem for each in self._server.store.signed_lists(self._server.tls)]
+
+    def _accept(self, pem: bytes) -> None:
+        with _as_rpc_errors():
+            self._server.store.accept_list(self._server.tls, pem)
+            self._server.reload_tls()
+
+
+@contextmanager
+def _as_rpc_errors() -> Iterator[None]:
+    try:
+        yield
+    except (StoreConflict, CertificateError, ConfigError, OSError) as error:
+        raise FailedPrecondition(str(error)) from error
+    except ValueError as error:
+        raise InvalidArgument(str(error)) from error

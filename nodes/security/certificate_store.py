@@ -1,0 +1,153 @@
+"""The certificate and the revocations of one process: those that it was given, and those that it has received.
+
+The files on its command line may be read-only. What arrives over the network is kept in a folder of its own:
+
+    ===============  ====================================================================================
+    pending.key      the key of a signing request, until its certificate is installed
+    renewed.pem      that key and its certificate, in one file so that they are replaced together
+    revoked.crl      the newest signed revocation list, and older ones that revoke something it does not
+    ===============  ====================================================================================
+
+The process presents whichever certificate peers admit, and of two the one that expires later, so that a new export
+takes effect and an old one does not. It enforces every list that it has.
+"""
+
+from dataclasses import replace
+from datetime import datetime
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.hazmat.primitives import serialization
+
+from interbank.names import PeerKind
+from interbank.tls import (
+    NO_REVOCATIONS,
+    CertificateError,
+    Tls,
+    TlsFiles,
+    expected_server_name,
+    load_revocations,
+    load_tls,
+)
+from nodes.common.errors import ConfigError
+from nodes.common.files import replace_file
+from nodes.security.private_keys import generate_key, key_pem, signing_request
+from nodes.security.proofs import verify_certificate
+from nodes.security.revocation_list import SignedList, covers, load_lists, merge, verify_list
+from nodes.security.tls import load_server_tls
+
+RENEWED_NAME = "renewed.pem"
+SIGNED_LIST_NAME = "revoked.crl"
+_PENDING_NAME = "pending.key"
+
+
+class StoreConflict(Exception):
+    """The input is valid, but the process cannot take it in its present state."""
+
+
+class CertificateStore:
+    """The given ``files`` of a process of this ``kind`` and ``name``, and the ``folder`` for what it receives.
+
+    The methods that take ``tls`` expect the one in force. Those that write raise ValueError for bad input,
+    `StoreConflict` or OSError, and take effect with the next `load`.
+    """
+
+    def __init__(self, files: TlsFiles, folder: Path | None, kind: PeerKind, name: str | None = None) -> None:
+        self.folder = folder
+        self._files = files
+        self._kind = kind
+        self._name = name
+        # A node that runs in the cluster's folder finds the signed list there, and passes it on.
+        homes = [folder, *([files.revoked.parent] if files.revoked else [])] if folder else []
+        self._list_paths = [home / SIGNED_LIST_NAME for home in homes]
+
+    @property
+    def paths(self) -> tuple[Path, ...]:
+        """The files whose changes call for another `load`."""
+        return *self._files.paths, *self._list_paths, *([self.folder / RENEWED_NAME] if self.folder else [])
+
+    def load(self) -> Tls:
+        """Return the certificate to present, with all revocations. Raises like `load_server_tls`."""
+        sources = [self._files]
+        if self.folder and (renewed := self.folder / RENEWED_NAME).exists():
+            sources.insert(0, self._files._replace(certificate=renewed, key=renewed))
+        usable, errors = [], []
+        for files in sources:
+            try:
+                usable.append(self.with_revocations(load_server_tls(files, kind=self._kind, name=self._name)))
+            except ConfigError as error:
+                errors.append(error)
+        if not usable:
+            raise errors[0]
+        return max(usable, key=_rank)
+
+    def with_revocations(self, tls: Tls) -> Tls:
+        """Return ``tls`` with the revocations of all lists. Raises `ConfigError` if one is missing or damaged."""
+        try:
+            given = load_revocations(self._files.revoked) if self._files.revoked else NO_REVOCATIONS
+            revoked = merge([given, *(each.revoked for each in self.signed_lists(tls))])
+        except CertificateError as error:
+            raise ConfigError(str(error)) from error
+        # Without the path, a client that is handed the result does not fall back to the given list alone.
+        return replace(tls, revoked=revoked, files=tls.files._replace(revoked=None))
+
+    def signed_lists(self, tls: Tls) -> list[SignedList]:
+        """Return the signed lists, the newest first. Raises `CertificateError`."""
+        authorities = x509.load_pem_x509_certificates(tls.ca_pem)
+        lists = [each for path in self._list_paths for each in load_lists(path, authorities)]
+        return sorted(lists, key=lambda each: each.number, reverse=True)
+
+    def accept_list(self, tls: Tls, pem: bytes) -> None:
+        """Keep a list that is signed by a trusted CA, and is newer than all others."""
+        offered, held = verify_list(pem, x509.load_pem_x509_certificates(tls.ca_pem)), self.signed_lists(tls)
+        if held and offered.number <= held[0].number:
+            if offered == held[0]:
+                return
+            raise StoreConflict(
+                f"the revocation list has the number {offered.number}, but {held[0].number} is in force"
+            )
+        # A newer list lacks entries if it was made in a folder that was restored from a backup.
+        kept = [offered, *(each for each in held if not covers(offered.revoked, each.revoked))]
+        replace_file(self._path(SIGNED_LIST_NAME), b"".join(dict.fromkeys(each.pem for each in kept)))
+
+    def create_request(self, tls: Tls) -> bytes:
+        """Return a signing request for the pending key, which is created if need be."""
+        _require_unrevoked(tls)
+        if not (pending := self._path(_PENDING_NAME)).exists():
+            replace_file(pending, key_pem(generate_key()))
+        return signing_request(pending.read_bytes(), tls.identity.name or tls.identity.path)
+
+    def install(self, tls: Tls, pem: bytes) -> None:
+        """Keep a certificate for the pending key."""
+        _require_unrevoked(tls)
+        certificate = verify_certificate(pem, tls.identity, tls)
+        if not (pending := self._path(_PENDING_NAME)).exists():
+            raise StoreConflict("this process has made no signing request")
+        content = pending.read_bytes() + certificate.public_bytes(serialization.Encoding.PEM)
+        new = Path("the new certificate")
+        try:
+            files = TlsFiles(self._files.ca, new, new)
+            offered = load_tls(files, kind=self._kind, name=self._name, contents={new: content})
+        except CertificateError as error:
+            raise ValueError("the certificate is not for this process's signing request") from error
+        if _rank(replace(offered, revoked=tls.revoked)) < _rank(tls):
+            raise StoreConflict("the certificate in use expires later, or is from after a later revocation")
+        replace_file(self._path(RENEWED_NAME), content)
+        pending.unlink()
+
+    def _path(self, name: str) -> Path:
+        if self.folder is None:
+            raise StoreConflict("this process runs without --certificate-store: export it again, and restart it")
+        return self.folder / name
+
+
+def _require_unrevoked(tls: Tls) -> None:
+    if tls.is_revoked:
+        raise StoreConflict(f"the certificate of {tls.identity.path} was revoked")
+
+
+def _rank(tls: Tls) -> tuple[bool, bool, datetime]:
+    """Order certificates by preference. One from a folder that missed a revocation lacks the name after it."""
+    extensions = x509.load_pem_x509_certificate(tls.certificate_pem).extensions
+    names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value.get_values_for_type(x509.DNSName)
+    return not tls.is_revoked, expected_server_name(tls.identity, tls.revoked) in names, tls.not_after

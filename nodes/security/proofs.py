@@ -1,0 +1,74 @@
+"""Statements that are signed with the key of a certificate.
+
+The console asks for no client certificate, and on loopback has no TLS at all. So a renewal does not rely on the
+connection: the operator signs each call to an HTTP server, and a process signs its request for a certificate.
+"""
+
+import time
+from typing import Any
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
+
+from interbank.names import Identity
+from interbank.tls import Tls, certificate_identity, is_issued_by, is_revoked
+from interbank.v1.certificate_pb2 import Proof
+
+PROOF_HEADER = "x-operator-proof"
+_CLOCK_SKEW_S = 300
+
+
+def prove(tls: Tls, statement: bytes) -> Proof:
+    """Sign ``statement`` with the key of ``tls``."""
+    key: Any = serialization.load_pem_private_key(tls.key_pem, password=None)
+    now = int(time.time())
+    signature = key.sign(_signed_bytes(now, statement), *_scheme(key))
+    return Proof(certificate=tls.certificate_pem, signed_at=now, signature=signature)
+
+
+def verify_proof(proof: Proof, statement: bytes, signer: Identity, trust: Tls) -> None:
+    """Raise ValueError unless ``signer`` has just signed ``statement`` with a key that ``trust`` admits."""
+    certificate = verify_certificate(proof.certificate, signer, trust)
+    key: Any = certificate.public_key()
+    try:
+        key.verify(proof.signature, _signed_bytes(proof.signed_at, statement), *_scheme(key))
+    except (InvalidSignature, TypeError, UnsupportedAlgorithm):
+        raise ValueError(f"the signature is not that of {signer.path}") from None
+    if abs(time.time() - proof.signed_at) > _CLOCK_SKEW_S:
+        raise ValueError(f"the signature of {signer.path} is not recent: check the clocks of both hosts")
+
+
+def verify_certificate(pem: bytes, owner: Identity, trust: Tls) -> x509.Certificate:
+    """Return a certificate of ``owner`` that ``trust`` admits now. Raises ValueError."""
+    try:
+        certificate = x509.load_pem_x509_certificate(pem)
+    except (ValueError, x509.InvalidVersion):
+        raise ValueError("the certificate is not PEM") from None
+    if not any(is_issued_by(certificate, each) for each in x509.load_pem_x509_certificates(trust.ca_pem)):
+        raise ValueError("the certificate is not signed by this cluster's authority")
+    if certificate_identity(certificate) != owner:
+        raise ValueError(f"the certificate is not that of {owner.path}")
+    start, end = certificate.not_valid_before_utc.timestamp(), certificate.not_valid_after_utc.timestamp()
+    if is_revoked(trust.revoked, owner, start):
+        raise ValueError(f"the certificate of {owner.path} was revoked")
+    if not start <= time.time() <= end:
+        raise ValueError(f"the certificate of {owner.path} has expired, or is not valid yet")
+    return certificate
+
+
+def call_statement(method: str, server: Identity) -> bytes:
+    """Return what the operator signs in order to call ``method`` at an HTTP server."""
+    return f"call {method} at {server.uri}".encode()
+
+
+def _signed_bytes(signed_at: int, statement: bytes) -> bytes:
+    # The prefix keeps the signature from being valid in a TLS handshake.
+    return b"interbank proof %d\n%b" % (signed_at, statement)
+
+
+def _scheme(key: object) -> tuple[object, ...]:
+    if isinstance(key, rsa.RSAPrivateKey | rsa.RSAPublicKey):
+        return padding.PKCS1v15(), hashes.SHA256()
+    return (ec.ECDSA(hashes.SHA256()),)
