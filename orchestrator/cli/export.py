@@ -130,13 +130,16 @@ def envoy(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
 
 @export.command()
 @_target_argument
+@click.option(
+    "--with-ca-key", is_flag=True, help="Add the authority's key, for `certs renew`, `revoke` and others."
+)
 @output_option
 @folder_option
-def operator(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
+def operator(*, target: Path | None, with_ca_key: bool, output: str, folder: ClusterFolder) -> None:
     """Write a folder from which another host can operate the cluster into DIR (default: ./operator).
 
     DIR receives cluster.yaml, and the operator's certificate and key, but no other key. For `cluster apply` to
-    change users from there, add users.json.
+    change users from there, add users.json. Whoever has the authority's key too can impersonate every node.
 
     \b
     Examples:
@@ -146,10 +149,9 @@ def operator(*, target: Path | None, output: str, folder: ClusterFolder) -> None
     from orchestrator.ops.export import export_operator
 
     target = target or Path("operator")
-    export_operator(load_config(folder.config), target)
-    message = (
-        f"Wrote {target}, which has the operator's private key. Copy it to your host, and run commands in it."
-    )
+    export_operator(load_config(folder.config), target, with_ca_key=with_ca_key)
+    keys = "the private keys of the operator and the authority" if with_ca_key else "the operator's private key"
+    message = f"Wrote {target}, which has {keys}. Copy it to your host, and run commands in it."
     print_result(output, message, written=str(target))
 
 
@@ -211,6 +213,9 @@ def remote_bank(*, bank: str, target: Path | None, output: str, folder: ClusterF
         f" PYTHON=<checkout>/.venv/bin/python {script}"
         "\nA running bank reloads the new files; restart it only if addresses have changed."
     )
+    if folder.signing_request(node := remote[bank].node).exists():
+        own = "key and certificate" if remote[bank].is_replica else "key"
+        message += f"\nIt expects its own {own} in {ClusterFolder(script.parent).key(node).parent} there."
     if settings.password_file:
         message += f"\nPut the password of its database into {script.parent / settings.password_file} there."
     if folder.database(bank).exists() and not settings.database:

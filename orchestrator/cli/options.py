@@ -31,6 +31,7 @@ _NETWORK_COMMANDS = (
     "account",
     "settlement",
     "backup",
+    "certs",
 )
 """These need only the operator's certificate and the nodes' addresses."""
 _SUPERVISOR_COMMANDS = ("ps", "logs", "events", "restart", "chaos", "down")

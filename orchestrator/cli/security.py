@@ -1,7 +1,8 @@
 """The command `certs`."""
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
@@ -21,7 +22,7 @@ from orchestrator.output.local_time import load_zone
 if TYPE_CHECKING:
     from orchestrator.config.cluster_yaml import ClusterConfig
     from orchestrator.pki.certificates import CertificateStatus
-    from orchestrator.pki.rotation import Rollout, RotationStep
+    from orchestrator.pki.rotation import Rollout
 
 _DEFAULT_OVERLAP_S = 3600.0
 _wait_option = click.option(
@@ -31,7 +32,7 @@ _wait_option = click.option(
 
 @click.group(cls=Group)
 def certs() -> None:
-    """List the cluster's certificates, and replace or revoke them while it runs."""
+    """List the cluster's certificates, and issue, replace or revoke them while it runs."""
 
 
 @certs.command("ls")
@@ -47,17 +48,8 @@ def list_(*, output: str, folder: ClusterFolder) -> None:
       cluster certs ls -o json
     """
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.pki.certificates import list_certificates, list_leaves
-    from orchestrator.pki.rotation import served_serial
 
-    config = load_config(folder.config)
-    nodes = [leaf for leaf in list_leaves(config) if leaf.is_server]
-    statuses = list_certificates(config)
-    current, served = {row.name: row.serial for row in statuses}, {}
-    for node in nodes:
-        serials = {served_serial(folder, address, node.identity) for address in node.address.split(",")} - {None}
-        # A certificate is in use only when no replica presents another.
-        served[node.name] = next(iter(serials - {current[node.name]} or serials), None)
+    statuses, served = _list_in_use(load_config(folder.config))
     if output == "json":
         rows = [
             {
@@ -117,10 +109,10 @@ def rotate(
 ) -> None:
     """Replace the certificates and keys of each NODE, or of all, while payments continue.
 
-    The command waits until each node presents its new certificate. With --ca, both the old and the new
-    authority are trusted until every certificate is signed by the new one. To complete an interrupted
-    rotation, run the same command again. A bank or replica that runs elsewhere uses its new files once they are
-    copied there (`cluster export`); `cluster certs ls` shows when it does.
+    The command waits until each node presents its new certificate. A deployed or remote process makes its new
+    key itself, and gets the certificate over the network. With --ca, both the old and the new authority are
+    trusted until every certificate is signed by the new one. To complete an interrupted rotation, run the same
+    command again. A new authority or token key reaches other hosts only with `cluster export`.
 
     \b
     Examples:
@@ -131,8 +123,9 @@ def rotate(
       cluster certs rotate --tokens
       cluster certs rotate --tokens --overlap 0s
     """
-    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.config.cluster_yaml import delivery_hint, load_config
     from orchestrator.config.lock import cluster_lock
+    from orchestrator.ops.certificates import rotate_certificates, survey
     from orchestrator.pki import rotation
 
     if is_authority + is_token_key + (bool(names) or revokes_older) > 1:
@@ -142,26 +135,25 @@ def rotate(
     if is_token_key:
         load_zone()  # the result has a local time
     config = load_config(folder.config)
+    if config.is_operator_copy and (is_authority or is_token_key):
+        raise CommandError("--ca and --tokens change files that only the cluster's own folder has: run this there")
     with cluster_lock(folder.state):
         rollout = _rollout(config, wait_s, is_resumable=is_authority)
         if is_authority:
-            _print_steps(rotation.rotate_authority(config, rollout), output, config)
+            survey(config)  # lists that the old authority has signed end with it
+            steps = rotation.rotate_authority(config, rollout)
         elif is_token_key:
-            overlap_s = _DEFAULT_OVERLAP_S if overlap_s is None else overlap_s
-            _print_steps(rotation.rotate_token_key(folder, overlap_s, rollout), output, config)
+            steps = rotation.rotate_token_key(
+                folder, _DEFAULT_OVERLAP_S if overlap_s is None else overlap_s, rollout
+            )
         else:
-            leaves = rotation.select_leaves(config, names)
-            try:
-                _print_steps(rotation.rotate_leaves(config, leaves, rollout), output, config)
-            except CommandError as error:
-                if revokes_older:
-                    error.add_note(
-                        "nothing is revoked yet: run the same command again, with a longer --wait if needed"
-                    )
-                raise
-            if revokes_older:
-                _print_steps(rotation.revoke_older(folder, leaves, rollout), output, config)
-    _fail_if_deployed(config)
+            steps = rotate_certificates(config, names, rollout, revokes_older=revokes_older)
+        undelivered = config.deployment if is_authority or is_token_key else None
+        for step in steps:
+            message = f"once delivered: {step.message}" if undelivered else step.message
+            print_result(output, message, certificate=step.certificate, serial=step.serial, step=message)
+    if undelivered:
+        raise CommandError(f"the change is made here, but is not in force: {delivery_hint(undelivered)}")
 
 
 @certs.command()
@@ -170,26 +162,124 @@ def rotate(
 def renew(*, output: str, folder: ClusterFolder) -> None:
     """Replace certificates that are unusable or expire within 30 days; the supervisor does so twice a day.
 
+    Deployed and remote processes are renewed over the network, and get any revocation that they lack. To renew
+    every certificate now, the operator's too, run `cluster certs rotate`.
+
     \b
     Examples:
       cluster certs renew
     """
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.config.lock import cluster_lock
+    from orchestrator.ops.certificates import renew_processes, survey
     from orchestrator.pki.authority import require_usable_authority
     from orchestrator.pki.certificates import renew_leaves
 
     config = load_config(folder.config)
     with cluster_lock(folder.state):
         require_usable_authority(config)
-        has_changes = False
+        processes, has_changes = survey(config), False
         for change in renew_leaves(config):
             has_changes = True
             print_result(output, f"certificates: {change}", certificate=change.path.stem, reason=change.reason)
-    if has_changes:
-        _fail_if_deployed(config)
-    else:
+        # The operator's certificate may have been unusable until now.
+        for step in renew_processes(config, survey(config) if has_changes else processes):
+            has_changes = True
+            print_result(output, f"certificates: {step.message}", certificate=step.certificate, reason="renewed")
+    if not has_changes:
         click.echo("certificates: all are usable, and none expires within 30 days", err=True)
+
+
+@certs.command()
+@click.argument("name")
+@click.argument("directory", metavar="[DIR]", default=".", type=click.Path(path_type=Path, file_okay=False))
+@output_option
+def request(*, name: str, directory: Path, output: str) -> None:
+    """Create NAME.key and the signing request NAME.csr in DIR, on the host that will use the key.
+
+    It needs no cluster's folder. Keep the key there, and send the request to whoever runs `cluster certs sign`.
+
+    \b
+    Examples:
+      cluster certs request till
+      cluster certs request SBI /etc/interbank/sbi
+    """
+    from orchestrator.pki.signing_requests import create_request
+
+    key, csr = create_request(name, directory)
+    message = f"Wrote {key}, which stays here, and {csr}, for `cluster certs sign {name} {csr.name}`."
+    print_result(output, message, key=str(key), request=str(csr))
+
+
+@certs.command()
+@click.argument("name", shell_complete=complete_node)
+@click.argument("source", metavar="REQUEST", type=click.Path(path_type=Path, exists=True, dir_okay=False))
+@output_option
+@folder_option
+def sign(*, name: str, source: Path, output: str, folder: ClusterFolder) -> None:
+    """Issue the certificate of NAME for the key in a signing request, and write it beside REQUEST.
+
+    Make sure that the request is from NAME: whoever has its key becomes NAME. The folder then drops its own key
+    for NAME, except for the operator and the shell, and exports have none. A revoked NAME is readmitted.
+
+    \b
+    Examples:
+      cluster certs sign till till.csr
+    """
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.config.lock import cluster_lock, is_held
+    from orchestrator.ops.certificates import survey
+    from orchestrator.pki.authority import require_signing_ca
+    from orchestrator.pki.certificates import ensure_certificates
+    from orchestrator.pki.rotation import select_leaves
+    from orchestrator.pki.signing_requests import sign_request
+
+    config, target = load_config(folder.config), source.with_name(f"{source.name.removesuffix('.csr')}.crt")
+    [leaf] = select_leaves(config, [name])
+    is_local = any(each.is_local and each.node == leaf.name for each in config.members + config.web_members)
+    if is_local and is_held(folder.supervisor_lock):
+        raise CommandError(f"{leaf.name} runs here, with the folder's key: `cluster certs rotate` replaces that")
+    with cluster_lock(folder.state):
+        if folder.has_certificates:
+            survey(config)
+        else:
+            list(ensure_certificates(config))
+            click.echo("certificates: created in certs, with a new certificate authority", err=True)
+        [leaf] = select_leaves(config, [name])  # with the latest revocations
+        sign_request(config, leaf, require_signing_ca(config), source, target)
+    message = f"Wrote {target}. Give it to {leaf.name}, with {folder.ca_certificate} and {folder.revoked.name}."
+    print_result(output, message, certificate=leaf.name, written=str(target))
+
+
+@certs.command()
+@click.argument(
+    "target", metavar="[FILE]", default="browser-ca.crt", type=click.Path(path_type=Path, dir_okay=False)
+)
+@output_option
+@folder_option
+def browser(*, target: Path, output: str, folder: ClusterFolder) -> None:
+    """Write a certificate of the authority that is valid only for the API and the console, for browsers to trust.
+
+    Write it again after a change of their host names, and after `cluster certs rotate --ca`.
+
+    \b
+    Examples:
+      cluster certs browser
+    """
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.config.files import atomic_write
+    from orchestrator.pki.authority import require_signing_ca
+    from orchestrator.pki.browser import create_browser_authority
+    from orchestrator.pki.x509 import certificate_pem
+
+    config = load_config(folder.config)
+    require_certificates(folder)
+    certificate, names = create_browser_authority(config, require_signing_ca(config))
+    atomic_write(target, certificate_pem(certificate), mode=0o644)
+    message = (
+        f"Wrote {target}. A browser that trusts it does so only for {', '.join(names)}, and names below them."
+    )
+    print_result(output, message, written=str(target), names=names)
 
 
 @certs.command()
@@ -204,6 +294,9 @@ def revoke(*, name: str, wait_s: float, output: str, folder: ClusterFolder) -> N
     NAME` issues a new certificate. The cluster cannot work without the gateway and the operator, so revoke their
     older certificates with `cluster certs rotate NAME --revoke` instead.
 
+    Deployed and remote processes get a signed list over the network. The command names those that have confirmed
+    it, and fails if one that can be reached has not. One that is down learns of it from the others.
+
     \b
     Examples:
       cluster certs revoke HDFC
@@ -212,18 +305,23 @@ def revoke(*, name: str, wait_s: float, output: str, folder: ClusterFolder) -> N
     """
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.config.lock import cluster_lock
+    from orchestrator.ops.certificates import deliver_revocations, survey
+    from orchestrator.pki.authority import require_signing_key
     from orchestrator.pki.revocation import resolve_identity, revoke_all
 
     config = load_config(folder.config)
     require_certificates(folder)
     identity = resolve_identity(config, name)
+    if config.deployment:
+        require_signing_key(folder, "signing the revocation list")
     with cluster_lock(folder.state):
+        processes = survey(config)
         before = revoke_all(folder, identity)
-        _fail_if_deployed(config)
+        delivery = deliver_revocations(config, processes, revoked=identity)
         _rollout(config, wait_s).wait_revoked(identity, before)
     name = identity.name or identity.path
-    message = f"{identity.path} is revoked; `cluster certs rotate {name}` issues a new certificate"
-    print_result(output, message, identity=identity.uri, before=before)
+    message = f"{identity.path} is revoked; `cluster certs rotate {name}` issues a new certificate\n{delivery}"
+    print_result(output, message.strip(), identity=identity.uri, before=before, **delivery._asdict())
 
 
 def _rollout(config: "ClusterConfig", wait_s: float, *, is_resumable: bool = False) -> "Rollout":
@@ -239,18 +337,36 @@ def _rollout(config: "ClusterConfig", wait_s: float, *, is_resumable: bool = Fal
     return Rollout(config, list_nodes, timeout_s=wait_s, is_resumable=is_resumable)
 
 
-def _fail_if_deployed(config: "ClusterConfig") -> None:
-    """Report a change as incomplete if the nodes do not read this folder."""
-    from orchestrator.config.cluster_yaml import delivery_hint
+def _list_in_use(config: "ClusterConfig") -> "tuple[list[CertificateStatus], dict[str, str | None]]":
+    """Return the folder's certificates and those of deployed or remote processes, and the serials in use by name.
 
-    if config.deployment:
-        raise CommandError(f"the change is made here, but is not in force: {delivery_hint(config.deployment)}")
+    A process that answers stands in for the folder's copy, which it may have renewed long ago.
+    """
+    from orchestrator.ops.certificates import ask_processes
+    from orchestrator.pki.certificates import REVOKED, certificate_status, list_certificates, list_leaves
+    from orchestrator.pki.rotation import served_serial
 
-
-def _print_steps(steps: "Iterator[RotationStep]", output: str, config: "ClusterConfig") -> None:
-    for step in steps:
-        message = f"once delivered: {step.message}" if config.deployment else step.message
-        print_result(output, message, certificate=step.certificate, serial=step.serial, step=message)
+    leaves, processes = {leaf.name: leaf for leaf in list_leaves(config)}, ask_processes(config)
+    distant = [each.member for each in processes]
+    statuses = {row.name: row for row in list_certificates(config)}
+    served: dict[str, str | None] = {}
+    for name in statuses.keys() & leaves.keys():
+        addresses = set(leaves[name].address.split(",")) - {each.address for each in distant}
+        if not addresses and any(each.member.node == name and each.certificate for each in processes):
+            del statuses[name]
+        elif leaves[name].is_server:
+            serials = {served_serial(config.folder, each, leaves[name].identity) for each in addresses} - {None}
+            # A certificate is in use only when no replica presents another.
+            served[name] = next(iter(serials - {statuses[name].serial} or serials), None)
+    for process in processes:
+        name, is_revoked = process.member.name, process.is_revoked(leaves[process.member.node])
+        if process.certificate:
+            statuses[name] = certificate_status(name, process.certificate, REVOKED if is_revoked else None)
+            served[name] = statuses[name].serial
+        else:
+            row = statuses.get(name) or certificate_status(name, None, None)
+            statuses[name] = row._replace(problem=row.problem or str(process.error))
+    return list(statuses.values()), served
 
 
 def _describe_use(row: "CertificateStatus", served: str | None) -> str:

@@ -45,7 +45,7 @@ groups:
       - alert: InterbankCertificateExpiring
         expr: interbank_node_certificate_expiry_seconds - time() < 30 * 86400
         labels: {severity: warning}
-        annotations: {summary: "The certificate of {{ $labels.node }} expires within 30 days. Renew and export it."}
+        annotations: {summary: "The certificate of {{ $labels.node }} expires within 30 days. Run cluster certs renew."}
       - alert: InterbankClientCertificateExpiring
         expr: max by (cluster, identity) (interbank_client_certificate_expiry_seconds) - time() < 30 * 86400
         labels: {severity: warning}

@@ -37,7 +37,7 @@ def export_envoy(config: ClusterConfig, target: Path) -> None:
     prepare_sources(config)
     with cluster_lock(folder.state):
         ensure_proxy_certificate(config)
-        sources = folder.ca_certificate, folder.certificate(PROXY), folder.key(PROXY)
+        sources = folder.ca_certificate, *folder.credentials(PROXY)
         files = {path.name: path.read_bytes() for path in sources}
     files["envoy.yaml"] = render(
         "envoy.yaml",

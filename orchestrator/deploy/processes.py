@@ -16,12 +16,13 @@ import yaml
 from pydantic import BaseModel
 
 from nodes.common.location import PostgresLocation
+from nodes.security.certificate_store import RENEWED_NAME
 from nodes.security.signing_keys import retired_keys_path
 from nodes.telemetry.logs import STDOUT
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, Member, ReplicaConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.config.lock import cluster_lock
-from orchestrator.config.paths import API, CONSOLE, WEB
+from orchestrator.config.paths import API, CONFIG_NAME, CONSOLE, WEB, Deployment
 from orchestrator.config.users import read_users
 from orchestrator.deploy.dashboard import dashboard
 from orchestrator.ops.export import require_private
@@ -34,10 +35,15 @@ Files = dict[str, bytes]
 """Contents by relative path."""
 
 _FILE_PARAMETERS = ("sslrootcert", "sslcert", "sslkey", "sslcrl")
-_WEB_PROBE = (
-    "import ssl, sys, urllib.request as r; _, url, ca, *pair = sys.argv; c = ssl.create_default_context(cafile=ca)"
-    "; c.check_hostname = False; c.load_cert_chain(*pair); r.urlopen(url, context=c)"
-)
+_WEB_PROBE = """import ssl, sys, urllib.request as r
+_, url, ca, renewed, *given = sys.argv
+for pair in [renewed], given:
+    try:
+        c = ssl.create_default_context(cafile=ca); c.check_hostname = False; c.load_cert_chain(*pair)
+        r.urlopen(url, context=c); sys.exit()
+    except OSError as e: error = e
+sys.exit(error)"""
+"""It tries both certificates that the process may have, since either may have expired."""
 _WEB_LIVENESS_PROBE = "import ssl, sys; ssl.get_server_certificate(('127.0.0.1', int(sys.argv[1])))"
 _TEMPLATES = jinja2.Environment(  # noqa: S701 - not HTML
     loader=jinja2.PackageLoader(__package__),
@@ -57,6 +63,8 @@ class Process:
     files: Files
     files_path: PurePosixPath
     data_path: PurePosixPath
+    host_files: list[str]
+    """What it also expects in ``files_path``, and only its own host has."""
 
     @property
     def name(self) -> str:
@@ -73,8 +81,18 @@ class Process:
         """For the API and the console, a command that requests /readyz. A kubelet has no client certificate."""
         if self.member.node not in WEB:
             return []
-        ca, *pair = (self.arguments[self.arguments.index(flag) + 1] for flag in ("--ca", "--certificate", "--key"))
-        return ["python", "-S", "-c", _WEB_PROBE, f"https://127.0.0.1:{self.port}/readyz", ca, *pair]
+        flags = "--ca", "--certificate-store", "--certificate", "--key"
+        ca, store, *pair = (self.arguments[self.arguments.index(flag) + 1] for flag in flags)
+        return [
+            "python",
+            "-S",
+            "-c",
+            _WEB_PROBE,
+            f"https://127.0.0.1:{self.port}/readyz",
+            ca,
+            f"{store}/{RENEWED_NAME}",
+            *pair,
+        ]
 
     @property
     def web_liveness_probe(self) -> list[str]:
@@ -99,6 +117,10 @@ def prepare_sources(config: ClusterConfig) -> None:
 
 def list_omissions(config: ClusterConfig) -> Iterator[str]:
     """Yield what an export lacks, and the operator must provide."""
+    for member in config.members + config.web_members:
+        if config.folder.signing_request(member.node).exists():
+            own = f"{member.node}.key" + (f" and {member.node}.crt" if member.is_replica else "")
+            yield f"{member.name} has its own key: put {own} with its other files, on its host"
     for name, node in config.stores.items():
         data = config.folder.postgres_data if node.database == SUPERVISED else config.folder.database(name)
         if node.database in ("", SUPERVISED):
@@ -129,7 +151,8 @@ def describe_process(config: ClusterConfig, member: Member, subfolder: str = "")
     """Return a member of a `relocate`d cluster with the files that it needs, and no others. Raises OSError."""
     folder, node = config.folder, member.node
     files_path, data_path = (PurePosixPath(root, "interbank", subfolder) for root in ("/etc", "/var/lib"))
-    own = [folder.ca_certificate, folder.revoked, folder.certificate(node), folder.key(node)]
+    own = [folder.ca_certificate, folder.revoked, *folder.credentials(node, is_replica=member.is_replica)]
+    absent = [path for path in (folder.key(node), folder.certificate(node)) if path not in own]
     files: Files = {}
     moved = {}
     if node == GATEWAY:
@@ -154,9 +177,12 @@ def describe_process(config: ClusterConfig, member: Member, subfolder: str = "")
         name = Path(argument).name.replace(member.name, node)  # the pods of a StatefulSet share their arguments
         return moved.get(argument, str(data_path / name) if is_output else argument)
 
+    moved |= {str(path): str(files_path / path.name) for path in absent}
     moved[str(folder.logs / f"{member.name}.log")] = str(STDOUT)
     _, *arguments = node_command(config, folder, replace(member, is_local=False))
-    return Process(member, list(map(move, arguments)), files, files_path, data_path)
+    return Process(
+        member, list(map(move, arguments)), files, files_path, data_path, [path.name for path in absent]
+    )
 
 
 def _console_yaml(config: ClusterConfig) -> bytes:
@@ -182,6 +208,17 @@ def _console_yaml(config: ClusterConfig) -> bytes:
         shared = {"replicas": replicas, "database": f"postgresql://unused/{API}"}
         settings[API] = shared if replicas else {"address": config.api.address}
     return yaml.safe_dump(settings, sort_keys=False).encode()
+
+
+def renewal_folder(config: ClusterConfig, console_address: str) -> dict[Path, str]:
+    """Return the files of an operator's folder inside Kubernetes, without any key."""
+    folder, settings = config.folder, yaml.safe_load(_console_yaml(config))
+    if config.console:
+        settings[CONSOLE] = {"address": console_address}
+    files = {path: path.read_text() for path in (folder.ca_certificate, folder.revoked)}
+    files[folder.root / CONFIG_NAME] = yaml.safe_dump(settings, sort_keys=False)
+    files[folder.deployment_marker] = json.dumps(Deployment("kubernetes", is_operator_copy=True)._asdict())
+    return {path.relative_to(folder.root): content for path, content in files.items()}
 
 
 def render(template: str, **context: object) -> bytes:

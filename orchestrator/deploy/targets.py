@@ -28,11 +28,13 @@ from orchestrator.deploy.processes import (
     prepare_sources,
     relocate,
     render,
+    renewal_folder,
     replace_nodes,
     write_export,
 )
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY, split_address
+from orchestrator.supervisor.planner import renewal_command
 
 _GRPC_PORT = 50052
 _MONITORING_PORT = 9464
@@ -80,8 +82,17 @@ def export_systemd(config: ClusterConfig, target: Path, python: str) -> None:
         if monitoring := member.config.monitoring:
             host = member.config.address.rpartition(":")[0]
             targets.append(re.sub(r"^(0\.0\.0\.0|\[::\])", host, monitoring))
-    write_export(target, files | monitoring_files(config, targets))
+    write_export(target, files | monitoring_files(config, targets) | _renewal_timer(config))
     _remove_operator_key(target / CONSOLE / "files")
+
+
+def _renewal_timer(config: ClusterConfig) -> Files:
+    """Return the units that run `cluster certs renew` in the cluster's folder, where the CA's key is."""
+    command = " ".join(map(_quote_for_systemd, renewal_command(config.folder)))
+    return {
+        f"interbank-renewal.{kind}": render(f"renewal.{kind}", config=config, command=command, user=os.getuid())
+        for kind in ("service", "timer")
+    }
 
 
 def _remove_operator_key(console_files: Path) -> None:
@@ -131,7 +142,7 @@ def export_compose(config: ClusterConfig, target: Path, image: str) -> None:
         image=image,
         **_CONTAINER,
     )
-    write_export(target, files | _scrape(config, members))
+    write_export(target, files | _scrape(config, members) | _renewal_timer(config))
     _remove_operator_key(target / "files" / CONSOLE)
     for path in (target / "files").rglob("*"):
         os.chown(path, *owner, follow_symlinks=False)
@@ -169,11 +180,13 @@ def export_kubernetes(config: ClusterConfig, target: Path, image: str, namespace
         data = {file: b64encode(content).decode() for file, content in process.files.items()}
         metadata = {"name": name, "namespace": namespace}
         keys.append({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data})
+    renewal = renewal_folder(config, f"{pods.get(CONSOLE)}:{_WEB_PORTS[CONSOLE]}")
     labelled = {"name": namespace, "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}
     files = {
         "namespace.yaml": yaml.safe_dump({"apiVersion": "v1", "kind": "Namespace", "metadata": labelled}).encode(),
         "secrets.yaml": yaml.safe_dump_all(keys).encode(),
         "nodes.yaml": render("nodes.yaml", namespace=namespace, sets=sets, image=image, **_CONTAINER),
+        "renewal.yaml": render("renewal.yaml", namespace=namespace, files=renewal, image=image, **_CONTAINER),
     }
     write_export(target, files | _scrape(config, members))
 

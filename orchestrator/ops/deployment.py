@@ -1,11 +1,10 @@
 """The status of a deployed cluster. No supervisor watches it, so each process is asked directly."""
 
 import asyncio
-from collections.abc import Iterator
 from dataclasses import replace
 
 from interbank.tls import Tls
-from orchestrator.config.cluster_yaml import ClusterConfig, Member, delivery_hint
+from orchestrator.config.cluster_yaml import ClusterConfig, Member
 from orchestrator.config.paths import WEB
 from orchestrator.ops.admin_client import load_operator_tls
 from orchestrator.supervisor.control import Node, Nodes
@@ -27,25 +26,27 @@ def probe_nodes(config: ClusterConfig) -> Nodes:
     return asyncio.run(probe_all())
 
 
+def web_url(config: ClusterConfig, member: Member) -> str:
+    """Return the URL of a deployed API or console."""
+    assert config.deployment is not None
+    is_container = config.deployment.target in ("compose", "kubernetes")  # where the console always has TLS
+    return f"https://{member.address}" if is_container else config.web[member.node].url
+
+
 async def _probe(config: ClusterConfig, member: Member, tls: Tls) -> Node:
     assert config.deployment is not None
     role = "bank" if member.node in config.banks else member.node
     spec = NodeSpec(member.name, role, member.address, [], replica_of=member.node if member.is_replica else "")
     target = {"role": role, "node": member.node, "address": member.address, "instance": ""}
     if role in WEB:
-        is_container = config.deployment.target in ("compose", "kubernetes")  # where the console always has TLS
-        target["url"] = f"https://{member.address}" if is_container else config.web[role].url
+        target["url"] = web_url(config, member)
     result = await check_once(target, tls)
     health = Health(reason=result["error"]) if "error" in result else Health(True, **result["health"])
-    if health.is_responding and role not in WEB and not config.deployment.is_operator_copy:
-        hint = delivery_hint(config.deployment)
-        stale = [f"{each}: {hint}" for each in _undelivered(health, tls)]
-        health = replace(health, warnings=health.warnings + stale)
+    if health.is_responding and role not in WEB and _lacks_revocations(health, tls):
+        health = replace(health, warnings=[*health.warnings, "it lacks a revocation: run `cluster certs renew`"])
     return {**health.describe(spec), "state": "DEPLOYED"}
 
 
-def _undelivered(health: Health, tls: Tls) -> Iterator[str]:
-    """Yield the changes of access that were made in the cluster's folder, and are not in force at a process."""
+def _lacks_revocations(health: Health, tls: Tls) -> bool:
     known = health.certificate["revoked"]
-    if any(since > known.get(identity.uri, 0) for identity, since in tls.revoked.items()):
-        yield "the latest revocations are not in force"
+    return any(since > known.get(identity.uri, 0) for identity, since in tls.revoked.items())

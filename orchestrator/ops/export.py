@@ -14,9 +14,9 @@ from orchestrator.config.cluster_yaml import ClusterConfig, Member
 from orchestrator.config.files import atomic_write
 from orchestrator.config.paths import ClusterFolder, Deployment, has_content, require_certificates
 from orchestrator.output.errors import CommandError
-from orchestrator.pki.authority import load_authority, load_trusted
+from orchestrator.pki.authority import load_authority, load_trusted, require_signing_key
 from orchestrator.pki.certificates import diagnose_leaf, list_leaves
-from orchestrator.pki.x509 import certificate_pem
+from orchestrator.pki.x509 import certificate_pem, load_pair
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.planner import node_command
 
@@ -35,11 +35,8 @@ def export_bank(config: ClusterConfig, name: str, target: Path) -> Path:
         )
     node = remote[name].node
     require_certificates(source)
-    copies = {
-        source.key(node): export.key(node),
-        source.certificate(node): export.certificate(node),
-        source.revoked: export.revoked,
-    }
+    own = [*source.credentials(node, is_replica=remote[name].is_replica), source.revoked]
+    copies = {path: target / path.relative_to(source.root) for path in own}
     if node == GATEWAY:
         if (retired := retired_keys_path(source.token_key)).exists():
             copies[retired] = retired_keys_path(export.token_key)
@@ -51,6 +48,8 @@ def export_bank(config: ClusterConfig, name: str, target: Path) -> Path:
     require_private(target)
     for directory in (export.certs, export.logs, export.audit_log(name).parent):
         directory.mkdir(mode=0o700, exist_ok=True)
+    if source.key(node) not in copies and source.certificate(node) in copies:
+        _remove_replaced_key(export, node, source.certificate(node))
     atomic_write(export.ca_certificate, _trust_bundle(config))
     for path, copy in copies.items():
         atomic_write(copy, path.read_bytes())
@@ -59,7 +58,13 @@ def export_bank(config: ClusterConfig, name: str, target: Path) -> Path:
     return script
 
 
-def export_operator(config: ClusterConfig, target: Path) -> None:
+def _remove_replaced_key(export: ClusterFolder, node: str, certificate: Path) -> None:
+    """Delete the key of an earlier export. Copied to the node's host, it would overwrite the one made there."""
+    if load_pair(export.certificate(node), export.key(node)) and not load_pair(certificate, export.key(node)):
+        export.key(node).unlink()
+
+
+def export_operator(config: ClusterConfig, target: Path, *, with_ca_key: bool = False) -> None:
     """Write the addresses and the operator's certificate into ``target``. Raises `CommandError`."""
     source, export = config.folder, ClusterFolder(target)
     require_certificates(source)
@@ -68,7 +73,10 @@ def export_operator(config: ClusterConfig, target: Path) -> None:
         raise CommandError(
             f"{target} is neither empty nor an earlier export for the operator: choose another folder"
         )
-    paths = source.ca_certificate, source.revoked, source.key("operator"), source.certificate("operator")
+    paths = [source.ca_certificate, source.revoked, source.key("operator"), source.certificate("operator")]
+    if with_ca_key:
+        require_signing_key(source, "--with-ca-key")
+        paths.append(source.ca_key)
     files = {target / path.relative_to(source.root): path.read_bytes() for path in paths}
     target.mkdir(mode=0o700, parents=True, exist_ok=True)
     require_private(target)

@@ -26,8 +26,8 @@ _IN_DOUBT_LIMIT_S = 10
 _BALANCE_CHECK_LIMIT_S = 60
 """How long the gateway's balance check may fail to run before that is a warning. After a start it is normal."""
 _RENEWAL_DAYS = 30
-_EXPORT_DAYS = 28
-"""With this many days left, a certificate has been renewed here, and a remote bank still lacks the new one."""
+_OVERDUE_DAYS = 28
+"""With this many days left, the renewals of two days have failed to reach a remote bank."""
 
 _WIDE_COLUMNS = ("address", "version")
 _OPTIONAL_COLUMNS = ("role", "cert", "port", "rss", "cpu", "pid", "uptime", "restarts")
@@ -113,10 +113,8 @@ def _node_warnings(node: Node, nodes: Nodes) -> Iterator[str]:
     yield from _replica_warnings(node, others)
     if (error := node["counters"].get("balance_check_error")) and _is_balance_check_overdue(nodes):
         yield f"cannot check whether the ledgers balance: {error}; run `cluster audit`"
-    for problem in _stale_exports(node, nodes):
-        from orchestrator.config.cluster_yaml import export_hint
-
-        yield f"{problem}: {export_hint(node['node'])}"
+    for problem in _stale_credentials(node, nodes):
+        yield f"{problem}: run `cluster certs renew`"
 
 
 def _replica_warnings(node: Node, others: Nodes) -> Iterator[str]:
@@ -128,12 +126,12 @@ def _replica_warnings(node: Node, others: Nodes) -> Iterator[str]:
             yield f"its token.key differs from that of {leader['name']}: copy the same file to every replica"
 
 
-def _stale_exports(node: Node, nodes: Nodes) -> Iterator[str]:
-    """Yield each reason why a remote bank needs a new copy of its files."""
+def _stale_credentials(node: Node, nodes: Nodes) -> Iterator[str]:
+    """Yield each reason why a remote bank needs a renewal."""
     if node["state"] != "REMOTE" or not node["is_responding"]:
         return
     days = _certificate_days(node)
-    if days is not None and days <= _EXPORT_DAYS:
+    if days is not None and days <= _OVERDUE_DAYS:
         yield f"its certificate expires in {days} days, and it has no new one yet"
     known = node["certificate"].get("revoked", {})
     if any(
@@ -184,9 +182,10 @@ def _hints(nodes: Nodes) -> Iterator[str]:
             yield "up"
         if _is_revoked(node):
             yield f"certs rotate {node['node']}"
-        is_absent = node["state"] == "REMOTE" and not node["is_responding"]
-        if node["name"] == node["node"] and (is_absent or any(_stale_exports(node, nodes))):
+        if node["name"] == node["node"] and node["state"] == "REMOTE" and not node["is_responding"]:
             yield f"export {node['name']}"
+        if any(_stale_credentials(node, nodes)):
+            yield "certs renew"
     if any(days is not None and days < _RENEWAL_DAYS for days in map(_certificate_days, nodes)):
         yield "certs rotate"
     if any(node["faults"] for node in nodes):

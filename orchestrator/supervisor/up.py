@@ -25,7 +25,7 @@ from orchestrator.output.console import Progress
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import summarize_names
 from orchestrator.pki.authority import diagnose_authority, explain_unusable_authority
-from orchestrator.pki.certificates import ensure_certificates, ensure_token_key, renew_leaves
+from orchestrator.pki.certificates import ensure_certificates, ensure_token_key, renew_leaves, require_local_keys
 from orchestrator.proxy.addresses import GATEWAY, split_address
 from orchestrator.supervisor.activity import Activity, read_cpu
 from orchestrator.supervisor.control import (
@@ -154,6 +154,7 @@ def prepare(config: ClusterConfig, notify: Callable[[str], None] = lambda _: Non
     if config.postgres:
         find_programs()
     require_usable_databases(config)
+    require_local_keys(config)
     for message in (*check_api_database(config), *restrict_access(config)):
         notify(message)
     read_users(config)

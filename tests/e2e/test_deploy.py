@@ -15,6 +15,7 @@ import sys
 from base64 import b64decode
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
+from itertools import permutations
 from pathlib import Path
 from typing import NamedTuple
 
@@ -26,6 +27,7 @@ from click.testing import CliRunner
 from orchestrator.cli.users import user
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
+from orchestrator.shell.session import connect
 from tests.support.running_cluster import DEADLINE_S, ROOT, RunningCluster, call, environment
 from tests.support.timing import wait_until
 from tests.support.tools import require_programs, skip_for_lack_of
@@ -283,6 +285,39 @@ def assert_users_can_be_changed(source, elsewhere, operate):
     assert statuses == [("alice", "enabled"), ("bob", "disabled"), ("frank", "disabled")]
 
 
+def assert_rotates_without_failing_a_payment(source):
+    def serials():
+        rows = json.loads(source.run("certs", "ls", "-o", "json").stdout)["certificates"]
+        return {row["serial"] for row in rows if row["name"] != "ca"}
+
+    before, config = serials(), load_config(source.folder / "cluster.yaml")
+    names = "gateway", "HDFC", "ICICI", "api", "console", "operator"
+    with connect(config) as client:
+        client.login("bob", "bob123")
+        with source.begin("certs", "rotate", *names, "--revoke") as rotation:
+            while rotation.poll() is None:
+                for payer, payee in permutations(["bob@HDFC", "bob@ICICI"]):
+                    assert client.pay(payer, payee, "0.01", "INR").outcome == "committed"
+    assert not rotation.returncode
+    assert len(serials() - before) == len(MEMBERS) + len(WEB) + 1
+
+
+def assert_cron_job_renews(source, folder, translate):
+    files, job = yaml.safe_load_all((source.folder / "kubernetes/renewal.yaml").read_text())
+    pod = job["spec"]["jobTemplate"]["spec"]["template"]["spec"]
+    data = files["data"] | {"ca.key": (source.folder / "certs/ca/ca.key").read_text()}
+    # As after a later export. With the first one's list, the job's own certificate would be revoked for minutes.
+    data["revoked.json"] = (source.folder / "certs/ca/revoked.json").read_text()
+    for each in pod["volumes"][1]["projected"]["sources"]:
+        for item in next(iter(each.values()))["items"]:
+            (path := folder / "files" / item["path"]).parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(translate(data[item["key"]]))
+    *shell, script = pod["containers"][0]["command"]
+    script = script.replace("/etc/interbank", "../files").replace("python", sys.executable)
+    (folder / "work").mkdir()
+    assert_succeeds(run(*shell, script, cwd=folder / "work", env=environment()))
+
+
 def assert_can_be_operated(source, elsewhere, stop, monkeypatch):
     source.run("export", "operator", str(elsewhere))
     assert [path.name for path in elsewhere.rglob("*.key")] == ["operator.key"]
@@ -294,16 +329,16 @@ def assert_can_be_operated(source, elsewhere, stop, monkeypatch):
 
     assert "8 of 8 serving" in operate("status")
     assert "operator: 364 days left" in operate("doctor")
-    assert re.search(r"alice@HDFC +bob@ICICI +₹1.00 +committed", operate("payment", "ls", "--of", "bob"))
-    assert "has 6 transactions" in operate("backup", "saved")
+    assert re.search(r"alice@HDFC +bob@ICICI +₹1.00 +committed", operate("payment", "ls", "--of", "alice"))
+    assert re.search(r"has [\d,]+ transactions", operate("backup", "saved"))
     assert (elsewhere / "saved/state/api.db").exists()
     assert re.search(r"interbank_last_backup_seconds\S* 1", operate("metrics"))
     assert_users_can_be_changed(source, elsewhere, operate)
     assert "would start a second one" in source.run("up", expect=1).stderr
-    assert "not in force" in source.run("certs", "revoke", "shell", expect=1).stderr
+    assert "confirmed by gateway-1, gateway-2, HDFC-1" in source.run("certs", "revoke", "shell").stderr
     stop("ICICI")
-    status = source.run("status", expect=2 + 16).stdout
-    assert "HDFC-1: the latest revocations are not in force" in status
+    status = source.run("status", expect=2).stdout
+    assert "revocation" not in status
     assert "cluster up" not in status
 
     stop("nodes.gateway")
@@ -385,6 +420,11 @@ def test_the_exported_command_lines_make_a_cluster_that_pays_and_passes_an_audit
         assert "Paid ₹1.00" in source.shell("alice", "pay bob@ICICI 1.00 from HDFC")
         assert json.loads(source.run("audit", "-o", "json").stdout)["findings"] == []
         assert "1.00" in source.run("settlement").stdout
+        assert_rotates_without_failing_a_payment(source)
+        for node in nodes:  # of which the API's must now present the renewed certificate
+            wait_until(partial(passes_probe, node), f"the readiness probe of {node.arguments}")
+        if start is start_kubernetes:
+            assert_cron_job_renews(source, tmp_path / "job", partial(translate, nodes[0]))
         assert_web_serves(source, "http" if start is start_systemd else "https")
         (scraping,) = source.folder.glob("*/prometheus.yaml")
         targets = yaml.safe_load(scraping.read_text())["scrape_configs"][0]["static_configs"][0]["targets"]
@@ -479,8 +519,8 @@ def test_an_exported_folder_uses_no_stale_database_and_stays_exported_if_it_cann
     source.config["banks"]["HDFC"] = {**source.config["banks"]["HDFC"]["replicas"][0], "runs": "elsewhere"}
     source.export("systemd")
     assert "are out of date" in source.run("recover", "ICICI", "--reason", "lost", expect=1).stderr
-    rotated = source.run("certs", "rotate", "HDFC", "--revoke", expect=1)
-    assert "once delivered: HDFC: all older certificates are revoked" in rotated.stderr
+    assert "nothing is revoked yet" in source.run("certs", "rotate", "HDFC", "--revoke", expect=1).stderr
+    assert "once delivered: token" in source.run("certs", "rotate", "--tokens", expect=1).stderr
     (tmp_path / "users.json").write_text("{")
     assert "users.json" in source.run("up", "--force", expect=1).stderr
     assert "would start a second one" in source.run("up", expect=1).stderr
@@ -543,6 +583,10 @@ def test_systemd_accepts_the_units_and_rates_them_as_hardened(exported, tmp_path
     assert len(units) == len(MEMBERS) + len(WEB)
     assert_succeeds(run(*verify, *units))
     assert_succeeds(run(*security, *units))
+    timer = [
+        shutil.copy(exported / f"systemd/interbank-renewal.{kind}", tmp_path) for kind in ("service", "timer")
+    ]
+    assert_succeeds(run(*verify, *timer))
     unit = exported / "systemd/gateway-1/interbank-gateway-1.service"
     assert "ProtectHom" in run(*verify, broken_copy(unit, tmp_path, "ProtectHome", "ProtectHom")).stderr
     assert run(*verify, broken_copy(unit, tmp_path, "Restart=on-failure", "Restart=often")).returncode
@@ -594,6 +638,7 @@ def test_a_kubernetes_api_server_accepts_the_manifests_as_restricted(exported, k
     assert_succeeds(kubectl(*apply, "-f", folder / "namespace.yaml"))
     apply += ("--dry-run=server",)
     applied = assert_succeeds(kubectl(*apply, "-f", folder / "secrets.yaml", "-f", folder / "nodes.yaml"))
+    assert "cronjob" in assert_succeeds(kubectl(*apply, "-f", folder / "renewal.yaml"))
     assert re.findall(r"poddisruptionbudget.policy/(\S+)", applied) == ["gateway", "bank-hdfc"]
     for old, new, error in [
         ("runAsNonRoot: true", "runAsNonRoot: false", 'violate PodSecurity "restricted'),

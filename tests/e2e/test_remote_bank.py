@@ -99,15 +99,13 @@ def test_the_bank_pays_and_is_audited_after_a_gateway_restart(cluster, host):
     assert "all records agree" in cluster.run("audit").stdout
 
 
-def test_a_new_certificate_counts_only_once_the_bank_uses_it(cluster, host):
+def test_the_bank_gets_a_new_certificate_and_revocations_without_an_export(cluster, host):
     before, _ = serial(cluster, "SBI")
-    failed = cluster.run("certs", "rotate", "SBI", "--wait", "500ms", expect=1)
-    assert "SBI does not use its new certificate" in failed.stderr
-    assert "`cluster export SBI`" in failed.stderr
+    assert "confirmed by SBI" in cluster.run("certs", "rotate", "SBI", "gateway", "--revoke").stderr
     issued, served = serial(cluster, "SBI")
-    assert served == before != issued
-    host.copy(cluster)
-    wait_until(lambda: serial(cluster, "SBI") == (issued, issued), "SBI serves its new certificate")
+    assert before != issued == served
+    wait_until(lambda: len(cluster.nodes()["SBI"]["certificate"]["revoked"]) == 2, "SBI reports both")
+    assert "Paid" in cluster.shell("charlie", "pay bob@HDFC 10 from SBI")
 
 
 def test_a_ca_rotation_needs_two_exports(cluster, host):

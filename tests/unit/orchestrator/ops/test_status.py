@@ -188,10 +188,9 @@ def test_a_remote_bank_is_reported_before_its_certificate_expires():
 
     late = ends_in(28, state="REMOTE", pid=None)
     assert list_warnings([late]) == [
-        "HDFC: its certificate expires in 28 days, and it has no new one yet:"
-        " HDFC runs elsewhere: run `cluster export HDFC` and copy the result to its host"
+        "HDFC: its certificate expires in 28 days, and it has no new one yet: run `cluster certs renew`"
     ]
-    assert (exit_code([late]), hint([node("gateway"), late])) == (16, "cluster export HDFC")
+    assert (exit_code([late]), hint([node("gateway"), late])) == (16, "cluster certs renew")
     assert not list_warnings([ends_in(5), ends_in(31, state="REMOTE", pid=None)])
 
 
@@ -203,10 +202,9 @@ def test_a_remote_bank_that_was_unavailable_when_the_gateways_key_was_revoked_is
     gateway = knows("gateway", {"gateway": 20, "client/till": 30})
     behind = knows("HDFC", {"gateway": 10}, state="REMOTE", pid=None)
     assert list_warnings([gateway, behind]) == [
-        "HDFC: it still admits a revoked certificate of the gateway or an operator:"
-        " HDFC runs elsewhere: run `cluster export HDFC` and copy the result to its host"
+        "HDFC: it still admits a revoked certificate of the gateway or an operator: run `cluster certs renew`"
     ]
-    assert (exit_code([gateway, behind]), hint([gateway, behind])) == (16, "cluster export HDFC")
+    assert (exit_code([gateway, behind]), hint([gateway, behind])) == (16, "cluster certs renew")
     assert not list_warnings([gateway, knows("HDFC", {"gateway": 20}, state="REMOTE", pid=None)])
 
 

@@ -1,0 +1,119 @@
+"""The operator's client for the CertificateService of one process, over gRPC or, for the web, over HTTP."""
+
+import socket
+import ssl
+from base64 import b64encode
+from dataclasses import replace
+from typing import Any
+
+import grpc
+import httpx
+from cryptography import x509
+from google.protobuf.message import DecodeError, Message
+from google.protobuf.message_factory import GetMessageClass
+
+from interbank.names import Identity
+from interbank.sanitize import escape_unprintable
+from interbank.tls import NO_REVOCATIONS, Tls, dial_blocking
+from interbank.v1 import certificate_pb2 as pb
+from nodes.security.proofs import PROOF_HEADER, call_statement, prove, verify_proof
+from nodes.security.revocation_list import SignedList
+from orchestrator.config.cluster_yaml import ClusterConfig, Member
+from orchestrator.ops.deployment import web_url
+from orchestrator.pki.x509 import certificate_pem
+from orchestrator.proxy.addresses import split_address
+
+_SERVICE = pb.DESCRIPTOR.services_by_name["CertificateService"]
+_CONNECT_TIMEOUT_S = 3.0
+_CALL_TIMEOUT_S = 10.0
+_DETAILS_MAX = 300
+_OLD_RELEASE = "it runs an older release: upgrade it, and export it again"
+
+
+class CallFailed(Exception):
+    """A process has not done what it was asked. The message says why, without its name."""
+
+
+class Unreachable(CallFailed):
+    """Nothing listens at the process's address."""
+
+
+class CertificateClient:
+    """Calls ``member``, which must have this ``identity``, with the operator's ``tls``. Raises `CallFailed`."""
+
+    def __init__(self, config: ClusterConfig, member: Member, identity: Identity, tls: Tls) -> None:
+        self._address = member.address
+        self._url = web_url(config, member) if member.node in config.web else ""
+        self._identity = identity
+        self._tls = tls
+
+    def get_certificate(self) -> pb.GetCertificateResponse:
+        """Return what the process says that it has."""
+        response: pb.GetCertificateResponse = self._call("GetCertificate", pb.GetCertificateRequest())
+        return response
+
+    def update_revocations(self, signed: SignedList) -> None:
+        """Put a revocation list in force."""
+        self._call("UpdateRevocations", pb.UpdateRevocationsRequest(revocation_list=signed.pem))
+
+    def create_signing_request(self) -> bytes:
+        """Return a request that the process has signed with a certificate that is neither revoked nor expired."""
+        response = self._call("CreateSigningRequest", pb.CreateSigningRequestRequest())
+        try:
+            verify_proof(response.proof, response.signing_request, self._identity, self._tls)
+        except ValueError as error:
+            raise CallFailed(str(error)) from None
+        return bytes(response.signing_request)
+
+    def install_certificate(self, certificate: x509.Certificate) -> None:
+        """Make the process present a certificate for its request."""
+        self._call("InstallCertificate", pb.InstallCertificateRequest(certificate=certificate_pem(certificate)))
+
+    def _call(self, method: str, request: Message) -> Any:
+        # gRPC has one status for a process that is down and for one that fails the handshake.
+        try:
+            socket.create_connection(split_address(self._address), _CONNECT_TIMEOUT_S).close()
+        except OSError:
+            raise Unreachable(f"it cannot be reached at {self._address}") from None
+        encoded = (self._post if self._url else self._invoke)(method, request.SerializeToString())
+        try:
+            return GetMessageClass(_SERVICE.methods_by_name[method].output_type).FromString(encoded)
+        except DecodeError:
+            raise CallFailed("its response is invalid") from None
+
+    def _invoke(self, method: str, request: bytes) -> bytes:
+        # A process whose certificate is revoked must be reached too, to be told so. No call carries a secret.
+        tls = replace(self._tls, revoked=NO_REVOCATIONS)
+        with dial_blocking(self._address, tls, self._identity) as channel:
+            call: Any = channel.unary_unary(f"/{_SERVICE.full_name}/{method}")
+            try:
+                return bytes(call(request, timeout=_CALL_TIMEOUT_S))
+            except grpc.RpcError as error:
+                is_old = error.code() is grpc.StatusCode.UNIMPLEMENTED
+                raise _failure(_OLD_RELEASE if is_old else error.details() or error.code().name) from None
+
+    def _post(self, method: str, request: bytes) -> bytes:
+        tls = self._tls
+        context = ssl.create_default_context(cadata=tls.ca_pem.decode())
+        context.load_cert_chain(tls.files.certificate, tls.files.key)
+        proof = prove(tls, call_statement(method, self._identity))
+        try:
+            with httpx.Client(verify=context, trust_env=False, timeout=_CALL_TIMEOUT_S) as client:
+                response = client.post(
+                    f"{self._url.partition('://')[0]}://{self._address}/certificates/{method}",
+                    content=request,
+                    headers={PROOF_HEADER: b64encode(proof.SerializeToString()).decode()},
+                    extensions={"sni_hostname": self._identity.tls_name},
+                )
+            if response.is_success:
+                return response.content
+            is_old = response.status_code in (httpx.codes.NOT_FOUND, httpx.codes.MISDIRECTED_REQUEST)
+            raise _failure(_OLD_RELEASE if is_old else str(response.json()["detail"]))
+        except httpx.HTTPError as error:
+            raise _failure(str(error) or type(error).__name__) from None
+        except (ValueError, LookupError, TypeError):
+            raise CallFailed("its response is invalid") from None
+
+
+def _failure(details: str) -> CallFailed:
+    return CallFailed(escape_unprintable(details[:_DETAILS_MAX]))

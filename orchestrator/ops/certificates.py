@@ -1,0 +1,334 @@
+"""Renewal and revocation over the network, for the processes that do not read this folder.
+
+Those are all processes of a deployment, and otherwise the ones that run elsewhere. Each command begins with
+`survey`, which adds the revocations that they know to the folder's. So a folder that was restored from a backup,
+or one of several operators' folders, neither withdraws a revocation nor signs a list with a used number.
+"""
+
+import re
+import time
+from collections.abc import Collection, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import NamedTuple
+
+from cryptography import x509
+
+from interbank import ClientError
+from interbank.names import Identity
+from interbank.tls import CertificateError, certificate_identity, is_issued_by, load_revocations
+from nodes.security.revocation_list import SignedList, verify_list
+from orchestrator.config.cluster_yaml import ClusterConfig, Member, delivery_hint, export_hint
+from orchestrator.ops.admin_client import connect_member, load_operator_tls
+from orchestrator.ops.certificate_client import CallFailed, CertificateClient, Unreachable
+from orchestrator.output.errors import CommandError
+from orchestrator.pki import authority
+from orchestrator.pki.certificates import (
+    RENEWAL_WINDOW,
+    REVOKED,
+    LeafSpec,
+    is_leaf_revoked,
+    issue_leaf,
+    leaf_names,
+    list_leaves,
+    next_start,
+    sign_certificate,
+)
+from orchestrator.pki.revocation import learn_revocations, sign_revocations
+from orchestrator.pki.rotation import (
+    Rollout,
+    RotationStep,
+    describe_issue,
+    revoke_older,
+    rotate_leaves,
+    select_leaves,
+)
+from orchestrator.pki.signing_requests import public_key_of, read_request
+from orchestrator.pki.x509 import KeyPair, diagnose_validity, get_extension, serial_of, valid_from
+from orchestrator.proxy.addresses import GATEWAY
+
+_POLL_INTERVAL_S = 0.1
+
+
+class Process(NamedTuple):
+    """What a process has reported. ``certificate`` is None exactly if there is an ``error``."""
+
+    member: Member
+    certificate: x509.Certificate | None
+    lists: list[SignedList]
+    error: CallFailed | None = None
+
+    def is_revoked(self, leaf: LeafSpec) -> bool:
+        """Return whether it is locked out. Of one that has not answered, only the folder's copy can tell."""
+        if self.certificate is None:
+            return leaf.certificate.exists() and is_leaf_revoked(leaf)
+        return valid_from(self.certificate) < leaf.revoked_before
+
+
+class Delivery(NamedTuple):
+    """The names of the processes that enforce the revocation list, and of those that could not be reached."""
+
+    confirmed: list[str]
+    unreachable: list[str]
+
+    def __str__(self) -> str:
+        lines = [f"confirmed by {', '.join(self.confirmed)}"] if self.confirmed else []
+        if self.unreachable:
+            lines.append(f"not reached: {', '.join(self.unreachable)}; other nodes pass the list on when they can")
+        return "\n".join(lines)
+
+
+def list_distant(config: ClusterConfig) -> list[Member]:
+    """Return the processes that do not read this folder."""
+    return config.members + config.web_members if config.deployment else config.remote_members
+
+
+def ask_processes(config: ClusterConfig) -> list[Process]:
+    """Ask the processes of `list_distant` for their certificates and revocation lists, and verify both."""
+    trusted, leaves = authority.load_trusted(config.folder), _leaves_by_name(config)
+
+    def ask(member: Member) -> Process:
+        identity = leaves[member.node].identity
+        try:
+            response = _connect(config, member, identity).get_certificate()
+        except CallFailed as error:
+            return Process(member, None, [], error)
+        lists = []
+        for pem in response.revocation_lists:
+            with suppress(ValueError):  # from a CA that is no longer trusted here
+                lists.append(verify_list(pem, trusted))
+        with suppress(ValueError, x509.InvalidVersion):
+            certificate = x509.load_pem_x509_certificate(response.certificate)
+            if (
+                any(is_issued_by(certificate, ca) for ca in trusted)
+                and certificate_identity(certificate) == identity
+            ):
+                return Process(member, certificate, lists)
+        return Process(member, None, lists, CallFailed("its certificate is not from this cluster's authority"))
+
+    with ThreadPoolExecutor() as threads:
+        return list(threads.map(ask, list_distant(config)))
+
+
+def survey(config: ClusterConfig) -> list[Process]:
+    """Call `ask_processes`, and add their revocations to the folder's."""
+    processes = ask_processes(config)
+    learn_revocations(config.folder, _lists_of(processes))
+    return processes
+
+
+def deliver_revocations(
+    config: ClusterConfig, processes: Sequence[Process], *, revoked: Identity | None = None
+) -> Delivery:
+    """Sign the folder's revocations, unless that has been done, and put them in force.
+
+    Raises `CommandError` if a process that can be reached does not confirm, or none of a deployment does. Those
+    that are revoked, as ``revoked`` has just been, are told too, but cannot be expected to cooperate.
+    """
+    if not processes or not load_revocations(config.folder.revoked):
+        return Delivery([], [])
+    signed, leaves = sign_revocations(config.folder, _lists_of(processes)), _leaves_by_name(config)
+
+    def deliver(member: Member) -> CallFailed | None:
+        try:
+            _connect(config, member, leaves[member.node].identity).update_revocations(signed)
+        except CallFailed as error:
+            return error
+        return None
+
+    def is_excused(process: Process) -> bool:
+        leaf = leaves[process.member.node]
+        return leaf.identity == revoked or (process.certificate is not None and process.is_revoked(leaf))
+
+    with ThreadPoolExecutor() as threads:
+        results = zip(processes, threads.map(deliver, (each.member for each in processes)), strict=True)
+        errors = {process.member.name: error for process, error in results if not is_excused(process)}
+    delivery = Delivery(
+        confirmed=[name for name, error in errors.items() if error is None],
+        unreachable=[name for name, error in errors.items() if isinstance(error, Unreachable)],
+    )
+    failures = [
+        f"{name} has not confirmed the revocation list: {error}"
+        for name, error in errors.items()
+        if error and name not in delivery.unreachable
+    ]
+    if config.deployment and not delivery.confirmed and not failures:
+        failures = [f"the revocation list is not in force, because no node can be reached: {', '.join(errors)}"]
+    if failures:
+        confirmed = [str(delivery)] if delivery.confirmed else []
+        advice = "the list is saved here, and `cluster certs renew` delivers it again"
+        raise CommandError("\n".join([*failures, *confirmed, advice]))
+    return delivery
+
+
+def renew_processes(config: ClusterConfig, processes: Sequence[Process]) -> Iterator[RotationStep]:
+    """Renew the certificates that are about to expire or lack a name; deliver the revocations to who lacks them.
+
+    Raises `CommandError` at the end, if any process is left out. A revoked one is meant to be.
+    """
+    failures = []
+    try:
+        deliver_revocations(config, processes)
+    except CommandError as error:
+        failures.append(str(error))
+    leaves = _leaves_by_name(config)
+    for process in processes:
+        leaf = leaves[process.member.node]
+        if process.is_revoked(leaf) or (process.certificate and not _is_due(config, leaf, process.certificate)):
+            continue
+        try:
+            certificate = _renew(config, leaf, process, next_start(leaf, process.certificate))
+            yield describe_issue(process.member.name, certificate)
+        except CallFailed as error:
+            failures.append(f"the certificate of {process.member.name} was not checked or renewed: {error}")
+    if failures:
+        raise CommandError("\n".join(failures))
+
+
+def rotate_certificates(
+    config: ClusterConfig, names: Collection[str], rollout: Rollout, *, revokes_older: bool
+) -> Iterator[RotationStep]:
+    """Replace the named certificates, or all that are not revoked, wherever they are. Raises `CommandError`."""
+    ca = authority.require_signing_ca(config)
+    processes = survey(config)
+    leaves = _select(config, names, processes)
+    by_leaf = {leaf: [each for each in processes if each.member.node == leaf.name] for leaf in leaves}
+    for leaf in leaves:
+        if leaf.has_own_key and (revokes_older or is_leaf_revoked(leaf)) and not by_leaf[leaf]:
+            raise CommandError(f"{leaf.name} has its own key, so only it can replace that: {_sign_hint(leaf)}")
+    issued: dict[str, x509.Certificate] = {}
+    failures: list[str] = []
+    try:
+        yield from rotate_leaves(config, [leaf for leaf in leaves if not by_leaf[leaf]], rollout)
+        for leaf in filter(by_leaf.get, leaves):
+            # One start for all replicas: a revocation of the older certificates makes clients require its name.
+            start = next_start(leaf, *(each.certificate for each in by_leaf[leaf]))
+            yield from _rotate_copy(config, leaf, ca, start, rollout, revokes_older=revokes_older)
+            for process in by_leaf[leaf]:
+                try:
+                    issued[leaf.name] = _renew(config, leaf, process, start)
+                    _wait_for_streams(config, process.member, rollout.timeout_s)
+                    yield describe_issue(process.member.name, issued[leaf.name])
+                except CallFailed as error:
+                    advice = f"; {_files_hint(config, leaf, process.member)}" if process.is_revoked(leaf) else ""
+                    failures.append(f"{process.member.name} does not use a new certificate: {error}{advice}")
+        if failures:
+            raise CommandError("\n".join(failures))
+    except CommandError as error:
+        if revokes_older:
+            error.add_note("nothing is revoked yet: run the same command again, with a longer --wait if needed")
+        raise
+    if revokes_older:
+        steps = list(revoke_older(config.folder, leaves, rollout, issued))
+        delivery = deliver_revocations(config, survey(config))
+        yield from steps
+        yield from (RotationStep("ca", serial_of(ca.certificate), line) for line in str(delivery).splitlines())
+
+
+def _select(config: ClusterConfig, names: Collection[str], processes: Sequence[Process]) -> list[LeafSpec]:
+    leaves, running = select_leaves(config, names), {each.member.node for each in processes}
+    if not names:  # a node that was readmitted from another folder looks revoked in this one
+        leaves += [
+            leaf
+            for leaf in list_leaves(config)
+            if leaf not in leaves
+            and any(each.member.node == leaf.name and not each.is_revoked(leaf) for each in processes)
+        ]
+    absent = [leaf for leaf in leaves if config.is_operator_copy and leaf.name not in ("operator", *running)]
+    if names and absent:
+        raise CommandError(f"the files of {absent[0].name} are in the cluster's own folder: run this there")
+    return [leaf for leaf in leaves if leaf not in absent]
+
+
+def _rotate_copy(
+    config: ClusterConfig, leaf: LeafSpec, ca: KeyPair, start: int, rollout: Rollout, *, revokes_older: bool
+) -> Iterator[RotationStep]:
+    """Replace the folder's certificate of a node, which local replicas use, and a new replica starts with."""
+    is_key_suspect = leaf.has_own_key and (revokes_older or is_leaf_revoked(leaf))
+    if not config.is_operator_copy and not is_key_suspect:
+        certificate = issue_leaf(leaf, ca, start)
+        if not config.deployment and any(each.is_local for each in config.members_of(leaf.name)):
+            rollout.wait_served(leaf, serial_of(certificate), only_local=True)
+            yield describe_issue(leaf.name, certificate)
+
+
+def _renew(config: ClusterConfig, leaf: LeafSpec, process: Process, start: int) -> x509.Certificate:
+    """Give a process a certificate for a new key of its own. Raises `CallFailed`, or `CommandError` for the CA."""
+    if process.certificate is None:
+        raise process.error or AssertionError()
+    if process.is_revoked(leaf):
+        raise CallFailed(f"it {REVOKED}, so it cannot ask for one")
+    ca = authority.require_signing_key(config.folder, f"the certificate of {process.member.name}")
+    client, leaf = _connect(config, process.member, leaf.identity), _with_hosts(config, leaf, process.certificate)
+    try:
+        request = read_request(client.create_signing_request(), leaf)
+    except ValueError as error:
+        raise CallFailed(f"its request is refused: {error}") from None
+    certificate = sign_certificate(leaf, ca, public_key_of(request), start)
+    # The folder keeps no copy, so a revocation would miss one that is valid from the same second.
+    time.sleep(max(0.0, start + 1 - time.time()))
+    client.install_certificate(certificate)
+    return certificate
+
+
+def _is_due(config: ClusterConfig, leaf: LeafSpec, certificate: x509.Certificate) -> bool:
+    required = leaf_names(_with_hosts(config, leaf, certificate), leaf.revoked_before)
+    return not set(required) <= set(_names_of(certificate)) or bool(diagnose_validity(certificate, RENEWAL_WINDOW))
+
+
+def _with_hosts(config: ClusterConfig, leaf: LeafSpec, certificate: x509.Certificate) -> LeafSpec:
+    """Return ``leaf`` with the host names of ``certificate``, unless this folder knows better.
+
+    An operator's cluster.yaml may be out of date, and the console has TLS in a container whatever that file says.
+    """
+    if leaf.hosts and not config.is_operator_copy:
+        return leaf
+    derived = re.compile(rf"spiffe://.*|(direct\.)?(r\d+\.)?{re.escape(leaf.identity.tls_name)}")
+    names = (str(each.value) for each in _names_of(certificate))
+    return leaf._replace(hosts=tuple(name for name in names if not derived.fullmatch(name)))
+
+
+def _wait_for_streams(config: ClusterConfig, member: Member, timeout_s: float) -> None:
+    """Wait until a gateway has moved its streams to the banks to its new certificate."""
+    if member.node != GATEWAY:
+        return
+    deadline_s = time.monotonic() + timeout_s
+    try:
+        with connect_member(config, member) as gateway:
+            while gateway.status().certificate.has_stale_streams:
+                if time.monotonic() >= deadline_s:
+                    raise CallFailed(f"it still calls a bank with the old one after {timeout_s:g} s")
+                time.sleep(_POLL_INTERVAL_S)
+    except ClientError as error:
+        raise CallFailed(str(error)) from None
+
+
+def _connect(config: ClusterConfig, member: Member, identity: Identity) -> CertificateClient:
+    try:
+        return CertificateClient(config, member, identity, load_operator_tls(config.folder))
+    except (CertificateError, CommandError) as error:  # the operator's own certificate must still be renewed
+        raise CallFailed(str(error)) from None
+
+
+def _files_hint(config: ClusterConfig, leaf: LeafSpec, member: Member) -> str:
+    if config.is_operator_copy:
+        return "run this in the cluster's own folder"
+    if leaf.has_own_key:
+        return _sign_hint(leaf)
+    return delivery_hint(config.deployment) if config.deployment else export_hint(member.name)
+
+
+def _sign_hint(leaf: LeafSpec) -> str:
+    return f"run `cluster certs request {leaf.name}` on its host, and `cluster certs sign` here"
+
+
+def _leaves_by_name(config: ClusterConfig) -> dict[str, LeafSpec]:
+    return {leaf.name: leaf for leaf in list_leaves(config)}
+
+
+def _lists_of(processes: Sequence[Process]) -> list[SignedList]:
+    return [each for process in processes for each in process.lists]
+
+
+def _names_of(certificate: x509.Certificate) -> list[x509.GeneralName]:
+    return list(get_extension(certificate, x509.SubjectAlternativeName) or ())

@@ -1,0 +1,45 @@
+"""The CA's certificate for browsers, which is valid only for the names of the API and the console.
+
+It has the CA's name and key, so it verifies the same leaves, and adds name constraints (RFC 5280, 4.2.1.10). The
+CA's own certificate cannot have them: a new host in cluster.yaml would then need a new CA everywhere.
+"""
+
+from datetime import UTC, datetime
+from ipaddress import ip_network
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.x509.oid import ExtendedKeyUsageOID
+
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.output.errors import CommandError
+from orchestrator.pki.certificates import host_names, leaf_names, list_leaves
+from orchestrator.pki.x509 import BACKDATE, KeyPair, Validity, certificate_builder
+
+
+def create_browser_authority(config: ClusterConfig, ca: KeyPair) -> tuple[x509.Certificate, list[str]]:
+    """Return the certificate, and the names for which it is valid. Raises `CommandError`."""
+    # A console without TLS here has it in a container.
+    web = [
+        leaf._replace(hosts=leaf.hosts or host_names(config.web[leaf.name].address))
+        for leaf in list_leaves(config)
+        if leaf.name in config.web
+    ]
+    if not web:
+        raise CommandError(f"{config.folder.config} has neither `api` nor `console`, so no browser needs the CA")
+    permitted: dict[str, x509.GeneralName] = {}
+    for name in (name for leaf in web for name in leaf_names(leaf)):
+        if isinstance(name, x509.DNSName | x509.IPAddress):
+            text = str(name.value)
+            permitted[text] = name if isinstance(name, x509.DNSName) else x509.IPAddress(ip_network(text))
+    subject, validity = (
+        ca.certificate.subject,
+        Validity(datetime.now(UTC) - BACKDATE, ca.certificate.not_valid_after_utc),
+    )
+    builder = (
+        certificate_builder(subject, ca.key.public_key(), validity, is_ca=True)
+        .issuer_name(subject)
+        .add_extension(x509.NameConstraints(permitted.values(), None), critical=True)
+        .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
+    )
+    return builder.sign(ca.key, hashes.SHA256()), list(permitted)

@@ -1,0 +1,101 @@
+"""Certificate signing requests (PKCS #10), with which a private key stays on the host that made it.
+
+The CA takes only the public key from a request. Names, usages and validity come from cluster.yaml.
+The folder keeps the request in place of the key, and signs it again whenever it would have replaced the key.
+"""
+
+import time
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.x509.oid import NameOID
+
+from interbank.names import is_bank_name, is_client_name
+from interbank.sanitize import quote
+from nodes.security.private_keys import generate_key, key_pem, signing_request
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.files import atomic_write
+from orchestrator.output.errors import CommandError
+from orchestrator.pki.certificates import LeafSpec, is_leaf_revoked, leaf_names, next_start, sign_certificate
+from orchestrator.pki.x509 import BACKDATE, KeyPair, PublicKey, certificate_pem, load_certificate
+
+_RSA_BITS_MIN = 2048
+_CURVES = ec.SECP256R1, ec.SECP384R1
+_USED_IN_THE_FOLDER = "operator", "shell"
+_NEW_REQUEST = "`cluster certs request` makes one"
+
+
+def create_request(name: str, directory: Path) -> tuple[Path, Path]:
+    """Write a new key and a request for ``name`` into ``directory``; return their paths. Raises `CommandError`."""
+    if not is_bank_name(name) and not is_client_name(name):
+        raise CommandError(f"{quote(name)} is not a name as in cluster.yaml, such as gateway, HDFC or till")
+    key, request = directory / f"{name}.key", directory / f"{name}.csr"
+    if key.exists():
+        raise CommandError(f"{key} exists, and may be in use: give another folder, or delete it")
+    private_pem = key_pem(generate_key())
+    atomic_write(request, signing_request(private_pem, name), mode=0o644)
+    atomic_write(key, private_pem)
+    return key, request
+
+
+def read_request(content: bytes, leaf: LeafSpec) -> x509.CertificateSigningRequest:
+    """Return a request in PEM or DER that may be signed for ``leaf``. Raises ValueError, which says why not."""
+    try:
+        request = (x509.load_pem_x509_csr if b"-----BEGIN" in content else x509.load_der_x509_csr)(content)
+        key, is_signed = request.public_key(), request.is_signature_valid
+        common_names = [str(each.value) for each in request.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
+        extensions = [each.value for each in request.extensions]
+    except (
+        ValueError,
+        UnsupportedAlgorithm,
+        x509.InvalidVersion,
+        x509.DuplicateExtension,
+        x509.UnsupportedGeneralNameType,
+    ):
+        raise ValueError(f"it is not a certificate signing request; {_NEW_REQUEST}") from None
+    is_strong_rsa = isinstance(key, rsa.RSAPublicKey) and key.key_size >= _RSA_BITS_MIN
+    if not is_strong_rsa and not (isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, _CURVES)):
+        raise ValueError(
+            f"its key must be P-256, P-384, or RSA with at least {_RSA_BITS_MIN} bits; {_NEW_REQUEST}"
+        )
+    if not is_signed:
+        raise ValueError("its signature is invalid, so it was altered or uses SHA-1: ask for it again")
+    own = {leaf.name, leaf.identity.path, *(str(each.value) for each in leaf_names(leaf))}
+    alternatives = [each for each in extensions if isinstance(each, x509.SubjectAlternativeName)]
+    for name in [*(common_names or [""]), *(str(each.value) for names in alternatives for each in names)]:
+        if name.lower() not in map(str.lower, own):
+            raise ValueError(f"it is for {quote(name)}, not for {leaf.name}: ask for one with /CN={leaf.name}")
+    return request
+
+
+def public_key_of(request: x509.CertificateSigningRequest) -> PublicKey:
+    """Return the key of a request from `read_request`."""
+    key = request.public_key()
+    assert isinstance(key, PublicKey)
+    return key
+
+
+def sign_request(config: ClusterConfig, leaf: LeafSpec, ca: KeyPair, source: Path, target: Path) -> None:
+    """Write a certificate for the request in ``source`` to ``target``. Raises `CommandError`.
+
+    It replaces the folder's own certificate and key, unless the folder needs that key or is an operator's.
+    """
+    try:
+        request = read_request(source.read_bytes(), leaf)
+    except ValueError as error:
+        raise CommandError(f"{source} was not signed: {error}") from None
+    key, old = public_key_of(request), load_certificate(leaf.certificate)
+    if old and old.public_key() == key and is_leaf_revoked(leaf):
+        raise CommandError(f"{source} was not signed: its key is that of a revoked certificate; ask for a new key")
+    is_recorded = leaf.name not in _USED_IN_THE_FOLDER and not config.is_operator_copy
+    # One that the folder forgets starts before any that it issues later, so that `rotate --revoke` covers it.
+    early = max(int(time.time() - BACKDATE.total_seconds()) - 1, leaf.revoked_before)
+    pem = certificate_pem(sign_certificate(leaf, ca, key, next_start(leaf) if is_recorded else early))
+    atomic_write(target, pem, mode=0o644)
+    if is_recorded:
+        atomic_write(leaf.request, request.public_bytes(serialization.Encoding.PEM))
+        atomic_write(leaf.certificate, pem, mode=0o644)
+        leaf.key.unlink(missing_ok=True)

@@ -1,0 +1,198 @@
+"""Renewal and revocation in a deployment: the command lines of a systemd export, whose files are never updated.
+
+The tests depend on their order.
+"""
+
+import json
+import re
+import shlex
+import shutil
+import socket
+import subprocess
+import sys
+from base64 import b64encode
+from contextlib import suppress
+from datetime import timedelta
+
+import httpx
+import pytest
+
+from interbank.names import Identity, PeerKind
+from interbank.tls import TlsFiles, load_tls
+from nodes.security.proofs import PROOF_HEADER, call_statement, prove
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.ops.admin_client import connect_member, load_operator_tls
+from orchestrator.ops.certificate_client import CallFailed, CertificateClient
+from orchestrator.ops.certificates import ask_processes
+from orchestrator.pki import certificates
+from tests.support.running_cluster import DEADLINE_S, RunningCluster, call, environment
+from tests.support.timing import wait_until
+
+pytestmark = pytest.mark.cluster
+
+PROCESSES = ("gateway", "HDFC", "ICICI", "api", "console")
+
+
+class Deployed(RunningCluster):
+    """An export whose certificates expire in three days, and in which ICICI has made its own key."""
+
+    def __init__(self, root):
+        super().__init__(root / "cluster", is_web=True, has_sbi=False)
+        self.root, self.children = root, {}
+        path = self.folder / "cluster.yaml"
+        path.write_text(f"{path.read_text()}\nclients: [till, shop, kiosk]\n")
+        assert not call(root, "certs", "request", "ICICI", "icici").returncode
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(certificates, "LEAF_LIFETIME", timedelta(days=3))
+            list(certificates.ensure_certificates(load_config(path)))
+        expiring = {path: path.read_bytes() for path in self.folder.glob("certs/*/*")}
+        self.run("certs", "sign", "ICICI", str(root / "icici/ICICI.csr"))
+        self.exported = self.run("export", "systemd", "--python", sys.executable)
+        for name in PROCESSES:
+            shutil.copytree(self.folder / f"systemd/{name.lower()}/files", root / name.lower(), dirs_exist_ok=True)
+        for path, content in expiring.items():
+            if path.stem in PROCESSES and path.stem != "ICICI":
+                (root / path.stem.lower() / path.name).write_bytes(content)
+        self.config = load_config(self.folder / "cluster.yaml")
+
+    def start(self, *names):
+        for name in map(str.lower, names):
+            unit = (self.folder / f"systemd/{name}/interbank-{name}.service").read_text()
+            command = re.search("^ExecStart=(.*)", unit, re.MULTILINE)[1]
+            command = command.replace("/etc/interbank", str(self.root)).replace("/var/lib", str(self.root))
+            (self.root / "interbank" / name).mkdir(parents=True, exist_ok=True)
+            self.children[name] = subprocess.Popen(
+                shlex.split(command), env=environment(), stdout=subprocess.DEVNULL
+            )
+        wait_until(lambda: all(self.serials()[name] for name in names), f"{names} listen", DEADLINE_S)
+
+    def stop(self, *names):
+        for name in names:
+            self.children[name.lower()].kill()
+            self.children.pop(name.lower()).wait()
+
+    def serials(self):
+        processes = ask_processes(self.config)
+        return {each.member.name: each.certificate and each.certificate.serial_number for each in processes}
+
+    def status(self, name):
+        with connect_member(self.config, *self.config.members_of(name)) as node:
+            return node.status()
+
+    def revoked_at(self, name):
+        return {uri.rpartition("/")[2] for uri in self.status(name).certificate.revoked}
+
+    def assert_pays(self):
+        wait_until(lambda: self.status("HDFC").is_ready and self.status("ICICI").is_ready, "the banks", DEADLINE_S)
+        assert "Paid" in self.shell("alice", "pay bob@HDFC 1 from ICICI")
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    cluster = Deployed(tmp_path_factory.mktemp("deployed"))
+    try:
+        cluster.start(*PROCESSES)
+        yield cluster
+    finally:
+        cluster.stop(*cluster.children)
+
+
+def test_the_timer_renews_what_expires_with_keys_that_the_folder_never_sees(cluster):
+    assert "ICICI has its own key" in cluster.exported.stderr
+    assert not list(cluster.folder.rglob("ICICI.key"))
+    before = cluster.serials()
+    unit = (cluster.folder / "systemd/interbank-renewal.service").read_text()
+    command = shlex.split(re.search("^ExecStart=(.*)", unit, re.MULTILINE)[1])
+    subprocess.run(command, env=environment(), cwd="/", check=True, timeout=DEADLINE_S)
+    renewed = cluster.serials()
+    assert [name for name in PROCESSES if renewed[name] == before[name]] == ["ICICI"]
+    cluster.stop("HDFC")
+    cluster.start("HDFC")
+    assert cluster.serials() == renewed
+    cluster.assert_pays()
+
+
+@pytest.mark.parametrize("name", ["gateway", "HDFC", "api", "console"])
+def test_only_the_operator_may_ask_for_a_request(cluster, name):
+    config, folder = cluster.config, cluster.config.folder
+    [member] = [each for each in config.members + config.web_members if each.name == name]
+    [leaf] = [each for each in certificates.list_leaves(config) if each.name == name]
+    for caller, kind in (("console", PeerKind.CLIENT), ("HDFC", PeerKind.BANK)):
+        tls = load_tls(TlsFiles(folder.ca_certificate, folder.certificate(caller), folder.key(caller)), kind=kind)
+        with pytest.raises(CallFailed, match=r"(may not|only the operator may) call CreateSigningRequest"):
+            CertificateClient(config, member, leaf.identity, tls).create_signing_request()
+
+
+def test_the_operators_signature_for_one_call_is_not_valid_for_another(cluster):
+    console = Identity(cluster.config.name, PeerKind.CLIENT, "console")
+    proof = prove(load_operator_tls(cluster.config.folder), call_statement("GetCertificate", console))
+    headers = {PROOF_HEADER: b64encode(proof.SerializeToString()).decode()}
+    with httpx.Client(base_url=f"{cluster.console_url}/certificates/", headers=headers, trust_env=False) as http:
+        assert [http.post(each).status_code for each in ("GetCertificate", "CreateSigningRequest")] == [200, 403]
+
+
+def test_a_revocation_reaches_a_gateway_and_a_bank_that_were_down(cluster):
+    shutil.copytree(cluster.folder / "certs", cluster.root / "backup")
+    cluster.stop("gateway", "HDFC")
+    done = json.loads(cluster.run("certs", "revoke", "till", "-o", "json").stdout)
+    assert (done["confirmed"], done["unreachable"]) == (["ICICI", "api", "console"], ["gateway", "HDFC"])
+    cluster.start("gateway", "HDFC")
+    wait_until(lambda: cluster.revoked_at("gateway") == cluster.revoked_at("HDFC") == {"till"}, "the list spreads")
+
+
+def test_a_restored_folder_withdraws_nothing_and_fails_if_a_reachable_node_does_not_confirm(cluster):
+    shutil.rmtree(cluster.folder / "certs")
+    shutil.copytree(cluster.root / "backup", cluster.folder / "certs")
+    cluster.stop("console")
+    with socket.create_server(("localhost", int(cluster.ports["5080"]))) as impostor:
+        command = cluster.begin("certs", "revoke", "shop", stderr=subprocess.PIPE)
+        impostor.settimeout(0.1)
+        while command.poll() is None:
+            with suppress(TimeoutError):
+                impostor.accept()[0].close()
+    _, errors = command.communicate()
+    assert command.returncode == 1
+    assert "console has not confirmed the revocation list" in errors
+    assert "confirmed by gateway, HDFC, ICICI, api" in errors
+    assert cluster.revoked_at("gateway") == {"till", "shop"}
+    assert "till" in cluster.config.folder.revoked.read_text()
+
+
+@pytest.mark.slow
+def test_an_operators_folder_lists_certificates_and_with_the_authoritys_key_replaces_them(cluster):
+    cluster.start("console")
+    elsewhere, before = cluster.root / "operator", cluster.serials()
+    cluster.run("export", "operator", str(elsewhere))
+    rows = json.loads(call(elsewhere, "certs", "ls", "-o", "json").stdout)["certificates"]
+    assert {row["name"]: row["problem"] for row in rows} == dict.fromkeys(["ca", "operator", *PROCESSES], "")
+    for command in ("revoke kiosk", "rotate"):
+        assert "`cluster export operator --with-ca-key`" in call(elsewhere, "certs", *command.split()).stderr
+    assert "kiosk" not in (elsewhere / "certs/ca/revoked.json").read_text()
+    cluster.run("export", "operator", str(elsewhere), "--with-ca-key")
+    done = call(elsewhere, "certs", "rotate", "gateway", "ICICI", "api", "--revoke")
+    assert "confirmed by gateway, HDFC, ICICI, api, console" in done.stderr
+    assert [name for name, serial in cluster.serials().items() if serial == before[name]] == ["HDFC", "console"]
+    assert {path.name for path in elsewhere.rglob("*.key")} == {"ca.key", "operator.key"}
+    cluster.run("certs", "rotate")
+    assert "gateway" in cluster.config.folder.revoked.read_text()
+    cluster.assert_pays()
+
+
+def test_a_revoked_bank_is_not_renewed_even_if_it_denies_the_revocation(cluster):
+    config, folder = cluster.config, cluster.config.folder
+    hdfc = Identity(config.name, PeerKind.BANK, "HDFC")
+    cluster.stop("gateway", "HDFC")
+    cluster.run("certs", "revoke", "HDFC")
+    cluster.start("HDFC")
+    before, [member] = cluster.serials()["HDFC"], config.members_of("HDFC")
+    client = CertificateClient(config, member, hdfc, load_operator_tls(folder))
+    assert not any(hdfc in each.revoked for each in ask_processes(config)[1].lists), "it has missed the list"
+    with pytest.raises(CallFailed, match="bank/HDFC was revoked"):
+        client.create_signing_request()
+    failed = cluster.run("certs", "rotate", "HDFC", expect=1)
+    assert "it was revoked, so it cannot ask for one; run `cluster export systemd` again" in failed.stderr
+    assert cluster.serials()["HDFC"] == before
+    cluster.run("export", "systemd", "--python", sys.executable)
+    shutil.copytree(cluster.folder / "systemd/hdfc/files", cluster.root / "hdfc", dirs_exist_ok=True)
+    cluster.start("gateway")
+    cluster.assert_pays()

@@ -1,0 +1,120 @@
+"""The CA signs a request for its own name and a strong key, and takes nothing else from it."""
+
+import subprocess
+from datetime import timedelta
+
+import pytest
+from cryptography import x509
+
+from interbank.names import PeerKind
+from interbank.tls import TlsFiles, load_tls
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.output.errors import CommandError
+from orchestrator.pki import certificates
+from orchestrator.pki.authority import load_authority
+from orchestrator.pki.certificates import ensure_certificates, require_local_keys
+from orchestrator.pki.revocation import resolve_identity, revoke_all
+from orchestrator.pki.rotation import select_leaves
+from orchestrator.pki.signing_requests import create_request, sign_request
+from orchestrator.pki.x509 import get_extension, load_certificate
+from tests.support.tools import require_programs
+
+P256 = "-newkey ec -pkeyopt ec_paramgen_curve:P-256"
+
+
+@pytest.fixture
+def config(folder):
+    config = load_config(folder.config)
+    list(ensure_certificates(config))
+    return config
+
+
+def openssl_request(directory, options):
+    require_programs("openssl")
+    command = f"openssl req -new -nodes -keyout own.key -out own.csr {options}"
+    subprocess.run(command.split(), cwd=directory, capture_output=True, check=True)
+    return directory / "own.key", directory / "own.csr"
+
+
+def sign(config, request, name="SBI"):
+    [leaf] = select_leaves(config, [name])
+    sign_request(config, leaf, load_authority(config.folder), request, request.with_suffix(".crt"))
+    return request.with_suffix(".crt")
+
+
+def load_sbi(folder, key):
+    files = TlsFiles(folder.ca_certificate, folder.certificate("SBI"), key, folder.revoked)
+    return load_tls(files, kind=PeerKind.BANK, name="SBI")
+
+
+@pytest.mark.parametrize("options", [P256, "-newkey rsa:2048 -outform DER"])
+def test_a_request_from_openssl_gets_a_leaf_whatever_it_asks_for(config, tmp_path, options):
+    key, request = openssl_request(tmp_path, f"{options} -subj /O=Evil/CN=sbi -addext basicConstraints=CA:TRUE")
+    certificate = load_certificate(sign(config, request))
+    assert certificate.subject.rfc4514_string() == "CN=SBI"
+    assert not get_extension(certificate, x509.BasicConstraints).ca
+    load_sbi(config.folder, key)
+    assert not config.folder.key("SBI").exists()
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        (f"{P256} -subj /CN=HDFC", "it is for 'HDFC', not for SBI"),
+        (f"{P256} -subj /O=SBI", "it is for '', not for SBI"),
+        (f"{P256} -subj /CN=SBI -addext subjectAltName=DNS:gateway.payments.test", "it is for 'gateway.payments"),
+        ("-newkey rsa:1024 -subj /CN=SBI", "its key must be P-256, P-384, or RSA with at least 2048 bits"),
+        ("-newkey ec -pkeyopt ec_paramgen_curve:P-224 -subj /CN=SBI", "its key must be P-256"),
+    ],
+)
+def test_a_request_for_another_name_or_a_weak_key_changes_nothing(config, tmp_path, options, error):
+    _, request = openssl_request(tmp_path, options)
+    with pytest.raises(CommandError, match=f"own.csr was not signed: {error}"):
+        sign(config, request)
+    load_sbi(config.folder, config.folder.key("SBI"))
+    assert not request.with_suffix(".crt").exists()
+
+
+def test_an_altered_request_is_refused(config, tmp_path):
+    key, request = openssl_request(tmp_path, f"{P256} -subj /CN=ABC -outform DER")
+    request.write_bytes(request.read_bytes().replace(b"ABC", b"SBI"))
+    with pytest.raises(CommandError, match="its signature is invalid"):
+        sign(config, request)
+    with pytest.raises(CommandError, match="it is not a certificate signing request"):
+        sign(config, key)
+
+
+def test_the_folder_renews_the_certificate_for_the_same_key_and_does_not_run_the_node(
+    config, tmp_path, monkeypatch
+):
+    key, request = create_request("SBI", tmp_path / "host")
+    with monkeypatch.context() as patch:
+        patch.setattr(certificates, "LEAF_LIFETIME", timedelta(days=3))
+        sign(config, request)
+    first = load_sbi(config.folder, key)
+    assert [change.path.name for change in ensure_certificates(config)] == ["SBI.crt"]
+    assert load_sbi(config.folder, key).not_after > first.not_after
+    assert not list(ensure_certificates(config))
+    with pytest.raises(CommandError, match="SBI has its key on another host"):
+        require_local_keys(config)
+    with pytest.raises(CommandError, match=r"SBI\.key exists"):
+        create_request("SBI", tmp_path / "host")
+
+
+def test_only_a_new_key_readmits_a_revoked_node(config, tmp_path):
+    _, stolen = create_request("SBI", tmp_path / "old")
+    sign(config, stolen)
+    revoke_all(config.folder, resolve_identity(config, "SBI"))
+    assert "stays revoked until `cluster certs sign SBI`" in str(*ensure_certificates(config))
+    with pytest.raises(CommandError, match="its key is that of a revoked certificate"):
+        sign(config, stolen)
+    key, request = create_request("SBI", tmp_path / "new")
+    sign(config, request)
+    assert not load_sbi(config.folder, key).is_revoked
+
+
+def test_the_folder_keeps_its_own_key_when_another_operator_gets_a_certificate(config, tmp_path):
+    folder, (key, request) = config.folder, create_request("operator", tmp_path / "laptop")
+    load_tls(TlsFiles(folder.ca_certificate, sign(config, request, "operator"), key), kind=PeerKind.OPERATOR)
+    assert not list(ensure_certificates(config))
+    assert folder.key("operator").exists()
