@@ -491,6 +491,31 @@ def test_a_second_export_has_renewed_certificates_and_revocations(tmp_path):
     assert changed == {"ICICI.crt", "ICICI.key", "revoked.json"}
 
 
+@pytest.mark.slow
+def test_no_export_has_a_key_that_a_node_has_made_and_its_installation_needs_that(tmp_path):
+    require_programs("systemd-sysusers")
+    if os.getuid():
+        skip_for_lack_of("root, to install units")
+    source, host = Source(tmp_path / "source"), tmp_path / "host"
+    source.config["banks"]["ICICI"]["runs"] = "elsewhere"
+    source.export("systemd")
+    source.run("export", "ICICI")
+    for name in ("HDFC", "ICICI"):
+        source.run("certs", "request", name, str(tmp_path))
+        source.run("certs", "sign", name, str(tmp_path / f"{name}.csr"))
+    source.run("export", "ICICI")
+    assert [path.name for path in source.folder.glob("ICICI/certs/bank/*")] == ["ICICI.crt"]
+    secret = load_manifests(source.export("kubernetes"))["Secret", "bank-hdfc"]["data"]
+    assert not {"HDFC.key", "HDFC.crt"} & secret.keys(), "each replica has its own"
+    (files := host / "etc/interbank/icici").mkdir(parents=True)
+    install = partial(run, source.export("systemd") / "icici/install", env={**os.environ, "DESTDIR": str(host)})
+    assert "ICICI.key is missing" in install().stderr
+    shutil.copy(tmp_path / "ICICI.key", files)
+    assert_succeeds(install())
+    assert (files / "ICICI.key").read_bytes() == (tmp_path / "ICICI.key").read_bytes()
+    assert (files / "ICICI.key").stat().st_mode & 0o777 == 0o640
+
+
 @pytest.mark.parametrize(
     ("target", "database", "error"),
     [
