@@ -130,7 +130,9 @@ def test_processes_whose_certificates_expire_say_so_and_recover_without_a_restar
     assert response.status_code == 503
     assert "its certificate expired at" in response.text
     for member in config.web_members:  # Kubernetes would not restart them either
-        subprocess.run([sys.executable, *Process(member, [], {}, None, None).web_liveness_probe[1:]], check=True)
+        subprocess.run(
+            [sys.executable, *Process(member, [], {}, None, None, []).web_liveness_probe[1:]], check=True
+        )
     wait_until(
         lambda: not all_expired() or time.monotonic() > hung_at_s, "the time in which a node counts as hung"
     )
