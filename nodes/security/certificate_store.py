@@ -111,10 +111,9 @@ class CertificateStore:
         replace_file(self._path(SIGNED_LIST_NAME), b"".join(dict.fromkeys(each.pem for each in kept)))
 
     def create_request(self, tls: Tls) -> bytes:
-        """Return a signing request for the pending key, which is created if need be."""
+        """Return a signing request for a new key. One that an earlier request left may have been stolen."""
         _require_unrevoked(tls)
-        if not (pending := self._path(_PENDING_NAME)).exists():
-            replace_file(pending, key_pem(generate_key()))
+        replace_file(pending := self._path(_PENDING_NAME), key_pem(generate_key()))
         return signing_request(pending.read_bytes(), tls.identity.name or tls.identity.path)
 
     def install(self, tls: Tls, pem: bytes) -> None:

@@ -178,12 +178,17 @@ def renew(*, output: str, folder: ClusterFolder) -> None:
     config = load_config(folder.config)
     with cluster_lock(folder.state):
         require_usable_authority(config)
-        processes, has_changes = survey(config), False
-        for change in renew_leaves(config):
-            has_changes = True
+        # The nodes know of revocations that a restored folder lacks, and a new certificate would escape them.
+        # So nothing else is renewed until the operator's certificate works, and a deployed node has answered.
+        processes = survey(config)
+        if changes := list(renew_leaves(config, only_operator=True)):
+            processes = survey(config)
+        if not config.deployment or any(each.certificate for each in processes):
+            changes += [each for each in renew_leaves(config) if each not in changes]
+        has_changes = bool(changes)
+        for change in changes:
             print_result(output, f"certificates: {change}", certificate=change.path.stem, reason=change.reason)
-        # The operator's certificate may have been unusable until now.
-        for step in renew_processes(config, survey(config) if has_changes else processes):
+        for step in renew_processes(config, processes):
             has_changes = True
             print_result(output, f"certificates: {step.message}", certificate=step.certificate, reason="renewed")
     if not has_changes:

@@ -59,9 +59,12 @@ class Process(NamedTuple):
     error: CallFailed | None = None
 
     def is_revoked(self, leaf: LeafSpec) -> bool:
-        """Return whether it is locked out. Of one that has not answered, only the folder's copy can tell."""
+        """Return whether it is locked out. Of one that has not answered, only the folder's copy can tell.
+
+        Not if the node has its own key: after a rotation, that copy stays revoked while the node has a new one.
+        """
         if self.certificate is None:
-            return leaf.certificate.exists() and is_leaf_revoked(leaf)
+            return not leaf.has_own_key and leaf.certificate.exists() and is_leaf_revoked(leaf)
         return valid_from(self.certificate) < leaf.revoked_before
 
 

@@ -230,15 +230,18 @@ def ensure_cluster_id(folder: ClusterFolder) -> None:
         atomic_write(folder.cluster_id, f"{uuid4()}\n".encode())
 
 
-def renew_leaves(config: ClusterConfig) -> Iterator[CertificateChange]:
+def renew_leaves(config: ClusterConfig, *, only_operator: bool = False) -> Iterator[CertificateChange]:
     """Replace leaves that are unusable or about to expire; running nodes reload them. Raises `CommandError`."""
     ca = authority.load_signing_certificate(config.folder)
     for leaf in list_held_leaves(config):
+        if only_operator and leaf.name != "operator":
+            continue
         if problem := diagnose_leaf(leaf, ca, margin=RENEWAL_WINDOW):
             yield CertificateChange(leaf.certificate, f"{problem}; {_renew(config.folder, leaf, ca, problem)}")
         elif remove_unused_keys(leaf.certificate, leaf.key):
             yield CertificateChange(leaf.key, "a replacement was interrupted; completed")
-    yield from _report_removed_clients(config, ca)
+    if not only_operator:
+        yield from _report_removed_clients(config, ca)
 
 
 def ensure_proxy_certificate(config: ClusterConfig) -> None:

@@ -215,7 +215,8 @@ def rotate_authority(config: ClusterConfig, rollout: Rollout) -> Iterator[Rotati
     leaves = list_leaves(config)
     for leaf in leaves:
         if is_leaf_revoked(leaf):
-            raise CommandError(f"{leaf.name} {REVOKED}: first `cluster certs rotate {leaf.name}`, or remove it")
+            remedy = f"sign {leaf.name}` a new request" if leaf.has_own_key else f"rotate {leaf.name}`"
+            raise CommandError(f"{leaf.name} {REVOKED}: first `cluster certs {remedy}, or remove it")
     if len(authority.load_trusted(folder)) == 1:
         authority.stage_next(config)
         authority.trust_next(folder)

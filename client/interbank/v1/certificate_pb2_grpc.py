@@ -79,8 +79,8 @@ class CertificateServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def CreateSigningRequest(self, request, context):
-        """Returns a signing request for a new key, which stays on the process's host. Repeated calls
-        are for the same key until it is installed. Fails with FAILED_PRECONDITION after a revocation.
+        """Returns a signing request for a new key, which stays on the process's host. Each call
+        replaces the key of the one before. Fails with FAILED_PRECONDITION after a revocation.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -143,8 +143,8 @@ class CertificateServiceStub(typing.Generic[_CertificateServiceGetCertificateTyp
     """
 
     CreateSigningRequest: _CertificateServiceCreateSigningRequestType
-    """Returns a signing request for a new key, which stays on the process's host. Repeated calls
-    are for the same key until it is installed. Fails with FAILED_PRECONDITION after a revocation.
+    """Returns a signing request for a new key, which stays on the process's host. Each call
+    replaces the key of the one before. Fails with FAILED_PRECONDITION after a revocation.
     """
 
     InstallCertificate: _CertificateServiceInstallCertificateType
@@ -200,8 +200,8 @@ class CertificateServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.certificate_pb2.CreateSigningRequestRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.certificate_pb2.CreateSigningRequestResponse, collections.abc.Awaitable[interbank.v1.certificate_pb2.CreateSigningRequestResponse]]:
-        """Returns a signing request for a new key, which stays on the process's host. Repeated calls
-        are for the same key until it is installed. Fails with FAILED_PRECONDITION after a revocation.
+        """Returns a signing request for a new key, which stays on the process's host. Each call
+        replaces the key of the one before. Fails with FAILED_PRECONDITION after a revocation.
         """
 
     @abc.abstractmethod

@@ -157,3 +157,10 @@ def test_a_proof_holds_only_for_its_signer_and_statement_while_recent_and_not_re
     offer(bank, 1, {TILL: int(time.time())})
     with pytest.raises(ValueError, match="was revoked"):
         verify_proof(proof, b"this", TILL, bank.tls)
+
+
+def test_a_key_that_an_interrupted_renewal_left_behind_is_never_certified(bank):
+    interrupted = bank.store.create_request(bank.tls)
+    bank.store.create_request(bank.tls)
+    with pytest.raises(ValueError, match="signing request"):
+        bank.store.install(bank.tls, bank.authority.sign(interrupted, bank.identity))
