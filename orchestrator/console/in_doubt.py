@@ -104,10 +104,12 @@ async def show_in_doubt(
     }
     if bank not in rows:
         raise NotFound(f"this transaction is not in doubt at {bank}; Payments has its outcome, if it has ended")
-    # Each bank names only its own customer.
-    debit = next((each.debit for each in rows.values() if "@" in each.debit), rows[bank].debit)
-    credit = next((each.credit for each in rows.values() if "@" in each.credit), rows[bank].credit)
-    row = rows[bank]._replace(debit=debit, credit=credit)
+    # A bank is believed only about its own customer, and only if this bank names it as the other side.
+    row = rows[bank]
+    if row.debit != bank and (other := rows.get(row.debit)) and other.debit.endswith(f"@{row.debit}"):
+        row = row._replace(debit=other.debit)
+    if row.credit != bank and (other := rows.get(row.credit)) and other.credit.endswith(f"@{row.credit}"):
+        row = row._replace(credit=other.credit)
     return page(request, "in_doubt_details.html.j2", row=row, banks=sorted(rows), action=action)
 
 

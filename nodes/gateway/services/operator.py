@@ -1,8 +1,8 @@
 """The service for operators: payment traces and searches, snapshots, totals and in-doubt attempts."""
 
-import heapq
 import time
 from collections.abc import Mapping, Sequence
+from itertools import count
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
@@ -156,7 +156,11 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
             for hold in response.holds
             if wanted in (None, hold.key.payment_id)
         ]
-        oldest = heapq.nsmallest(_IN_DOUBT_LISTED, holds, key=lambda each: each[1].at_us)
+        # A bank chooses its times, so each gets a share of the list, and none can crowd out the others.
+        ranks = {bank: count() for bank in responses}
+        holds.sort(key=lambda each: each[1].at_us)
+        listed = sorted(holds, key=lambda each: next(ranks[each[0]]))[:_IN_DOUBT_LISTED]
+        oldest = sorted(listed, key=lambda each: each[1].at_us)
         result = pb.CollectInDoubtResponse(total=len(holds), unavailable_banks=errors.keys())
         statuses = await self._statuses([key_from_proto(hold.key) for _, hold in oldest])
         for (bank, hold), status in zip(oldest, statuses, strict=True):
