@@ -11,7 +11,7 @@ from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Request
 from nodes.core.hash_chain import HashChain
 from nodes.core.heuristic import Resolution
-from nodes.core.models import DecisionMessage, Prepare, Transaction
+from nodes.core.models import BY_OPERATOR, THE_BANK, DecisionMessage, Kind, Prepare, Transaction
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.batch import Begin, GatewayState, Voted
 from nodes.recovery.bank import LostBank, recover_bank
@@ -589,3 +589,16 @@ def test_decisions_are_replayed_in_order_across_batches(cluster, monkeypatch):
     lose(cluster)
     recover(cluster)
     assert read_accounts(cluster) == before
+
+
+def test_an_opening_balance_that_the_lost_ledger_had_refused_is_not_recovered(tmp_path):
+    cluster, declared = InProcessCluster(tmp_path), 10 * OPENING_MINOR
+    opening = Transaction(
+        uuid4().bytes, THE_BANK, "HDFC", "bob", "HDFC", declared, "INR", "", Kind.OPEN, None, BY_OPERATOR
+    )
+    assert not cluster.submit(opening).decision.is_committed
+    cluster.pay()
+    cluster.stop()
+    lose(cluster)
+    with pytest.raises(RecoveryError, match="account of bob with another balance"):
+        recover(cluster, opening={**OPENING, "bob": declared})

@@ -220,7 +220,8 @@ async def test_a_gateway_that_awaits_an_apply_serves_nobody_until_that_one_and_d
         status = operator_pb2.GetStatusResponse()
         gateway.access.describe(status)
         assert "cluster apply" in status.not_ready_reason
-        assert not gateway.engine.banks.is_allowed("HDFC")
+        with pytest.raises(Unavailable):
+            gateway.access.registry.require_open()  # as a bank's registration does
         with pytest.raises(Unavailable):
             gateway.sessions.authenticate(token, SHELL)
         for call in (gateway.log_in, gateway.add, gateway.change):
@@ -303,3 +304,23 @@ async def test_users_are_listed_by_prefix_and_in_pages(gateway, monkeypatch):
     )
     assert [[each.name for each in page.users] for page in (first, last)] == [["al", "al-x"], ["alice"]]
     assert not last.next_page_token
+
+
+async def test_a_file_that_takes_a_user_back_sets_what_it_declares(gateway):
+    await gateway.apply([ALICE])
+    await gateway.change("bob", is_disabled=False)
+    await gateway.apply([ALICE, replace(BOB, is_disabled=True, limits=UserLimits(1))])
+    bob = (await gateway.users())["bob"]
+    assert (bob.is_disabled, bob.limits.per_payment_minor) == (True, 1)
+
+
+async def test_an_exposed_gateway_accepts_no_demo_password_whoever_has_enabled_it(gateway):
+    await gateway.change("bob", password_hash=hash_cheaply(NEW))
+    gateway.registry.refuses_demo_passwords = True
+    assert (await can_log_in(gateway, "alice"), await can_log_in(gateway, "bob", NEW)) == (False, True)
+
+
+@pytest.mark.parametrize("prefix", ["a" * 63 + "\0b", "a\0", "a" * 65, "%"])
+async def test_a_prefix_that_no_name_can_have_does_not_reach_the_database(gateway, prefix):
+    with pytest.raises(InvalidArgument, match="prefix"):
+        await gateway.users(prefix=prefix)

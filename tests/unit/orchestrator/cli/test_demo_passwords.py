@@ -7,7 +7,7 @@ import pytest
 from nodes.security.passwords import hash_password, verify_password
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import init_folder
-from orchestrator.config.users import _DEMO_HASHES, find_demo_passwords
+from orchestrator.config.users import DEMO_HASHES, find_demo_passwords
 
 BANKS = "banks: {HDFC: {address: 'localhost:1'}, ICICI: {address: 'localhost:2'}, SBI: {address: 'localhost:3'}}"
 PUBLIC = "console: {listen: 0.0.0.0}"
@@ -94,4 +94,4 @@ def test_a_demo_password_is_found_late_in_the_file_and_under_another_name(tmp_pa
 
 
 def test_the_hashes_that_are_recognized_without_hashing_are_those_of_the_demo_passwords():
-    assert all(verify_password(f"{name}123", known) for name, known in _DEMO_HASHES.items())
+    assert all(verify_password(f"{name}123", known) for name, known in DEMO_HASHES.items())

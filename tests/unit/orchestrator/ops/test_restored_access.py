@@ -4,6 +4,7 @@ import asyncio
 import shutil
 import time
 from contextlib import asynccontextmanager, closing
+from dataclasses import replace
 
 import pytest
 
@@ -124,3 +125,18 @@ def test_changes_that_were_lost_with_the_log_fall_into_a_reported_gap(folder, ba
 def test_a_log_that_reaches_back_to_the_copy_leaves_only_the_time_after_its_last_line(folder, backup, command):
     asyncio.run(withdraw_access(folder))
     assert [end for _, end in bring_back(folder, backup, command, "an old copy").gaps] == [0]
+
+
+def test_the_old_file_of_a_backup_does_not_undo_what_a_newer_one_withdrew(folder, backup):
+    async def edit_file():
+        async with running(folder) as gateway:
+            alice, bob, _, dave = FILE
+            await gateway.apply(
+                [replace(alice, password_hash=hash_cheaply(NEW)), replace(bob, is_disabled=True), dave]
+            )
+
+    asyncio.run(edit_file())
+    shutil.rmtree(folder.certs)
+    access = bring_back(folder, backup, "restore", "lost")
+    assert asyncio.run(who_can_log_in(folder)) == {("dave", "dave123"): Role.OPERATOR}
+    assert access.without_password == ["alice"]
