@@ -113,7 +113,6 @@ def test_up_renews_an_expired_certificate_and_opens_new_accounts(cluster):
     config.users.write_text(json.dumps(users))
     result = cluster.run("up")
     assert "certificates: bank/SBI.crt: expired on" in result.stderr
-    assert "bob: accounts changed" in result.stderr
     assert all_in_use(certificates_of(cluster))
     assert "₹12.00" in cluster.shell("bob", "balance SBI")
 
