@@ -19,7 +19,14 @@ from nodes.common.location import PostgresLocation
 from nodes.security.certificate_store import RENEWED_NAME
 from nodes.security.signing_keys import retired_keys_path
 from nodes.telemetry.logs import STDOUT
-from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, Member, ReplicaConfig
+from orchestrator.config.cluster_yaml import (
+    SUPERVISED,
+    ApiConfig,
+    ClusterConfig,
+    ConsoleConfig,
+    Member,
+    ReplicaConfig,
+)
 from orchestrator.config.files import atomic_write
 from orchestrator.config.lock import cluster_lock
 from orchestrator.config.paths import API, CONFIG_NAME, CONSOLE, WEB, Deployment
@@ -204,17 +211,23 @@ def _console_yaml(config: ClusterConfig) -> bytes:
     settings = config.model_dump(include={"name", "currency", "time_zone"})
     settings |= {"gateway": describe(GATEWAY), "banks": banks}
     if config.api:
-        replicas = [each.address for each in config.api.replicas]
-        shared = {"replicas": replicas, "database": f"postgresql://unused/{API}"}
-        settings[API] = shared if replicas else {"address": config.api.address}
+        settings[API] = _web_section(config.api)
+        if config.api.replicas:
+            settings[API]["database"] = f"postgresql://unused/{API}"
     return yaml.safe_dump(settings, sort_keys=False).encode()
 
 
-def renewal_folder(config: ClusterConfig, console_address: str) -> dict[Path, str]:
+def _web_section(section: ApiConfig | ConsoleConfig) -> dict[str, object]:
+    """Return the address of each process, without the load balancer, which would pick one of them."""
+    replicas = [each.address for each in section.replicas]
+    return {"replicas": replicas} if replicas else {"address": section.address}
+
+
+def renewal_folder(config: ClusterConfig) -> dict[Path, str]:
     """Return the files of an operator's folder inside Kubernetes, without any key."""
     folder, settings = config.folder, yaml.safe_load(_console_yaml(config))
     if config.console:
-        settings[CONSOLE] = {"address": console_address}
+        settings[CONSOLE] = _web_section(config.console)
     files = {path: path.read_text() for path in (folder.ca_certificate, folder.revoked)}
     files[folder.root / CONFIG_NAME] = yaml.safe_dump(settings, sort_keys=False)
     files[folder.deployment_marker] = json.dumps(Deployment("kubernetes", is_operator_copy=True)._asdict())

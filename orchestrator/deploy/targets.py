@@ -180,7 +180,7 @@ def export_kubernetes(config: ClusterConfig, target: Path, image: str, namespace
         data = {file: b64encode(content).decode() for file, content in process.files.items()}
         metadata = {"name": name, "namespace": namespace}
         keys.append({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data})
-    renewal = renewal_folder(config, f"{pods.get(CONSOLE)}:{_WEB_PORTS[CONSOLE]}")
+    renewal = renewal_folder(_move_web(config, CONSOLE, pods))
     labelled = {"name": namespace, "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}
     files = {
         "namespace.yaml": yaml.safe_dump({"apiVersion": "v1", "kind": "Namespace", "metadata": labelled}).encode(),
@@ -210,6 +210,12 @@ def _update_web(
     return replace_nodes(config, sections)
 
 
+def _move_web(config: ClusterConfig, name: str, hosts: dict[str, str]) -> ClusterConfig:
+    """Return the cluster with each process of the API, or of the console, at the host name of its container."""
+    members = [member for member in config.web_members if member.node == name]
+    return _update_web(config, members, lambda member: {"address": f"{hosts[member.name]}:{_WEB_PORTS[name]}"})
+
+
 def _containerize(config: ClusterConfig, hosts: dict[str, str]) -> tuple[ClusterConfig, list[Member]]:
     """Return the cluster with each member at its host name, and the members that get a container."""
     nodes = [node for node in config.nodes if node == GATEWAY or config.banks[node].runs == "here"]
@@ -217,8 +223,7 @@ def _containerize(config: ClusterConfig, hosts: dict[str, str]) -> tuple[Cluster
     place = partial(ReplicaConfig, listen=listen, monitoring=monitoring)
     inside = {each.name: f"{hosts[each.name]}:{_GRPC_PORT}" for each in config.members if each.node in nodes}
     config = relocate(config, lambda member: place(address=inside.get(member.name, member.config.address)))
-    api = [member for member in config.web_members if member.node == API]  # The console calls it by these names.
-    config = _update_web(config, api, lambda member: {"address": f"{hosts[member.name]}:{_WEB_PORTS[API]}"})
+    config = _move_web(config, API, hosts)  # The console calls it by these names.
     return config, [member for node in nodes for member in config.members_of(node)]
 
 

@@ -23,10 +23,12 @@ import httpx
 import pytest
 import yaml
 from click.testing import CliRunner
+from cryptography import x509
 
 from orchestrator.cli.users import user
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
+from orchestrator.ops.certificates import ask_processes
 from orchestrator.shell.session import connect
 from tests.support.running_cluster import DEADLINE_S, ROOT, RunningCluster, call, environment
 from tests.support.timing import wait_until
@@ -299,7 +301,12 @@ def assert_rotates_without_failing_a_payment(source):
                 for payer, payee in permutations(["bob@HDFC", "bob@ICICI"]):
                     assert client.pay(payer, payee, "0.01", "INR").outcome == "committed"
     assert not rotation.returncode
-    assert len(serials() - before) == len(MEMBERS) + len(WEB) + 1
+    assert len(serials() - before) == len(config.members + config.web_members) + 1
+    for each in ask_processes(config):
+        if each.member.node in WEB and config.web[each.member.node].has_tls:
+            names = each.certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+            hosts = {address.rpartition(":")[0] for address in config.web[each.member.node].addresses}
+            assert hosts <= {str(name.value) for name in names}
 
 
 def assert_cron_job_renews(source, folder, translate):
@@ -316,6 +323,8 @@ def assert_cron_job_renews(source, folder, translate):
     script = script.replace("/etc/interbank", "../files").replace("python", sys.executable)
     (folder / "work").mkdir()
     assert_succeeds(run(*shell, script, cwd=folder / "work", env=environment()))
+    reached = ask_processes(load_config(folder / "work/cluster.yaml"))
+    assert len({each.certificate for each in reached}) == len(MEMBERS) + 2 * len(WEB)
 
 
 def assert_can_be_operated(source, elsewhere, stop, monkeypatch):
@@ -350,6 +359,18 @@ def assert_can_be_operated(source, elsewhere, stop, monkeypatch):
     assert (refused.output, (source.folder / "users.json").read_text()) == ("", before)
 
 
+def local_addresses(nodes, database_host):
+    """Return what takes the place of each address inside the deployment."""
+    names = {DATABASE_HOST: database_host, "api.example.org:": "127.0.0.1:"}
+    for node in (node for node in nodes if node.host):
+        own_port = flag(node.arguments, "--listen").rpartition(":")[2]
+        names[f"{node.host}:{own_port}"] = f"127.0.0.1:{node.port}"
+        if isinstance(node.probe, list):
+            names[f"//127.0.0.1:{own_port}/"] = f"//127.0.0.1:{node.port}/"
+        names[f"{node.host}:9464"] = f"127.0.0.1:{reserve_port()}"
+    return names
+
+
 @pytest.mark.parametrize(
     "start",
     [
@@ -375,13 +396,7 @@ def test_the_exported_command_lines_make_a_cluster_that_pays_and_passes_an_audit
         source.replicate("api", database=databases["api"][0], password_file=str(locations["api"].password_file))
     (tmp_path / "host").mkdir()
     nodes = list(start(source, tmp_path / "host"))
-    names = {DATABASE_HOST: database_host, "api.example.org:": "127.0.0.1:"}
-    for node in (node for node in nodes if node.host):
-        own_port = flag(node.arguments, "--listen").rpartition(":")[2]
-        names[f"{node.host}:{own_port}"] = f"127.0.0.1:{node.port}"
-        if isinstance(node.probe, list):
-            names[f"//127.0.0.1:{own_port}/"] = f"//127.0.0.1:{node.port}/"
-        names[f"{node.host}:9464"] = f"127.0.0.1:{reserve_port()}"
+    names = local_addresses(nodes, database_host)
 
     def translate(node, text):
         mapping = names | {path: str(folder) for path, folder in node.mounts.items()}
