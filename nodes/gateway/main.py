@@ -308,11 +308,11 @@ class Gateway(Node[GatewayStore]):
         self._sessions.close()
         self._sessions, self._server.on_renewal = None, lambda _old, _new: None
 
-    def _authenticate(self, token: str, thumbprint: str) -> Principal:
+    def _authenticate(self, token: str, binding: str) -> Principal:
         if self._sessions is None:
             raise Unavailable("this replica is no longer the leader")
         try:
-            return self._sessions.authenticate(token, thumbprint)
+            return self._sessions.authenticate(token, binding)
         except Unauthenticated:
             if current_call.get().method == _LOGOUT:  # whose caller takes this error as a success
                 self._sessions.require_durable_endings()

@@ -155,6 +155,7 @@ class WebServer:
         """Return whether a request comes with the operator's certificate, and that is valid now.
 
         A connection, and a resumed TLS session, outlive the certificate that the handshake has checked.
+        The signed statements of `certificates` would not do for secrets, since they can be replayed for minutes.
         """
         if not (der := scope["state"].get("client_certificate")):
             return False

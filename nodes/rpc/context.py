@@ -38,6 +38,17 @@ class Caller(NamedTuple):
     principal: Principal | None
     token: str = ""
     """The bearer token that authenticated the principal. It must never be sent to a bank."""
+    revoked_before: int = 0
+    """The entry of its identity in the revocation list, or 0."""
+
+    @property
+    def binding(self) -> str:
+        """What its tokens are bound to: the thumbprint of its certificate, except for the console.
+
+        Each replica of the console may have a certificate of its own, so its tokens are bound to its identity,
+        until the next revocation of any of its certificates.
+        """
+        return f"{self.identity.path} since {self.revoked_before}" if self.identity.is_console else self.thumbprint
 
     @property
     def audit_fields(self) -> dict[str, str]:

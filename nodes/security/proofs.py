@@ -2,6 +2,7 @@
 
 The console asks for no client certificate, and on loopback has no TLS at all. So a renewal does not rely on the
 connection: the operator signs each call to an HTTP server, and a process signs its request for a certificate.
+The console also signs its cookies, which its other replicas can then verify.
 """
 
 import time
@@ -28,15 +29,18 @@ def prove(tls: Tls, statement: bytes) -> Proof:
     return Proof(certificate=tls.certificate_pem, signed_at=now, signature=signature)
 
 
-def verify_proof(proof: Proof, statement: bytes, signer: Identity, trust: Tls) -> None:
-    """Raise ValueError unless ``signer`` has just signed ``statement`` with a key that ``trust`` admits."""
+def verify_proof(proof: Proof, statement: bytes, signer: Identity, trust: Tls, *, lifetime_s: int = 0) -> None:
+    """Raise ValueError unless ``signer`` has signed ``statement`` with a key that ``trust`` admits.
+
+    The signature must be at most ``lifetime_s`` old, apart from the difference between two hosts' clocks.
+    """
     certificate = verify_certificate(proof.certificate, signer, trust)
     key: Any = certificate.public_key()
     try:
         key.verify(proof.signature, _signed_bytes(proof.signed_at, statement), *_scheme(key))
     except (InvalidSignature, TypeError, UnsupportedAlgorithm):
         raise ValueError(f"the signature is not that of {signer.path}") from None
-    if abs(time.time() - proof.signed_at) > _CLOCK_SKEW_S:
+    if not -_CLOCK_SKEW_S <= time.time() - proof.signed_at <= lifetime_s + _CLOCK_SKEW_S:
         raise ValueError(f"the signature of {signer.path} is not recent: check the clocks of both hosts")
 
 

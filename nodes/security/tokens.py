@@ -3,7 +3,8 @@
 A token follows RFC 9068, with the restrictions of RFC 8725. The only algorithm is ES256. The header has ``alg``,
 ``typ`` and ``kid`` and nothing else, so a token cannot supply its own key or require an extension. Every claim is
 required, and the lifetime is capped. ``cnf`` binds the token to the client certificate that logged in (RFC 8705),
-so a stolen token is useless without that certificate's key.
+so a stolen token is useless without that certificate's key. For the console, a name of all its valid certificates
+takes the place of the thumbprint (`nodes.rpc.context.Caller.binding`).
 
     iss   spiffe://<cluster>/gateway     iat, nbf, exp  Unix time, in whole seconds
     aud   <cluster>                      jti            the id of the session

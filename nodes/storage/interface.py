@@ -91,6 +91,7 @@ class Session(Record, frozen=True):
     certificate: str
     """The identity of the client certificate, such as ``client/shell``."""
     thumbprint: str
+    """What its token is bound to (`nodes.rpc.context.Caller.binding`)."""
     created_at: float
     expires_at: float
 

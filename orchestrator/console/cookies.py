@@ -1,53 +1,64 @@
-"""The session cookie and the CSRF token, neither of which can be made from a token without the console's key.
+"""The session cookie and the CSRF token, neither of which can be made from a token without a key of the console.
 
-Their keys are derived from the console's TLS key. They therefore survive a restart, are the same at all replicas,
-and change together with the certificate to which the tokens are bound.
+The cookie is the token, signed by the replica that served the login, with that replica's certificate. Any replica
+can verify it, so they share no secret. It survives a restart and a renewal, but not that certificate's revocation.
 """
 
+import hashlib
 import hmac
-from base64 import urlsafe_b64encode
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from typing import NamedTuple
 
-from cryptography.fernet import Fernet, InvalidToken
-from cryptography.hazmat.primitives.hashes import SHA256
-from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from fastapi import Request, Response
+from google.protobuf.message import DecodeError
 
 from interbank import Unauthenticated
 from interbank.tls import Tls
+from interbank.v1.certificate_pb2 import Proof
+from nodes.security.proofs import prove, verify_proof
+from nodes.security.tokens import LIFETIME_S_MAX
 
 
-def write_token(request: Request, response: Response, tls: Tls, token: str) -> None:
-    """Give the browser ``token`` in an encrypted cookie."""
-    value, is_tls = _cipher(tls).encrypt(token.encode()).decode(), request.url.scheme == "https"
-    response.set_cookie(_name(tls), value, secure=is_tls, httponly=True, samesite="strict")
+class Cookie(NamedTuple):
+    """An access token, and the console's signature of it, which only the browser keeps."""
+
+    token: str
+    proof: Proof
+
+    @property
+    def csrf_token(self) -> str:
+        """The value that each form of the session must have."""
+        return hmac.digest(self.proof.signature, b"console csrf", "sha256").hex()
 
 
-def read_token(request: Request, tls: Tls) -> str:
-    """Return the token in the request's cookie. Raises `Unauthenticated` unless `write_token` made that."""
+def write_cookie(request: Request, response: Response, tls: Tls, token: str) -> Cookie:
+    """Give the browser ``token`` in a signed cookie."""
+    proof = prove(tls, _statement(token))
+    value = f"{token}.{urlsafe_b64encode(proof.SerializeToString()).decode().rstrip('=')}"
+    response.set_cookie(_name(tls), value, secure=request.url.scheme == "https", httponly=True, samesite="strict")
+    return Cookie(token, proof)
+
+
+def read_cookie(request: Request, tls: Tls) -> Cookie:
+    """Return the request's cookie. Raises `Unauthenticated` unless `write_cookie` made that, at any replica."""
+    token, _, encoded = request.cookies.get(_name(tls), "").rpartition(".")
     try:
-        return _cipher(tls).decrypt(request.cookies.get(_name(tls), "").encode()).decode()
-    except InvalidToken:
+        proof = Proof.FromString(urlsafe_b64decode(f"{encoded}=="))
+        verify_proof(proof, _statement(token), tls.identity, tls, lifetime_s=LIFETIME_S_MAX)
+    except (ValueError, DecodeError):
         raise Unauthenticated("log in first") from None
+    return Cookie(token, proof)
 
 
-def delete_token(response: Response, tls: Tls) -> None:
+def delete_cookie(response: Response, tls: Tls) -> None:
     """Tell the browser to delete the cookie."""
     response.delete_cookie(_name(tls))
 
 
-def csrf_token(tls: Tls, token: str) -> str:
-    """Return the value that each form of the session must have."""
-    return hmac.digest(_derive_key(tls, b"console csrf"), token.encode(), "sha256").hex()
-
-
-def _cipher(tls: Tls) -> Fernet:
-    return Fernet(urlsafe_b64encode(_derive_key(tls, b"console cookie")))
-
-
-def _derive_key(tls: Tls, purpose: bytes) -> bytes:
-    return HKDF(SHA256(), length=32, salt=None, info=purpose).derive(tls.key_pem)
+def _statement(token: str) -> bytes:
+    return f"session {token}".encode()
 
 
 def _name(tls: Tls) -> str:
     """Browsers do not separate cookies by port, and one host may run the consoles of several clusters."""
-    return f"session-{_derive_key(tls, b'console cookie name')[:4].hex()}"
+    return f"session-{hashlib.sha256(tls.ca_pem).hexdigest()[:8]}"

@@ -118,10 +118,10 @@ _sessions = LRUCache[str, Session](10_000)
 _logouts: set[asyncio.Task[None]] = set()
 
 
-def _find_session(console: Console, token: str) -> Session:
-    if token not in _sessions:
-        _sessions[token] = Session(token, cookies.csrf_token(console.server.tls, token))
-    return _sessions[token]
+def _find_session(cookie: cookies.Cookie) -> Session:
+    if cookie.token not in _sessions:
+        _sessions[cookie.token] = Session(cookie.token, cookie.csrf_token)
+    return _sessions[cookie.token]
 
 
 def _source_address(request: Request) -> str:
@@ -132,7 +132,7 @@ def _source_address(request: Request) -> str:
 
 
 async def _current_session(request: Request, console: CurrentConsole) -> Session:
-    session = _find_session(console, cookies.read_token(request, console.server.tls))
+    session = _find_session(cookies.read_cookie(request, console.server.tls))
     session.host = _source_address(request)
     await session.confirm(console)
     request.state.session = session
@@ -153,10 +153,9 @@ async def start_session(
     with console.gateway.connect() as gateway:
         metadata = ((FORWARDED_FOR_KEY, _source_address(request)),)
         started = await gateway.payments.Login(login, metadata=metadata, timeout=CALL_TIMEOUT_S)
-    session = _find_session(console, started.token)
+    session = _find_session(cookies.write_cookie(request, response, console.server.tls, started.token))
     session.user, session.role = started.user, describe_role(started.role)
     session.expires_at = started.expires_at.seconds
-    cookies.write_token(request, response, console.server.tls, started.token)
     return response
 
 
@@ -204,7 +203,7 @@ async def log_out(console: CurrentConsole, session: CurrentSession) -> Response:
     logout.add_done_callback(_logouts.discard)
     await asyncio.wait([logout], timeout=_CONFIRM_TIMEOUT_S)
     response = redirect("/login")
-    cookies.delete_token(response, console.server.tls)
+    cookies.delete_cookie(response, console.server.tls)
     return response
 
 

@@ -115,7 +115,8 @@ def test_the_consoles_key_reads_the_status_and_exchanges_signed_lists_and_nothin
         admitted = {
             rpc for rpc in rpcs if call(channel, rpc) not in (CODE.PERMISSION_DENIED, CODE.UNAUTHENTICATED)
         }
-    assert admitted - {"PaymentService/Login"} == {
+    # The login page needs these two, and each takes a password or its hash.
+    assert admitted - {"PaymentService/Login", "AdminService/MatchUsers"} == {
         "NodeService/GetStatus",
         "CertificateService/GetCertificate",
         "CertificateService/UpdateRevocations",
@@ -305,10 +306,13 @@ def test_nothing_that_a_bank_receives_opens_the_gateway_the_api_or_the_console(c
                         f"{cluster.api_url}/v1/payments", headers={"Authorization": f"Bearer {token}"}
                     )
                     assert response.status_code in (401, 403)
-    [cookie_name], thief = bob.cookies, visit()
+    [(cookie_name, cookie)], thief = bob.cookies.items(), visit()
+    own_token, _, signature = cookie.rpartition(".")
+    with dial(cluster, "shell") as channel:
+        assert call(channel, "PaymentService/ListSessions", token=own_token) is CODE.UNAUTHENTICATED
     with dial(cluster, "console") as channel:
-        assert call(channel, "PaymentService/ListSessions", token=bob.cookies[cookie_name]) is CODE.UNAUTHENTICATED
         for token in (*tokens, log_in(channel, "bob")):  # not even a real token is a cookie
-            thief.cookies = {cookie_name: token}
-            assert thief.get("/security").status_code == 401
+            for forged in token, f"{token}.{signature}":
+                thief.cookies = {cookie_name: forged}
+                assert thief.get("/security").status_code == 401
     assert bob.get("/security").is_success

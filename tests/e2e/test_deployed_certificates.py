@@ -13,14 +13,20 @@ import sys
 from base64 import b64encode
 from contextlib import suppress
 from datetime import timedelta
+from itertools import permutations
 
 import httpx
 import pytest
+import yaml
+from starlette.requests import Request
+from starlette.responses import Response
 
 from interbank.names import Identity, PeerKind
 from interbank.tls import TlsFiles, load_tls
 from nodes.security.proofs import PROOF_HEADER, call_statement, prove
 from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.ports import reserve_port
+from orchestrator.console.cookies import write_cookie
 from orchestrator.ops.admin_client import connect_member, load_operator_tls
 from orchestrator.ops.certificate_client import CallFailed, CertificateClient
 from orchestrator.ops.certificates import ask_processes
@@ -36,11 +42,15 @@ PROCESSES = ("gateway", "HDFC", "ICICI", "api", "console")
 class Deployed(RunningCluster):
     """An export whose certificates expire in three days, and in which ICICI has made its own key."""
 
-    def __init__(self, root):
+    def __init__(self, root, *, has_two_consoles=False):
         super().__init__(root / "cluster", is_web=True, has_sbi=False)
         self.root, self.children = root, {}
         path = self.folder / "cluster.yaml"
         path.write_text(f"{path.read_text()}\nclients: [till, shop, kiosk]\n")
+        if has_two_consoles:
+            settings = yaml.safe_load(path.read_text())
+            settings["console"]["replicas"] = [settings["console"].pop("address"), f"localhost:{reserve_port()}"]
+            path.write_text(yaml.safe_dump(settings))
         assert not call(root, "certs", "request", "ICICI", "icici").returncode
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(certificates, "LEAF_LIFETIME", timedelta(days=3))
@@ -48,10 +58,10 @@ class Deployed(RunningCluster):
         expiring = {path: path.read_bytes() for path in self.folder.glob("certs/*/*")}
         self.run("certs", "sign", "ICICI", str(root / "icici/ICICI.csr"))
         self.exported = self.run("export", "systemd", "--python", sys.executable)
-        for name in PROCESSES:
-            shutil.copytree(self.folder / f"systemd/{name.lower()}/files", root / name.lower(), dirs_exist_ok=True)
+        for files in self.folder.glob("systemd/*/files"):
+            shutil.copytree(files, root / files.parent.name, dirs_exist_ok=True)
         for path, content in expiring.items():
-            if path.stem in PROCESSES and path.stem != "ICICI":
+            if path.stem != "ICICI" and (root / path.stem.lower()).exists():
                 (root / path.stem.lower() / path.name).write_bytes(content)
         self.config = load_config(self.folder / "cluster.yaml")
 
@@ -92,6 +102,7 @@ def cluster(tmp_path_factory):
     cluster = Deployed(tmp_path_factory.mktemp("deployed"))
     try:
         cluster.start(*PROCESSES)
+        cluster.run("apply")
         yield cluster
     finally:
         cluster.stop(*cluster.children)
@@ -196,3 +207,63 @@ def test_a_revoked_bank_is_not_renewed_even_if_it_denies_the_revocation(cluster)
     shutil.copytree(cluster.folder / "systemd/hdfc/files", cluster.root / "hdfc", dirs_exist_ok=True)
     cluster.start("gateway")
     cluster.assert_pays()
+
+
+@pytest.fixture
+def replicated(tmp_path):
+    cluster = Deployed(tmp_path, has_two_consoles=True)
+    try:
+        cluster.start("gateway", "HDFC", "ICICI", "console-1", "console-2")
+        cluster.run("apply")
+        yield cluster
+    finally:
+        cluster.stop(*cluster.children)
+
+
+@pytest.mark.slow
+def test_a_console_session_alternates_between_replicas_across_a_rotation_and_ends_with_a_revocation(replicated):
+    folder = replicated.config.folder
+    urls = [f"http://{each.address}" for each in replicated.config.console.replicas]
+
+    def request(method, url, cookie="", **form):
+        headers = {"cookie": cookie}
+        return httpx.request(method, url, data=form, headers=headers, trust_env=False, timeout=DEADLINE_S)
+
+    def cookie_of(response):
+        return response.headers["set-cookie"].partition(";")[0]
+
+    def log_in(url):
+        return cookie_of(request("POST", f"{url}/login", user="alice", password="alice123"))
+
+    def statuses(cookie):
+        return [request("GET", f"{url}/security", cookie).status_code for url in urls]
+
+    def steal_key():
+        files = TlsFiles(folder.ca_certificate, folder.certificate("console"), folder.key("console"))
+        return load_tls(files, kind=PeerKind.CLIENT)
+
+    def sign_again(cookie, tls):
+        token, response = cookie.partition("=")[2].rpartition(".")[0], Response()
+        write_cookie(Request({"type": "http", "path": "/", "headers": []}), response, tls, token)
+        return cookie_of(response)
+
+    older, stolen, before = log_in(urls[0]), steal_key(), replicated.serials()
+    assert statuses(older) == [200, 200]
+    replicated.run("certs", "rotate", "console")
+    after = replicated.serials()
+    assert len({before["console-1"], after["console-1"], after["console-2"]}) == 3
+    cookies = [older, *map(log_in, urls)]
+    for cookie in cookies:
+        for shown_by, sent_to in permutations(urls):
+            page = request("GET", f"{shown_by}/security", cookie).text
+            csrf_token = re.search(r'name="csrf_token" value="(\w+)"', page)[1]
+            # The form is accepted, and the gateway finds no such session to end.
+            ended = request("POST", f"{sent_to}/security/sessions/{'0' * 32}/end", cookie, csrf_token=csrf_token)
+            assert ended.status_code == 404
+    assert statuses(sign_again(older, stolen)) == [200, 200]
+
+    replicated.run("certs", "rotate", "console", "--revoke")
+    assert [statuses(cookie) for cookie in cookies] == [[401, 401]] * 3
+    assert statuses(sign_again(older, steal_key())) == [401, 401], "the gateway has ended the session too"
+    newer = log_in(urls[1])
+    assert (statuses(newer), statuses(sign_again(newer, stolen))) == ([200, 200], [401, 401])

@@ -139,20 +139,20 @@ class SessionManager:
         """Stop the hashing thread."""
         self._hashing.shutdown(wait=False, cancel_futures=True)
 
-    def authenticate(self, token: str, thumbprint: str) -> Principal:
-        """Return the user of a token that the certificate with ``thumbprint`` presents.
+    def authenticate(self, token: str, binding: str) -> Principal:
+        """Return the user of a token that a caller with this `Caller.binding` presents.
 
         Raises `Unauthenticated`, or `Unavailable` until the registry is open.
         """
         try:
-            claims = self._tokens.verify(token, thumbprint, self._clock())
+            claims = self._tokens.verify(token, binding, self._clock())
         except TokenError as error:
             raise Unauthenticated(str(error), about=error.user) from None
         session = self._sessions.get(claims.user, {}).get(claims.token_id)
         # The claims must match the session, so that a stolen signing key can neither take it over nor extend it.
         if (
             session is None
-            or thumbprint != session.thumbprint
+            or binding != session.thumbprint
             or claims.expires_at > session.expires_at
             or claims.role != self._users[claims.user].role
             or self._deadlines.get(claims.token_id, -math.inf) <= self._monotonic()
@@ -175,7 +175,7 @@ class SessionManager:
     async def log_in(
         self, name: str, password: str, caller: Caller, new_password: str = "", *, host: str = ""
     ) -> LoginResult:
-        """Create a session that is bound to the certificate of ``caller``, whose IP address is ``host``.
+        """Create a session that is bound to ``caller``, whose IP address is ``host``.
 
         A ``new_password`` replaces the current one, and ends the user's other sessions. Raises `InvalidArgument`,
         `Unauthenticated`, or `ResourceExhausted` for the rate limit and for too many logins in flight.
@@ -300,10 +300,10 @@ class SessionManager:
             raise _wrong_password(user.name)
         now, token_id = self._clock(), secrets.token_hex(16)
         token, expires_at = self._tokens.issue(
-            user.name, user.role, token_id=token_id, thumbprint=caller.thumbprint, now=now
+            user.name, user.role, token_id=token_id, thumbprint=caller.binding, now=now
         )
         session = Session(
-            token_id, user.name, user.credential_digest, caller.identity.path, caller.thumbprint, now, expires_at
+            token_id, user.name, user.credential_digest, caller.identity.path, caller.binding, now, expires_at
         )
         await self._commit(ended=self._sessions_to_evict(user.name), created=[session])
         if token_id in self._sessions[user.name]:

@@ -155,7 +155,7 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
             raise Unavailable("the gateway is stopping; retry later", retry_after_s=RETRY_AFTER_S)
         caller = current_caller()
         if caller.principal is not None:
-            self._sessions.authenticate(caller.token, caller.thumbprint)
+            self._sessions.authenticate(caller.token, caller.binding)
 
     async def _require_enabled(self, user: str) -> None:
         if not await self._engine.query(partial(self._registry.load_enabled, user)):

@@ -292,7 +292,7 @@ class _PaymentStream:
                     )
                 await self._user_window.wait()
                 # The user may have ended the session while the message waited, perhaps because it was stolen.
-                principal = self._sessions.authenticate(self._caller.token, self._caller.thumbprint)
+                principal = self._sessions.authenticate(self._caller.token, self._caller.binding)
                 self._start(request.payments, principal.bank_token)
                 await self._window.wait()
         finally:

@@ -44,7 +44,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
     ) -> pb.AuthorizeEndpointChangeResponse:
         """Record the change, and make the grant depend on the caller's client as well."""
         caller, user = current_caller(), await self._load_customer(current_principal().user)
-        self._sessions.authenticate(caller.token, caller.thumbprint)  # so that the credentials are the session's
+        self._sessions.authenticate(caller.token, caller.binding)  # so that the credentials are the session's
         response = pb.AuthorizeEndpointChangeResponse(grant=request.grant)
         grant = response.grant
         if request.confirm:

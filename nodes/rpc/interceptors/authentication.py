@@ -32,7 +32,7 @@ _HOST_MAX = 64
 _CALLER_REMEMBERED_S = 24 * 3600
 
 Authenticate = Callable[[str, str], Principal]
-"""Takes a token and the thumbprint of the caller's certificate, and returns the user. Raises `RpcError`."""
+"""Takes a token and the caller's `Caller.binding`, and returns the user. Raises `RpcError`."""
 
 
 class AuthenticationInterceptor(Interceptor):
@@ -59,7 +59,7 @@ class AuthenticationInterceptor(Interceptor):
             self._verify_token(call, identity, token)
             call.for_each_request(lambda _: self._verify_token(call, identity, token))
         else:
-            call.caller = Caller(identity, call.peer.thumbprint, None)
+            call.caller = self._identify(call, identity)
         return await (self._proceed_until_revoked(call, proceed) if call.is_streaming else proceed(call))
 
     def update(self, tls: Tls) -> None:
@@ -96,10 +96,13 @@ class AuthenticationInterceptor(Interceptor):
         finally:
             del self._streams[call]
 
+    def _identify(self, call: Call, identity: Identity) -> Caller:
+        return Caller(identity, call.peer.thumbprint, None, revoked_before=self._tls.revoked.get(identity, 0))
+
     def _verify_token(self, call: Call, identity: Identity, token: str) -> None:
         assert self._authenticate is not None
-        thumbprint = call.peer.thumbprint
-        call.caller = Caller(identity, thumbprint, self._authenticate(token, thumbprint), token)
+        caller = self._identify(call, identity)
+        call.caller = caller._replace(principal=self._authenticate(token, caller.binding), token=token)
 
     def verify_certificate(self, call: Call) -> Identity:
         """Return who is calling, directly or through a proxy. Raises `PermissionDenied` or `Unavailable`."""
@@ -157,9 +160,10 @@ class AuthenticationInterceptor(Interceptor):
         if not self._has_ca_changed and (call.proxy is None or peer is call.proxy):
             return True
         # A client's session outlasts a CA rotation, because its token is bound to the old certificate. That
-        # certificate cannot start another session.
+        # certificate cannot start another session. The console's tokens are bound to no one certificate.
         if (
             identity.kind is PeerKind.CLIENT
+            and not identity.is_console
             and self._rules.get(call.method, DENY_ALL).for_identity(identity).roles
         ):
             return True

@@ -96,6 +96,13 @@ async def test_a_client_of_a_replaced_ca_keeps_its_session_but_cannot_start_anot
         assert (await fails(login(channel))).code() is CODE.PERMISSION_DENIED
 
 
+async def test_a_console_of_a_replaced_ca_uses_no_session(gateway, tmp_path):
+    async with gateway.channel(name="console") as channel:
+        await pay(channel, BEARER)
+        gateway.server.renew(replace(gateway.server.tls, ca_pem=Authority(tmp_path / "new").ca.read_bytes()))
+        assert (await fails(pay(channel, BEARER))).code() is CODE.PERMISSION_DENIED
+
+
 async def test_the_expiry_of_a_callers_latest_certificate_is_known_until_it_is_revoked(gateway):
     shell = gateway.authority.identity(PeerKind.CLIENT, "shell")
     for days in 3, 60:
