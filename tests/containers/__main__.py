@@ -5,7 +5,7 @@ import shutil
 import sys
 
 from tests.containers.image import FOLDER, build_container, remove_container
-from tests.failover.hosts import run_isolated
+from tests.support.namespaces import run_isolated
 
 _PACKAGES = {"buildah": "buildah", "debootstrap": "debootstrap", "ip": "iproute2", "socat": "socat"}
 

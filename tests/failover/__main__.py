@@ -24,9 +24,10 @@ from orchestrator.supervisor.up import prepare
 from tests.benchmarks.slices import errors_as_messages
 from tests.benchmarks.table import format_table
 from tests.failover.faults import BANKS, KINDS, Deployment, Event, describe_cluster, make_schedule
-from tests.failover.hosts import create_hosts, run_isolated
+from tests.failover.hosts import create_hosts
 from tests.failover.judge import format_spread, judge, measure_gaps
 from tests.failover.patroni import Patroni
+from tests.support.namespaces import run_isolated
 
 _PROGRAMS = {"etcd": "etcd-server", "ip": "iproute2", "nft": "nftables", "unshare": "util-linux"}
 """Each with its Debian package."""

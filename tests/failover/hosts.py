@@ -1,8 +1,4 @@
-"""Hosts as network namespaces on one bridge.
-
-Everything runs within `run_isolated`, in network, mount, IPC and PID namespaces of its own. So no name, address or
-port can collide with the machine's, and the kernel removes all hosts and processes at the end, even after kill -9.
-"""
+"""Hosts whose services can be killed, frozen and cut off."""
 
 import os
 import signal
@@ -11,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-import psutil
+from tests.support.namespaces import create_network
 
 _FIRST_GROUP = 61000
 _FILTER = """
@@ -21,23 +17,6 @@ table ip filter {
     chain output { type filter hook output priority 0; jump fault; }
 }
 """
-
-
-def run_isolated(command: Sequence[str]) -> int:
-    """Run a command in new namespaces, which end with it or with this process, and return its exit code."""
-    unshare = ["unshare", "--net", "--ipc", "--pid", "--mount-proc", "--kill-child"]
-    # The shell stays as process 1, and reaps orphans: PostgreSQL does not start while its predecessor is a zombie.
-    script = 'mkdir -p /run/netns && mount -t tmpfs none /run/netns && mount -t tmpfs none /dev/shm && "$@"; exit'
-    command = ["setpriv", "--pdeathsig=KILL", *unshare, "bash", "-c", script, "bash", *command]
-    with subprocess.Popen(command, start_new_session=True) as process:
-        try:
-            return process.wait()
-        except KeyboardInterrupt:
-            # The kernel kills all others with process 1, and lets it exit last.
-            children = psutil.Process(process.pid).children()
-            process.kill()
-            psutil.wait_procs(children, timeout=10)
-            raise
 
 
 class Host:
@@ -115,15 +94,10 @@ class Host:
 
 
 def create_hosts(parent: Path) -> list[Host]:
-    """Create three hosts. This process, and so the clients, reach them from the bridge's own address."""
-    assert psutil.Process().ppid() == 1, "only within run_isolated"
+    """Create three hosts."""
     hosts = [Host(number, parent) for number in (1, 2, 3)]
-    _ip("link set lo up", "link add bridge0 up type bridge", "address add 10.0.0.254/24 dev bridge0")
+    create_network({host.name: host.ip for host in hosts})
     for host in hosts:
-        veth = f"link add {host.name} up master bridge0 type veth peer name eth0 netns {host.name}"
-        _ip(f"netns add {host.name}", veth)
-        inside = ("link set lo up", "link set eth0 up", f"address add {host.ip}/24 dev eth0")
-        _ip(*(f"-netns {host.name} {command}" for command in inside))
         host.filter(_FILTER)
     return hosts
 
@@ -134,8 +108,3 @@ def kill_all(pids: Sequence[int]) -> None:
         for pid in pids:
             with suppress(ProcessLookupError):
                 os.kill(pid, number)
-
-
-def _ip(*commands: str) -> None:
-    for command in commands:
-        subprocess.run(["ip", *command.split()], check=True)
