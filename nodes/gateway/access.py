@@ -53,6 +53,9 @@ class Access:
         status.warnings.extend(self.opener.warnings())
         if not self.in_force.is_set():
             if status.is_ready:
-                status.warnings.append(f"serves nobody: it is {NOT_APPLIED}")
+                status.warnings.append(
+                    f"serves nobody: it is {NOT_APPLIED}. If it has served before, its database is lost: recover"
+                    " or restore that first, or `apply` brings back disabled users and old passwords"
+                )
             else:
                 status.not_ready_reason = NOT_APPLIED
