@@ -190,9 +190,9 @@ def _next_step(folder: ClusterFolder) -> str:
     if not folder.read_deployment():
         return "Next: `cluster up`."
     return (
-        "The deployed nodes do not have the new SQLite files or settings yet. While they are stopped, export"
-        " again, put each new state/NODE.db into its node's data folder, and delete NODE.db-wal there. Start"
-        " them, and run `cluster apply`."
+        "The deployed nodes do not have the new SQLite files or settings yet. While they are stopped, move"
+        " each state/NODE.db into its node's data folder, make the node's user its owner, and delete NODE.db-wal"
+        " there. Export again, start them, and run `cluster apply`."
     )
 
 

@@ -116,7 +116,8 @@ def refuse_stale_files(config: ClusterConfig, *, needs_logs: bool = False) -> No
         raise CommandError(
             f"the nodes are deployed, so the files in {config.folder.root} are out of date: stop the nodes, copy"
             " any databases of theirs into state/ and the gateway's logs into logs/, delete"
-            f" state/{config.folder.deployment_marker.name}, and repeat this command; then export again"
+            f" state/{config.folder.deployment_marker.name}, and repeat this command; then move all databases"
+            " back, because a recovery changes the others too, and export again"
         )
 
 
