@@ -123,6 +123,10 @@ failover: setup .venv-failover/.stamp ## 100 faults on three hosts with Patroni;
 test-containers: setup ## build the image with buildah, and run the Compose export from it; needs root
 	$(PY) -m tests.containers
 
+.PHONY: year
+year: setup ## an operator's year with the systemd export on separate hosts, under load; needs root
+	$(PY) -m tests.year
+
 torture: setup ## 500 kills under load, each round checked; resumes where it stopped; CYCLES=n, SEED=n
 	nice $(PY) -m tests.crashes.soak --cycles $(or $(CYCLES),500) --seed $(or $(SEED),1) --report $(or $(REPORT),torture)
 

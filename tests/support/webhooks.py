@@ -7,6 +7,7 @@ import threading
 from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from typing import Any
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -29,7 +30,7 @@ class Handler(BaseHTTPRequestHandler):
 class Receiver(ThreadingHTTPServer):
     """``respond`` maps a request to a status and headers."""
 
-    def __init__(self, listener, file):
+    def __init__(self, listener: socket.socket, file: Path) -> None:
         super().__init__(listener.getsockname(), Handler, bind_and_activate=False)
         self.socket.close()
         self.socket, self.file, self.lock = listener, file, threading.Lock()
@@ -37,7 +38,7 @@ class Receiver(ThreadingHTTPServer):
         self.port = listener.getsockname()[1]
         self.url = f"http://127.0.0.1:{self.port}"
 
-    def requests(self):
+    def requests(self) -> list[dict[str, Any]]:
         return recorded(self.file)
 
 

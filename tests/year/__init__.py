@@ -1,0 +1,4 @@
+"""An operator's year with a systemd export on separate hosts: `make year`."""
+
+PACKAGES = {"ip": "iproute2", "mount": "mount", "systemd-sysusers": "systemd", "unshare": "util-linux"}
+"""The programs that it needs, each with its Debian package."""
