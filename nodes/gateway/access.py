@@ -27,12 +27,14 @@ class Access:
         self._coordinator = engine.coordinator
         self._membership = engine.banks
         self._banks = banks
+        self._loss = ""
         self._limits = ConfiguredLimits(engine.coordinator.limiter, currency)
         self.sessions.on_user = self._limits.use_user
 
     async def put_into_force(self, state: GatewayState) -> None:
         """Serve what the registry has, if it is open. Call it in a query."""
         await self.registry.load(state.store.registry)
+        self._loss = self.registry.explain_loss(state)
         if self.registry.is_open:
             self._limits.use_banks(self.registry.banks)
             await self.opener.count(state)
@@ -53,9 +55,6 @@ class Access:
         status.warnings.extend(self.opener.warnings())
         if not self.in_force.is_set():
             if status.is_ready:
-                status.warnings.append(
-                    f"serves nobody: it is {NOT_APPLIED}. If it has served before, its database is lost: recover"
-                    " or restore that first, or `apply` brings back disabled users and old passwords"
-                )
+                status.warnings.append(self._loss or f"serves nobody: it is {NOT_APPLIED}")
             else:
                 status.not_ready_reason = NOT_APPLIED

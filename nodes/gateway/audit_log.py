@@ -31,7 +31,7 @@ _READS_TRACKED = 10_000
 
 
 class PaymentAuditLog(AuditLog):
-    """An audit log with records for payments. A file beside it has the time of the last backup."""
+    """An audit log with records for payments. Files beside it note the last backup, and that it has served."""
 
     def __init__(
         self, path: Path, retention_days: int | None = None, *, clock: Callable[[], float] = time.time
@@ -41,6 +41,7 @@ class PaymentAuditLog(AuditLog):
         self._recent_reads: TTLCache[tuple[str, str, str], None] = TTLCache(_READS_TRACKED, _REPEATED_READ_S)
         self.last_backup_s = 0
         """As Unix time; 0 if none is known."""
+        self._served_marker = path.with_name("has-served")
         self._last_backup_file = path.with_name("last-backup")
         with suppress(OSError, ValueError):
             self.last_backup_s = int(datetime.fromisoformat(self._last_backup_file.read_text()).timestamp())
@@ -48,6 +49,15 @@ class PaymentAuditLog(AuditLog):
     async def search(self, request: SearchAuditLogRequest) -> SearchAuditLogResponse:
         """Return one page of records, newest first. Raises `RpcError`."""
         return await self._search.search(request)
+
+    def mark_served(self) -> None:
+        """Note that the gateway has had users."""
+        with suppress(OSError):
+            self._served_marker.touch(mode=0o600)
+
+    def find_served_marker(self) -> Path | None:
+        """Return the file that `mark_served` has left, if there is one."""
+        return self._served_marker if self._served_marker.exists() else None
 
     def record_backup(self, caller: Actor) -> None:
         """Record that a backup has been completed."""

@@ -42,6 +42,17 @@ class Registry:
         if change := await reader.newest_banks():
             self.banks, self.currency = {bank.name: bank for bank in change.banks or ()}, change.currency
             self.is_open = not self._start_id or bool(await reader.note(start_note(self._start_id)))
+            self._audit.mark_served()
+
+    def explain_loss(self, state: GatewayState) -> str:
+        """Return why no apply is accepted, if the database is empty although the gateway has served before."""
+        if state.chain.head.number or not (marker := self._audit.find_served_marker()):
+            return ""
+        return (
+            "the gateway's database is empty, although it has served before, and users.json would bring back"
+            " disabled users and old passwords: stop the cluster, and run `cluster recover gateway --reason WHY`"
+            f" or `cluster restore`; to start from nothing, delete {marker} on its host"
+        )
 
     def require_open(self) -> None:
         """Raise `Unavailable` while the registry may lack a change that the operator has declared."""

@@ -50,6 +50,7 @@ class Administered:
 
     def __init__(self, store) -> None:
         self.store, self.clock, self.audit = store, Clock(), Mock()
+        self.audit.find_served_marker.return_value = None
         self._started = []
 
     async def start(self, start_id: str = "", monotonic: Clock | None = None) -> SessionManager:

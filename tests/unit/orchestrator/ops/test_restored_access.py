@@ -10,7 +10,7 @@ import pytest
 
 from nodes.core.roles import Role
 from nodes.gateway.audit_log import PaymentAuditLog
-from nodes.rpc.errors import Unauthenticated
+from nodes.rpc.errors import FailedPrecondition, Unauthenticated
 from nodes.storage import database_at
 from orchestrator.ops.restore import restore_backup
 from tests.support.recovery import rebuild_gateway
@@ -79,6 +79,7 @@ def bring_back(folder, backup, command, disk):
     if disk == "an old copy":
         shutil.copy(backup / "state" / "gateway.db", folder.state)
     if disk.startswith("started empty"):
+        (folder.logs / "has-served").unlink(missing_ok=True)
         asyncio.run(start(folder, is_used=disk.endswith("used")))
     if command == "restore":
         return restore_backup(folder, backup, "priya").access
@@ -140,3 +141,19 @@ def test_the_old_file_of_a_backup_does_not_undo_what_a_newer_one_withdrew(folder
     access = bring_back(folder, backup, "restore", "lost")
     assert asyncio.run(who_can_log_in(folder)) == {("dave", "dave123"): Role.OPERATOR}
     assert access.without_password == ["alice"]
+
+
+def test_a_gateway_that_has_lost_its_database_refuses_to_create_the_users_again(folder, backup):
+    folder.database("gateway").unlink()
+
+    async def apply_to_nothing():
+        async with await database_at(folder.database("gateway")).open_gateway() as store:
+            gateway = Administered(store)
+            with closing(PaymentAuditLog(folder.logs / "audit.log")) as gateway.audit:
+                await gateway.start()
+                with pytest.raises(FailedPrecondition, match="cluster recover gateway"):
+                    await gateway.apply(FILE)
+                assert await gateway.users() == {}
+                await gateway.close()
+
+    asyncio.run(apply_to_nothing())
