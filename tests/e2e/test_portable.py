@@ -170,7 +170,7 @@ def test_process_1_of_a_container_runs_on_read_only_secrets_and_logs_json(uid):
         prepare(load_config(folder / "cluster.yaml"))
         mount_like_kubernetes(folder / "certs")
         for volume in (folder / "state", folder / "logs"):
-            shutil.rmtree(volume)
+            shutil.rmtree(volume, ignore_errors=True)
             volume.mkdir()
             volume.chmod(0o777)
         for path in (folder, folder / "cluster.yaml", folder / "users.json"):
