@@ -34,7 +34,7 @@ class Access:
     async def put_into_force(self, state: GatewayState) -> None:
         """Serve what the registry has, if it is open. Call it in a query."""
         await self.registry.load(state.store.registry)
-        self._loss = self.registry.explain_loss(state)
+        self._loss = await self.registry.explain_loss(state)
         if self.registry.is_open:
             self._limits.use_banks(self.registry.banks)
             await self.opener.count(state)

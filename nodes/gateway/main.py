@@ -221,6 +221,8 @@ class Gateway(Node[GatewayStore]):
 
     async def _follow(self, follower: Follower) -> None:
         await self._transaction_log.follow(follower)
+        if not self._audit.find_served_marker() and await follower.read_decisions(0, 1):
+            self._audit.mark_served()  # it may be the first to lead after the database is lost
 
     async def _lead(self, term: Term, store: GatewayStore, stop: asyncio.Event) -> None:
         """Begin a new epoch, and serve. At the end drain the clients' calls, and after them the banks' streams."""

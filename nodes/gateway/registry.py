@@ -44,9 +44,11 @@ class Registry:
             self.is_open = not self._start_id or bool(await reader.note(start_note(self._start_id)))
             self._audit.mark_served()
 
-    def explain_loss(self, state: GatewayState) -> str:
+    async def explain_loss(self, state: GatewayState) -> str:
         """Return why no apply is accepted, if the database is empty although the gateway has served before."""
-        if state.chain.head.number or not (marker := self._audit.find_served_marker()):
+        if self.currency or state.chain.head.last_sequence or not (marker := self._audit.find_served_marker()):
+            return ""
+        if await state.store.recoveries() or any(await state.store.registry.changes(limit=1)):
             return ""
         return (
             "the gateway's database is empty, although it has served before, and users.json would bring back"

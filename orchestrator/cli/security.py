@@ -171,7 +171,7 @@ def renew(*, output: str, folder: ClusterFolder) -> None:
     """
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.config.lock import cluster_lock
-    from orchestrator.ops.certificates import renew_processes, survey
+    from orchestrator.ops.certificates import knows_revocations, renew_processes, survey
     from orchestrator.pki.authority import require_usable_authority
     from orchestrator.pki.certificates import renew_leaves
 
@@ -179,11 +179,11 @@ def renew(*, output: str, folder: ClusterFolder) -> None:
     with cluster_lock(folder.state):
         require_usable_authority(config)
         # The nodes know of revocations that a restored folder lacks, and a new certificate would escape them.
-        # So nothing else is renewed until the operator's certificate works, and a deployed node has answered.
+        # So nothing else is renewed until the operator's certificate works, and a deployed gateway has answered.
         processes = survey(config)
         if changes := list(renew_leaves(config, only_operator=True)):
             processes = survey(config)
-        if not config.deployment or any(each.certificate for each in processes):
+        if knows_revocations(config, processes):
             changes += [each for each in renew_leaves(config) if each not in changes]
         has_changes = bool(changes)
         for change in changes:

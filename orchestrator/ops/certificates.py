@@ -120,6 +120,11 @@ def survey(config: ClusterConfig) -> list[Process]:
     return processes
 
 
+def knows_revocations(config: ClusterConfig, processes: Sequence[Process]) -> bool:
+    """Return whether the folder has every revocation after a `survey`. One that was restored may lack some."""
+    return not config.deployment or any(each.certificate for each in processes if each.member.node == GATEWAY)
+
+
 def deliver_revocations(
     config: ClusterConfig, processes: Sequence[Process], *, revoked: Identity | None = None
 ) -> Delivery:
@@ -194,6 +199,11 @@ def rotate_certificates(
     """Replace the named certificates, or all that are not revoked, wherever they are. Raises `CommandError`."""
     ca = authority.require_signing_ca(config)
     processes = survey(config)
+    if not names and not knows_revocations(config, processes):
+        raise CommandError(
+            "the gateway does not answer, and may know of revocations that new certificates would escape: start"
+            " it, or name the certificates to replace"
+        )
     leaves = _select(config, names, processes)
     by_leaf = {leaf: [each for each in processes if each.member.node == leaf.name] for leaf in leaves}
     for leaf in leaves:

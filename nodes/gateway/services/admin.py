@@ -67,7 +67,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
 
         async def apply(state: GatewayState) -> pb.ApplyUsersResponse:
             reader, until = state.store.registry, _LAST_NAME if request.is_last else names[-1]
-            self._require_applicable(state, self._currency)
+            await self._require_applicable(state, self._currency)
             known = await reader.read_users(request.after, 2 * USERS_PAGE, until)
             until = known[-1].name if len(known) == 2 * USERS_PAGE else until
             page = [each for name, each in declared.items() if name <= until]
@@ -118,7 +118,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         check_field("start_id", codec.is_key(request.start_id), codec.KEY_RULE)
 
         async def apply(state: GatewayState) -> pb.ApplyBanksResponse:
-            self._require_applicable(state, request.currency)
+            await self._require_applicable(state, request.currency)
             digest = await state.store.registry.note(USERS_NOTE)
             response = pb.ApplyBanksResponse(users_digest=digest if digest.isalnum() else "")
             banks = declared | await self._banks_to_keep(state, declared, response)
@@ -159,8 +159,8 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             response.notes.append(f"{name} is not in cluster.yaml, but stays admitted: {cause}")
         return kept
 
-    def _require_applicable(self, state: GatewayState, currency: str) -> None:
-        if loss := self._registry.explain_loss(state):
+    async def _require_applicable(self, state: GatewayState, currency: str) -> None:
+        if loss := await self._registry.explain_loss(state):
             raise RegistryError(loss)
         if self._registry.currency not in ("", currency):
             raise RegistryError(
