@@ -171,7 +171,7 @@ def test_a_restored_folder_withdraws_nothing_and_fails_if_a_reachable_node_does_
 
 @pytest.mark.slow
 def test_an_operators_folder_lists_certificates_and_with_the_authoritys_key_replaces_them(cluster):
-    cluster.start("console")
+    cluster.start(*{"console"} - cluster.children.keys())  # an earlier test stops it
     elsewhere, before = cluster.root / "operator", cluster.serials()
     cluster.run("export", "operator", str(elsewhere))
     rows = json.loads(call(elsewhere, "certs", "ls", "-o", "json").stdout)["certificates"]

@@ -156,7 +156,7 @@ class Year:
         self.revoke("webshop")
 
     def lose_the_gateway_and_restore(self) -> None:
-        self.lose_database("gateway", advice="its database is lost")
+        self.lose_database("gateway", advice="cluster recover gateway")
         self.office.receive(self.operator.home / "payments/backups/monday", "monday")
         report = self.office.cluster("restore /srv/monday").stdout
         self.before_restore = self.acknowledged()
@@ -170,7 +170,7 @@ class Year:
         self.return_databases()
 
     def lose_the_gateway_and_recover(self) -> None:
-        self.lose_database("gateway", advice="its database is lost")
+        self.lose_database("gateway", advice="cluster recover gateway")
         self.collect_databases()
         report = self.office.cluster("recover gateway --reason 'disk failure'").stdout
         self.return_databases()

@@ -340,8 +340,9 @@ class FuzzCluster:
         epoch = complete(self.store.begin_epoch())
         issuer = TokenIssuer(TokenKeys(ec.generate_private_key(ec.SECP256R1())), CLUSTER)
         self._issuer = issuer
+        bindings = {OPERATOR_USER: Caller(CONSOLE, "", None).binding}
         self._tokens = {
-            name: issuer.issue(name, role, token_id=name, thumbprint="", now=time.time())[0]
+            name: issuer.issue(name, role, token_id=name, thumbprint=bindings.get(name, ""), now=time.time())[0]
             for name, role in _ROLES.items()
         }
         # Password hashing and deliberate delays would take up all the time.
