@@ -18,7 +18,9 @@ def main() -> None:
         tempfile.TemporaryDirectory() as folder,
         RunningCluster(Path(folder), is_web=True) as cluster,
         sync_playwright() as playwright,
-        playwright.chromium.launch(executable_path=shutil.which("chromium")) as browser,
+        playwright.chromium.launch(
+            executable_path=shutil.which("chromium-headless-shell") or shutil.which("chromium")
+        ) as browser,
     ):
         cluster.run("up")
         page = browser.new_page(viewport={"width": 1280, "height": 900}, color_scheme="light")
