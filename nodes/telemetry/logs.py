@@ -35,6 +35,7 @@ EventLog: TypeAlias = FilteringBoundLogger
 
 STDOUT = Path("-")
 _MASK = "***"
+_SECONDS_MAX = int(datetime(9999, 1, 1, tzinfo=UTC).timestamp())
 _UUID_BYTES = 16
 _TEXT_MAX = 256
 _ENCODER = msgspec.json.Encoder(enc_hook=str)
@@ -145,7 +146,8 @@ def _formatter(field: FieldDescriptor) -> Callable[[Any], Any]:
 def _format_value(value: Any) -> Any:
     if isinstance(value, str):
         return truncate(value)
-    if isinstance(value, Timestamp):
+    # A request can have a time that no calendar has, and must be logged all the same.
+    if isinstance(value, Timestamp) and 0 <= value.seconds < _SECONDS_MAX:
         return format_time(value.seconds * 1_000_000 + value.nanos // 1000)
     if isinstance(value, Message):
         return describe(value)
