@@ -8,7 +8,7 @@ from contextlib import ExitStack, aclosing, suppress
 from datetime import date, timedelta
 from decimal import Decimal
 from traceback import clear_frames
-from typing import Any, Self
+from typing import Any, Self, Unpack
 from uuid import UUID
 
 import grpc
@@ -33,6 +33,7 @@ from interbank.models import (
     ActiveSession,
     Balances,
     Page,
+    PaymentFilter,
     PaymentRequest,
     PaymentResult,
     PaymentView,
@@ -40,7 +41,9 @@ from interbank.models import (
     TransactionRequest,
     TransactionResult,
     authorization_request,
+    filter_to_proto,
     followup_request,
+    parse_event_types,
     parse_key,
 )
 from interbank.payment_files import FileResult
@@ -286,18 +289,22 @@ class AsyncClient:
             (await self._query(lambda: self._connection.stub.GetPayment, request)).payment
         )
 
-    async def history(self, user: str = "") -> AsyncIterator[PaymentView]:
+    async def history(self, user: str = "", **conditions: Unpack[PaymentFilter]) -> AsyncIterator[PaymentView]:
         """Iterate over all payments with ``async for``, like `Client.history`."""
         token = None
         while token != "":
-            page = await self.history_page(HISTORY_PAGE_SIZE, token or "", user)
+            page = await self.history_page(HISTORY_PAGE_SIZE, token or "", user, **conditions)
             for view in page.payments:
                 yield view
             token = page.next_page_token
 
-    async def history_page(self, page_size: int = 20, page_token: str = "", user: str = "") -> Page:
+    async def history_page(
+        self, page_size: int = 20, page_token: str = "", user: str = "", **conditions: Unpack[PaymentFilter]
+    ) -> Page:
         """Return one page of `history`, like `Client.history_page`."""
-        request = pb.ListPaymentsRequest(page_size=page_size, page_token=page_token, user=user)
+        request = pb.ListPaymentsRequest(
+            page_size=page_size, page_token=page_token, user=user, filter=filter_to_proto(conditions)
+        )
         return Page.from_proto(await self._query(lambda: self._connection.stub.ListPayments, request))
 
     async def balances(self, bank: str = "", user: str = "") -> Balances:
@@ -308,23 +315,35 @@ class AsyncClient:
     # Events and statements
 
     async def events(
-        self, after: str = "", *, follow: bool = False, timeout: float | None = None, user: str = ""
+        self,
+        after: str = "",
+        *,
+        follow: bool = False,
+        timeout: float | None = None,
+        user: str = "",
+        types: str | Iterable[str] = (),
     ) -> AsyncGenerator[Event, None]:
         """Iterate over the events after a cursor with ``async for``, like `Client.events`."""
+        wanted = parse_event_types(types)
         if follow:
             async with aclosing(self._follow(Subscription(after, user, timeout, retry=self._retry))) as events:
                 async for event in events:
-                    yield event
+                    if not wanted or event.type in wanted:
+                        yield event
             return
         page = EventPage((), after, has_more=True)
         while page.has_more:
-            page = await self.events_page(page.cursor, HISTORY_PAGE_SIZE, user)
+            page = await self.events_page(page.cursor, HISTORY_PAGE_SIZE, user, types=wanted)
             for event in page.events:
                 yield event
 
-    async def events_page(self, after: str = "", page_size: int = 100, user: str = "") -> EventPage:
+    async def events_page(
+        self, after: str = "", page_size: int = 100, user: str = "", *, types: str | Iterable[str] = ()
+    ) -> EventPage:
         """Return one page of `events`, like `Client.events_page`."""
-        request = feed_pb2.ListEventsRequest(after=after, page_size=page_size, user=user)
+        request = feed_pb2.ListEventsRequest(
+            after=after, page_size=page_size, user=user, types=parse_event_types(types)
+        )
         return EventPage.from_proto(await self._query(lambda: self._connection.feed.ListEvents, request))
 
     async def statements(

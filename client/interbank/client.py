@@ -3,11 +3,11 @@
 import time
 from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from datetime import date, timedelta
 from decimal import Decimal
 from functools import partial
-from typing import Any, cast
+from typing import Any, Unpack, cast
 from uuid import UUID
 
 import grpc
@@ -31,6 +31,7 @@ from interbank.models import (
     ActiveSession,
     Balances,
     Page,
+    PaymentFilter,
     PaymentRequest,
     PaymentResult,
     PaymentView,
@@ -39,7 +40,9 @@ from interbank.models import (
     TransactionResult,
     answer_from_proto,
     authorization_request,
+    filter_to_proto,
     followup_request,
+    parse_event_types,
     parse_key,
 )
 from interbank.payment_files import FileResult
@@ -318,17 +321,25 @@ class Client(Connection):
         request = pb.GetPaymentRequest(payment_id=parse_key(key), user=user, payer=payer)
         return PaymentView.from_proto(self._query(lambda: self._stub.GetPayment, request).payment)
 
-    def history(self, user: str = "") -> Iterator[PaymentView]:
-        """Iterate over all payments, newest first, fetching pages as needed. An auditor names the ``user``."""
-        page = self.history_page(HISTORY_PAGE_SIZE, "", user)
+    def history(self, user: str = "", **conditions: Unpack[PaymentFilter]) -> Iterator[PaymentView]:
+        """Iterate over all payments, newest first, fetching pages as needed. An auditor names the ``user``.
+
+        The keyword arguments of `interbank.models.PaymentFilter` select some: ``history(end_to_end_id="INV-17")``.
+        Raises `InvalidArgument` for a condition that is unknown, empty or invalid.
+        """
+        page = self.history_page(HISTORY_PAGE_SIZE, "", user, **conditions)
         yield from page.payments
         while page.next_page_token:
-            page = self.history_page(HISTORY_PAGE_SIZE, page.next_page_token, user)
+            page = self.history_page(HISTORY_PAGE_SIZE, page.next_page_token, user, **conditions)
             yield from page.payments
 
-    def history_page(self, page_size: int = 20, page_token: str = "", user: str = "") -> Page:
+    def history_page(
+        self, page_size: int = 20, page_token: str = "", user: str = "", **conditions: Unpack[PaymentFilter]
+    ) -> Page:
         """Return one page of `history`, of at most 500 payments, for a caller that shows pages."""
-        request = pb.ListPaymentsRequest(page_size=page_size, page_token=page_token, user=user)
+        request = pb.ListPaymentsRequest(
+            page_size=page_size, page_token=page_token, user=user, filter=filter_to_proto(conditions)
+        )
         return Page.from_proto(self._query(lambda: self._stub.ListPayments, request))
 
     def balances(self, bank: str = "", user: str = "") -> Balances:
@@ -339,25 +350,38 @@ class Client(Connection):
     # Events and statements
 
     def events(
-        self, after: str = "", *, follow: bool = False, timeout: float | None = None, user: str = ""
+        self,
+        after: str = "",
+        *,
+        follow: bool = False,
+        timeout: float | None = None,
+        user: str = "",
+        types: str | Iterable[str] = (),
     ) -> Iterator[Event]:
         """Iterate over the events after a cursor, oldest first. An auditor names the ``user``.
 
         ``after`` is an `Event.cursor`, empty for the beginning, or "now". Raises `InvalidArgument` for a cursor
         that is another user's, or whose event was lost in a restore. With ``follow``, it waits for new events
         for ``timeout`` seconds (None: without limit), and resumes after outages without a gap or a duplicate.
+        ``types`` selects events by `Event.type`; an unknown one raises `InvalidArgument`.
         """
+        wanted = parse_event_types(types)
         if follow:
-            yield from self._follow(Subscription(after, user, timeout, retry=self._retry))
+            with closing(self._follow(Subscription(after, user, timeout, retry=self._retry))) as events:
+                yield from (event for event in events if not wanted or event.type in wanted)
             return
         page = EventPage((), after, has_more=True)
         while page.has_more:
-            page = self.events_page(page.cursor, HISTORY_PAGE_SIZE, user)
+            page = self.events_page(page.cursor, HISTORY_PAGE_SIZE, user, types=wanted)
             yield from page.events
 
-    def events_page(self, after: str = "", page_size: int = 100, user: str = "") -> EventPage:
+    def events_page(
+        self, after: str = "", page_size: int = 100, user: str = "", *, types: str | Iterable[str] = ()
+    ) -> EventPage:
         """Return one page of `events`, of at most 500. ``events_page("now").cursor`` is the end of the feed."""
-        request = feed_pb2.ListEventsRequest(after=after, page_size=page_size, user=user)
+        request = feed_pb2.ListEventsRequest(
+            after=after, page_size=page_size, user=user, types=parse_event_types(types)
+        )
         return EventPage.from_proto(self._query(lambda: self._feed.ListEvents, request))
 
     def statements(
@@ -378,7 +402,7 @@ class Client(Connection):
         )
         return self._query(lambda: read, request)
 
-    def _follow(self, subscription: Subscription) -> Iterator[Event]:
+    def _follow(self, subscription: Subscription) -> Generator[Event, None, None]:
         user, streams = self._session.current.user, ExitStack()
 
         def open_stream(request: feed_pb2.WatchEventsRequest, **options: Any) -> Any:

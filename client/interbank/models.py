@@ -2,12 +2,13 @@
 
 import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, fields
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from functools import partial
 from numbers import Integral
-from typing import Any, Literal, NamedTuple, Self, TypeVar
+from typing import Any, Literal, NamedTuple, Self, TypedDict, TypeVar
 from uuid import UUID
 
 from google.protobuf.message import Message
@@ -39,6 +40,8 @@ def _names(values: Iterable[tuple[str, int]], prefix: str) -> dict[int, str]:
 
 _REASONS = _names(pb.DeclineReason.items(), "DECLINE_REASON_")
 _KINDS = _names(pb.TransactionKind.items(), "TRANSACTION_KIND_")
+EVENT_TYPES = frozenset(f"{kind}.{end}" for kind in _KINDS.values() if kind for end in ("committed", "declined"))
+EVENT_TYPE_RULE = "must be a kind and an outcome, such as payment.committed or refund.declined"
 _STATES = _names(pb.AuthorizationState.items(), "AUTHORIZATION_STATE_")
 _STATUSES = _names(pb.AccountStatus.items(), "ACCOUNT_STATUS_")
 _TRANSFERS = frozenset({"payment", "refund", "capture", "deposit", "withdrawal", "settlement", "open"})
@@ -350,9 +353,67 @@ class TransactionResult(PaymentView):
     replayed: bool = False
 
 
+class PaymentFilter(TypedDict, total=False):
+    """The keyword arguments that select payments from a history. All conditions must hold; None is none."""
+
+    kind: str | Collection[str] | None
+    """One of `PaymentView.kind`, or any of several."""
+    outcome: Literal["committed", "declined"] | None
+    counterparty: str | None
+    """The other party: a user, or an account such as ``bob@HDFC``."""
+    end_to_end_id: str | None
+    """The payer chooses it, so check the amount and the kind of what it finds."""
+    decided_from: datetime | None
+    """Inclusive, and with a time zone."""
+    decided_before: datetime | None
+
+
+def filter_to_proto(conditions: PaymentFilter) -> pb.PaymentFilter:
+    """Convert a filter. Raises `InvalidArgument`, also for an empty value, which would select everything."""
+    message = pb.PaymentFilter()
+    for name, value in conditions.items():
+        if name not in PaymentFilter.__annotations__:
+            raise invalid_field(name, f"is not one of the filters {', '.join(PaymentFilter.__annotations__)}")
+        if value is not None:
+            message.MergeFrom(_parse(name, partial(_condition_to_proto, name), value))
+    return message
+
+
+def _condition_to_proto(name: str, value: Any) -> pb.PaymentFilter:
+    field: dict[str, Any]
+    if not value:
+        raise ValueError("must not be empty")
+    if name == "kind":
+        field = {"kinds": [_number_of(each, _KINDS) for each in ([value] if isinstance(value, str) else value)]}
+    elif name == "outcome":
+        field = {name: _number_of(value, _OUTCOMES)}
+    elif name.startswith("decided_"):
+        if not isinstance(value, datetime) or value.utcoffset() is None:
+            raise ValueError("must be a datetime with a time zone")
+        since = max(value - datetime.fromtimestamp(0, UTC), timedelta())
+        field = {name: {"seconds": since // timedelta(seconds=1), "nanos": since.microseconds * 1000}}
+    else:
+        field = {name: value}
+    return pb.PaymentFilter(**field)
+
+
+def _number_of(name: str, names: Mapping[int, str]) -> int:
+    numbers = {each: number for number, each in names.items() if each not in ("", "pending")}
+    if name not in numbers:
+        raise ValueError(f"must be one of {', '.join(numbers)}")
+    return numbers[name]
+
+
+def parse_event_types(types: str | Iterable[str], field: str = "types") -> frozenset[str]:
+    """Return one or several of `EVENT_TYPES` as a set. Raises `InvalidArgument`."""
+    if not (parsed := frozenset([types] if isinstance(types, str) else types)) <= EVENT_TYPES:
+        raise invalid_field(field, EVENT_TYPE_RULE)
+    return parsed
+
+
 @dataclass(frozen=True, slots=True)
 class Page:
-    """A page of payments, newest first. ``next_page_token`` is empty on the last page."""
+    """A page of payments, newest first. ``next_page_token`` is empty on the last page, and only there."""
 
     payments: tuple[PaymentView, ...]
     next_page_token: str

@@ -11,7 +11,7 @@ from fastapi.sse import EventSourceResponse, ServerSentEvent
 from interbank import camt053, feed, models
 from interbank.connection import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S
 from interbank.errors import DeadlineExceeded, from_rpc_error
-from interbank.models import describe_role
+from interbank.models import describe_role, parse_event_types
 from interbank.v1 import feed_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.http_api import schemas
@@ -112,7 +112,8 @@ async def export_camt053(caller: CurrentCaller, query: Annotated[schemas.Camt053
 @router.get("/events", tags=["Events"])
 async def list_events(caller: CurrentCaller, query: Annotated[schemas.EventsQuery, Query()]) -> schemas.EventList:
     """List the decisions on the user's transactions, oldest first. A payee sees no declines."""
-    message = feed_pb2.ListEventsRequest(user=query.user, after=query.cursor, page_size=query.limit)
+    types = parse_event_types(query.type, "type")
+    message = feed_pb2.ListEventsRequest(user=query.user, after=query.cursor, page_size=query.limit, types=types)
     with caller.connect() as gateway:
         page = await gateway.feed.ListEvents(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
     events = [*map(schemas.Event.from_proto, page.events)]

@@ -2,13 +2,13 @@
 
 import re
 from http import HTTPStatus
-from typing import Annotated, Any
+from typing import Annotated, Any, cast
 
 from fastapi import APIRouter, Path, Query, Request, Response
 from google.protobuf.duration_pb2 import Duration
 
 from interbank.connection import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S
-from interbank.models import describe_reason
+from interbank.models import PaymentFilter, describe_reason, filter_to_proto
 from interbank.names import normalize_account, payment_id_from_key
 from interbank.v1 import payment_pb2 as pb
 from nodes.http_api import schemas
@@ -57,7 +57,8 @@ async def list_payments(
     caller: CurrentCaller, query: Annotated[schemas.PaymentsQuery, Query()]
 ) -> schemas.PaymentList:
     """List the user's decided transactions of every kind, newest first."""
-    message = pb.ListPaymentsRequest(user=query.user, page_size=query.limit, page_token=query.cursor)
+    where = filter_to_proto(cast(PaymentFilter, query.model_dump(exclude={"user", "limit", "cursor"})))
+    message = pb.ListPaymentsRequest(user=query.user, page_size=query.limit, page_token=query.cursor, filter=where)
     with caller.connect() as gateway:
         page = await gateway.payments.ListPayments(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
     data = [*map(schemas.PaymentDetails.from_proto, page.payments)]

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Generic, Literal, Self, TypeVar
 
 from fastapi import Request, Response
 from fastapi.routing import APIRoute
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
+from pydantic import AwareDatetime, BaseModel, BeforeValidator, ConfigDict, Field
 
 from interbank.models import OutcomeName, PaymentView
 from interbank.v1 import feed_pb2, payment_pb2
@@ -332,7 +332,7 @@ class StatementList(Page[Statement]):
 
 
 class PaymentList(Page[PaymentDetails]):
-    """Transactions, newest first. The last page has no cursor."""
+    """Transactions, newest first. The last page has no cursor. With a filter, an earlier one can be empty."""
 
 
 class EventList(Page[Event]):
@@ -419,12 +419,33 @@ class PaymentQuery(UserQuery):
     """The user who paid. A payee should set it, because different payers may use the same id."""
 
 
+def _parse_time(text: str) -> datetime:
+    """Unlike pydantic, take no number: it would read `2026` as seconds since 1970."""
+    try:
+        return datetime.fromisoformat(text.upper())
+    except ValueError:
+        raise ValueError("must be a time such as 2026-04-01T00:00:00Z, with any + written as %2B") from None
+
+
+_Time = Annotated[AwareDatetime, BeforeValidator(_parse_time)]
+
+
 class PaymentsQuery(UserQuery):
-    """Selects a page of payments."""
+    """Selects a page of the payments that meet all conditions."""
 
     limit: int = Field(20, ge=1, le=500)
     cursor: str = ""
-    """The `next_cursor` of the previous page."""
+    """The `next_cursor` of the previous page. Repeat the conditions with it."""
+    kind: list[str] | None = Field(None, examples=[["payment", "capture"]])
+    """A `kind` of transaction. Repeat the parameter to select any of several."""
+    outcome: Literal["committed", "declined"] | None = None
+    counterparty: str | None = Field(None, min_length=1, examples=["bob"])
+    """The other party: a user, or an account such as `bob@HDFC`."""
+    end_to_end_id: str | None = Field(None, min_length=1)
+    """The payer chooses it, so check the amount and the kind of what it finds."""
+    decided_from: _Time | None = None
+    """Inclusive, such as `2026-04-01T00:00:00Z`."""
+    decided_before: _Time | None = None
 
 
 class FeedQuery(UserQuery):
@@ -438,6 +459,8 @@ class EventsQuery(FeedQuery):
     """Selects a page of events."""
 
     limit: int = Field(100, ge=1, le=500)
+    type: list[str] = Field([], examples=[["payment.committed"]])
+    """Only events of this `type`. Repeat the parameter to select any of several."""
 
 
 class BankQuery(UserQuery):

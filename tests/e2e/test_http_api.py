@@ -153,6 +153,42 @@ def test_the_same_key_over_grpc_and_http_is_one_payment(cluster, alice, key, hea
     assert len(alice.get("/v1/events", params={"cursor": start}).json()["data"]) == 1
 
 
+def test_filters_select_payments_and_events(alice, bob):
+    start, reference = feed_end(alice), uuid4().hex
+    paid = pay(alice, end_to_end_id=reference).json()
+    declined = pay(alice, end_to_end_id=reference, amount_minor="99999999999").json()["payment"]
+
+    def find(client, **conditions):
+        page = client.get("/v1/payments", params={"end_to_end_id": reference, **conditions}).json()
+        return [each["id"] for each in page["data"]]
+
+    assert find(alice) == find(alice, kind=["payment", "refund"]) == [declined["id"], paid["id"]]
+    assert find(alice, outcome="committed") == find(bob, counterparty="alice@ICICI") == [paid["id"]]
+    assert find(alice, decided_from=declined["decided_at"]) == [declined["id"]]
+    assert find(alice, decided_before=declined["decided_at"]) == [paid["id"]]
+    assert find(alice, kind="refund") == find(alice, decided_before="0001-01-01T00:00:00+14:00") == []
+    events = alice.get("/v1/events", params={"cursor": start, "type": "payment.declined"}).json()["data"]
+    assert [each["data"]["id"] for each in events] == [declined["id"]]
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "payments?kind=paiment",
+        "payments?kind=",
+        "payments?end_to_end_id=",
+        "payments?outcome=pending",
+        "payments?counterparty=bob@",
+        "payments?decided_from=2026-04-01T00:00:00",
+        "payments?decided_from=2026",
+        "events?type=payment",
+    ],
+)
+def test_a_mistaken_filter_is_an_error_that_names_it(alice, query):
+    field = query.partition("?")[2].partition("=")[0]
+    assert problem(alice.get(f"/v1/{query}")) == (400, "invalid_request", "no", field)
+
+
 def test_a_decline_is_402_with_the_recorded_payment(alice):
     declined, again = (pay(alice, "too-much", amount_minor="99999999") for _ in range(2))
     assert problem(declined) == problem(again) == (402, "declined", "new_key")

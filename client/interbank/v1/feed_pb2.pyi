@@ -66,6 +66,7 @@ class ListEventsRequest(google.protobuf.message.Message):
     AFTER_FIELD_NUMBER: builtins.int
     PAGE_SIZE_FIELD_NUMBER: builtins.int
     USER_FIELD_NUMBER: builtins.int
+    TYPES_FIELD_NUMBER: builtins.int
     after: builtins.str
     """Empty for the beginning of the feed, "now" for its end, or a cursor. A cursor of another
     user, or one whose event was lost in a restore, fails with INVALID_ARGUMENT.
@@ -73,14 +74,21 @@ class ListEventsRequest(google.protobuf.message.Message):
     page_size: builtins.int
     """100 by default, at most 500."""
     user: builtins.str
+    @property
+    def types(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """Only events of these types, such as payment.committed; empty for all. A call then examines at
+        most 500 events, so a page that is short or empty need not be the last.
+        """
+
     def __init__(
         self,
         *,
         after: builtins.str = ...,
         page_size: builtins.int = ...,
         user: builtins.str = ...,
+        types: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["after", b"after", "page_size", b"page_size", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["after", b"after", "page_size", b"page_size", "types", b"types", "user", b"user"]) -> None: ...
 
 Global___ListEventsRequest: typing_extensions.TypeAlias = ListEventsRequest
 
@@ -94,7 +102,7 @@ class ListEventsResponse(google.protobuf.message.Message):
     cursor: builtins.str
     """Continues after this page. Never empty."""
     has_more: builtins.bool
-    """Whether further events exist already."""
+    """Whether further events exist already, of any type."""
     @property
     def events(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Event]: ...
     def __init__(

@@ -1034,22 +1034,72 @@ class ListPaymentsRequest(google.protobuf.message.Message):
     PAGE_SIZE_FIELD_NUMBER: builtins.int
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
     USER_FIELD_NUMBER: builtins.int
+    FILTER_FIELD_NUMBER: builtins.int
     page_size: builtins.int
     """20 when 0; at most 500."""
     page_token: builtins.str
     """Empty for the first page, then next_page_token of the previous page."""
     user: builtins.str
     """Whose payments; empty for the caller's own. Other users require the role auditor."""
+    @property
+    def filter(self) -> Global___PaymentFilter:
+        """Send the same one with each page."""
+
     def __init__(
         self,
         *,
         page_size: builtins.int = ...,
         page_token: builtins.str = ...,
         user: builtins.str = ...,
+        filter: Global___PaymentFilter | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["page_size", b"page_size", "page_token", b"page_token", "user", b"user"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["filter", b"filter"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["filter", b"filter", "page_size", b"page_size", "page_token", b"page_token", "user", b"user"]) -> None: ...
 
 Global___ListPaymentsRequest: typing_extensions.TypeAlias = ListPaymentsRequest
+
+@typing.final
+class PaymentFilter(google.protobuf.message.Message):
+    """Selects the transactions that meet all conditions that are set."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KINDS_FIELD_NUMBER: builtins.int
+    OUTCOME_FIELD_NUMBER: builtins.int
+    COUNTERPARTY_FIELD_NUMBER: builtins.int
+    END_TO_END_ID_FIELD_NUMBER: builtins.int
+    DECIDED_FROM_FIELD_NUMBER: builtins.int
+    DECIDED_BEFORE_FIELD_NUMBER: builtins.int
+    outcome: Global___Outcome.ValueType
+    """COMMITTED or DECLINED."""
+    counterparty: builtins.str
+    """The other party: a user (bob), or one account (bob@HDFC)."""
+    end_to_end_id: builtins.str
+    """Exactly this one. The payer chooses it, so it proves nothing and need not be unique."""
+    @property
+    def kinds(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___TransactionKind.ValueType]:
+        """Any of these."""
+
+    @property
+    def decided_from(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """The start is inclusive, and the end exclusive."""
+
+    @property
+    def decided_before(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        kinds: collections.abc.Iterable[Global___TransactionKind.ValueType] | None = ...,
+        outcome: Global___Outcome.ValueType = ...,
+        counterparty: builtins.str = ...,
+        end_to_end_id: builtins.str = ...,
+        decided_from: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        decided_before: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["decided_before", b"decided_before", "decided_from", b"decided_from"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["counterparty", b"counterparty", "decided_before", b"decided_before", "decided_from", b"decided_from", "end_to_end_id", b"end_to_end_id", "kinds", b"kinds", "outcome", b"outcome"]) -> None: ...
+
+Global___PaymentFilter: typing_extensions.TypeAlias = PaymentFilter
 
 @typing.final
 class ListPaymentsResponse(google.protobuf.message.Message):
@@ -1058,7 +1108,9 @@ class ListPaymentsResponse(google.protobuf.message.Message):
     PAYMENTS_FIELD_NUMBER: builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
     next_page_token: builtins.str
-    """Empty on the last page."""
+    """Empty on the last page. A call with a filter examines at most 2,500 transactions, so a page
+    that is short or empty need not be the last.
+    """
     @property
     def payments(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Payment]: ...
     def __init__(

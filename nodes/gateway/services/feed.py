@@ -16,6 +16,7 @@ from contextlib import contextmanager, suppress
 from datetime import tzinfo
 from functools import partial
 
+from interbank.models import EVENT_TYPE_RULE, EVENT_TYPES
 from interbank.v1 import feed_pb2 as pb
 from interbank.v1 import feed_pb2_grpc
 from nodes.common.tasks import cancel_all
@@ -28,6 +29,7 @@ from nodes.gateway.codec import payment_to_proto
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry import Registry
 from nodes.gateway.services.balances import read_accounts
+from nodes.gateway.services.history import FILTER_STEP, select
 from nodes.gateway.services.statements import Statements, parse_period
 from nodes.gateway.services.subject import resolve_subject
 from nodes.rpc.context import Context, current_caller, current_principal
@@ -68,7 +70,9 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         """Return a page of the user's events, oldest first."""
         user = resolve_subject(self._audit, request.user)
         size = min(request.page_size, _PAGE_SIZE_MAX) if request.page_size > 0 else _PAGE_SIZE_DEFAULT
-        return await self._engine.query(partial(_read_page, user, request.after, size))
+        if not (types := frozenset(request.types)) <= EVENT_TYPES:
+            raise invalid_fields(("types", EVENT_TYPE_RULE))
+        return await self._engine.query(partial(_read_page, user, request.after, size, types=types))
 
     async def WatchEvents(
         self, request: pb.WatchEventsRequest, context: Context
@@ -173,14 +177,20 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
                 wakeup.set()
 
 
-async def _read_page(user: str, after: str, size: int, state: GatewayState) -> pb.ListEventsResponse:
+async def _read_page(
+    user: str, after: str, size: int, state: GatewayState, *, types: Set[str] = frozenset()
+) -> pb.ListEventsResponse:
     if after == "now":
         newest = await state.store.history(user, state.coordinator.last_sequence + 1, 1)
         return pb.ListEventsResponse(cursor=_cursor_of(newest[0], user) if newest else _BEGINNING)
-    decisions = await state.store.history_after(user, await _resolve_cursor(state, after, user), size + 1)
-    events = [_event_of(decision, user) for decision in decisions[:size]]
-    cursor = events[-1].cursor if events else after or _BEGINNING
-    return pb.ListEventsResponse(events=events, cursor=cursor, has_more=len(decisions) > size)
+    limit = FILTER_STEP if types else size
+    read = await state.store.history_after(user, await _resolve_cursor(state, after, user), limit + 1)
+    found, used = select(read, limit, size, (lambda each: _type_of(each) in types) if types else None)
+    return pb.ListEventsResponse(
+        events=[_event_of(decision, user) for decision in found],
+        cursor=_cursor_of(read[used - 1], user) if used else after or _BEGINNING,
+        has_more=used < len(read),
+    )
 
 
 async def _resolve_cursor(state: GatewayState, cursor: str, user: str) -> int:
@@ -198,12 +208,16 @@ async def _resolve_cursor(state: GatewayState, cursor: str, user: str) -> int:
     raise invalid_fields(("after", problem))
 
 
+def _type_of(decision: Decision) -> str:
+    return f"{decision.transaction.kind.name}.{decision.outcome.name}".lower()
+
+
 def _event_of(decision: Decision, user: str) -> pb.Event:
     transaction = decision.transaction
     return pb.Event(
         # Without the time, which a recovery changes. With the outcome, because a lost decline may commit later.
         event_id="evt_" + _digest(user, *transaction.key, int(decision.outcome))[:16].hex(),
-        type=f"{transaction.kind.name}.{decision.outcome.name}".lower(),
+        type=_type_of(decision),
         payment=payment_to_proto(decision, user),
         cursor=_cursor_of(decision, user),
     )

@@ -1,4 +1,4 @@
-"""Payments, refunds, authorizations and their history. `login` and `balances` have the rest of PaymentService.
+"""Payments, refunds and authorizations. `login`, `balances` and `history` have the rest of PaymentService.
 
 The interceptors have authenticated the caller and checked the role. The handlers check ownership: customers use
 only their own accounts, and other users' payments look as if they did not exist.
@@ -7,7 +7,6 @@ only their own accounts, and other users' payments look as if they did not exist
 import asyncio
 import time
 from collections.abc import AsyncIterator, Iterable, Sequence
-from contextlib import suppress
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -32,7 +31,6 @@ from nodes.core.validation import (
     add_creditor_reference,
     format_payment_id,
     parse_payment,
-    parse_payment_id,
     validate_followup,
 )
 from nodes.gateway.audit_log import PaymentAuditLog
@@ -47,9 +45,10 @@ from nodes.gateway.codec import (
 )
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.balances import BalanceMethods
+from nodes.gateway.services.history import list_payments
 from nodes.gateway.services.login import LoginMethods
 from nodes.gateway.services.subject import resolve_subject
-from nodes.gateway.services.transactions import Submitter, describe_payment, describe_payments
+from nodes.gateway.services.transactions import Submitter, describe_payment
 from nodes.rpc.context import Context, current_caller, current_principal
 from nodes.rpc.errors import (
     RETRY_AFTER_S,
@@ -61,7 +60,6 @@ from nodes.rpc.errors import (
     invalid_fields,
 )
 from nodes.rpc.interceptors.limits import admit_items
-from nodes.storage.interface import GatewayStore
 
 PAYMENTS_PER_MESSAGE_MAX = 4096
 """The size limit alone would admit 65,000 empty requests, each of which needs an error."""
@@ -72,9 +70,6 @@ _RESULTS_PER_MESSAGE_MAX = 512
 _ECHOED_ID_MAX = 64
 """How many characters of an invalid payment id its result repeats. A valid id has 36."""
 _SHUTDOWN_NOTICE_S = 0.2
-_PAGE_SIZE_DEFAULT = 20
-_PAGE_SIZE_MAX = 500
-_SEQUENCE_MAX = 2**63 - 1
 
 
 class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServiceServicer):
@@ -215,20 +210,7 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
 
     async def ListPayments(self, request: pb.ListPaymentsRequest, context: Context) -> pb.ListPaymentsResponse:
         """Return a page of the user's transactions, newest first."""
-        user = resolve_subject(self._audit, request.user)
-        size = min(request.page_size, _PAGE_SIZE_MAX) if request.page_size > 0 else _PAGE_SIZE_DEFAULT
-
-        async def read_page(state: GatewayState) -> pb.ListPaymentsResponse:
-            before = await _parse_page_token(state.store, request.page_token, user)
-            decisions = await state.store.history(user, before, size + 1)
-            page = pb.ListPaymentsResponse(payments=await describe_payments(state.store, decisions[:size], user))
-            if len(decisions) > size:
-                # Not the sequence number, which would reveal how many payments other users make.
-                payment_id, initiator = decisions[size - 1].transaction.key
-                page.next_page_token = f"{initiator}/{format_payment_id(payment_id)}"
-            return page
-
-        return await self._engine.query(read_page)
+        return await list_payments(self._engine, request, resolve_subject(self._audit, request.user))
 
 
 class _FlowWindow:
@@ -367,18 +349,6 @@ async def _find_payment(state: GatewayState, payment_id: bytes, user: str, payer
         message = "the gateway's records may be incomplete until it has compared them with every bank's"
         raise Unavailable(message, retry_after_s=RETRY_AFTER_S)
     raise NotFound(f"{user} has no payment {format_payment_id(payment_id)}")
-
-
-async def _parse_page_token(store: GatewayStore, page_token: str, user: str) -> int:
-    """Return the sequence number below which the page starts. Raises `RpcError`."""
-    if not page_token:
-        return _SEQUENCE_MAX
-    initiator, _, payment_id = page_token.partition("/")
-    with suppress(ValidationError):
-        for decision in await store.decisions_of(parse_payment_id(payment_id)):
-            if decision.transaction.initiator == initiator and decision.is_visible_to(user):
-                return decision.sequence
-    raise invalid_fields(("page_token", "must be empty or an unchanged next_page_token"))
 
 
 def _parse_own_payment(

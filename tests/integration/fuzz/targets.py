@@ -393,7 +393,11 @@ def all_targets() -> list[Target]:
         RpcTarget(
             "AdminService/ListUsers", CONSOLE, lambda _: admin_pb2.ListUsersRequest(prefix="a", page_size=1)
         ),
-        RpcTarget("FeedService/ListEvents", SHELL, lambda _: feed_pb2.ListEventsRequest(user="alice")),
+        RpcTarget(
+            "FeedService/ListEvents",
+            SHELL,
+            lambda _: feed_pb2.ListEventsRequest(user="alice", types=["payment.committed"]),
+        ),
         RpcTarget("FeedService/WatchEvents", SHELL, lambda _: feed_pb2.WatchEventsRequest(after="start")),
         RpcTarget("FeedService/WatchUserEvents", API, lambda _: feed_pb2.WatchUserEventsRequest(user="alice")),
         RpcTarget(
@@ -526,7 +530,12 @@ def _get_payment(rng: random.Random) -> payment_pb2.GetPaymentRequest:
 
 def _list_payments(rng: random.Random) -> payment_pb2.ListPaymentsRequest:
     page_token = rng.choice(["", f"alice/{_known_id(rng)}", f"bob/{_known_id(rng)}"])
-    return payment_pb2.ListPaymentsRequest(page_size=2, page_token=page_token, user="alice")
+    where = payment_pb2.PaymentFilter(
+        kinds=[payment_pb2.TRANSACTION_KIND_PAYMENT], counterparty="bob@HDFC", decided_from={"seconds": 1}
+    )
+    return payment_pb2.ListPaymentsRequest(
+        page_size=2, page_token=page_token, user="alice", filter=rng.choice([None, where])
+    )
 
 
 def _change_account(rng: random.Random) -> account_pb2.ChangeAccountRequest:

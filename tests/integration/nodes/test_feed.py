@@ -2,7 +2,7 @@
 
 import shutil
 import signal
-from contextlib import ExitStack
+from contextlib import ExitStack, aclosing
 from itertools import islice
 
 import grpc
@@ -59,6 +59,28 @@ def test_each_party_has_its_own_events_ids_and_cursors(log_in):
     for event in hers:
         with pytest.raises(InvalidArgument, match="not a cursor of bob's feed"):
             next(bob.events(event.cursor, follow=True))
+
+
+async def test_both_clients_filter_across_pages_and_while_they_follow(nodes, log_in):
+    alice, bob = log_in("alice"), log_in("bob")
+    start = bob.events_page("now").cursor
+    wanted = alice.pay("alice@ICICI", "bob@HDFC", "1", "INR", end_to_end_id="INV-17").payment_id
+    pay(alice, 2600)
+    refund = bob.refund(wanted).payment_id
+    assert not bob.history_page(end_to_end_id="INV-17", kind="payment").payments, "it is beyond the first call"
+    assert [each.payment_id for each in bob.history(end_to_end_id="INV-17", kind="payment")] == [wanted]
+    assert ids(bob.events(start, types="refund.committed")) == [refund]
+    assert ids(islice(bob.events(start, follow=True, types=["refund.committed"]), 1)) == [refund]
+    async with connect(nodes, AsyncClient) as other:
+        await other.login("bob", "bob123")
+        found = [each.payment_id async for each in other.history(end_to_end_id="INV-17", kind="payment")]
+        assert found == [wanted]
+        for follow in (False, True):
+            async with aclosing(other.events(start, follow=follow, types="refund.committed")) as events:
+                assert ids([await anext(events)]) == [refund]
+    for mistake in ({"end_to_end": "INV-17"}, {"end_to_end_id": ""}, {"kind": []}, {"decided_from": "today"}):
+        with pytest.raises(InvalidArgument, match=next(iter(mistake))):
+            bob.history_page(**mistake)
 
 
 async def test_followers_of_a_feed_miss_and_repeat_nothing_through_a_new_login_and_kill_9(nodes, log_in):
