@@ -52,7 +52,7 @@ class UserAccount(Record, frozen=True):
 
 
 class Declaration(Record, frozen=True):
-    """What users.json said of a user when it was last applied."""
+    """A user's declaration in users.json, as it was last applied."""
 
     role: Role
     password_digest: str

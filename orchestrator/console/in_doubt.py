@@ -21,7 +21,7 @@ from nodes.core.ledger import counterparty_bank
 from nodes.core.models import Kind
 from nodes.core.validation import ValidationError, format_payment_id, parse_payment_id
 from nodes.http_server.problems import to_problem
-from orchestrator.console.pages import page
+from orchestrator.console.pages import page, receipt
 from orchestrator.console.sessions import CurrentSession, Session
 from orchestrator.console.state import Console, CurrentConsole
 
@@ -155,9 +155,7 @@ async def act(
         return page(request, "in_doubt_answer.html.j2", problem.status, problem=problem)
     command = shlex.join(["./cluster", "indoubt", *arguments])
     context = {"bank": bank, "payment_id": payment_id, "order": order, "inquiry": inquiry, "command": command}
-    receipt = page(request, "in_doubt_receipt.html.j2", 200, **context)
-    receipt.headers.update({"HX-Retarget": "closest form", "HX-Reswap": "outerHTML"})
-    return receipt
+    return receipt(request, "in_doubt_receipt.html.j2", **context)
 
 
 def _to_key(payment_id: str, action: _Action) -> bank_pb2.TransactionKey:

@@ -184,7 +184,7 @@ def test_filters_select_payments_and_events(alice, bob):
         "events?type=payment",
     ],
 )
-def test_a_mistaken_filter_is_an_error_that_names_it(alice, query):
+def test_an_invalid_filter_is_an_error_that_names_it(alice, query):
     field = query.partition("?")[2].partition("=")[0]
     assert problem(alice.get(f"/v1/{query}")) == (400, "invalid_request", "no", field)
 

@@ -82,7 +82,7 @@ async def _parse_page_token(store: GatewayStore, page_token: str, user: str) -> 
 
 
 def _parse_filter(where: pb.PaymentFilter, user: str) -> _Condition:
-    """Raise `RpcError` for a mistaken condition, because an empty list would be taken to mean "not paid"."""
+    """Raise `RpcError` for an invalid condition, because an empty list would be taken to mean "not paid"."""
     kinds, outcome, end_to_end_id = set[int](where.kinds), where.outcome, where.end_to_end_id
     if not kinds <= set(Kind):
         raise invalid_fields(("kinds", "must have only known kinds of transaction"))

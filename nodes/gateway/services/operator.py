@@ -156,7 +156,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
             for hold in response.holds
             if wanted in (None, hold.key.payment_id)
         ]
-        # A bank chooses its times, so each gets a share of the list, and none can crowd out the others.
+        # A bank chooses its times, so each gets a share of the list, and none can displace the others.
         ranks = {bank: count() for bank in responses}
         holds.sort(key=lambda each: each[1].at_us)
         listed = sorted(holds, key=lambda each: next(ranks[each[0]]))[:_IN_DOUBT_LISTED]

@@ -105,7 +105,7 @@ async def test_a_call_examines_only_a_part_of_a_long_history(gateway):
     ],
     ids=str,
 )
-async def test_a_mistaken_condition_is_an_error_and_not_an_empty_list(gateway, conditions):
+async def test_an_invalid_condition_is_an_error_and_not_an_empty_list(gateway, conditions):
     with pytest.raises(InvalidArgument, match=next(iter(conditions))):
         await payment_pages(gateway, 20, **conditions)
 
