@@ -51,6 +51,16 @@ class UserAccount(Record, frozen=True):
     opened_by: str = ""
 
 
+class Merchant(Record, frozen=True):
+    """What lets a user ask for money. Payers see ``name``, and return only to one of the ``origins``.
+
+    An origin is written as a browser serializes it, such as ``https://shop.example``, without a final slash.
+    """
+
+    name: str
+    origins: tuple[str, ...] = ()
+
+
 class Declaration(Record, frozen=True):
     """A user's declaration in users.json, as it was last applied."""
 
@@ -82,6 +92,7 @@ class User(Record, frozen=True):
     set_at_us: Mapping[str, int] = {}
     """When each of `ACCESS_FIELDS` and ``credential_digest`` was last changed, for those that ever were."""
     idempotency_key: str = ""
+    merchant: Merchant | None = None
 
     @property
     def is_removed(self) -> bool:
