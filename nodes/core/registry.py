@@ -32,7 +32,7 @@ from nodes.core.roles import Role
 _Value = TypeVar("_Value")
 
 NO_LIMITS = UserLimits()
-ACCESS_FIELDS = "role", "password_digest", "is_disabled", "limits"
+ACCESS_FIELDS = "role", "password_digest", "is_disabled", "limits", "merchant"
 
 
 class RegistryError(Exception):
@@ -70,6 +70,7 @@ class Declaration(Record, frozen=True):
     disabled_at: str = ""
     limits: UserLimits | None = None
     is_removed: bool = False
+    merchant: Merchant | None = None
 
 
 class User(Record, frozen=True):
@@ -230,10 +231,11 @@ class DeclaredUser:
     limits: UserLimits | None = None
     ibans: Mapping[str, str] = field(default_factory=dict)
     """By bank."""
+    merchant: Merchant | None = None
 
 
 def new_user(declared: DeclaredUser, password_hash: str, actor: str) -> User:
-    """Return the first record of a user, whose password has ``password_hash``."""
+    """Return the first record of a user, whose password has ``password_hash``. Raises `RegistryError`."""
     # As release 1.0 computed it, so that sessions and webhook endpoints outlast the upgrade.
     credentials = f"{declared.role:d} {password_hash}{declared.disabled_at}"
     user = User(
@@ -243,11 +245,12 @@ def new_user(declared: DeclaredUser, password_hash: str, actor: str) -> User:
         sha256(credentials.encode()).hexdigest()[:16],
         is_disabled=declared.is_disabled,
         limits=declared.limits,
+        merchant=declared.merchant,
     )
     accounts = (
         UserAccount(bank, minor, declared.ibans.get(bank, ""), actor) for bank, minor in declared.accounts.items()
     )
-    return replace(user, accounts=tuple(accounts))
+    return check_merchant(replace(user, accounts=tuple(accounts)))
 
 
 def import_user(
@@ -272,7 +275,8 @@ def import_user(
 def declaration_of(declared: DeclaredUser) -> Declaration:
     """Return what the registry keeps of an entry, to compare the next file with."""
     digest = digest_password(declared.password_hash)
-    return Declaration(declared.role, digest, declared.is_disabled, declared.disabled_at, declared.limits)
+    status = declared.is_disabled, declared.disabled_at
+    return Declaration(declared.role, digest, *status, declared.limits, merchant=declared.merchant)
 
 
 def merge(user: User, declared: DeclaredUser, pending: Sequence[str], actor: str, currency: str) -> User:
@@ -285,7 +289,9 @@ def merge(user: User, declared: DeclaredUser, pending: Sequence[str], actor: str
         raise RegistryError(
             f"{user.name} already exists, and is not from this file: remove the entry, or choose another name"
         )
-    old = user.declared or Declaration(user.role, user.password_digest, user.is_disabled, limits=user.limits)
+    old = user.declared or Declaration(
+        user.role, user.password_digest, user.is_disabled, limits=user.limits, merchant=user.merchant
+    )
     if old.is_removed and new.password_digest != old.password_digest:
         raise RegistryError(
             f"{user.name} is the name of a user who was removed from this file, and whose accounts a new user"
@@ -297,15 +303,17 @@ def merge(user: User, declared: DeclaredUser, pending: Sequence[str], actor: str
         _merge_field(had.per_day_minor, was.per_day_minor, now.per_day_minor),
     )
     is_status_set = (old.is_disabled, old.disabled_at) != (new.is_disabled, new.disabled_at)
-    return replace(
+    merged = replace(
         user,
         role=_merge_field(user.role, old.role, new.role),
         password_digest=_merge_field(user.password_digest, old.password_digest, new.password_digest),
         is_disabled=new.is_disabled if is_status_set else user.is_disabled,
         limits=None if limits == NO_LIMITS else limits,
         accounts=_merge_accounts(user, declared, pending, actor, currency),
+        merchant=_merge_field(user.merchant, old.merchant, new.merchant),
         declared=new,
     )
+    return check_merchant(merged)
 
 
 def _merge_field(current: _Value, applied: _Value, declared: _Value) -> _Value:
@@ -352,6 +360,16 @@ def set_limits(user: User, changed: Mapping[str, int | None]) -> User:
     return replace(user, limits=None if limits == NO_LIMITS else limits)
 
 
+def check_merchant(user: User) -> User:
+    """Return ``user``. Raises `RegistryError` for a merchant who is not a customer."""
+    if user.merchant and user.role != Role.CUSTOMER:
+        raise RegistryError(
+            f"{user.name} would be both a merchant and an {user.role.name.lower()}, but only a customer can be a"
+            " merchant: remove the merchant first, or use another user"
+        )
+    return user
+
+
 def add_accounts(user: User, accounts: Iterable[UserAccount]) -> User:
     """Return the user with further accounts. Raises `RegistryError` if one exists with another opening balance."""
     for account in accounts:
@@ -384,7 +402,9 @@ def reconcile(one: User, other: User) -> User:
     later = {name: at_us for name, at_us in older.set_at_us.items() if at_us > newer.set_at_us.get(name, 0)}
     fields = {name: getattr(older, name) for name in (*ACCESS_FIELDS, "credential_digest") if name in later}
     accounts = (*newer.accounts, *(each for each in older.accounts if not newer.account_at(each.bank)))
-    return replace(newer, **fields, accounts=accounts, set_at_us={**newer.set_at_us, **later})
+    user = replace(newer, **fields, accounts=accounts, set_at_us={**newer.set_at_us, **later})
+    # The role and the merchant may come from different records.
+    return user if user.role == Role.CUSTOMER else replace(user, merchant=None)
 
 
 def declare_as(user: User, declared: Declaration | None) -> User:
@@ -401,7 +421,7 @@ def describe_change(old: User | None, new: User) -> str:
     """Return what differs, for people. It is empty if only the declaration does."""
     if old is None:
         return "created"
-    fields = {"password": "password_digest", "role": "role", "limits": "limits", "accounts": "accounts"}
+    fields = {"password": "password_digest"} | {name: name for name in ("role", "limits", "accounts", "merchant")}
     changed = [name for name, attribute in fields.items() if getattr(old, attribute) != getattr(new, attribute)]
     if new.is_removed and not old.is_removed:
         return "disabled, because the file no longer has the user"

@@ -17,7 +17,8 @@ from interbank.sanitize import validate_memo
 from interbank.v1 import access_pb2
 from interbank.v1 import admin_pb2 as pb
 from nodes.core.limits import UserLimits
-from nodes.core.registry import NO_LIMITS, Bank, DeclaredUser, User, UserAccount
+from nodes.core.merchants import parse_merchant
+from nodes.core.registry import NO_LIMITS, Bank, DeclaredUser, Merchant, User, UserAccount
 from nodes.core.roles import Role
 from nodes.rpc.errors import invalid_fields
 from nodes.security.passwords import validate_password_hash
@@ -84,6 +85,16 @@ def limits_from_proto(message: pb.UserLimits) -> UserLimits | None:
     return None if limits == NO_LIMITS else limits
 
 
+def merchant_from_proto(message: pb.DeclaredUser | pb.AddUserRequest | pb.ChangeUserRequest) -> Merchant | None:
+    """Return the message's merchant, or None if it has none."""
+    if not message.HasField("merchant"):
+        return None
+    try:
+        return parse_merchant(message.merchant.name, message.merchant.origins)
+    except ValueError as error:
+        raise invalid_fields(("merchant", str(error))) from None
+
+
 def accounts_from_proto(messages: Iterable[pb.UserAccount]) -> list[UserAccount]:
     """Return accounts at different banks."""
     accounts: dict[str, UserAccount] = {}
@@ -110,6 +121,7 @@ def declared_from_proto(message: pb.DeclaredUser) -> DeclaredUser:
         disabled_at=message.disabled_at,
         limits=limits_from_proto(message.limits),
         ibans={each.bank: each.iban for each in accounts},
+        merchant=merchant_from_proto(message),
     )
 
 
@@ -143,6 +155,7 @@ def user_to_proto(user: User, pending: Collection[str], sessions: int) -> pb.Use
         is_declared=user.declared is not None and not user.is_removed,
         sessions=sessions,
         changed_by=user.changed_by,
+        merchant=pb.Merchant(name=user.merchant.name, origins=user.merchant.origins) if user.merchant else None,
     )
     message.changed_at.FromMicroseconds(user.changed_at_us)
     for each in user.accounts:

@@ -38,6 +38,20 @@ _accounts_option = click.option(
 )
 
 
+def _merchant_options(command: Any) -> Any:
+    name_option = click.option(
+        "--merchant", metavar="TEXT", help="Make the customer a merchant, whom payers see by this name."
+    )
+    origins_option = click.option(
+        "--origin",
+        "origins",
+        multiple=True,
+        metavar="URL",
+        help="With --merchant: a site to which payers may return, such as https://shop.example. Repeatable.",
+    )
+    return name_option(origins_option(command))
+
+
 def _change_options(command: Any) -> Any:
     reason_option = click.option("--reason", default="", help="Why; recorded permanently.")
     return _name_argument(reason_option(by_option(output_option(folder_option(command)))))
@@ -67,21 +81,26 @@ def user_ls(*, prefix: str, output: str, folder: ClusterFolder) -> None:
     \b
     Examples:
       cluster user ls
-      cluster user ls ali -o wide     with the limits
+      cluster user ls ali -o wide     with the limits, and a merchant's origins
     """
     from nodes.core.limits import UserLimits
+    from nodes.core.registry import Merchant
     from nodes.core.roles import Role
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.config.users import read_users
     from orchestrator.ops.users import is_running, list_users
 
-    def row(name: str, role: int, is_disabled: bool, banks: list[str], limits: UserLimits) -> dict[str, Any]:
+    def row(
+        name: str, role: int, is_disabled: bool, banks: list[str], limits: UserLimits, merchant: Merchant | None
+    ) -> dict[str, Any]:
         fields = {
             "name": name,
             "role": Role(role).name.lower(),
             "status": "disabled" if is_disabled else "enabled",
+            "banks": banks,
+            "merchant": {"name": merchant.name, "origins": merchant.origins} if merchant else None,
         }
-        return fields | {"banks": banks} | {each: getattr(limits, each) for each in limits.__struct_fields__}
+        return fields | {each: getattr(limits, each) for each in limits.__struct_fields__}
 
     config = load_config(folder.config)
     if is_running(config):
@@ -92,31 +111,49 @@ def user_ls(*, prefix: str, output: str, folder: ClusterFolder) -> None:
                 each.is_disabled,
                 [account.bank for account in each.accounts],
                 UserLimits(**{field.name: minor for field, minor in each.limits.ListFields()}),
+                Merchant(each.merchant.name, tuple(each.merchant.origins)) if each.HasField("merchant") else None,
             )
             for each in list_users(config, prefix)
         ]
     else:
         rows = [
-            row(each.name, each.role, each.is_disabled, list(each.accounts), each.limits or UserLimits())
+            row(
+                each.name,
+                each.role,
+                each.is_disabled,
+                list(each.accounts),
+                each.limits or UserLimits(),
+                each.merchant,
+            )
             for each in read_users(config)
             if each.name.startswith(prefix)
         ]
     if output == "json":
         click.echo(json.dumps({"users": rows}))
         return
-    table = [["NAME", "ROLE", "STATUS", "BANKS", "PER PAYMENT", "PER DAY"]]
-    for name, role, status, banks, *limits in map(dict.values, rows):
+    table = [["NAME", "ROLE", "STATUS", "BANKS", "MERCHANT", "PER PAYMENT", "PER DAY", "ORIGINS"]]
+    for name, role, status, banks, merchant, *limits in map(dict.values, rows):
         amounts = ("-" if minor is None else format_amount(minor, config.currency) for minor in limits)
-        table.append([name, role, status, " ".join(banks), *amounts])
-    click.echo("\n".join(render_table([cells[: None if output == "wide" else 4] for cells in table])))
+        title, origins = (merchant["name"], " ".join(merchant["origins"])) if merchant else ("", "")
+        table.append([name, role, status, " ".join(banks), title, *amounts, origins])
+    click.echo("\n".join(render_table([cells[: None if output == "wide" else 5] for cells in table])))
 
 
 @user.command("add")
 @click.option("--role", type=_ROLE, default="customer", show_default=True)
 @_accounts_option
+@_merchant_options
 @password_option
 @_change_options
-def user_add(*, role: str, accounts: tuple[str, ...], password: str | None, **options: Any) -> None:
+def user_add(
+    *,
+    role: str,
+    accounts: tuple[str, ...],
+    merchant: str | None,
+    origins: tuple[str, ...],
+    password: str | None,
+    **options: Any,
+) -> None:
     """Add a user, and open the user's accounts.
 
     \b
@@ -126,9 +163,10 @@ def user_add(*, role: str, accounts: tuple[str, ...], password: str | None, **op
     """
     change = _Change(**options)
     config, opening = change.config, _parse_accounts(change.config, accounts)
+    merchant_field = _parse_merchant(merchant, origins)
     password_hash = _hash_new_password(password, [change.name, *map(str.lower, config.banks)])
     amounts = {bank: format_amount(minor, config.currency) for bank, minor in opening.items()}
-    fields = {"role": role, "password_hash": password_hash}
+    fields = {"role": role, "password_hash": password_hash, **merchant_field}
     change.make("added", fields | {"accounts": opening}, fields | {"accounts": amounts})
 
 
@@ -175,6 +213,8 @@ def user_passwd(*, password: str | None, **options: Any) -> None:
 @click.option("--per-payment", metavar="AMOUNT|none", help="The most that one payment may be.")
 @click.option("--per-day", metavar="AMOUNT|none", help="The most that the user may pay in a calendar day.")
 @_accounts_option
+@_merchant_options
+@click.option("--no-merchant", is_flag=True, help="The user is no longer a merchant.")
 @click.option("--end-sessions", is_flag=True, help="Log the user out everywhere.")
 @_change_options
 def user_set(
@@ -183,15 +223,21 @@ def user_set(
     per_payment: str | None,
     per_day: str | None,
     accounts: tuple[str, ...],
+    merchant: str | None,
+    origins: tuple[str, ...],
+    no_merchant: bool,
     end_sessions: bool,
     **options: Any,
 ) -> None:
-    """Change a user's role or limits, open further accounts, or end the sessions. The cluster must be running.
+    """Change a user's role, limits or merchant, open further accounts, or end the sessions.
+
+    --merchant replaces the name and all origins. While the cluster is down, only the merchant can be changed.
 
     \b
     Examples:
       cluster user set alice --per-day 5000 --per-payment none
       cluster user set alice --account SBI=100
+      cluster user set bob --merchant "Bob Books" --origin https://books.example
     """
     change, fields = _Change(**options), dict[str, Any]()
     for name, text in {"per_payment": per_payment, "per_day": per_day}.items():
@@ -203,9 +249,15 @@ def user_set(
             except ValueError as error:
                 raise click.BadParameter(str(error), param_hint=f"--{name.replace('_', '-')}") from None
     others = {"role": role, "accounts": _parse_accounts(change.config, accounts), "end_sessions": end_sessions}
-    if not (fields := fields | {name: value for name, value in others.items() if value}):
+    fields |= {name: value for name, value in others.items() if value}
+    merchant_field = _parse_merchant(merchant, origins)
+    if merchant_field and no_merchant:
+        raise click.UsageError("give either --merchant or --no-merchant")
+    in_file = None if fields else {"merchant": merchant_field.get("merchant")}
+    fields |= {"remove_merchant": True} if no_merchant else merchant_field
+    if not fields:
         raise click.UsageError("give at least one option that says what to change")
-    change.make("changed", fields, None)
+    change.make("changed", fields, in_file)
 
 
 @user.command("hash-password")
@@ -248,6 +300,21 @@ def _parse_accounts(config: "ClusterConfig", texts: Collection[str]) -> dict[str
     return opening
 
 
+def _parse_merchant(name: str | None, origins: tuple[str, ...]) -> dict[str, Any]:
+    """Return the field ``merchant`` of a request and of users.json, or nothing without ``name``."""
+    from nodes.core.merchants import parse_merchant
+
+    if name is None:
+        if origins:
+            raise click.UsageError("--origin needs --merchant, which replaces the name and all origins")
+        return {}
+    try:
+        parse_merchant(name, origins)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+    return {"merchant": {"name": name, "origins": origins}}
+
+
 def _status_in_file(*, is_disabled: bool) -> dict[str, object]:
     """Add the time, so that the next apply sets the status even if the file already had it."""
     return {"disabled": is_disabled, "disabled_at": datetime.now(UTC).isoformat()}
@@ -273,7 +340,7 @@ class _Change:
 
         config, name, is_new = self.config, self.name, change == "added"
         if is_running(config):
-            is_demo = not is_new and name in peek_demo_passwords(config, enabling=name)
+            is_demo = change not in ("added", "changed") and name in peek_demo_passwords(config, enabling=name)
             if is_demo and change == "enabled":
                 refuse_demo_passwords(config, is_export=bool(config.deployment), enabling=name)
             values, opening = {**fields, **self._why, "name": name}, fields.get("accounts", {})

@@ -19,6 +19,7 @@ DEMO_HASHES = {
     "charlie": "$argon2id$v=19$m=19456,t=2,p=1$B2iY4Sv8nIAUyJst/Y8pYQ$QTPjYaCHdK7JU+ajgvf1ecCLH6WZKWrkNdza9HZ+csw",
     "dave": "$argon2id$v=19$m=19456,t=2,p=1$lCB+moh7mnmmfgwzJ0iOwg$1Iv+r0ID7qg+XJnKgJE5wfz6G1mG/BBkUEkUrYoy+EI",
     "eve": "$argon2id$v=19$m=19456,t=2,p=1$yYjO8ZJFvTzGyd26XfafQQ$lvn+s1LnlkJgz9ML7gfMfYksuN+Yk4KrpXtLNEZog6Y",
+    "shop": "$argon2id$v=19$m=19456,t=2,p=1$svajWq0jDi5dttgPokFcvg$C35IVYaq766VS+5TU6MiZ6mPDMMRotMoHAw/cUnt4oo",
 }
 """The hashes in the supplied users.json. In a checkout, that file may have been edited since."""
 _FIRST_USERS = 10

@@ -6,7 +6,8 @@
                 "password_hash": "$argon2id$v=19$m=19456,t=2,p=1$<salt>$<hash>",
                 "accounts": {"HDFC": "5,000.00"}, "disabled": false,
                 "ibans": {"HDFC": "DE89370400440532013000"},
-                "limits": {"per_payment": "1,000.00", "per_day": "5,000.00"}}]}
+                "limits": {"per_payment": "1,000.00", "per_day": "5,000.00"},
+                "merchant": {"name": "Alice's Books", "origins": ["https://books.example"]}}]}
 
 An error names its place by a path such as ``users[2].role``, and never contains a password hash.
 """
@@ -25,7 +26,8 @@ from interbank.names import USER_NAME_RULE, normalize_bank, normalize_iban, norm
 from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError, ConfigIssue
 from nodes.core.limits import UserLimits
-from nodes.core.registry import DeclaredUser
+from nodes.core.merchants import parse_merchant, validate_merchant_name, validate_origin
+from nodes.core.registry import DeclaredUser, Merchant
 from nodes.core.roles import Role
 from nodes.security.passwords import validate_password_hash
 
@@ -146,6 +148,21 @@ class _LimitsSchema(_Schema):
     per_day: _Limit = None
 
 
+class _MerchantSchema(_Schema):
+    name: Annotated[str, AfterValidator(validate_merchant_name)]
+    origins: list[Annotated[str, AfterValidator(validate_origin)]] = []
+
+    def to_merchant(self) -> Merchant:
+        return parse_merchant(self.name, self.origins)
+
+
+def _validate_merchant(merchant: _MerchantSchema, info: ValidationInfo) -> _MerchantSchema:
+    if info.data.get("role", "customer") != "customer":
+        raise ValueError("only a customer can be a merchant; remove it, or change the role")
+    merchant.to_merchant()
+    return merchant
+
+
 class _UserSchema(_Schema):
     name: Annotated[str, AfterValidator(_validate_user_name)]
     role: Literal["customer", "operator", "auditor"]
@@ -155,11 +172,15 @@ class _UserSchema(_Schema):
     disabled: bool = False
     disabled_at: str = ""
     limits: _LimitsSchema | None = None
+    merchant: Annotated[_MerchantSchema, AfterValidator(_validate_merchant)] | None = None
 
     def to_user(self) -> DeclaredUser:
         limits = UserLimits(self.limits.per_payment, self.limits.per_day) if self.limits else None
         role, status = Role[self.role.upper()], (self.disabled, self.disabled_at)
-        return DeclaredUser(self.name, role, self.password_hash, self.accounts, *status, limits, self.ibans)
+        merchant = self.merchant.to_merchant() if self.merchant else None
+        return DeclaredUser(
+            self.name, role, self.password_hash, self.accounts, *status, limits, self.ibans, merchant
+        )
 
 
 def _parse_rows(text: str, file: object) -> list[object]:
@@ -184,12 +205,15 @@ def _mark_duplicates(members: list[tuple[str, object]]) -> dict[str, object]:
 
 def _to_issue(details: ErrorDetails, schema: type[_Schema], *prefix: str | int) -> ConfigIssue:
     if details["type"] == "extra_forbidden":
-        schema = _LimitsSchema if details["loc"][:-1] == ("limits",) else schema
+        nested: dict[object, type[_Schema]] = {("limits",): _LimitsSchema, ("merchant",): _MerchantSchema}
+        schema = nested.get(details["loc"][:-1], schema)
         message = f"unknown key; known here: {', '.join(schema.model_fields)}"
     elif details["input"] is _DUPLICATE:
         message = "appears twice; keep one"
     elif (details["type"], details["loc"]) == ("dict_type", ("ibans",)):
         message = 'must be an object like {"HDFC": "DE89370400440532013000"}'
+    elif (details["type"], details["loc"]) == ("list_type", ("merchant", "origins")):
+        message = 'must be a list like ["https://shop.example"]'
     else:
         message = _MESSAGES.get(details["type"], details["msg"].removeprefix("Value error, "))
     path = "".join(_format_step(step) for step in (*prefix, *details["loc"]))

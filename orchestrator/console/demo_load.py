@@ -63,7 +63,9 @@ class DemoLoad:
         """Why the load has switched itself off."""
         self.delayed: deque[DemoPayment] = deque(maxlen=_DELAYED_MAX)
         """The latest payments that were slow to get their outcome."""
-        self._currency, self._gateway, self._users = config.currency, gateway, users
+        self._currency, self._gateway = config.currency, gateway
+        # A merchant may have no money, and its payments should be those of its own site.
+        self._users = [user for user in users if not user.merchant]
         self._routes: list[tuple[str, str]] = []
         self._on = asyncio.Event()
         self._open: set[DemoPayment] = set()

@@ -18,6 +18,8 @@ from interbank import ClientError, InvalidArgument, NotFound, PermissionDenied, 
 from interbank.money import format_amount, parse_amount
 from interbank.names import fold_user, normalize_user
 from interbank.v1 import admin_pb2 as pb
+from nodes.core.merchants import parse_merchant
+from nodes.core.registry import Merchant
 from nodes.http_server.problems import to_problem
 from nodes.security.passwords import hash_password, validate_new_password
 from orchestrator.console.demo_users import has_supplied_password
@@ -55,12 +57,27 @@ async def _find_user(console: Console, session: Session, name: str) -> pb.User |
 class _Change(BaseModel):
     """A change of a user. An empty limit is none, and ``bank`` and ``opening`` are parallel lists."""
 
-    verb: Literal["", "add", "disable", "enable", "passwd", "limits", "role", "open", "end-sessions"] = ""
+    verb: Literal[
+        "",
+        "add",
+        "disable",
+        "enable",
+        "passwd",
+        "limits",
+        "role",
+        "open",
+        "end-sessions",
+        "merchant",
+        "no-merchant",
+    ] = ""
     role: Literal["customer", "operator", "auditor"] = "customer"
     per_payment: str = ""
     per_day: str = ""
     bank: list[str] = []
     opening: list[str] = []
+    merchant_name: str = ""
+    origins: str = ""
+    """Separated by white space."""
 
     @property
     def openings(self) -> dict[str, str]:
@@ -81,6 +98,15 @@ class _Change(BaseModel):
             for name, text in (("per_payment", self.per_payment), ("per_day", self.per_day))
         }
 
+    def merchant(self) -> Merchant | None:
+        """Return the merchant that the change sets, if any. Raises `InvalidArgument`."""
+        if self.verb != "merchant":
+            return None
+        try:
+            return parse_merchant(self.merchant_name.strip(), self.origins.split())
+        except ValueError as error:
+            raise InvalidArgument(str(error)) from error
+
 
 def _parse_amount(field: str, text: str, currency: str) -> int:
     try:
@@ -92,7 +118,12 @@ def _parse_amount(field: str, text: str, currency: str) -> int:
 def _preview(console: Console, change: _Change) -> dict[str, object]:
     """Return what the form that orders ``change`` needs. Raises `InvalidArgument`."""
     currency = console.config.currency
-    return {"accounts": change.accounts(currency), "limits": change.limits(currency), "key": uuid4().hex}
+    return {
+        "accounts": change.accounts(currency),
+        "limits": change.limits(currency),
+        "merchant": change.merchant(),
+        "key": uuid4().hex,
+    }
 
 
 class _NewUser(_Change):
@@ -216,6 +247,12 @@ async def _translate(
             fields[f"remove_{limit}_limit"] = minor_or_none is None
             text = "none" if minor_or_none is None else format_amount(minor_or_none, currency)
             options += [f"--{limit.replace('_', '-')}", text]
+    if merchant := order.merchant():
+        fields["merchant"] = {"name": merchant.name, "origins": merchant.origins}
+        options += ["--merchant", merchant.name, *(f"--origin={origin}" for origin in merchant.origins)]
+    if order.verb == "no-merchant":
+        fields["remove_merchant"] = True
+        options.append("--no-merchant")
     if order.verb == "enable":
         await _refuse_demo_password(console, name)
     if order.verb in ("disable", "enable"):

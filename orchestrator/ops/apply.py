@@ -145,6 +145,7 @@ def _declare_user(user: DeclaredUser) -> pb.DeclaredUser:
         password_hash=user.password_hash,
         is_disabled=user.is_disabled,
         disabled_at=user.disabled_at,
+        merchant=pb.Merchant(name=user.merchant.name, origins=user.merchant.origins) if user.merchant else None,
         limits=pb.UserLimits(per_payment_minor=limits.per_payment_minor, per_day_minor=limits.per_day_minor),
         accounts=[
             pb.UserAccount(bank=bank, opening_minor=minor, iban=user.ibans.get(bank, ""))

@@ -86,11 +86,12 @@ def _pending(user: admin_pb2.User, banks: Collection[str]) -> list[str]:
 def write_user(config: ClusterConfig, name: str, fields: Mapping[str, object], *, is_new: bool = False) -> None:
     """Set ``fields`` of a user's entry in users.json, or add the entry. Every other value keeps its spelling.
 
-    Raises `CommandError` or `ConfigError` before anything is written.
+    A field that is None is removed. Raises `CommandError` or `ConfigError` before anything is written.
     """
     path = config.users.resolve()
     with cluster_lock(config.folder.state, timeout_s=_LOCK_TIMEOUT_S):
-        names = [user.name for user in read_users(config)]
+        users = read_users(config)
+        names = [user.name for user in users]
         if is_new and name in names:
             raise CommandError(f"{name} is already in {path.name}")
         if not is_new and name not in names:
@@ -105,8 +106,17 @@ def write_user(config: ClusterConfig, name: str, fields: Mapping[str, object], *
             file["users"].append({})
         entry = file["users"][-1 if is_new else names.index(name)]
         for key, value in ({"name": name, **fields} if is_new else fields).items():
-            entry[key] = msgspec.Raw(msgspec.json.encode(value))
-        parse_users(msgspec.json.encode({"users": [entry]}).decode(), config.currency, file=path.name)
+            if value is None:
+                entry.pop(key, None)
+            else:
+                entry[key] = msgspec.Raw(msgspec.json.encode(value))
+        [user] = parse_users(msgspec.json.encode({"users": [entry]}).decode(), config.currency, file=path.name)
+        if "merchant" in fields and not is_new and user.merchant == users[names.index(name)].merchant:
+            # An apply sets only what has changed in the file, and the gateway may have another merchant.
+            raise CommandError(
+                f"{path.name} already says this about {name}, so the gateway would keep what it has: run"
+                " `cluster up`, and repeat the command"
+            )
         content = msgspec.json.format(msgspec.json.encode(file), indent=2) + b"\n"
         before = path.stat()
         atomic_write(path, content, mode=stat.S_IMODE(before.st_mode))

@@ -104,8 +104,21 @@ def test_an_auditor_searches_and_pages_and_is_offered_no_action(cluster, open_pa
 def test_the_gateway_refuses_every_form_of_an_auditor_or_a_customer(cluster, open_page, user):
     page = open_page(cluster, user, "/security")
     form = {"role": "operator", "password": PASSWORD, "repeated": PASSWORD, "bank": "HDFC", "opening": "1"}
-    for verb in ("add", "disable", "enable", "passwd", "limits", "role", "open", "end-sessions"):
-        response = post(page, "/users/mallory" if verb == "add" else "/users/member00", verb=verb, **form)
+    for verb in (
+        "add",
+        "disable",
+        "enable",
+        "passwd",
+        "limits",
+        "role",
+        "open",
+        "end-sessions",
+        "merchant",
+        "no-merchant",
+    ):
+        response = post(
+            page, "/users/mallory" if verb == "add" else "/users/member00", verb=verb, merchant_name="Shop", **form
+        )
         assert (response.status, response.json()["code"]) == (403, "permission_denied"), verb
     assert changes(cluster, "mallory") == changes(cluster, "member00") == []
     statuses = {page.request.get(path).status for path in ("/users", "/users/_new", "/users/bob")}
@@ -246,11 +259,11 @@ def test_an_operator_who_disables_themselves_is_logged_out(cluster, open_page):
 def test_the_login_page_and_the_demo_load_leave_out_those_whose_password_no_longer_works(cluster, open_page):
     login, page = open_page(cluster, "", "/login"), open_page(cluster, "dave", "/users")
     offered = login.get_by_role("button", name="Log in as")
-    expect(offered).to_have_count(5)
+    expect(offered).to_have_count(6)
     assert post(page, "/users/alice", verb="passwd", password=PASSWORD, repeated=PASSWORD).ok
     assert post(page, "/users/charlie", verb="disable").ok
     login.reload()
-    expect(offered).to_have_text(["Log in as dave", "Log in as bob", "Log in as eve"])
+    expect(offered).to_have_text(["Log in as dave", "Log in as bob", "Log in as shop", "Log in as eve"])
     assert post(page, "/chaos", action="load on").ok
     wait_until(lambda: len(audited(cluster, action="pay")) > 30, "every worker has paid")
     assert post(page, "/chaos", action="load off").ok
@@ -290,3 +303,24 @@ def test_outside_a_demo_nobody_is_enabled_with_a_demo_password(cluster, open_pag
     assert post(page, "/users/charlie", verb="passwd", password=PASSWORD, repeated=PASSWORD).ok
     assert post(page, "/users/charlie", verb="enable").ok
     assert log_in(cluster, "charlie")
+
+
+def test_a_merchant_is_set_and_removed(cluster, open_page):
+    page = open_page(cluster, "dave", "/users/member59")
+    page.get_by_label("Name that payers see").fill(HOSTILE)
+    page.get_by_label("Origins").fill("https://a.example/")
+    button(page, "Set the merchant…").click()
+    expect(page.locator(".notice.red")).to_contain_text("an origin: https://a.example")
+    assert_finished(page)
+    page.get_by_label("Origins").fill("https://a.example http://localhost:8000")
+    button(page, "Set the merchant…").click()
+    expect(page.get_by_role("form", name="Set the merchant of member59")).to_contain_text(f"“{HOSTILE}”")
+    finish(page, "Set the merchant of member59")
+    expect(fact(page, "Merchant")).to_have_text(HOSTILE)
+    expect(fact(page, "Origins")).to_have_text("https://a.example, http://localhost:8000")
+    assert "http://localhost:8000" in cluster.run("user", "ls", "member59", "-o", "wide").stdout
+    button(page, "Remove the merchant…").click()
+    finish(page, "Removed the merchant of member59")
+    expect(fact(page, "Role")).to_have_text("customer")
+    expect(fact(page, "Merchant")).to_have_count(0)
+    assert changes(cluster, "member59") == [("merchant changed", "dave", "ticket 1")] * 2

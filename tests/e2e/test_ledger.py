@@ -14,7 +14,7 @@ from tests.support.databases import alter
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 UNKNOWN_ID = "01890a5d-ac96-774b-bcce-b302099a8057"
-OPENINGS = 7
+OPENINGS = 8
 """The transactions that open the accounts of users.json."""
 SETTLEMENT = """\
 BANK   WITH HDFC  WITH ICICI  WITH SBI        NET  CURRENCY

@@ -46,6 +46,32 @@ class UserLimits(google.protobuf.message.Message):
 Global___UserLimits: typing_extensions.TypeAlias = UserLimits
 
 @typing.final
+class Merchant(google.protobuf.message.Message):
+    """What lets a customer ask for money."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    ORIGINS_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    """What payers see: one line of up to 64 visible characters."""
+    @property
+    def origins(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """Where payers may be sent back to; at most 16. Each is written as a browser serializes an origin,
+        such as "https://shop.example". Only a loopback host may have http.
+        """
+
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        origins: collections.abc.Iterable[builtins.str] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["name", b"name", "origins", b"origins"]) -> None: ...
+
+Global___Merchant: typing_extensions.TypeAlias = Merchant
+
+@typing.final
 class UserAccount(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -85,6 +111,7 @@ class User(google.protobuf.message.Message):
     SESSIONS_FIELD_NUMBER: builtins.int
     CHANGED_AT_FIELD_NUMBER: builtins.int
     CHANGED_BY_FIELD_NUMBER: builtins.int
+    MERCHANT_FIELD_NUMBER: builtins.int
     name: builtins.str
     role: interbank.v1.access_pb2.Role.ValueType
     is_disabled: builtins.bool
@@ -100,6 +127,10 @@ class User(google.protobuf.message.Message):
     def accounts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___UserAccount]: ...
     @property
     def changed_at(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    @property
+    def merchant(self) -> Global___Merchant:
+        """Absent unless the user is a merchant."""
+
     def __init__(
         self,
         *,
@@ -112,9 +143,10 @@ class User(google.protobuf.message.Message):
         sessions: builtins.int = ...,
         changed_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         changed_by: builtins.str = ...,
+        merchant: Global___Merchant | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["changed_at", b"changed_at", "limits", b"limits"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "changed_at", b"changed_at", "changed_by", b"changed_by", "is_declared", b"is_declared", "is_disabled", b"is_disabled", "limits", b"limits", "name", b"name", "role", b"role", "sessions", b"sessions"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["changed_at", b"changed_at", "limits", b"limits", "merchant", b"merchant"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "changed_at", b"changed_at", "changed_by", b"changed_by", "is_declared", b"is_declared", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "name", b"name", "role", b"role", "sessions", b"sessions"]) -> None: ...
 
 Global___User: typing_extensions.TypeAlias = User
 
@@ -131,6 +163,7 @@ class DeclaredUser(google.protobuf.message.Message):
     DISABLED_AT_FIELD_NUMBER: builtins.int
     LIMITS_FIELD_NUMBER: builtins.int
     ACCOUNTS_FIELD_NUMBER: builtins.int
+    MERCHANT_FIELD_NUMBER: builtins.int
     name: builtins.str
     role: interbank.v1.access_pb2.Role.ValueType
     password_hash: builtins.str
@@ -141,6 +174,8 @@ class DeclaredUser(google.protobuf.message.Message):
     def limits(self) -> Global___UserLimits: ...
     @property
     def accounts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___UserAccount]: ...
+    @property
+    def merchant(self) -> Global___Merchant: ...
     def __init__(
         self,
         *,
@@ -151,9 +186,10 @@ class DeclaredUser(google.protobuf.message.Message):
         disabled_at: builtins.str = ...,
         limits: Global___UserLimits | None = ...,
         accounts: collections.abc.Iterable[Global___UserAccount] | None = ...,
+        merchant: Global___Merchant | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["limits", b"limits"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "disabled_at", b"disabled_at", "is_disabled", b"is_disabled", "limits", b"limits", "name", b"name", "password_hash", b"password_hash", "role", b"role"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["limits", b"limits", "merchant", b"merchant"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "disabled_at", b"disabled_at", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "name", b"name", "password_hash", b"password_hash", "role", b"role"]) -> None: ...
 
 Global___DeclaredUser: typing_extensions.TypeAlias = DeclaredUser
 
@@ -338,6 +374,7 @@ class AddUserRequest(google.protobuf.message.Message):
     ACTOR_FIELD_NUMBER: builtins.int
     REASON_FIELD_NUMBER: builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
+    MERCHANT_FIELD_NUMBER: builtins.int
     name: builtins.str
     role: interbank.v1.access_pb2.Role.ValueType
     password_hash: builtins.str
@@ -353,6 +390,10 @@ class AddUserRequest(google.protobuf.message.Message):
 
     @property
     def limits(self) -> Global___UserLimits: ...
+    @property
+    def merchant(self) -> Global___Merchant:
+        """Only for a customer."""
+
     def __init__(
         self,
         *,
@@ -364,9 +405,10 @@ class AddUserRequest(google.protobuf.message.Message):
         actor: builtins.str = ...,
         reason: builtins.str = ...,
         idempotency_key: builtins.str = ...,
+        merchant: Global___Merchant | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["limits", b"limits"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "actor", b"actor", "idempotency_key", b"idempotency_key", "limits", b"limits", "name", b"name", "password_hash", b"password_hash", "reason", b"reason", "role", b"role"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["limits", b"limits", "merchant", b"merchant"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "actor", b"actor", "idempotency_key", b"idempotency_key", "limits", b"limits", "merchant", b"merchant", "name", b"name", "password_hash", b"password_hash", "reason", b"reason", "role", b"role"]) -> None: ...
 
 Global___AddUserRequest: typing_extensions.TypeAlias = AddUserRequest
 
@@ -403,6 +445,8 @@ class ChangeUserRequest(google.protobuf.message.Message):
     IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
     REMOVE_PER_PAYMENT_LIMIT_FIELD_NUMBER: builtins.int
     REMOVE_PER_DAY_LIMIT_FIELD_NUMBER: builtins.int
+    MERCHANT_FIELD_NUMBER: builtins.int
+    REMOVE_MERCHANT_FIELD_NUMBER: builtins.int
     name: builtins.str
     role: interbank.v1.access_pb2.Role.ValueType
     password_hash: builtins.str
@@ -414,6 +458,8 @@ class ChangeUserRequest(google.protobuf.message.Message):
     idempotency_key: builtins.str
     remove_per_payment_limit: builtins.bool
     remove_per_day_limit: builtins.bool
+    remove_merchant: builtins.bool
+    """Cannot be combined with `merchant`."""
     @property
     def limits(self) -> Global___UserLimits:
         """The limits to set. An absent one stays as it is, unless it is removed below."""
@@ -421,6 +467,10 @@ class ChangeUserRequest(google.protobuf.message.Message):
     @property
     def accounts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___UserAccount]:
         """Further accounts to open."""
+
+    @property
+    def merchant(self) -> Global___Merchant:
+        """Replaces the name and all origins. Only for a customer. Sessions do not end."""
 
     def __init__(
         self,
@@ -437,9 +487,11 @@ class ChangeUserRequest(google.protobuf.message.Message):
         idempotency_key: builtins.str = ...,
         remove_per_payment_limit: builtins.bool = ...,
         remove_per_day_limit: builtins.bool = ...,
+        merchant: Global___Merchant | None = ...,
+        remove_merchant: builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "is_disabled", b"is_disabled", "limits", b"limits", "password_hash", b"password_hash", "role", b"role"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "accounts", b"accounts", "actor", b"actor", "end_sessions", b"end_sessions", "idempotency_key", b"idempotency_key", "is_disabled", b"is_disabled", "limits", b"limits", "name", b"name", "password_hash", b"password_hash", "reason", b"reason", "remove_per_day_limit", b"remove_per_day_limit", "remove_per_payment_limit", b"remove_per_payment_limit", "role", b"role"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "password_hash", b"password_hash", "role", b"role"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "accounts", b"accounts", "actor", b"actor", "end_sessions", b"end_sessions", "idempotency_key", b"idempotency_key", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "name", b"name", "password_hash", b"password_hash", "reason", b"reason", "remove_merchant", b"remove_merchant", "remove_per_day_limit", b"remove_per_day_limit", "remove_per_payment_limit", b"remove_per_payment_limit", "role", b"role"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_is_disabled", b"_is_disabled"]) -> typing.Literal["is_disabled"] | None: ...
     @typing.overload

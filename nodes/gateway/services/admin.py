@@ -13,6 +13,7 @@ from interbank.v1 import admin_pb2 as pb
 from interbank.v1 import admin_pb2_grpc
 from nodes.core import registry as rules
 from nodes.core.registry import Bank, DeclaredUser, RegistryChange, RegistryError, StoredPassword, User
+from nodes.core.roles import Role
 from nodes.gateway import admin_codec as codec
 from nodes.gateway.access import Access
 from nodes.gateway.admin_codec import USERS_PAGE, check_field
@@ -181,7 +182,10 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         self._registry.require_open()
         role, password_hash = codec.parse_role(request.role), codec.parse_password_hash(request.password_hash)
         limits = codec.limits_from_proto(request.limits)
-        user = rules.new_user(DeclaredUser(name, role, password_hash, limits=limits), password_hash, why[0])
+        merchant = codec.merchant_from_proto(request)
+        check_field("merchant", not merchant or role is Role.CUSTOMER, "is only for a customer")
+        declared = DeclaredUser(name, role, password_hash, limits=limits, merchant=merchant)
+        user = rules.new_user(declared, password_hash, why[0])
         user = replace(user, accounts=self._parse_accounts(request.accounts, why[0]))
         has_account = await self._has_account(name)
 
@@ -219,6 +223,10 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         password_hashes = {}
         if request.HasField("role"):
             fields["role"] = codec.parse_role(request.role)
+        merchant = codec.merchant_from_proto(request)
+        check_field("remove_merchant", not (merchant and request.remove_merchant), "cannot be set with `merchant`")
+        if merchant or request.remove_merchant:
+            fields["merchant"] = merchant
         codec.limits_from_proto(request.limits)
         limits = {
             f"{name}_minor": None
@@ -235,7 +243,9 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
                 raise NotFound(f"there is no user {name}: `cluster user ls` lists them")
             if request.idempotency_key and old.idempotency_key == request.idempotency_key:
                 return old
-            new = rules.add_accounts(rules.set_limits(replace(old, **fields), limits), accounts)
+            new = rules.add_accounts(
+                rules.set_limits(rules.check_merchant(replace(old, **fields)), limits), accounts
+            )
             new = rules.set_disabled(new, request.is_disabled) if request.HasField("is_disabled") else new
             if new == old and not password_hashes:
                 return old

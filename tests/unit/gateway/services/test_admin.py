@@ -7,7 +7,7 @@ import pytest
 
 from interbank.v1 import operator_pb2
 from nodes.core.limits import UserLimits
-from nodes.core.registry import Bank, StoredPassword
+from nodes.core.registry import Bank, Merchant, StoredPassword
 from nodes.core.roles import Role
 from nodes.gateway.services import admin
 from nodes.rpc.errors import Aborted, FailedPrecondition, InvalidArgument, NotFound, Unauthenticated, Unavailable
@@ -324,3 +324,51 @@ async def test_an_exposed_gateway_accepts_no_demo_password_whoever_has_enabled_i
 async def test_a_prefix_that_no_name_can_have_does_not_reach_the_database(gateway, prefix):
     with pytest.raises(InvalidArgument, match="prefix"):
         await gateway.users(prefix=prefix)
+
+
+SHOP = {"name": "Shop", "origins": ["https://shop.example"]}
+
+
+async def test_a_merchant_is_merged_like_any_field_and_ends_no_session(gateway):
+    await gateway.log_in("bob")
+    bob = replace(BOB, merchant=Merchant("Shop", ("https://shop.example",)))
+    assert await gateway.apply([ALICE, bob]) == {"bob": "merchant changed"}
+    listed = (await gateway.users())["bob"].merchant
+    assert {"name": listed.name, "origins": list(listed.origins)} == SHOP
+    assert not (await gateway.change("bob", remove_merchant=True)).HasField("merchant")
+    assert (await gateway.change("alice", merchant=SHOP)).merchant.name == "Shop"
+    before = await contents(gateway)
+    assert (await gateway.apply([ALICE, bob]), await contents(gateway)) == ({}, before)
+    assert await gateway.apply([ALICE, replace(BOB, merchant=Merchant("Books"))]) == {"bob": "merchant changed"}
+    assert await gateway.apply([ALICE, BOB]) == {"bob": "merchant changed"}
+    users = await gateway.users()
+    assert (users["bob"].HasField("merchant"), users["bob"].sessions) == (False, 1)
+
+
+async def test_only_a_customer_is_a_merchant(gateway):
+    assert (await gateway.add("shop", merchant=SHOP)).merchant.name == "Shop"
+    await gateway.change("bob", merchant=SHOP)
+    before = await contents(gateway)
+    for refused in (
+        lambda: gateway.add("frank", role=Role.AUDITOR, merchant=SHOP),
+        lambda: gateway.change("shop", role=Role.OPERATOR),
+        lambda: gateway.change("alice", role=Role.OPERATOR, merchant=SHOP),
+        lambda: gateway.apply([ALICE, replace(BOB, role=Role.OPERATOR)]),
+        lambda: gateway.apply([ALICE, BOB, entry("frank", Role.AUDITOR, merchant=Merchant("Shop"))]),
+    ):
+        with pytest.raises((FailedPrecondition, InvalidArgument), match=r"only (for )?a customer"):
+            await refused()
+    assert await contents(gateway) == before
+    assert (await gateway.change("shop", role=Role.OPERATOR, remove_merchant=True)).role == Role.OPERATOR
+
+
+@pytest.mark.parametrize("merchant", [Merchant(""), Merchant("Shop", ("https://shop.example/",))])
+async def test_the_gateway_validates_a_merchant_in_every_request(gateway, merchant):
+    fields = {"name": merchant.name, "origins": merchant.origins}
+    for refused in (
+        lambda: gateway.add("shop", merchant=fields),
+        lambda: gateway.change("bob", merchant=fields),
+        lambda: gateway.apply([ALICE, replace(BOB, merchant=merchant)]),
+    ):
+        with pytest.raises(InvalidArgument, match=r"^merchant: .* must be"):
+            await refused()

@@ -11,7 +11,7 @@ from orchestrator.config.users import DEMO_HASHES, find_demo_passwords
 
 BANKS = "banks: {HDFC: {address: 'localhost:1'}, ICICI: {address: 'localhost:2'}, SBI: {address: 'localhost:3'}}"
 PUBLIC = "console: {listen: 0.0.0.0}"
-REFUSAL = "demo passwords for alice, bob, charlie, dave, eve"
+REFUSAL = "demo passwords for alice, bob, charlie, dave, eve, shop"
 
 
 @pytest.fixture
@@ -75,7 +75,7 @@ def test_the_advice_works_on_a_stopped_cluster_and_enabling_does_not_undo_it(run
     (tmp_path / "new").touch(mode=0o600)
     (tmp_path / "new").write_text("correct horse battery")
     run("user", "passwd", "dave", "--password-file", "new")
-    for name in ("alice", "bob", "charlie", "eve"):
+    for name in ("alice", "bob", "charlie", "eve", "shop"):
         run("user", "disable", name)
     assert "demo passwords for eve." in run("user", "enable", "eve")[2]
     assert run("up", "--dry-run")[0] == run("export", "compose")[0] == 0

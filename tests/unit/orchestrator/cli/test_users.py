@@ -45,7 +45,7 @@ def test_a_user_is_disabled_enabled_and_given_a_password_that_the_list_does_not_
     for command, status in ("disable", "disabled"), ("passwd", "disabled"), ("enable", "enabled"):
         assert invoke(users, f"{command} alice").exit_code == 0
         listed = json.loads(invoke(users, "ls -o json").output)["users"]
-        limits = {"per_payment_minor": None, "per_day_minor": None}
+        limits = {"per_payment_minor": None, "per_day_minor": None, "merchant": None}
         assert listed == [{"name": "alice", "role": "customer", "status": status, "banks": ["HDFC"], **limits}]
     assert json.loads(users.read_text())["users"][0]["disabled_at"], "a gateway that was down learns of it"
     assert verify_password(PASSWORD, json.loads(users.read_text())["users"][0]["password_hash"])
@@ -61,6 +61,12 @@ def test_a_user_is_disabled_enabled_and_given_a_password_that_the_list_does_not_
         ("add frank --account HDFC=-1", PASSWORD, "--account"),
         ("add zaphod", "zaphod2026", "easy to guess"),
         ("set alice --per-day 5", "", "the cluster is not running"),
+        ("set alice --merchant Shop --per-day 5", "", "the cluster is not running"),
+        ("set alice --merchant Shop --origin https://a.example/", "", "an origin: https://a.example"),
+        ("set alice --origin https://a.example", "", "--origin needs --merchant"),
+        ("set alice --merchant Shop --no-merchant", "", "either"),
+        ("set alice --no-merchant", "", "the gateway would keep what it has"),
+        ("add frank --role auditor --merchant Shop", PASSWORD, "only a customer"),
         ("passwd frank", PASSWORD, "there is no user frank"),
     ],
 )
@@ -69,6 +75,21 @@ def test_a_refused_change_leaves_the_file_alone(users, command, password, error)
     result = invoke(users, command, password)
     assert error in f"{result.output}{result.exception}"
     assert (result.exit_code != 0, users.read_bytes()) == (True, before)
+
+
+def test_a_merchant_is_added_changed_listed_and_removed(users):
+    for command, merchant in (
+        ("add frank --merchant Shop", {"name": "Shop", "origins": []}),
+        (
+            "set frank --merchant Books --origin https://a.example",
+            {"name": "Books", "origins": ["https://a.example"]},
+        ),
+    ):
+        assert invoke(users, command).exit_code == 0
+        assert json.loads(invoke(users, "ls frank -o json").output)["users"][0]["merchant"] == merchant
+    assert invoke(users, "ls frank -o wide").output.split()[-4:] == ["Books", "-", "-", "https://a.example"]
+    assert invoke(users, "set frank --no-merchant").exit_code == 0
+    assert "merchant" not in users.read_text()
 
 
 def test_concurrent_changes_all_count(users):

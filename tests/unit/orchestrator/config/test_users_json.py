@@ -26,7 +26,7 @@ def errors(text, currency="INR"):
     return [line.removeprefix("users.json: ") for line in str(caught.value).splitlines()]
 
 
-def test_the_supplied_file_has_five_users_with_demo_passwords():
+def test_the_supplied_file_has_six_users_with_demo_passwords():
     users = parse_users(read_users_file(SUPPLIED), "INR")
     assert {user.name: (user.role, user.accounts) for user in users} == {
         "alice": (Role.CUSTOMER, {"HDFC": 500_000, "ICICI": 1_000_000, "SBI": 250_000}),
@@ -34,6 +34,7 @@ def test_the_supplied_file_has_five_users_with_demo_passwords():
         "charlie": (Role.CUSTOMER, {"ICICI": 750_000, "SBI": 600_000}),
         "dave": (Role.OPERATOR, {}),
         "eve": (Role.AUDITOR, {}),
+        "shop": (Role.CUSTOMER, {"HDFC": 0}),
     }
     assert all(verify_password(f"{user.name}123", user.password_hash) for user in users)
     assert "argon2" not in repr(users)
@@ -45,6 +46,24 @@ def test_the_supplied_file_has_five_users_with_demo_passwords():
 )
 def test_a_balance_may_be_a_json_number_and_is_read_exactly(number, minor):
     assert parse_users(to_json(ALICE).replace('"5,000.00"', number), "INR")[0].accounts == {"HDFC": minor}
+
+
+@pytest.mark.parametrize(
+    ("merchant", "error"),
+    [
+        ({}, ".name: is missing"),
+        ({"name": "a\u202eb"}, ".name: must be one line of visible characters: remove U+202E"),
+        ({"name": "a", "origin": []}, ".origin: unknown key; known here: name, origins"),
+        ({"name": "a", "origins": "https://a"}, '.origins: must be a list like ["https://shop.example"]'),
+        (
+            {"name": "a", "origins": ["https://a/"]},
+            ".origins[0]: must be written as a browser writes an origin: https://a",
+        ),
+        ({"name": "a", "origins": ["https://a"] * 2}, ": a merchant can have up to 16 origins, each listed once"),
+    ],
+)
+def test_an_invalid_merchant_is_reported_with_its_path(merchant, error):
+    assert errors(to_json(BOB | {"merchant": merchant})) == [f"users[0].merchant{error}"]
 
 
 def test_names_are_folded():

@@ -1,0 +1,93 @@
+"""Which names and origins a merchant may have. Payers trust both, so nothing is corrected silently.
+
+Sources: WHATWG URL Standard (host parsing, the serialization of an origin); W3C Secure Contexts (loopback hosts);
+Unicode's property Default_Ignorable_Code_Point.
+"""
+
+import re
+from collections.abc import Sequence
+from ipaddress import IPv4Address, IPv6Address
+
+from nodes.core.registry import Merchant
+
+NAME_MAX = 64
+"""In code points."""
+ORIGINS_MAX = 16
+
+_INVISIBLE = re.compile(
+    r"[\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u2800\u3164\ufe00-\ufe0f\uffa0\ufffc\U0001d159"
+    r"\U000e0100-\U000e01ef]"
+)
+"""The characters that show nothing, although `str.isprintable` accepts them."""
+_URL = re.compile(
+    r"(?P<scheme>https?)://(?P<host>[a-z0-9.-]{1,253}|\[[0-9a-f:]{2,39}\])(:(?P<port>[0-9]{1,5}))?([/?#].*)?",
+    re.ASCII | re.IGNORECASE,
+)
+_LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+_NUMBER = re.compile(r"[0-9]+|0x[0-9a-f]*")
+_DEFAULT_PORTS = {"http": 80, "https": 443}
+_ORIGIN_RULE = (
+    "must be written like https://shop.example or https://shop.example:8443: in lower case, with the host in ASCII"
+    " (punycode), and without a default port, path, final slash, user name or wildcard"
+)
+
+
+def parse_merchant(name: str, origins: Sequence[str]) -> Merchant:
+    """Return a merchant. Raises `ValueError`, whose message names the part that is wrong."""
+    part = "the merchant's name"
+    try:
+        validate_merchant_name(name)
+        for number, origin in enumerate(origins, 1):
+            part = f"origin {number}"
+            validate_origin(origin)
+    except ValueError as error:
+        raise ValueError(f"{part} {error}") from None
+    if len(origins) > ORIGINS_MAX or len(set(origins)) < len(origins):
+        raise ValueError(f"a merchant can have up to {ORIGINS_MAX} origins, each listed once")
+    return Merchant(name, tuple(origins))
+
+
+def validate_merchant_name(name: str) -> str:
+    """Return ``name`` if payers can be shown it. Raises `ValueError`."""
+    if len(name) > NAME_MAX or not any(map(str.isalnum, name)):
+        raise ValueError(f"must be up to {NAME_MAX} characters, with at least one letter or digit")
+    if hidden := next((each for each in name if not each.isprintable() or _INVISIBLE.match(each)), None):
+        raise ValueError(f"must be one line of visible characters: remove U+{ord(hidden):04X}")
+    if name != " ".join(name.split()):
+        raise ValueError("must have spaces only between words, and one at a time")
+    return name
+
+
+def validate_origin(origin: str) -> str:
+    """Return ``origin`` if a browser serializes it so, and it is https or on loopback. Raises `ValueError`."""
+    if not (url := _URL.fullmatch(origin)):
+        raise ValueError(_ORIGIN_RULE)
+    scheme = url["scheme"].lower()
+    port = int(url["port"] or _DEFAULT_PORTS[scheme])
+    if not 0 < port < 2**16:
+        raise ValueError("must have a port from 1 to 65535")
+    try:
+        host, is_loopback = _parse_host(url["host"].lower())
+    except ValueError:
+        raise ValueError("must have a host like shop.example, 192.0.2.1 or [2001:db8::1]") from None
+    if scheme == "http" and not is_loopback:
+        raise ValueError("must start with https://, unless its host is localhost, 127.0.0.1 or [::1]")
+    serialized = f"{scheme}://{host}" if port == _DEFAULT_PORTS[scheme] else f"{scheme}://{host}:{port}"
+    if origin != serialized:
+        raise ValueError(f"must be written as a browser writes an origin: {serialized}")
+    return origin
+
+
+def _parse_host(host: str) -> tuple[str, bool]:
+    """Return the host as a browser writes it, and whether it is loopback. Raises `ValueError`."""
+    if host.startswith("["):
+        address = IPv6Address(host[1:-1])
+        if address.ipv4_mapped:  # Python's versions disagree on how to write it, and on whether it is loopback
+            raise ValueError(host)
+        return f"[{address}]", address.is_loopback
+    labels = host.split(".")
+    if _NUMBER.fullmatch(labels[-1]):  # a browser takes 127.1 and 0x7f000001 for addresses too
+        return host, IPv4Address(host).is_loopback
+    if not all(map(_LABEL.fullmatch, labels)):
+        raise ValueError(host)
+    return host, labels[-1] == "localhost"

@@ -1,0 +1,113 @@
+"""Which names and origins a merchant may have, and what a restore makes of a merchant."""
+
+import re
+from itertools import permutations
+
+import pytest
+from msgspec.structs import replace
+
+from nodes.core.merchants import parse_merchant
+from nodes.core.registry import DeclaredUser, Merchant, StoredPassword, import_user, reconcile, stamp, user_rows
+from nodes.core.roles import Role
+
+SHOP = Merchant("Shop", ("https://shop.example", "https://old.example"))
+
+
+@pytest.mark.parametrize(
+    "origin",
+    [
+        "https://shop.example",
+        "https://shop.example:80",
+        "https://xn--bcher-kva.example:8443",
+        "https://192.0.2.1",
+        "https://[2001:db8::1]",
+        "http://localhost:8000",
+        "http://shop.localhost",
+        "http://127.0.0.2",
+        "http://[::1]:8000",
+    ],
+)
+def test_an_origin_as_a_browser_serializes_it_is_accepted(origin):
+    assert parse_merchant("Shop", [origin]).origins == (origin,)
+
+
+@pytest.mark.parametrize(
+    ("origin", "advice"),
+    [
+        *[
+            (each, "an origin: https://shop.example")
+            for each in (
+                "HTTPS://Shop.example",
+                *(f"https://shop.example{end}" for end in ("/", ":443", "?a", "#")),
+            )
+        ],
+        ("http://localhost:080", "an origin: http://localhost"),
+        ("https://[2001:db8:0::1]", "an origin: https://[2001:db8::1]"),
+        *[(f"http://{host}", "https://") for host in ("shop.example", "localhost.example", "127.0.0.1.example")],
+        *[(f"https://shop.example:{port}", "port from 1") for port in (0, 65536)],
+        *[(f"https://{host}", "host like") for host in ("127.1", "0x7f000001", "a..b", "a.", "[::ffff:7f00:1]")],
+        *[
+            (f"https://{host}", "must be written like")
+            for host in ("", "*.example", "a:secret@b", "bücher.example", "\u212a.example", "a\n", "a\\b", "a:")
+        ],
+        *[(each, "must be written like") for each in ("shop.example", "null", "javascript://a")],
+    ],
+)
+def test_any_other_origin_is_refused_with_advice(origin, advice):
+    with pytest.raises(ValueError, match=f"^origin 2 .*{re.escape(advice)}") as caught:
+        parse_merchant("Shop", ["https://a.example", origin])
+    assert "secret" not in str(caught.value)
+
+
+@pytest.mark.parametrize("origins", [["https://a"] * 2, [f"https://a{number}" for number in range(17)]])
+def test_origins_are_few_and_distinct(origins):
+    with pytest.raises(ValueError, match="up to 16 origins, each listed once"):
+        parse_merchant("Shop", origins)
+
+
+@pytest.mark.parametrize("name", ["Müller & Söhne", "किताब घर", "متجر", "a" * 64])
+def test_a_name_may_be_in_any_script(name):
+    assert parse_merchant(name, []) == Merchant(name)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "",
+        "...",
+        "a" * 65,
+        " a",
+        "a  b",
+        *(f"a{each}b" for each in "\n\t\xa0\xad\u200b\u202e\u2028\u3164\ufe0f\ud800"),
+    ],
+    ids=ascii,
+)
+def test_a_name_that_is_long_blank_or_hides_something_is_refused(name):
+    with pytest.raises(ValueError, match=r"^the merchant's name must"):
+        parse_merchant(name, [])
+
+
+def imported(merchant, at_us):
+    declared = DeclaredUser("shop", Role.CUSTOMER, "hash", merchant=merchant)
+    return stamp(None, import_user(declared, StoredPassword(""), None, "priya"), "priya", at_us)
+
+
+def changed(user, at_us, **fields):
+    return stamp(user, replace(user, **fields), "priya", at_us)
+
+
+def test_the_record_of_another_user_does_not_mention_merchants():
+    assert "merchant" not in user_rows([imported(None, 1)], 1)[0].record
+
+
+@pytest.mark.parametrize("left", [None, Merchant("Shop", SHOP.origins[:1])])
+def test_a_newer_record_from_an_old_file_does_not_bring_back_what_was_withdrawn(left):
+    withdrawn = changed(imported(SHOP, 1), 2, merchant=left)
+    recreated = changed(imported(SHOP, 3), 4, password_digest="another")
+    assert [reconcile(*pair).merchant for pair in permutations([withdrawn, recreated])] == [left, left]
+
+
+def test_a_restore_does_not_make_an_operator_a_merchant():
+    user = imported(None, 1)
+    merged = reconcile(changed(user, 2, role=Role.OPERATOR), changed(user, 3, merchant=SHOP))
+    assert (merged.role, merged.merchant) == (Role.OPERATOR, None)
