@@ -35,7 +35,7 @@ from ipaddress import IPv6Address
 from uuid import UUID, uuid5
 from zoneinfo import ZoneInfo
 
-from interbank.sanitize import describe_character, quote
+from interbank.sanitize import describe_character, is_one_line, quote
 
 _RESERVED_BANK_NAMES = "API|AUDIT|CLIENT|CONSOLE|GATEWAY|HEALTH-CHECKER|OPERATOR|OUTBOX|PROXY|SHELL|SUPERVISOR"
 """In lower case these name other files, certificates and targets of commands, and some disks ignore case."""
@@ -63,6 +63,8 @@ BANK_NAME_RULE = "1 to 32 characters from A-Z and 0-9, with single hyphens betwe
 USER_NAME_RULE = "1 to 64 characters from a-z, 0-9, _, - and single inner dots, starting with a letter or digit"
 CLIENT_NAME_RULE = "1 to 32 characters from a-z, 0-9 and -, starting with a letter"
 CLUSTER_NAME_RULE = "a lower-case DNS name of at most 100 characters, such as payments.local"
+_KEY_TEXT_MAX = 255
+KEY_TEXT_RULE = f"must be up to {_KEY_TEXT_MAX} characters on one line, and not blank"
 PAYMENT_ID_RULE = "must be a UUID in lower case with hyphens, and not all zeros"
 
 
@@ -83,6 +85,11 @@ def payment_id_from_key(key: UUID | str) -> str:
     if not text.strip() or text == _NIL_UUID:
         raise ValueError(f"{text!r} is an empty idempotency key: write one such as 'order-1042'")
     return lower if _UUID.fullmatch(lower := text.lower()) else str(uuid5(_KEY_NAMESPACE, text))
+
+
+def is_key_text(text: str) -> bool:
+    """Return whether the gateway can store an idempotency key as it was written (`KEY_TEXT_RULE`)."""
+    return len(text) <= _KEY_TEXT_MAX and is_one_line(text) and bool(text.strip()) and text != _NIL_UUID
 
 
 def is_bank_name(text: str) -> bool:

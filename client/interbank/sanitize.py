@@ -31,6 +31,11 @@ def validate_memo(memo: str) -> None:
         )
 
 
+def is_one_line(text: str) -> bool:
+    """Return whether ``text``, of any length, has only the characters that a memo may have."""
+    return _FORBIDDEN_IN_MEMO.search(text) is None
+
+
 def escape_unprintable(text: str) -> str:
     """Replace each character that could move the cursor, change colors or reverse text by its escape sequence."""
     return _UNPRINTABLE.sub(lambda match: match[0].encode("unicode_escape").decode(), text)

@@ -18,6 +18,7 @@ from nodes.bank.snapshot import AccountsSnapshot
 from nodes.common.failpoints import failpoint
 from nodes.core.hash_chain import ChainHead, HashChain
 from nodes.core.ledger import Entry, Hold, Ledger
+from nodes.core.mandates import end_key
 from nodes.core.models import (
     AttemptKey,
     Contradiction,
@@ -209,8 +210,9 @@ async def _load(state: BankState, messages: list[Received], now_us: int) -> None
         failpoint("bank.message.duplicate")
     followups = {}
     if references := {each.reference for each in transactions if each.reference}:
-        recorded |= await state.store.load_entries(references)
-        followups = await state.store.load_followups(references)
+        mandates = {each.mandate for each in transactions if each.mandate}
+        recorded |= await state.store.load_entries(references | mandates)
+        followups = await state.store.load_followups(references.union(map(end_key, mandates)))
     if users := [each.payee for each in transactions if each.kind is _OPEN]:
         recorded |= await _load_for_opening(state, users)
     state.participant.start_batch(recorded, now_us, followups)

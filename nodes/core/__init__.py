@@ -7,6 +7,9 @@ The glossary in docs/architecture.md defines the terms. In reading order:
     participant     a bank's side: votes on prepares and applies decisions
     ledger          a bank's accounts, holds and double-entry journal
     followups       refunds, and the capture, void and expiry of an authorization
+    payment_requests
+                    a merchant's request for money, and its approval, cancellation and expiry
+    mandates        a payer's permission for charges, its allowances, and its revocation
     totals          running totals of the decision log
     limits          users' limits and banks' net debit caps
     consent         the evidence that the initiator ordered a transaction

@@ -6,6 +6,7 @@ fingerprint of the requested fields, and the time. Every prepare carries them, a
 in `nodes.bank.consent`.
 
 An operator's token is signed for one request. An expiry has no token: the bank checks the stored deadline.
+Nor has the termination of a mandate, which only withdraws a permission.
 
 The token must be valid when the request is accepted, not when the bank votes, so a session that expires
 in between does not decline a transaction in flight.
@@ -40,7 +41,12 @@ def fingerprint(transaction: Transaction) -> int:
     payer, payee = (transaction.payer, transaction.payer_bank), (transaction.payee, transaction.payee_bank)
     amount = 0 if transaction.is_remainder else transaction.amount_minor, transaction.currency
     terms = transaction.kind, transaction.reference, transaction.other_initiator, transaction.expires_at_us
-    return crc32(_encode((transaction.payment_id, payer, payee, amount, terms)))
+    checksum = crc32(_encode((transaction.payment_id, payer, payee, amount, terms)))
+    if transaction.reference is None:
+        return checksum
+    # Continued only where there is a mandate, so that other transactions keep the checksums of release 1.0.
+    mandate = transaction.mandate or transaction.mandate_terms
+    return crc32(_encode(mandate), checksum) if mandate else checksum
 
 
 def has_consent(transaction: Transaction, consent: Consent, claims: TokenClaims | None) -> bool:
@@ -60,17 +66,19 @@ def has_consent(transaction: Transaction, consent: Consent, claims: TokenClaims 
 def _may_order(transaction: Transaction) -> bool:
     other_initiator = transaction.other_initiator
     match transaction.kind:
-        case Kind.PAYMENT | Kind.REFUND | Kind.AUTHORIZATION:
+        case Kind.PAYMENT | Kind.REFUND | Kind.AUTHORIZATION | Kind.MANDATE:
             return not other_initiator
-        case Kind.CAPTURE:
+        case Kind.CAPTURE | Kind.CHARGE:
             return other_initiator == transaction.payee
         case Kind.VOID:
             return other_initiator in (transaction.payee, BY_OPERATOR)
-        case Kind.EXPIRY:
+        case Kind.EXPIRY | Kind.TERMINATION:
             return other_initiator == BY_GATEWAY
         case (
             Kind.DEPOSIT | Kind.WITHDRAWAL | Kind.SETTLEMENT | Kind.FREEZE | Kind.UNFREEZE | Kind.CLOSE | Kind.OPEN
         ):
             return other_initiator == BY_OPERATOR
+        case Kind.REQUEST | Kind.CANCELLATION | Kind.REQUEST_EXPIRY | Kind.REVOCATION:
+            return False  # No bank takes part in these.
         case _:
             assert_never(transaction.kind)

@@ -10,6 +10,7 @@ The states of one transaction:
     (none)      begin, a rule is broken    -> DECLINED(the reason); no bank is asked
     (none)      begin, it depends on a     -> PENDING; the prepares wait until the other
                 follow-up in flight        follow-up is decided, because a decline is final
+    (none)      begin, it needs no bank    -> COMMITTED, or `Superseded` without a record
     PENDING     the same request again     the caller waits for the same outcome
     PENDING     vote yes, others awaited   the vote is counted
     PENDING     vote yes, the last one     -> COMMITTED
@@ -18,6 +19,7 @@ The states of one transaction:
     PENDING     vote no                    -> DECLINED(the bank's reason)
     PENDING     vote *committed*           -> (none), and not started again: the bank knows of
                                            a decision that the gateway has lost
+    PENDING     its mandate is revoked     -> DECLINED(mandate_revoked)
     PENDING     deadline                   -> DECLINED(bank_unavailable)
     PENDING     the gateway crashes        -> (none): the epoch ends, inquiries get *abort*
     COMMITTED   the same request again     the recorded outcome is replayed
@@ -60,7 +62,9 @@ from nodes.core.heuristic import (
     in_doubt_status,
 )
 from nodes.core.limits import Limiter
+from nodes.core.mandates import end_key
 from nodes.core.models import (
+    GATEWAY_ONLY,
     LOST_MEMO,
     UNKNOWN_USER,
     AttemptKey,
@@ -78,6 +82,7 @@ from nodes.core.models import (
     Vote,
     VoteKind,
 )
+from nodes.core.payment_requests import is_approval_of
 from nodes.core.records import GATEWAY
 from nodes.core.settlement import Windows, debt_of
 from nodes.core.totals import Totals
@@ -97,8 +102,13 @@ _REQUEST_FIELDS = {
     "duration_s": "duration",
     "reference": "original_id",
     "other_initiator": "initiator",
+    "mandate": "mandate_id",
+    "mandate_terms": "mandate",
+    "request_terms": "payer, capture or return_url",
 }
 """The fields of `Transaction` that have another name in a client's request."""
+_PAYMENT_REQUEST_FIELDS = {"payer_bank": "payee_account", "memo": "description", "duration_s": "expires_in"}
+"""Those that have yet another in a request for a payment request."""
 
 # In Python 3.11 looking up an enum member costs as much as a function call, and every payment needs these.
 _YES, _COMMITTED, _NO_REASON = VoteKind.YES, Outcome.COMMITTED, Reason.NONE
@@ -148,7 +158,22 @@ class RecordConflict(Record, frozen=True):
     """None if a recovery found the transaction in doubt at all of its banks."""
 
 
-Answer = Decided | IdempotencyConflict | BankUnavailable | BankUnknown | Overloaded | DiskFull | RecordConflict
+class Superseded(Record, frozen=True):
+    """A cancellation, an expiry or a revocation was not recorded, because something else came first."""
+
+    reason: Reason
+
+
+Answer = (
+    Decided
+    | Superseded
+    | IdempotencyConflict
+    | BankUnavailable
+    | BankUnknown
+    | Overloaded
+    | DiskFull
+    | RecordConflict
+)
 """The result of a transaction request."""
 
 Reply = Callable[[list[tuple["Request", Answer]]], None]
@@ -206,6 +231,7 @@ class _Original(Struct):
 
     transaction: Transaction | None
     committed: Followups | None
+    started: int = 0
     started_minor: int = 0
     waiting: dict[IdempotencyKey, PendingAttempt] = {}
     """The follow-ups that wait for the outcome of those that have started, in order of arrival."""
@@ -295,7 +321,7 @@ class Coordinator:
         effects, self._effects = self._effects, Effects()
         self.totals.sequence = self.last_sequence
         while self._touched:
-            if not self._originals[key := self._touched.pop()].started_minor:
+            if not self._originals[key := self._touched.pop()].started:
                 del self._originals[key]
         return effects
 
@@ -309,8 +335,8 @@ class Coordinator:
     ) -> None:
         """Handle a client's request: replay its outcome, join it in flight, reject it, or start it.
 
-        ``recorded`` holds the stored decisions under the transaction's idempotency key and under its reference,
-        and ``followups`` the stored follow-ups of that reference.
+        ``recorded`` holds the stored decisions under the transaction's idempotency key, its reference and its
+        mandate, and ``followups`` the stored follow-ups of that reference and of that mandate's end.
         """
         transaction = request.transaction
         key = transaction.key
@@ -340,8 +366,14 @@ class Coordinator:
         self.in_flight[key] = pending
         if transaction.reference is None:
             self._start(pending)
+            return
+        mandate = transaction.mandate
+        source = recorded.get(mandate or transaction.reference)
+        original = self._original(transaction.reference, source, followups)
+        is_charge = transaction.kind is Kind.CHARGE
+        if is_charge and mandate and self._original(end_key(mandate), source, followups).committed:
+            self._decide(pending, Outcome.DECLINED, Reason.MANDATE_REVOKED)
         else:
-            original = self._original(transaction.reference, recorded, followups)
             original.waiting[key] = pending
             self._start_followups(original)
 
@@ -493,6 +525,9 @@ class Coordinator:
         """Return why a new transaction cannot be started, or None if it can."""
         if self.contradicted and key in self.contradicted:
             return RecordConflict(self.contradicted[key])
+        if transaction.kind in GATEWAY_ONLY:
+            is_refused = GATEWAY in self._full_disks and transaction.kind is not Kind.REVOCATION
+            return DiskFull(GATEWAY) if is_refused else None
         payer_bank, payee_bank = transaction.payer_bank, transaction.payee_bank
         if not (self.connected.get(payer_bank) and self.connected.get(payee_bank)):
             return self._missing_bank(transaction)
@@ -525,8 +560,13 @@ class Coordinator:
         raise AssertionError("both banks are connected")
 
     def _start(self, pending: PendingAttempt) -> None:
-        """Send the prepares, or decline the transaction if it exceeds a limit."""
+        """Send the prepares, or decline the transaction if it exceeds a limit. Without banks, commit it."""
         assert not pending.is_started, "a transaction counts towards the limits once"
+        if not pending.banks:
+            self._decide(pending, _COMMITTED, _NO_REASON)
+            if pending.transaction.kind is Kind.REVOCATION:
+                self._decline_charges(pending.transaction.mandate)
+            return
         if reason := self.limiter.admit(pending.transaction):
             self._decide(pending, Outcome.DECLINED, reason)
             return
@@ -536,16 +576,18 @@ class Coordinator:
             self._awaited[bank][pending.key] = pending
             self._effects.prepares[bank].append(pending.prepare)
 
+    def _decline_charges(self, mandate: IdempotencyKey | None) -> None:
+        """Decline the charges in flight of a revoked mandate. The newest go first, so that none is started."""
+        for pending in reversed([each for each in self.in_flight.values() if each.transaction.mandate == mandate]):
+            if pending.transaction.kind is Kind.CHARGE:
+                self._decide(pending, Outcome.DECLINED, Reason.MANDATE_REVOKED)
+
     def _original(
-        self,
-        key: IdempotencyKey,
-        recorded: Mapping[IdempotencyKey, Decision],
-        followups: Mapping[IdempotencyKey, Followups],
+        self, key: IdempotencyKey, decision: Decision | None, followups: Mapping[IdempotencyKey, Followups]
     ) -> _Original:
-        """Return the state of the original under ``key``. Prefer the one in memory: the store lacks this batch."""
+        """Return the state of the reference ``key``. Prefer the one in memory: the store lacks this batch."""
         self._touched.add(key)
         if key not in self._originals:
-            decision = recorded.get(key)
             transaction = decision.transaction if decision and decision.is_committed else None
             self._originals[key] = _Original(transaction, followups.get(key))
         return self._originals[key]
@@ -558,18 +600,25 @@ class Coordinator:
             if transaction.is_remainder and original.transaction:
                 rest_minor = refundable_minor(original.transaction, original.committed)
                 transaction = replace(transaction, amount_minor=rest_minor)
+            too_late = check_deadline(transaction.kind, original.transaction, self._now_us)
             reason = check_followup(transaction, original.transaction, original.committed)
-            if not reason and original.started_minor:
+            if too_late is Reason.MANDATE_EXPIRED:  # A limit would suggest that a later charge may commit.
+                reason = too_late
+            if transaction.request_key and not (reason or is_approval_of(transaction, original.transaction)):
+                reason = Reason.NOT_AUTHORIZED
+            if not reason and original.started:
                 at_most = add_followup(original.committed, transaction.kind, original.started_minor)
                 if check_followup(transaction, original.transaction, at_most):
                     return
             del original.waiting[pending.key]
             pending.transaction, pending.prepare = transaction, replace(pending.prepare, transaction=transaction)
-            if reason := reason or check_deadline(transaction.kind, original.transaction, self._now_us):
+            if reason := reason or too_late:
                 self._decide(pending, Outcome.DECLINED, reason)
             else:
                 self._start(pending)
-                original.started_minor += transaction.amount_minor if pending.is_started else 0
+                if pending.is_started:
+                    original.started += 1
+                    original.started_minor += transaction.amount_minor
 
     def _count_committed(self, transaction: Transaction) -> None:
         self.totals.add(transaction)
@@ -579,6 +628,9 @@ class Coordinator:
             original.committed = add_followup(original.committed, transaction.kind, transaction.amount_minor)
 
     def _decide(self, pending: PendingAttempt, outcome: Outcome, reason: Reason, *, declined_by: str = "") -> None:
+        if reason and not pending.banks:
+            self._end_unrecorded(pending, Superseded(reason))
+            return
         self._remove(pending)
         self.last_sequence += 1
         effects, transaction = self._effects, pending.transaction
@@ -613,6 +665,7 @@ class Coordinator:
         self._touched.add(reference)
         original.waiting.pop(pending.key, None)
         if pending.is_started:
+            original.started -= 1
             original.started_minor -= pending.transaction.amount_minor
             assert original.started_minor >= 0, "a follow-up ends with the amount that it started with"
             self._start_followups(original)
@@ -623,13 +676,16 @@ class Coordinator:
         Neither outcome may be reported to the caller. The attempt ends without a decision, so the other
         bank releases its hold when it inquires. The transaction is not started again in this epoch.
         """
-        self._remove(pending)
         self.contradicted[pending.key] = bank
         self._abandoned[bank] += 1
         received = f"{bank} has recorded it as committed"
         self.report_contradiction(bank, Contradiction(*pending.key, self.epoch, received, "no decision"))
+        self._end_unrecorded(pending, RecordConflict(bank))
+
+    def _end_unrecorded(self, pending: PendingAttempt, answer: Answer) -> None:
+        self._remove(pending)
         for request in pending.waiters:
-            self._answer(request, RecordConflict(bank))
+            self._answer(request, answer)
         if pending.transaction.reference:
             self._end_followup(pending, pending.transaction.reference)
 
@@ -652,11 +708,22 @@ def _check_idempotency(first: Transaction, retry: Transaction) -> IdempotencyCon
         retry = replace(retry, amount_minor=first.amount_minor)
     if retry.expires_at_us or retry.actor:
         retry = replace(retry, expires_at_us=first.expires_at_us, actor=first.actor)
+    if retry.key_text != first.key_text:  # A client of release 1.0 does not send it.
+        retry = replace(retry, key_text=first.key_text)
+    if retry.kind is first.kind is Kind.CHARGE:
+        retry = replace(retry, reference=first.reference)
+    if retry.request_terms and first.request_terms:
+        retry = replace(retry, request_terms=replace(retry.request_terms, secret=first.request_terms.secret))
+    if retry.mandate_terms and first.mandate_terms:
+        retry = replace(retry, mandate_terms=replace(retry.mandate_terms, time_zone=first.mandate_terms.time_zone))
     if first.memo == LOST_MEMO:
         retry = as_inferred(retry)
     if first.payee == UNKNOWN_USER:
         return None
     if first == retry:
         return None
+    if retry.kind is not first.kind and Kind.REQUEST in (retry.kind, first.kind):
+        return IdempotencyConflict("kind")
     name = next(name for name in Transaction.__struct_fields__ if getattr(first, name) != getattr(retry, name))
-    return IdempotencyConflict(_REQUEST_FIELDS.get(name, name))
+    renamed = _PAYMENT_REQUEST_FIELDS if first.kind is Kind.REQUEST else {}
+    return IdempotencyConflict(renamed.get(name) or _REQUEST_FIELDS.get(name, name))

@@ -1,19 +1,24 @@
 """Follow-ups: the transactions that refer to an earlier one. The gateway and the banks apply the same rules.
 
-    refund       Any number, while their sum is at most the amount of the payment or capture.
+    refund       Any number, while their sum is at most the amount of the payment, capture or charge.
     capture      Exactly one capture, void or expiry ends an authorization. From its deadline on, only the expiry.
     settlement   One for each debt of a window (`nodes.core.settlement`).
+    approval     Exactly one approval, cancellation or expiry ends a request (`nodes.core.payment_requests`).
+    charge       Any number, while their sum is within the allowance of their period (`nodes.core.mandates`).
+    revocation   One for a mandate, followed by its termination.
 
-The accounts of a follow-up come from the original, never from the caller.
+The accounts of a follow-up come from the original, never from the caller; only an approval names its payer's.
+The *original* of a charge, a revocation or a termination is the transaction that granted its mandate.
 """
 
-from hashlib import sha256
 from typing import assert_never
 
 from msgspec.structs import replace
 
 from nodes.core.ledger import Entry
-from nodes.core.models import BY_GATEWAY, PAYMENT_ID_BYTES, Kind, Reason, Record, Transaction
+from nodes.core.mandates import check_charge, has_expired
+from nodes.core.models import BY_GATEWAY, REFUNDABLE, Kind, Reason, Record, Transaction, new_gateway_id
+from nodes.core.payment_requests import closed_reason
 
 AUTHORIZATION_DEFAULT_S = 7 * 86_400
 AUTHORIZATION_MAX_S = 30 * 86_400
@@ -23,10 +28,15 @@ _ALREADY = {
     Kind.VOID: Reason.ALREADY_VOIDED,
     Kind.EXPIRY: Reason.AUTHORIZATION_EXPIRED,
 }
+_EXPIRIES = {
+    Kind.AUTHORIZATION: (Kind.EXPIRY, Reason.AUTHORIZATION_EXPIRED),
+    Kind.REQUEST: (Kind.REQUEST_EXPIRY, Reason.REQUEST_EXPIRED),
+}
+"""For the kinds that have a deadline: what ends them from then on, and why anything else is declined."""
 
 
 class Followups(Record, frozen=True):
-    """The committed follow-ups of one transaction, which are all of one kind, and the sum of their amounts."""
+    """The committed follow-ups under one reference: their kind, the lowest if they differ, and their sum."""
 
     kind: Kind
     amount_minor: int
@@ -34,7 +44,9 @@ class Followups(Record, frozen=True):
 
 def add_followup(earlier: Followups | None, kind: Kind, amount_minor: int) -> Followups:
     """Return ``earlier`` with one more follow-up."""
-    return Followups(kind, amount_minor + (earlier.amount_minor if earlier else 0))
+    if earlier is None:
+        return Followups(kind, amount_minor)
+    return Followups(min(kind, earlier.kind), amount_minor + earlier.amount_minor)
 
 
 def check_followup(
@@ -45,25 +57,38 @@ def check_followup(
         case Kind.SETTLEMENT:
             return Reason.ALREADY_SETTLED if earlier else Reason.NONE
         case Kind.REFUND:
-            if original is None or original.kind not in (Kind.PAYMENT, Kind.CAPTURE):
-                return Reason.NOT_REFUNDABLE
-            fits = 0 < transaction.amount_minor <= refundable_minor(original, earlier)
-            return Reason.NONE if fits else Reason.EXCEEDS_REFUNDABLE
+            return _check_refund(transaction, original, earlier)
         case Kind.CAPTURE | Kind.VOID | Kind.EXPIRY:
             return _check_ending(transaction, original, earlier)
-        case (
-            Kind.PAYMENT
-            | Kind.AUTHORIZATION
-            | Kind.DEPOSIT
-            | Kind.WITHDRAWAL
-            | Kind.FREEZE
-            | Kind.UNFREEZE
-            | Kind.CLOSE
-            | Kind.OPEN
-        ):
+        case Kind.PAYMENT | Kind.AUTHORIZATION | Kind.MANDATE | Kind.CANCELLATION | Kind.REQUEST_EXPIRY:
+            return closed_reason(earlier.kind) if earlier else Reason.NONE  # Banks do not have the request.
+        case Kind.CHARGE | Kind.REVOCATION | Kind.TERMINATION:
+            return _check_mandate_use(transaction, original, earlier)
+        case Kind.DEPOSIT | Kind.WITHDRAWAL | Kind.FREEZE | Kind.UNFREEZE | Kind.CLOSE | Kind.OPEN | Kind.REQUEST:
             return Reason.NOT_AUTHORIZED  # These kinds follow nothing.
         case _:
             assert_never(transaction.kind)
+
+
+def _check_refund(refund: Transaction, original: Transaction | Entry | None, earlier: Followups | None) -> Reason:
+    if original is None or original.kind not in REFUNDABLE:
+        return Reason.NOT_REFUNDABLE
+    fits = 0 < refund.amount_minor <= refundable_minor(original, earlier)
+    return Reason.NONE if fits else Reason.EXCEEDS_REFUNDABLE
+
+
+def _check_mandate_use(
+    transaction: Transaction, grant: Transaction | Entry | None, earlier: Followups | None
+) -> Reason:
+    if grant is None or grant.mandate_terms is None or grant.reference is None:
+        return Reason.NOT_AUTHORIZED
+    if transaction.kind is not Kind.CHARGE:
+        return Reason.MANDATE_REVOKED if earlier and transaction.kind is Kind.REVOCATION else Reason.NONE
+    # The payer's bank has only a clearing account for the payee, but the request is under the merchant's name.
+    _, merchant = grant.reference
+    if transaction.initiator != merchant:
+        return Reason.NOT_AUTHORIZED
+    return check_charge(transaction.amount_minor, grant.mandate_terms, earlier.amount_minor if earlier else 0)
 
 
 def _check_ending(ending: Transaction, original: Transaction | Entry | None, earlier: Followups | None) -> Reason:
@@ -76,12 +101,18 @@ def _check_ending(ending: Transaction, original: Transaction | Entry | None, ear
 
 
 def check_deadline(kind: Kind, original: Transaction | Entry | None, now_us: int) -> Reason:
-    """Return why ``kind`` cannot end an authorization at ``now_us``, by the gateway's clock, if it cannot."""
-    if original is None or original.kind is not Kind.AUTHORIZATION:
+    """Return why ``kind`` cannot follow ``original`` at ``now_us``, by the gateway's clock, if it cannot."""
+    if original is None:
         return Reason.NONE
+    if kind is Kind.CHARGE:
+        is_over = original.mandate_terms and has_expired(original.mandate_terms, now_us)
+        return Reason.MANDATE_EXPIRED if is_over else Reason.NONE
+    if original.kind not in _EXPIRIES or kind in (Kind.REVOCATION, Kind.TERMINATION):
+        return Reason.NONE
+    expiry, too_late = _EXPIRIES[original.kind]
     if now_us >= original.expires_at_us:
-        return Reason.NONE if kind is Kind.EXPIRY else Reason.AUTHORIZATION_EXPIRED
-    return Reason.NOT_AUTHORIZED if kind is Kind.EXPIRY else Reason.NONE
+        return Reason.NONE if kind is expiry else too_late
+    return Reason.NOT_AUTHORIZED if kind is expiry else Reason.NONE
 
 
 def refundable_minor(original: Transaction | Entry, earlier: Followups | None) -> int:
@@ -119,9 +150,7 @@ def void_of(authorization: Transaction, payment_id: bytes, initiator: str, memo:
 
 def expiry_of(authorization: Transaction, now_us: int) -> Transaction:
     """Return the gateway's request to release ``authorization``. Each has a new id, as a decline is final."""
-    digest = sha256(authorization.payment_id + authorization.payer.encode()).digest()
-    payment_id = ((now_us // 1000).to_bytes(6) + digest)[:PAYMENT_ID_BYTES]  # ordered by time, like UUIDv7
-    return _ending(Kind.EXPIRY, authorization, payment_id, BY_GATEWAY, "")
+    return _ending(Kind.EXPIRY, authorization, new_gateway_id(authorization.key, now_us), BY_GATEWAY, "")
 
 
 def _ending(kind: Kind, original: Transaction, payment_id: bytes, initiator: str, memo: str) -> Transaction:

@@ -163,6 +163,8 @@ def infer_transaction(key: IdempotencyKey, records: Mapping[str, Entry | Hold]) 
         other_initiator=other_initiator,
         expires_at_us=first.expires_at_us,
         released_minor=first.released_minor,
+        mandate=first.mandate,
+        mandate_terms=first.mandate_terms,
     )
 
 
@@ -181,4 +183,6 @@ def as_inferred(transaction: Transaction) -> Transaction:
         other_initiator=transaction.other_initiator,
         expires_at_us=transaction.expires_at_us,
         released_minor=transaction.released_minor,
+        mandate=transaction.mandate,
+        mandate_terms=transaction.mandate_terms,
     )

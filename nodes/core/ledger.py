@@ -45,6 +45,7 @@ from nodes.core.models import (
     AttemptRecord,
     IdempotencyKey,
     Kind,
+    MandateTerms,
     Outcome,
     Reason,
     Record,
@@ -105,6 +106,8 @@ class Hold(AttemptRecord, frozen=True):
     reference: IdempotencyKey | None = None
     expires_at_us: int = 0
     released_minor: int = 0
+    mandate: IdempotencyKey | None = None
+    mandate_terms: MandateTerms | None = None
 
     @property
     def held_minor(self) -> int:
@@ -138,6 +141,8 @@ class Entry(AttemptRecord, frozen=True):
     reference: IdempotencyKey | None = None
     expires_at_us: int = 0
     released_minor: int = 0
+    mandate: IdempotencyKey | None = None
+    mandate_terms: MandateTerms | None = None
 
 
 def post_to(debit: Account, credit: Account, record: Hold | Entry) -> None:
@@ -189,7 +194,7 @@ class Ledger:
         self.incoming: dict[str, int] = {}
         """The sum of the holds that credit an account, for each account that has any."""
         self.referring: dict[IdempotencyKey, int] = {}
-        """The sum of the holds that refer to a transaction, for each transaction that has any."""
+        """The sum of the holds under each reference that has any. A hold without an amount counts as 1."""
         self.closing: set[str] = set()
         """The accounts whose closing is prepared. They accept nothing else."""
         self.opening: dict[str, str] = {}
@@ -237,7 +242,7 @@ class Ledger:
 
     def place_hold(self, hold: Hold, debit: Account, credit: Account) -> None:
         """Hold the amount. The caller has checked the limits of both accounts."""
-        if hold.kind is _PAYMENT:
+        if hold.kind is _PAYMENT and hold.reference is None:
             debit.held += hold.amount_minor
         else:
             debit.held += hold.held_minor
@@ -283,7 +288,8 @@ class Ledger:
         return changes
 
     def _index(self, hold: Hold, sign: int) -> None:
-        if hold.reference and (held_minor := self.referring.pop(hold.reference, 0) + sign * hold.amount_minor):
+        change_minor = sign * (hold.amount_minor or 1)
+        if hold.reference and (held_minor := self.referring.pop(hold.reference, 0) + change_minor):
             self.referring[hold.reference] = held_minor
         if hold.kind is Kind.CLOSE:
             (self.closing.add if sign > 0 else self.closing.discard)(hold.debit_account)
@@ -294,7 +300,7 @@ class Ledger:
 
     def _end_hold(self, hold: Hold) -> None:
         debit, credit = self.accounts[hold.debit_account], self.accounts.get(hold.credit_account)
-        if hold.kind is _PAYMENT:
+        if hold.kind is _PAYMENT and hold.reference is None:
             debit.held -= hold.amount_minor
         else:
             debit.held -= hold.held_minor

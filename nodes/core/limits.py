@@ -1,7 +1,8 @@
 """Limits on what a user pays, and the net debit cap of a bank. The gateway checks them when a transaction starts.
 
-    per payment     the amount of a payment or an authorization
-    per day         the user's payments and captures of the calendar day + open authorizations + those in flight
+    per payment     the amount of a payment, a charge or an authorization
+    per day         the user's payments, charges and captures of the calendar day + open authorizations
+                    + those in flight
     net debit cap   the bank's net debit in each closed window + outgoing - incoming in the open window
                     + open outgoing authorizations + outgoing in flight
 
@@ -17,7 +18,7 @@ Source: Principles for Financial Market Infrastructures (2012), principle 4; Moj
 
 from collections.abc import Mapping
 
-from nodes.core.models import ORDERED_BY_PAYER, Kind, Reason, Record, Transaction
+from nodes.core.models import Kind, Reason, Record, Transaction
 from nodes.core.settlement import Windows
 from nodes.core.totals import Totals
 
@@ -25,6 +26,8 @@ CAP_WARNING = 0.8
 """The share of a net debit cap from which the gateway's status warns."""
 
 _REFUND, _AUTHORIZATION, _NO_REASON = Kind.REFUND, Kind.AUTHORIZATION, Reason.NONE
+_LIMITED_TRANSFERS = frozenset({Kind.PAYMENT, Kind.REFUND, Kind.CHARGE})
+_LIMITED = _LIMITED_TRANSFERS | {Kind.AUTHORIZATION}
 
 
 class UserLimits(Record, frozen=True):
@@ -40,6 +43,8 @@ class Limiter:
     def __init__(self, totals: Totals, windows: Windows) -> None:
         self.users: Mapping[str, UserLimits] = {}
         self.caps: Mapping[str, int] = {}
+        self.disabled: set[str] = set()
+        """The users who cannot log in, and so could not revoke a mandate. They are not charged."""
         self._totals = totals
         self._windows = windows
         self._paying: dict[str, int] = {}
@@ -61,17 +66,17 @@ class Limiter:
     def is_still_covered(self, transaction: Transaction) -> bool:
         """Return whether an admitted transaction may still commit, after a window has closed since it started."""
         bank = transaction.payer_bank
-        is_capped = (
-            bank in self.caps and bank != transaction.payee_bank and transaction.kind in (Kind.PAYMENT, _REFUND)
-        )
+        is_capped = bank in self.caps and bank != transaction.payee_bank and transaction.kind in _LIMITED_TRANSFERS
         return not is_capped or self.net_debit_minor(bank) <= self.caps[bank]
 
     def admit(self, transaction: Transaction) -> Reason:
         """Return the limit that a transaction exceeds. Otherwise count it as in flight until `release`."""
-        if transaction.kind not in ORDERED_BY_PAYER:
+        if transaction.kind not in _LIMITED:
             return _NO_REASON
         amount_minor, payer, bank = transaction.amount_minor, transaction.payer, transaction.payer_bank
         is_spending, is_outgoing = transaction.kind is not _REFUND, bank != transaction.payee_bank
+        if payer in self.disabled and transaction.kind is Kind.CHARGE:
+            return Reason.PAYER_DISABLED
         if is_spending and (limits := self.users.get(payer)):
             per_payment, per_day = limits.per_payment_minor, limits.per_day_minor
             if per_payment is not None and amount_minor > per_payment:
@@ -91,7 +96,7 @@ class Limiter:
 
     def release(self, transaction: Transaction) -> None:
         """Stop counting an admitted transaction as in flight."""
-        if transaction.kind in ORDERED_BY_PAYER:
+        if transaction.kind in _LIMITED:
             if transaction.payer_bank != transaction.payee_bank:
                 self._sending[transaction.payer_bank] -= transaction.amount_minor
                 if transaction.kind is _AUTHORIZATION:

@@ -10,6 +10,7 @@ To add a field to a payment, follow docs/adding-a-field.md.
 """
 
 from enum import IntEnum
+from hashlib import sha256
 
 from msgspec import Struct, field
 
@@ -46,23 +47,31 @@ class Record(Struct, frozen=True, gc=False, omit_defaults=True):
 class Kind(IntEnum):
     """What a transaction is for. The values are those of interbank.v1.TransactionKind.
 
-    =============  ===============  ================  ====================================================
-    kind           initiator        refers to         effect
-    =============  ===============  ================  ====================================================
-    PAYMENT        payer                              moves the amount
-    REFUND         payer            payment, capture  moves it back: its payer is the original's payee
-    AUTHORIZATION  payer                              reserves the amount in the payer's account
-    CAPTURE        payee            authorization     moves the amount, and releases the rest
-    VOID           payee, operator  authorization     releases the reservation
-    EXPIRY         gateway          authorization     releases the reservation
-    DEPOSIT        operator                           moves the amount from `THE_BANK` to the payee
-    WITHDRAWAL     operator                           moves the amount from the payer to `THE_BANK`
-    SETTLEMENT     operator         a window's debt   cancels the debt: its payer is the creditor bank
-    FREEZE         operator                           changes the status of the payer's account; so do
-                                                      UNFREEZE and CLOSE. Their amount is 0.
-    OPEN           operator                           creates the payee's account, and moves the amount,
-                                                      which may be 0, from `THE_BANK` to it
-    =============  ===============  ================  ====================================================
+    ==============  ===============  ================  ====================================================
+    kind            initiator        refers to         effect
+    ==============  ===============  ================  ====================================================
+    PAYMENT         payer            a request, if any moves the amount
+    REFUND          payer            payment, capture, moves it back: its payer is the original's payee
+                                     charge
+    AUTHORIZATION   payer            a request, if any reserves the amount in the payer's account
+    CAPTURE         payee            authorization     moves the amount, and releases the rest
+    VOID            payee, operator  authorization     releases the reservation
+    EXPIRY          gateway          authorization     releases the reservation
+    DEPOSIT         operator                           moves the amount from `THE_BANK` to the payee
+    WITHDRAWAL      operator                           moves the amount from the payer to `THE_BANK`
+    SETTLEMENT      operator         a window's debt   cancels the debt: its payer is the creditor bank
+    FREEZE          operator                           changes the status of the payer's account; so do
+                                                       UNFREEZE and CLOSE. Their amount is 0.
+    OPEN            operator                           creates the payee's account, and moves the amount,
+                                                       which may be 0, from `THE_BANK` to it
+    MANDATE         payer            request           grants a mandate without a first payment
+    CHARGE          payee            an allowance      moves the amount, under a mandate
+    TERMINATION     gateway          a mandate's end   tells the banks that the mandate was revoked
+    REQUEST         merchant                           asks for the amount: the merchant is payer and payee
+    CANCELLATION    merchant         request           ends the request unpaid
+    REQUEST_EXPIRY  gateway          request           ends the request unpaid
+    REVOCATION      payer, payee     a mandate's end   makes the gateway decline the mandate's charges
+    ==============  ===============  ================  ====================================================
     """
 
     PAYMENT = 1
@@ -78,25 +87,42 @@ class Kind(IntEnum):
     UNFREEZE = 11
     CLOSE = 12
     OPEN = 13
+    MANDATE = 14
+    CHARGE = 15
+    TERMINATION = 16
+    REQUEST = 17
+    CANCELLATION = 18
+    REQUEST_EXPIRY = 19
+    REVOCATION = 20
 
 
-ORDERED_BY_PAYER = frozenset({Kind.PAYMENT, Kind.REFUND, Kind.AUTHORIZATION})
+APPROVALS = frozenset({Kind.PAYMENT, Kind.AUTHORIZATION, Kind.MANDATE})
+"""The kinds that pay a payment request if they refer to one."""
+ORDERED_BY_PAYER = APPROVALS | {Kind.REFUND}
+GATEWAY_ONLY = frozenset({Kind.REQUEST, Kind.CANCELLATION, Kind.REQUEST_EXPIRY, Kind.REVOCATION})
+"""The kinds in which no bank takes part. They are recorded only if they commit."""
 RELEASES = frozenset({Kind.VOID, Kind.EXPIRY})
 ENDINGS = RELEASES | {Kind.CAPTURE}
 """The kinds that end an authorization."""
 STATUS_CHANGES = frozenset({Kind.FREEZE, Kind.UNFREEZE, Kind.CLOSE})
-TRANSFERS = frozenset(
-    {Kind.PAYMENT, Kind.REFUND, Kind.CAPTURE, Kind.DEPOSIT, Kind.WITHDRAWAL, Kind.SETTLEMENT, Kind.OPEN}
-)
+TRANSFERS = frozenset({
+    Kind.PAYMENT, Kind.REFUND, Kind.CAPTURE, Kind.CHARGE,
+    Kind.DEPOSIT, Kind.WITHDRAWAL, Kind.SETTLEMENT, Kind.OPEN,
+})  # fmt: skip
 """The kinds that move their amount from the payer to the payee."""
-assert sorted([*TRANSFERS, *RELEASES, *STATUS_CHANGES, Kind.AUTHORIZATION]) == [*Kind], "each kind has one effect"
+REFUNDABLE = frozenset({Kind.PAYMENT, Kind.CAPTURE, Kind.CHARGE})
+WITHOUT_POSTING = GATEWAY_ONLY | {Kind.MANDATE, Kind.TERMINATION}
+"""The kinds that change no account."""
+assert sorted([*TRANSFERS, *RELEASES, *STATUS_CHANGES, *WITHOUT_POSTING, Kind.AUTHORIZATION]) == [*Kind], (
+    "each kind has one effect"
+)
 
 
 def is_valid_amount(kind: Kind, amount_minor: int) -> bool:
-    """Return whether an amount is positive, except that a status change has 0, and an OPEN may."""
-    if kind in STATUS_CHANGES:
-        return amount_minor == 0
-    return amount_minor >= 0 if kind is Kind.OPEN else amount_minor > 0
+    """Return whether an amount is positive, except that some kinds have none, and an OPEN or a REQUEST may."""
+    if kind in (Kind.OPEN, Kind.REQUEST):
+        return amount_minor >= 0
+    return amount_minor == 0 if kind in STATUS_CHANGES or kind in WITHOUT_POSTING else amount_minor > 0
 
 
 class Outcome(IntEnum):
@@ -135,6 +161,14 @@ class Reason(IntEnum):
     ALREADY_SETTLED = 22
     ACCOUNT_EXISTS = 23
     OPENING_BALANCE_DIFFERS = 24
+    REQUEST_ALREADY_PAID = 25
+    REQUEST_CANCELLED = 26
+    REQUEST_EXPIRED = 27
+    MANDATE_CHARGE_LIMIT_EXCEEDED = 28
+    MANDATE_PERIOD_LIMIT_EXCEEDED = 29
+    MANDATE_REVOKED = 30
+    MANDATE_EXPIRED = 31
+    PAYER_DISABLED = 32
 
 
 class VoteKind(IntEnum):
@@ -144,6 +178,36 @@ class VoteKind(IntEnum):
     NO = 2
     COMMITTED = 3
     ABORTED = 4
+
+
+class Period(IntEnum):
+    """A calendar period. The values are those of interbank.v1.Period."""
+
+    DAY = 1
+    WEEK = 2
+    MONTH = 3
+
+
+class MandateTerms(Record, frozen=True):
+    """What a mandate allows (`nodes.core.mandates`). ``time_zone`` is the IANA name of that of its periods."""
+
+    per_charge_minor: int
+    per_period_minor: int
+    period: Period
+    time_zone: str
+    ends_at_us: int = 0
+    """0 if it lasts until it is revoked."""
+
+
+class RequestTerms(Record, frozen=True):
+    """What only a payment request has (`nodes.core.payment_requests`)."""
+
+    secret: bytes
+    """The random part of its link."""
+    payer: str = ""
+    """The only user who may approve it, or empty."""
+    is_manual_capture: bool = False
+    return_url: str = ""
 
 
 class Transaction(Record, frozen=True):
@@ -163,7 +227,7 @@ class Transaction(Record, frozen=True):
     other_initiator: str = field(default="", name="initiator")
     """The `initiator` if that is the payee, `BY_OPERATOR` or `BY_GATEWAY`. Empty if it is the payer."""
     expires_at_us: int = 0
-    """The deadline of an authorization: ``duration_s`` after the gateway accepted it."""
+    """The deadline of an authorization or a request: ``duration_s`` after the gateway accepted it."""
     released_minor: int = 0
     """The part of an authorization that a capture leaves to the payer."""
     is_remainder: bool = False
@@ -175,6 +239,15 @@ class Transaction(Record, frozen=True):
     """The payer's reference for a payment."""
     creditor_reference: str = ""
     """The payee's reference for a payment."""
+    mandate: IdempotencyKey | None = None
+    """The transaction that granted the mandate which this one charges or ends."""
+    mandate_terms: MandateTerms | None = None
+    """Those of the mandate that it grants or, for a request, asks for."""
+    request_terms: RequestTerms | None = None
+    metadata: str = ""
+    """The initiator's own keys and values, as a JSON object with sorted keys. Empty if there are none."""
+    key_text: str = ""
+    """The text from which the payment id derives, if the initiator sent it."""
 
     @property
     def initiator(self) -> str:
@@ -193,8 +266,15 @@ class Transaction(Record, frozen=True):
         return payment_id
 
     @property
+    def request_key(self) -> IdempotencyKey | None:
+        """The payment request that it approves, if any."""
+        return self.reference if self.kind in APPROVALS else None
+
+    @property
     def banks(self) -> tuple[str, ...]:
-        """The participants: two banks, or one if it has both accounts."""
+        """The participants: two banks, one if it has both accounts, and none for `GATEWAY_ONLY`."""
+        if self.kind in GATEWAY_ONLY:
+            return ()
         if self.payer_bank == self.payee_bank:
             return (self.payer_bank,)
         return self.payer_bank, self.payee_bank
@@ -252,7 +332,7 @@ class Consent(Record, frozen=True):
 class Prepare(Record, frozen=True):
     """Phase one, gateway to bank: place a hold and vote. A bank votes no if ``consent`` is missing.
 
-    The memo, end-to-end id, creditor reference, actor and duration are not sent, so at a bank they are empty.
+    Only what a bank checks is sent (`nodes.wire.codec`), so at a bank the memo and the metadata are empty.
     """
 
     transaction: Transaction
@@ -300,3 +380,9 @@ class Contradiction(AttemptRecord, frozen=True):
 
     received: str
     recorded: str
+
+
+def new_gateway_id(about: IdempotencyKey, now_us: int) -> bytes:
+    """Return an id for a transaction that ends the one under ``about``. Ids are ordered by time, like UUIDv7."""
+    payment_id, initiator = about
+    return ((now_us // 1000).to_bytes(6) + sha256(payment_id + initiator.encode()).digest())[:PAYMENT_ID_BYTES]

@@ -45,7 +45,9 @@ from nodes.core.ledger import (
     clearing_account,
     paid_in_account,
 )
+from nodes.core.mandates import ENDS_AT_MAX_US, allowance_key, end_key
 from nodes.core.models import (
+    APPROVALS,
     ENDINGS,
     RELEASES,
     THE_BANK,
@@ -97,6 +99,7 @@ class Participant:
     ) -> None:
         """Begin a batch with the newest entry of each key and reference, the time, and the stored follow-ups.
 
+        For a charge or a termination, they also have the mandate's entry and the follow-ups of its end.
         For an OPEN, ``recorded`` also has the account's opening balance without a payment id, if there is one.
         """
         self._recorded, self._followups = dict(recorded), dict(followups)
@@ -171,7 +174,8 @@ class Participant:
             if hold.credit_account[:1] != "@":
                 return self._vote_no(prepare, Reason.PAYEE_ACCOUNT_NOT_FOUND)
             credit = Account(hold.credit_account, hold.currency)
-        is_plain = transaction.kind is _PAYMENT and debit.status is credit.status is _ACTIVE and not ledger.closing
+        is_plain = transaction.kind is _PAYMENT and transaction.reference is None
+        is_plain = is_plain and debit.status is credit.status is _ACTIVE and not ledger.closing
         reason = _NO_REASON
         if not (is_plain or is_replay):
             reason = self._check_reference(prepare, hold) or self._check_status(hold.kind, debit, credit)
@@ -201,8 +205,8 @@ class Participant:
         transaction, reference = prepare.transaction, hold.reference
         if reference is None:
             return Reason.NONE
-        original, earlier = self._recorded.get(reference), self._followups.get(reference)
-        if hold.kind is not Kind.SETTLEMENT:
+        original, earlier = self._recorded.get(hold.mandate or reference), self._followups.get(reference)
+        if hold.kind is not Kind.SETTLEMENT and hold.kind not in APPROVALS:
             accounts = [hold.debit_account, hold.credit_account]
             if hold.kind is Kind.REFUND:
                 accounts.reverse()
@@ -212,7 +216,9 @@ class Participant:
         accepted_at_us = prepare.consent.accepted_at_us if prepare.consent else 0
         if hold.kind is Kind.EXPIRY and check_deadline(hold.kind, original, accepted_at_us):
             return Reason.NOT_AUTHORIZED
-        if reason := check_followup(transaction, original, earlier):
+        if reason := self._check_mandate(hold, original, accepted_at_us) or check_followup(
+            transaction, original, earlier
+        ):
             return reason
         # The gateway waits for the follow-ups in flight, so these holds are in doubt from an earlier epoch.
         held_minor = self.ledger.referring.get(reference)
@@ -220,9 +226,21 @@ class Participant:
             return Reason.ABORTED_BY_BANK
         return Reason.NONE
 
+    def _check_mandate(self, hold: Hold, grant: Entry | None, accepted_at_us: int) -> Reason:
+        """Require that a charge's mandate is in force, and that it draws on the allowance of its own period."""
+        if hold.kind is not Kind.CHARGE:
+            return Reason.NONE
+        if grant is None or grant.mandate_terms is None or not 0 < accepted_at_us < ENDS_AT_MAX_US:
+            return Reason.NOT_AUTHORIZED
+        if end_key(grant.key) in self._followups:
+            return Reason.MANDATE_REVOKED
+        if hold.reference != allowance_key(grant.key, grant.mandate_terms, accepted_at_us):
+            return Reason.NOT_AUTHORIZED
+        return check_deadline(hold.kind, grant, accepted_at_us)
+
     def _check_status(self, kind: Kind, debit: Account, credit: Account) -> Reason:
         ledger = self.ledger
-        if kind in RELEASES:
+        if kind in RELEASES or kind is Kind.TERMINATION:
             return Reason.NONE
         if debit.status is AccountStatus.CLOSED or debit.name in ledger.closing:
             return Reason.ACCOUNT_CLOSED
@@ -266,6 +284,8 @@ class Participant:
             reference=transaction.reference,
             expires_at_us=transaction.expires_at_us,
             released_minor=transaction.released_minor,
+            mandate=transaction.mandate,
+            mandate_terms=transaction.mandate_terms,
         )
 
     # -- phase two --------------------------------------------------------------
@@ -341,15 +361,15 @@ def _check_funds(hold: Hold, debit: Account, credit: Account, incoming_minor: in
 
 
 def _posted_entry(hold: Hold, sequence: int, now_us: int) -> Entry:
-    # The key is positional because CPython passes 16 keywords through a dict, which is several times slower.
+    # Some are positional because CPython passes many keywords through a dict, which is several times slower.
     return Entry(
         hold.payment_id,
         hold.initiator,
         hold.epoch,
-        sequence=sequence,
-        outcome=_COMMITTED,
-        reason=_NO_REASON,
-        at_us=now_us,
+        sequence,
+        _COMMITTED,
+        _NO_REASON,
+        now_us,
         debit_account=hold.debit_account,
         credit_account=hold.credit_account,
         amount_minor=hold.amount_minor,
@@ -359,6 +379,8 @@ def _posted_entry(hold: Hold, sequence: int, now_us: int) -> Entry:
         reference=hold.reference,
         expires_at_us=hold.expires_at_us,
         released_minor=hold.released_minor,
+        mandate=hold.mandate,
+        mandate_terms=hold.mandate_terms,
     )
 
 

@@ -11,7 +11,7 @@ from typing import assert_never
 
 from msgspec import Struct
 
-from nodes.core.models import ENDINGS, Decision, Kind, Transaction
+from nodes.core.models import ENDINGS, GATEWAY_ONLY, Decision, Kind, Transaction
 
 _PAYMENT = Kind.PAYMENT
 _DAY_MAX_US = 30 * 3600 * 1_000_000
@@ -45,6 +45,8 @@ class Totals(Struct):
     previous_spent: dict[str, int] = {}
     previous_day_ends_at_us: int = 0
     """The day that the clock showed before this one, to which it returns if it has jumped by mistake."""
+    has_checkout: bool = False
+    """Whether there has been a request or a revocation, and so may be one that the gateway has to follow up."""
 
     def set_clock(self, now_us: int, time_zone: tzinfo) -> None:
         """Move to the day of ``now_us``. Only a clock that advances to a new day resets what users have spent."""
@@ -78,6 +80,8 @@ class Totals(Struct):
                 self._reserve(transaction, amount_minor)
             elif kind in ENDINGS:
                 self._reserve(transaction, -amount_minor - transaction.released_minor)
+            elif kind in GATEWAY_ONLY:
+                self.has_checkout = True
             # A tampered decision, which the audit must report, can have any number as its kind.
             if not isinstance(kind, Kind) or not _is_cleared(kind):
                 return
@@ -85,7 +89,7 @@ class Totals(Struct):
         if payer_bank != payee_bank:
             net_debit[payer_bank] = net_debit.get(payer_bank, 0) + amount_minor
             net_debit[payee_bank] = net_debit.get(payee_bank, 0) - amount_minor
-        if kind is _PAYMENT or kind is Kind.CAPTURE:
+        if kind is _PAYMENT or kind in (Kind.CAPTURE, Kind.CHARGE):
             self.spent[transaction.payer] = self.spent.get(transaction.payer, 0) + amount_minor
         elif kind is Kind.SETTLEMENT:
             return
@@ -106,11 +110,13 @@ class Totals(Struct):
 def _is_cleared(kind: Kind) -> bool:
     """Return whether a kind changes what the payer's bank owes the payee's, if those are two banks."""
     match kind:
-        case Kind.PAYMENT | Kind.REFUND | Kind.CAPTURE | Kind.SETTLEMENT:
+        case Kind.PAYMENT | Kind.REFUND | Kind.CAPTURE | Kind.CHARGE | Kind.SETTLEMENT:
             return True
         case Kind.AUTHORIZATION | Kind.VOID | Kind.EXPIRY | Kind.DEPOSIT | Kind.WITHDRAWAL:
             return False
-        case Kind.FREEZE | Kind.UNFREEZE | Kind.CLOSE | Kind.OPEN:
+        case Kind.FREEZE | Kind.UNFREEZE | Kind.CLOSE | Kind.OPEN | Kind.MANDATE | Kind.TERMINATION:
+            return False
+        case Kind.REQUEST | Kind.CANCELLATION | Kind.REQUEST_EXPIRY | Kind.REVOCATION:
             return False
         case _:
             assert_never(kind)

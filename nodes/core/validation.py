@@ -5,26 +5,34 @@ and never sanitized, so rejected text is never stored.
 """
 
 from binascii import unhexlify
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from operator import attrgetter
 
+from msgspec import json
 from msgspec.structs import replace
 
 from interbank.money import AMOUNT_MAX, EXPONENTS, PAYMENT_MAX
 from interbank.names import (
     BANK_NAME_RULE,
+    KEY_TEXT_RULE,
     PAYMENT_ID_RULE,
     USER_NAME_RULE,
     is_bank_name,
+    is_key_text,
     is_payment_id,
     is_user_name,
+    payment_id_from_key,
     split_account,
 )
-from interbank.sanitize import validate_memo
+from interbank.sanitize import is_one_line, validate_memo
+from nodes.core.ledger import Entry, Hold
+from nodes.core.mandates import are_valid_terms, end_key
 from nodes.core.models import (
+    APPROVALS,
     BY_GATEWAY,
     BY_OPERATOR,
     ENDINGS,
+    GATEWAY_ONLY,
     PAYMENT_ID_BYTES,
     STATUS_CHANGES,
     THE_BANK,
@@ -49,8 +57,12 @@ FieldViolation = tuple[str, str]
 """(the field's name in the request, what it must be), as in google.rpc.BadRequest."""
 
 _REFERENCE_TEXT_MAX = 35
-_TERMS = attrgetter("reference", "other_initiator", "expires_at_us", "released_minor", "is_remainder")
-_NO_TERMS = None, "", 0, 0, False
+_METADATA_KEYS_MAX, _METADATA_KEY_MAX, _METADATA_BYTES_MAX = 20, 40, 2048
+_TERMS = attrgetter(
+    "reference", "other_initiator", "expires_at_us", "released_minor", "is_remainder", "mandate", "mandate_terms"
+)
+_NO_TERMS = None, "", 0, 0, False, None, None
+_FOLLOWUPS = ENDINGS | {Kind.REFUND, Kind.SETTLEMENT, Kind.MANDATE, Kind.CHARGE, Kind.TERMINATION}
 _NOT_USERS = frozenset({BY_OPERATOR, BY_GATEWAY})
 _CACHED_USERS_MAX = 100_000
 _valid_users: set[str] = set()
@@ -113,9 +125,34 @@ def add_creditor_reference(payment: Transaction, reference: str) -> Transaction:
     return replace(payment, creditor_reference=reference)
 
 
-def validate_followup(amount_minor: int | None, memo: str) -> None:
-    """Raise `ValidationError` unless the amount, if there is one, and the memo are as in a payment."""
-    if violations := ([] if amount_minor is None else _check_amount(amount_minor)) + _check_memo(memo):
+def annotate(transaction: Transaction, metadata: Mapping[str, str], key_text: str) -> Transaction:
+    """Return the transaction with its initiator's metadata, and its key as written. Raises `ValidationError`."""
+    violations = _check_metadata(metadata)
+    if key_text and not is_key_text(key_text):
+        violations.append(("idempotency_key", KEY_TEXT_RULE))
+    elif key_text and payment_id_from_key(key_text) != format_payment_id(transaction.payment_id):
+        violations.append(("idempotency_key", "must be the text from which the id derives; see payment.proto"))
+    if violations:
+        raise ValidationError(violations)
+    encoded = json.encode(dict(metadata), order="sorted").decode() if metadata else ""
+    return replace(transaction, metadata=encoded, key_text=key_text)
+
+
+def _check_metadata(metadata: Mapping[str, str]) -> list[FieldViolation]:
+    if len(metadata) > _METADATA_KEYS_MAX:
+        return [("metadata", f"must have at most {_METADATA_KEYS_MAX} keys, has {len(metadata)}")]
+    text = "".join(key + value for key, value in metadata.items())
+    if not is_one_line(text) or not all(0 < len(key) <= _METADATA_KEY_MAX for key in metadata):
+        return [("metadata", f"must have keys of 1 to {_METADATA_KEY_MAX} characters, and no control characters")]
+    if (size := len(text.encode())) > _METADATA_BYTES_MAX:
+        return [("metadata", f"must have at most {_METADATA_BYTES_MAX} bytes of keys and values, has {size}")]
+    return []
+
+
+def validate_followup(amount_minor: int | None, memo: str, end_to_end_id: str = "") -> None:
+    """Raise `ValidationError` unless the amount, if there is one, and the texts are as in a payment."""
+    violations = _check_memo(memo) + _check_reference_text("end_to_end_id", end_to_end_id)
+    if violations := ([] if amount_minor is None else _check_amount(amount_minor)) + violations:
         raise ValidationError(violations)
 
 
@@ -210,19 +247,32 @@ def _validate_terms(transaction: Transaction) -> None:
         and amount_minor <= AMOUNT_MAX
         and 0 <= released_minor <= (AMOUNT_MAX if kind is Kind.CAPTURE else 0)
         and (transaction.expires_at_us > 0) == (kind is Kind.AUTHORIZATION)
-        and (transaction.reference is not None) == (kind in ENDINGS or kind in (Kind.REFUND, Kind.SETTLEMENT))
+        and has_references_of_kind(transaction)
         and (kind is Kind.REFUND or not transaction.is_remainder)
         and (kind is not Kind.PAYMENT or not transaction.other_initiator)
     )
     if not is_valid:
         raise ProtocolError(f"a transaction does not have the fields of its kind, {kind.name.lower()}")
-    validate_references(filter(None, [transaction.reference]))
+    validate_references(filter(None, [transaction.reference, transaction.mandate]))
+
+
+def has_references_of_kind(record: Transaction | Hold | Entry) -> bool:
+    """Return whether a bank can take part in a record's kind, and its reference and mandate fit that kind."""
+    kind, reference, mandate, terms = record.kind, record.reference, record.mandate, record.mandate_terms
+    is_approval = kind in APPROVALS and reference is not None
+    return (
+        kind not in GATEWAY_ONLY
+        and (is_approval or (reference is not None) == (kind in _FOLLOWUPS))
+        and (mandate is not None) == (kind in (Kind.CHARGE, Kind.TERMINATION))
+        and (mandate is None or kind is Kind.CHARGE or reference == end_key(mandate))
+        and (kind is not Kind.MANDATE if terms is None else is_approval and are_valid_terms(terms))
+    )
 
 
 def validate_references(references: Iterable[IdempotencyKey]) -> None:
     """Raise `ProtocolError` unless every reference to an earlier transaction is a valid idempotency key."""
     for payment_id, initiator in references:
-        if len(payment_id) != PAYMENT_ID_BYTES or not (is_user_name(initiator) or initiator == BY_OPERATOR):
+        if len(payment_id) != PAYMENT_ID_BYTES or not (is_user_name(initiator) or initiator in _NOT_USERS):
             raise ProtocolError("references: must each have a valid payment id and payer")
 
 

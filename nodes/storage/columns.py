@@ -2,7 +2,8 @@
 
 The fields of a nested record, such as the transaction of a decision, are columns of the same row. A field ``x``
 that holds an optional `IdempotencyKey` has the columns ``x_id`` and ``x_payer``. An enum is stored as its number,
-and an unknown number is read back as a plain int, so that an audit can report it.
+and an unknown number is read back as a plain int, so that an audit can report it. An optional nested record is
+one column of JSON. If that is damaged it is read back as None, which no longer matches the hash chain.
 
 A new field of a record therefore needs only a migration that adds its column, with the field's default.
 
@@ -12,11 +13,12 @@ and a batch in which all records do so omits their columns.
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from enum import IntEnum
+from functools import partial
 from itertools import chain, dropwhile
 from operator import attrgetter, countOf, itemgetter
 from typing import Any, Generic, TypeVar, get_args
 
-from msgspec import Struct
+from msgspec import DecodeError, Struct, json
 from msgspec.structs import FieldInfo, fields
 
 from nodes.core.hash_chain import PeerCheckpoint
@@ -43,10 +45,12 @@ class Columns(Generic[Stored]):
         self._annotations: dict[str, Any] = {}
         """The type of the field in each of those columns."""
         self._keys: dict[tuple[str, str], Callable[[Stored], IdempotencyKey | None]] = {}
+        self._documents: dict[str, Callable[[Stored], Struct | None]] = {}
+        """The columns of JSON."""
         self._rare: dict[str, Any] = {}
         """The default of each rare field, by its path."""
         self._read = self._map_record(record, "")
-        self._columns = (*self._attributes, *chain.from_iterable(self._keys))
+        self._columns = (*self._attributes, *chain.from_iterable(self._keys), *self._documents)
         self._get_row: Callable[[Stored], Row] = attrgetter(*self._attributes.values())
         common = {column: path for column, path in self._attributes.items() if path not in self._rare}
         self._common_columns, self._get_common = tuple(common), attrgetter(*common.values())
@@ -59,6 +63,9 @@ class Columns(Generic[Stored]):
         rows = list(map(self._get_row, records))
         for get_key in self._keys.values():
             rows = [row + (get_key(record) or _NO_KEY) for row, record in zip(rows, records, strict=True)]
+        for get_document in self._documents.values():
+            documents = map(get_document, records)
+            rows = [(*row, each and json.encode(each).decode()) for row, each in zip(rows, documents, strict=True)]
         return self._columns, rows
 
     def _records(self, rows: Sequence[Row]) -> list[Stored]:
@@ -81,12 +88,22 @@ class Columns(Generic[Stored]):
             return lambda columns: [
                 None if key == _NO_KEY else key for key in zip(columns[id_], columns[initiator], strict=True)
             ]
+        if isinstance(nested := next(iter(get_args(annotation)), None), type) and issubclass(nested, Struct):
+            self._documents[name], decode = attrgetter(prefix + name), partial(_decode, json.Decoder(nested))
+            return lambda columns: [None if text is None else decode(text) for text in columns[name]]
         column = self._renamed.get(name, field.encode_name)
         assert column not in self._attributes, f"two fields of {self._name} have the column {column}"
         self._attributes[column], self._annotations[column] = prefix + name, annotation
         if members := _members(annotation):
             return lambda columns: map(members.get, columns[column], columns[column])
         return itemgetter(column)
+
+
+def _decode(decoder: json.Decoder[Stored], text: str) -> Stored | None:
+    try:
+        return decoder.decode(text)
+    except (DecodeError, TypeError):
+        return None
 
 
 def _members(annotation: Any) -> dict[int, int]:

@@ -1,11 +1,11 @@
-"""The gateway's rows that are not plain records: open authorizations, running totals and settlement windows."""
+"""The gateway's rows that are not plain records: what is due, running totals and settlement windows."""
 
 from collections.abc import Iterable, Sequence
 from zlib import crc32
 
 from msgspec import DecodeError, Struct, json
 
-from nodes.core.models import ENDINGS, Decision, IdempotencyKey, Kind
+from nodes.core.models import APPROVALS, ENDINGS, Decision, IdempotencyKey, Kind
 from nodes.core.settlement import Window
 from nodes.core.totals import Totals
 
@@ -13,24 +13,36 @@ _PAYMENT = Kind.PAYMENT
 
 READ_TOTALS = "SELECT sums, checksum, (SELECT coalesce(max(sequence), 0) FROM decision) FROM totals"
 READ_WINDOWS = "SELECT entry, number, record FROM settlement_window ORDER BY entry, number"
-COUNT_WRONG_AUTHORIZATIONS = """
+COUNT_WRONG_DUE_ROWS = """
 SELECT count(*) FROM (
     SELECT 1 FROM (
-        SELECT payment_id, payer, sequence, expires_at_us, payer_bank, payee_bank FROM decision AS original
-        WHERE kind = 3 AND outcome = 2 AND NOT EXISTS (
+        SELECT * FROM (
+            SELECT payment_id, payer, sequence, expires_at_us, payer_bank, payee_bank FROM decision
+            WHERE kind = 3 AND outcome = 2
+            UNION ALL SELECT payment_id, payer, sequence, expires_at_us, '', '' FROM decision
+            WHERE kind = 17 AND expires_at_us > 0
+            UNION ALL SELECT reference_id, reference_payer, sequence, 0, payer_bank, payee_bank FROM decision
+            WHERE kind = 20
+        ) AS original WHERE NOT EXISTS (
             SELECT 1 FROM decision WHERE reference_id = original.payment_id AND reference_payer = original.payer
-                AND outcome = 2 AND kind IN (4, 5, 6)
+                AND outcome = 2 AND sequence > original.sequence AND kind IN (1, 3, 4, 5, 6, 14, 16, 18, 19)
         )
         UNION ALL SELECT * FROM open_authorization
     ) AS either GROUP BY payment_id, payer, sequence, expires_at_us, payer_bank, payee_bank HAVING count(*) <> 2
 ) AS wrong
 """
-"""The open authorizations that are in the decisions or in their table, but not in both."""
-WRONG_AUTHORIZATIONS = "its table open_authorization does not match the decisions"
+"""The `DueRow` values that follow from the decisions or are in their table, but not both."""
+WRONG_DUE_ROWS = "its table open_authorization does not match the decisions"
+
+_ENDS_A_ROW = APPROVALS | ENDINGS | {Kind.TERMINATION, Kind.CANCELLATION, Kind.REQUEST_EXPIRY}
 
 
-class AuthorizationRow(Struct):
-    """An open authorization, and the sequence of its decision."""
+class DueRow(Struct):
+    """A decision that the gateway follows up at ``expires_at_us``, unless something has referred to its key.
+
+    That is an open authorization, an open request, or a revocation whose banks have not been told. A request
+    needs no bank, so its banks are empty. The table has the name that release 1.0 gave it.
+    """
 
     payment_id: bytes
     payer: str
@@ -40,24 +52,27 @@ class AuthorizationRow(Struct):
     payee_bank: str
 
 
-def authorization_changes(decisions: Sequence[Decision]) -> tuple[list[AuthorizationRow], set[IdempotencyKey]]:
-    """Return the authorizations that ``decisions`` open and leave open, and the keys of those that they end."""
-    others = [
-        (each.sequence, each.transaction)
-        for each in decisions
-        if each.transaction.kind is not _PAYMENT and each.is_committed
-    ]
-    ended = {
-        transaction.reference for _, transaction in others if transaction.kind in ENDINGS and transaction.reference
-    }
-    opened = [
-        AuthorizationRow(
-            *transaction.key, sequence, transaction.expires_at_us, transaction.payer_bank, transaction.payee_bank
-        )
-        for sequence, transaction in others
-        if transaction.kind is Kind.AUTHORIZATION and transaction.key not in ended
-    ]
-    return opened, ended
+def due_changes(decisions: Sequence[Decision]) -> tuple[list[DueRow], set[IdempotencyKey]]:
+    """Return the rows that ``decisions`` add and leave, and the keys of the stored rows that they remove."""
+    added: dict[IdempotencyKey, DueRow] = {}
+    ended: set[IdempotencyKey] = set()
+    for decision in [
+        each for each in decisions if each.transaction.kind is not _PAYMENT or each.transaction.reference
+    ]:
+        if not decision.is_committed:
+            continue
+        transaction, sequence = decision.transaction, decision.sequence
+        kind, key, reference = transaction.kind, transaction.key, transaction.reference
+        banks = transaction.payer_bank, transaction.payee_bank
+        if reference and kind in _ENDS_A_ROW and added.pop(reference, None) is None:
+            ended.add(reference)
+        if kind is Kind.AUTHORIZATION:
+            added[key] = DueRow(*key, sequence, transaction.expires_at_us, *banks)
+        elif kind is Kind.REQUEST and transaction.expires_at_us:
+            added[key] = DueRow(*key, sequence, transaction.expires_at_us, "", "")
+        elif kind is Kind.REVOCATION and reference:
+            added[reference] = DueRow(*reference, sequence, 0, *banks)
+    return list(added.values()), ended
 
 
 def totals_to_row(totals: Totals) -> tuple[str, int]:

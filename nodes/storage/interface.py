@@ -265,12 +265,16 @@ class GatewayStore(Store):
         """Return the first ``limit`` committed decisions that refer to a transaction, oldest first."""
 
     @abstractmethod
-    async def due_authorizations(self, now_us: int, banks: Collection[str], limit: int) -> list[Decision]:
-        """Return up to ``limit`` open authorizations whose deadline is at or before ``now_us``, earliest first.
+    async def due_decisions(self, now_us: int, banks: Collection[str], limit: int) -> list[Decision]:
+        """Return up to ``limit`` decisions that the gateway must follow up by ``now_us``, earliest first.
 
-        Only those count whose banks are all in ``banks``. An authorization is open from its commit until a
-        committed decision of a kind in `nodes.core.models.ENDINGS` refers to it.
+        These are open authorizations and open requests at their deadlines, and revocations without a termination.
+        Only those count whose banks are all in ``banks``, where the empty name stands for that of every request.
         """
+
+    @abstractmethod
+    async def mandates_of(self, user: str, before: int, limit: int) -> list[Decision]:
+        """Like `history`, but only the committed decisions that granted a mandate."""
 
     @abstractmethod
     async def totals(self) -> Totals:

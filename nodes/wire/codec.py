@@ -8,10 +8,11 @@ from collections.abc import Iterable, Sequence
 from itertools import repeat
 from typing import Any
 
+from google.protobuf.timestamp_pb2 import Timestamp
 from msgspec.structs import replace
 
 from interbank.v1 import bank_pb2 as pb
-from interbank.v1 import payment_pb2
+from interbank.v1 import checkout_pb2, payment_pb2
 from nodes.core.hash_chain import HASH_BYTES, ChainHead
 from nodes.core.ledger import Entry, Hold
 from nodes.core.models import (
@@ -22,7 +23,9 @@ from nodes.core.models import (
     DecisionMessage,
     IdempotencyKey,
     Kind,
+    MandateTerms,
     Outcome,
+    Period,
     Prepare,
     Reason,
     Transaction,
@@ -62,7 +65,9 @@ def prepares_to_proto(prepares: Sequence[Prepare]) -> pb.Prepares:
         currencies=[each.currency for each in transactions],
         kinds=kinds,
         terms={
-            index: _terms_to_proto(each) for index, each in enumerate(transactions) if each.kind is not _PAYMENT
+            index: _terms_to_proto(each)
+            for index, each in enumerate(transactions)
+            if each.kind is not _PAYMENT or each.reference
         },
         tokens=token_indexes.keys(),
         token_indexes=[token_indexes[each.token] for each in consents],
@@ -112,6 +117,8 @@ def _terms_to_proto(transaction: Transaction) -> pb.Terms:
         expires_at_us=transaction.expires_at_us,
         released_minor=transaction.released_minor,
         is_remainder=transaction.is_remainder,
+        mandate=reference_to_proto(transaction.mandate) if transaction.mandate else None,
+        mandate_terms=mandate_terms_to_proto(transaction.mandate_terms),
     )
 
 
@@ -123,11 +130,48 @@ def _with_terms(transaction: Transaction, terms: pb.Terms) -> Transaction:
         expires_at_us=terms.expires_at_us,
         released_minor=terms.released_minor,
         is_remainder=terms.is_remainder,
+        mandate=_mandate_from_proto(terms),
+        mandate_terms=_optional_terms_from_proto(terms),
     )
 
 
 def _reference_from_proto(message: pb.Terms | pb.BankTransaction) -> IdempotencyKey | None:
     return (message.reference.payment_id, message.reference.payer) if message.HasField("reference") else None
+
+
+def _mandate_from_proto(message: pb.Terms | pb.BankTransaction) -> IdempotencyKey | None:
+    return (message.mandate.payment_id, message.mandate.payer) if message.HasField("mandate") else None
+
+
+def _optional_terms_from_proto(message: pb.Terms | pb.BankTransaction) -> MandateTerms | None:
+    return mandate_terms_from_proto(message.mandate_terms) if message.HasField("mandate_terms") else None
+
+
+def mandate_terms_to_proto(terms: MandateTerms | None) -> checkout_pb2.MandateTerms | None:
+    """Encode the terms of a mandate, if there are any."""
+    if terms is None:
+        return None
+    seconds, microseconds = divmod(terms.ends_at_us, 1_000_000)
+    return checkout_pb2.MandateTerms(
+        per_charge_minor=terms.per_charge_minor,
+        per_period_minor=terms.per_period_minor,
+        period=checkout_pb2.Period.ValueType(terms.period),
+        time_zone=terms.time_zone,
+        ends_at=Timestamp(seconds=seconds, nanos=microseconds * 1000) if terms.ends_at_us else None,
+    )
+
+
+def mandate_terms_from_proto(message: checkout_pb2.MandateTerms) -> MandateTerms:
+    """Decode terms, which `nodes.core.mandates.are_valid_terms` must then check. Raises `ProtocolError`."""
+    if message.period not in list[int](Period):
+        raise ProtocolError("period: must be day, week or month")
+    return MandateTerms(
+        message.per_charge_minor,
+        message.per_period_minor,
+        Period(message.period),
+        message.time_zone,
+        message.ends_at.seconds * 1_000_000 + message.ends_at.nanos // 1000,
+    )
 
 
 def votes_to_proto(votes: Sequence[Vote]) -> pb.Votes:
@@ -226,6 +270,8 @@ def attempt_to_proto(record: Hold | Entry) -> pb.BankTransaction:
         expires_at_us=record.expires_at_us,
         released_minor=record.released_minor,
         reference=reference_to_proto(record.reference) if record.reference else None,
+        mandate=reference_to_proto(record.mandate) if record.mandate else None,
+        mandate_terms=mandate_terms_to_proto(record.mandate_terms),
     )
     if isinstance(record, Entry):
         is_committed = record.outcome is Outcome.COMMITTED
@@ -252,6 +298,8 @@ def hold_from_proto(message: pb.BankTransaction) -> Hold:
         reference=_reference_from_proto(message),
         expires_at_us=message.expires_at_us,
         released_minor=message.released_minor,
+        mandate=_mandate_from_proto(message),
+        mandate_terms=_optional_terms_from_proto(message),
     )
 
 

@@ -13,8 +13,8 @@ from interbank.names import is_bank_name, is_user_name
 from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import payment_pb2
 from nodes.core.ledger import Entry, Hold, clearing_account, counterparty_bank, paid_in_account
-from nodes.core.models import BY_GATEWAY, BY_OPERATOR, ENDINGS, STATUS_CHANGES, Kind, Outcome, is_valid_amount
-from nodes.core.validation import ProtocolError, validate_keys, validate_references
+from nodes.core.models import BY_GATEWAY, BY_OPERATOR, STATUS_CHANGES, Kind, Outcome, is_valid_amount
+from nodes.core.validation import ProtocolError, has_references_of_kind, validate_keys, validate_references
 from nodes.wire.codec import head_from_proto, hold_from_proto, keys_from_proto
 
 _COUNTERPARTIES_MAX = 1000
@@ -27,7 +27,6 @@ _OPERATORS_SIDES = {
     **{kind: {("customer", "paid-in")} for kind in (Kind.WITHDRAWAL, *STATUS_CHANGES)},
 }
 """The kinds that only an operator orders, with the types of account that they may (debit, credit)."""
-_FOLLOWUPS = ENDINGS | {Kind.REFUND, Kind.SETTLEMENT}
 
 
 def validate_bank_snapshot(bank: str, snapshot: pb.BankSnapshot) -> None:
@@ -137,14 +136,14 @@ def _validate_transfer(record: Entry | Hold) -> None:
     if sides not in _OPERATORS_SIDES.get(kind, _CUSTOMERS_SIDES):
         raise ProtocolError("transactions: must debit and credit the accounts of their kind")
     if not is_valid_amount(kind, record.amount_minor):
-        raise ProtocolError("transactions: must have an amount, unless they change an account's status")
+        raise ProtocolError("transactions: must have an amount, unless their kind has none")
     _validate_time(record.expires_at_us)
-    validate_references([record.reference] if record.reference else [])
+    validate_references(filter(None, [record.reference, record.mandate]))
     has_terms = (
-        (record.reference is not None) == (kind in _FOLLOWUPS)
+        has_references_of_kind(record)
         and (record.expires_at_us > 0) == (kind is Kind.AUTHORIZATION)
         and (record.released_minor == 0 or (record.released_minor > 0 and kind is Kind.CAPTURE))
-        and (initiator == BY_GATEWAY) == (kind is Kind.EXPIRY)
+        and (initiator == BY_GATEWAY) == (kind in (Kind.EXPIRY, Kind.TERMINATION))
         and ((initiator == BY_OPERATOR) == (kind in _OPERATORS_SIDES) or kind is Kind.VOID)
     )
     if not has_terms:

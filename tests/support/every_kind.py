@@ -99,8 +99,8 @@ def assert_behaves_like(history: SimpleNamespace, folder: Path) -> None:
     assert cluster.submit(order(Kind.WITHDRAWAL, "alice", 1)).decision.reason is Reason.ACCOUNT_FROZEN
     assert [each.status for each in _accounts(cluster)["SBI"][1:]] == [AccountStatus.FROZEN, AccountStatus.CLOSED]
 
-    assert complete(gateway.store.due_authorizations(DEADLINE_US - 1, BANKS, 9)) == []
-    [due] = complete(gateway.store.due_authorizations(DEADLINE_US, BANKS, 9))
+    assert complete(gateway.store.due_decisions(DEADLINE_US - 1, BANKS, 9)) == []
+    [due] = complete(gateway.store.due_decisions(DEADLINE_US, BANKS, 9))
     cluster.now_us = DEADLINE_US
     assert cluster.submit(expiry_of(due.transaction, DEADLINE_US)).decision.is_committed
 

@@ -93,14 +93,18 @@ class ReadRecordsResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     PAGE_FIELD_NUMBER: builtins.int
+    SHORTENED_TO_FIELD_NUMBER: builtins.int
     page: builtins.bytes
     """An array of nodes.core.models.Decision from the gateway, or of nodes.core.ledger.Entry from a bank."""
+    shortened_to: builtins.int
+    """If not 0, the records are large, and the page ends early with this sequence number."""
     def __init__(
         self,
         *,
         page: builtins.bytes = ...,
+        shortened_to: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["page", b"page"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["page", b"page", "shortened_to", b"shortened_to"]) -> None: ...
 
 Global___ReadRecordsResponse: typing_extensions.TypeAlias = ReadRecordsResponse
 

@@ -9,6 +9,7 @@ import google.protobuf.descriptor
 import google.protobuf.internal.containers
 import google.protobuf.internal.enum_type_wrapper
 import google.protobuf.message
+import interbank.v1.checkout_pb2
 import interbank.v1.payment_pb2
 import sys
 import typing
@@ -286,6 +287,8 @@ class Terms(google.protobuf.message.Message):
     EXPIRES_AT_US_FIELD_NUMBER: builtins.int
     RELEASED_MINOR_FIELD_NUMBER: builtins.int
     IS_REMAINDER_FIELD_NUMBER: builtins.int
+    MANDATE_FIELD_NUMBER: builtins.int
+    MANDATE_TERMS_FIELD_NUMBER: builtins.int
     initiator: builtins.str
     """Who ordered it, if not the payer: the payee, "@operator" or "@gateway"."""
     expires_at_us: builtins.int
@@ -298,6 +301,14 @@ class Terms(google.protobuf.message.Message):
     def reference(self) -> Global___PaymentKey:
         """The earlier transaction that it refers to."""
 
+    @property
+    def mandate(self) -> Global___PaymentKey:
+        """For a charge or a termination: the transaction that granted its mandate."""
+
+    @property
+    def mandate_terms(self) -> interbank.v1.checkout_pb2.MandateTerms:
+        """The terms of the mandate that it grants."""
+
     def __init__(
         self,
         *,
@@ -306,9 +317,11 @@ class Terms(google.protobuf.message.Message):
         expires_at_us: builtins.int = ...,
         released_minor: builtins.int = ...,
         is_remainder: builtins.bool = ...,
+        mandate: Global___PaymentKey | None = ...,
+        mandate_terms: interbank.v1.checkout_pb2.MandateTerms | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["reference", b"reference"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["expires_at_us", b"expires_at_us", "initiator", b"initiator", "is_remainder", b"is_remainder", "reference", b"reference", "released_minor", b"released_minor"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["mandate", b"mandate", "mandate_terms", b"mandate_terms", "reference", b"reference"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["expires_at_us", b"expires_at_us", "initiator", b"initiator", "is_remainder", b"is_remainder", "mandate", b"mandate", "mandate_terms", b"mandate_terms", "reference", b"reference", "released_minor", b"released_minor"]) -> None: ...
 
 Global___Terms: typing_extensions.TypeAlias = Terms
 
@@ -726,6 +739,8 @@ class BankTransaction(google.protobuf.message.Message):
     HELD_AT_US_FIELD_NUMBER: builtins.int
     EXPIRES_AT_US_FIELD_NUMBER: builtins.int
     RELEASED_MINOR_FIELD_NUMBER: builtins.int
+    MANDATE_FIELD_NUMBER: builtins.int
+    MANDATE_TERMS_FIELD_NUMBER: builtins.int
     state: Global___TransactionState.ValueType
     reason: interbank.v1.payment_pb2.DeclineReason.ValueType
     at_us: builtins.int
@@ -745,6 +760,10 @@ class BankTransaction(google.protobuf.message.Message):
     def key(self) -> Global___TransactionKey: ...
     @property
     def reference(self) -> Global___PaymentKey: ...
+    @property
+    def mandate(self) -> Global___PaymentKey: ...
+    @property
+    def mandate_terms(self) -> interbank.v1.checkout_pb2.MandateTerms: ...
     def __init__(
         self,
         *,
@@ -761,9 +780,11 @@ class BankTransaction(google.protobuf.message.Message):
         held_at_us: builtins.int = ...,
         expires_at_us: builtins.int = ...,
         released_minor: builtins.int = ...,
+        mandate: Global___PaymentKey | None = ...,
+        mandate_terms: interbank.v1.checkout_pb2.MandateTerms | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["key", b"key", "reference", b"reference"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "at_us", b"at_us", "credit_account", b"credit_account", "currency", b"currency", "debit_account", b"debit_account", "expires_at_us", b"expires_at_us", "held_at_us", b"held_at_us", "key", b"key", "kind", b"kind", "reason", b"reason", "reference", b"reference", "released_minor", b"released_minor", "state", b"state"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["key", b"key", "mandate", b"mandate", "mandate_terms", b"mandate_terms", "reference", b"reference"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "at_us", b"at_us", "credit_account", b"credit_account", "currency", b"currency", "debit_account", b"debit_account", "expires_at_us", b"expires_at_us", "held_at_us", b"held_at_us", "key", b"key", "kind", b"kind", "mandate", b"mandate", "mandate_terms", b"mandate_terms", "reason", b"reason", "reference", b"reference", "released_minor", b"released_minor", "state", b"state"]) -> None: ...
 
 Global___BankTransaction: typing_extensions.TypeAlias = BankTransaction
 

@@ -24,10 +24,11 @@ _sym_db = _symbol_database.Default()
 
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 from interbank.v1 import access_pb2 as interbank_dot_v1_dot_access__pb2
+from interbank.v1 import checkout_pb2 as interbank_dot_v1_dot_checkout__pb2
 from interbank.v1 import payment_pb2 as interbank_dot_v1_dot_payment__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17interbank/v1/feed.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\x1a\x1ainterbank/v1/payment.proto\"_\n\x05\x45vent\x12\x10\n\x08\x65vent_id\x18\x01 \x01(\t\x12\x0c\n\x04type\x18\x02 \x01(\t\x12&\n\x07payment\x18\x03 \x01(\x0b\x32\x15.interbank.v1.Payment\x12\x0e\n\x06\x63ursor\x18\x04 \x01(\t\"R\n\x11ListEventsRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\r\n\x05types\x18\x04 \x03(\t\"[\n\x12ListEventsResponse\x12#\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x13.interbank.v1.Event\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\t\x12\x10\n\x08has_more\x18\x03 \x01(\x08\"1\n\x12WatchEventsRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\"J\n\x13WatchEventsResponse\x12#\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x13.interbank.v1.Event\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\t\"5\n\x16WatchUserEventsRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\"N\n\x17WatchUserEventsResponse\x12#\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x13.interbank.v1.Event\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\t\"l\n\x14GetStatementsRequest\x12\x12\n\nfirst_date\x18\x01 \x01(\t\x12\x11\n\tlast_date\x18\x02 \x01(\t\x12\x11\n\ttime_zone\x18\x03 \x01(\t\x12\x0c\n\x04\x62\x61nk\x18\x04 \x01(\t\x12\x0c\n\x04user\x18\x05 \x01(\t\"\x95\x02\n\x15GetStatementsResponse\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\t\x12\x10\n\x08\x63urrency\x18\x02 \x01(\t\x12\x11\n\ttime_zone\x18\x03 \x01(\t\x12)\n\x05start\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\'\n\x03\x65nd\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x15\n\ropening_minor\x18\x06 \x01(\x03\x12)\n\tmovements\x18\x07 \x03(\x0b\x32\x16.interbank.v1.Movement\x12\x15\n\rclosing_minor\x18\x08 \x01(\x03\x12\x0c\n\x04iban\x18\t \x01(\t\x12\x0b\n\x03\x62ic\x18\n \x01(\t\"_\n\x08Movement\x12&\n\x07payment\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Payment\x12\x14\n\x0c\x63hange_minor\x18\x02 \x01(\x03\x12\x15\n\rbalance_minor\x18\x03 \x01(\x03\x32\xa8\x03\n\x0b\x46\x65\x65\x64Service\x12`\n\nListEvents\x12\x1f.interbank.v1.ListEventsRequest\x1a .interbank.v1.ListEventsResponse\"\x0f\x90\x02\x01\xaa\xbb\x18\x08\n\x02\x01\x02\x12\x02\x01\x03\x12\x62\n\x0bWatchEvents\x12 .interbank.v1.WatchEventsRequest\x1a!.interbank.v1.WatchEventsResponse\"\x0c\xaa\xbb\x18\x08\n\x02\x01\x02\x12\x02\x01\x03\x30\x01\x12i\n\x0fWatchUserEvents\x12$.interbank.v1.WatchUserEventsRequest\x1a%.interbank.v1.WatchUserEventsResponse\"\x07\xaa\xbb\x18\x03\n\x01\x06\x30\x01\x12h\n\rGetStatements\x12\".interbank.v1.GetStatementsRequest\x1a#.interbank.v1.GetStatementsResponse\"\x0c\xaa\xbb\x18\x08\n\x02\x01\x02\x12\x02\x01\x03\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17interbank/v1/feed.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\x1a\x1binterbank/v1/checkout.proto\x1a\x1ainterbank/v1/payment.proto\"\xbe\x01\n\x05\x45vent\x12\x10\n\x08\x65vent_id\x18\x01 \x01(\t\x12\x0c\n\x04type\x18\x02 \x01(\t\x12&\n\x07payment\x18\x03 \x01(\x0b\x32\x15.interbank.v1.Payment\x12\x0e\n\x06\x63ursor\x18\x04 \x01(\t\x12\x35\n\x0fpayment_request\x18\x05 \x01(\x0b\x32\x1c.interbank.v1.PaymentRequest\x12&\n\x07mandate\x18\x06 \x01(\x0b\x32\x15.interbank.v1.Mandate\"R\n\x11ListEventsRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\r\n\x05types\x18\x04 \x03(\t\"[\n\x12ListEventsResponse\x12#\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x13.interbank.v1.Event\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\t\x12\x10\n\x08has_more\x18\x03 \x01(\x08\"1\n\x12WatchEventsRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\"J\n\x13WatchEventsResponse\x12#\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x13.interbank.v1.Event\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\t\"5\n\x16WatchUserEventsRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\"N\n\x17WatchUserEventsResponse\x12#\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x13.interbank.v1.Event\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\t\"l\n\x14GetStatementsRequest\x12\x12\n\nfirst_date\x18\x01 \x01(\t\x12\x11\n\tlast_date\x18\x02 \x01(\t\x12\x11\n\ttime_zone\x18\x03 \x01(\t\x12\x0c\n\x04\x62\x61nk\x18\x04 \x01(\t\x12\x0c\n\x04user\x18\x05 \x01(\t\"\x95\x02\n\x15GetStatementsResponse\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\t\x12\x10\n\x08\x63urrency\x18\x02 \x01(\t\x12\x11\n\ttime_zone\x18\x03 \x01(\t\x12)\n\x05start\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\'\n\x03\x65nd\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x15\n\ropening_minor\x18\x06 \x01(\x03\x12)\n\tmovements\x18\x07 \x03(\x0b\x32\x16.interbank.v1.Movement\x12\x15\n\rclosing_minor\x18\x08 \x01(\x03\x12\x0c\n\x04iban\x18\t \x01(\t\x12\x0b\n\x03\x62ic\x18\n \x01(\t\"_\n\x08Movement\x12&\n\x07payment\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Payment\x12\x14\n\x0c\x63hange_minor\x18\x02 \x01(\x03\x12\x15\n\rbalance_minor\x18\x03 \x01(\x03\x32\xa8\x03\n\x0b\x46\x65\x65\x64Service\x12`\n\nListEvents\x12\x1f.interbank.v1.ListEventsRequest\x1a .interbank.v1.ListEventsResponse\"\x0f\x90\x02\x01\xaa\xbb\x18\x08\n\x02\x01\x02\x12\x02\x01\x03\x12\x62\n\x0bWatchEvents\x12 .interbank.v1.WatchEventsRequest\x1a!.interbank.v1.WatchEventsResponse\"\x0c\xaa\xbb\x18\x08\n\x02\x01\x02\x12\x02\x01\x03\x30\x01\x12i\n\x0fWatchUserEvents\x12$.interbank.v1.WatchUserEventsRequest\x1a%.interbank.v1.WatchUserEventsResponse\"\x07\xaa\xbb\x18\x03\n\x01\x06\x30\x01\x12h\n\rGetStatements\x12\".interbank.v1.GetStatementsRequest\x1a#.interbank.v1.GetStatementsResponse\"\x0c\xaa\xbb\x18\x08\n\x02\x01\x02\x12\x02\x01\x03\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -42,26 +43,26 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_FEEDSERVICE'].methods_by_name['WatchUserEvents']._serialized_options = b'\252\273\030\003\n\001\006'
   _globals['_FEEDSERVICE'].methods_by_name['GetStatements']._loaded_options = None
   _globals['_FEEDSERVICE'].methods_by_name['GetStatements']._serialized_options = b'\252\273\030\010\n\002\001\002\022\002\001\003'
-  _globals['_EVENT']._serialized_start=129
-  _globals['_EVENT']._serialized_end=224
-  _globals['_LISTEVENTSREQUEST']._serialized_start=226
-  _globals['_LISTEVENTSREQUEST']._serialized_end=308
-  _globals['_LISTEVENTSRESPONSE']._serialized_start=310
-  _globals['_LISTEVENTSRESPONSE']._serialized_end=401
-  _globals['_WATCHEVENTSREQUEST']._serialized_start=403
-  _globals['_WATCHEVENTSREQUEST']._serialized_end=452
-  _globals['_WATCHEVENTSRESPONSE']._serialized_start=454
-  _globals['_WATCHEVENTSRESPONSE']._serialized_end=528
-  _globals['_WATCHUSEREVENTSREQUEST']._serialized_start=530
-  _globals['_WATCHUSEREVENTSREQUEST']._serialized_end=583
-  _globals['_WATCHUSEREVENTSRESPONSE']._serialized_start=585
-  _globals['_WATCHUSEREVENTSRESPONSE']._serialized_end=663
-  _globals['_GETSTATEMENTSREQUEST']._serialized_start=665
-  _globals['_GETSTATEMENTSREQUEST']._serialized_end=773
-  _globals['_GETSTATEMENTSRESPONSE']._serialized_start=776
-  _globals['_GETSTATEMENTSRESPONSE']._serialized_end=1053
-  _globals['_MOVEMENT']._serialized_start=1055
-  _globals['_MOVEMENT']._serialized_end=1150
-  _globals['_FEEDSERVICE']._serialized_start=1153
-  _globals['_FEEDSERVICE']._serialized_end=1577
+  _globals['_EVENT']._serialized_start=159
+  _globals['_EVENT']._serialized_end=349
+  _globals['_LISTEVENTSREQUEST']._serialized_start=351
+  _globals['_LISTEVENTSREQUEST']._serialized_end=433
+  _globals['_LISTEVENTSRESPONSE']._serialized_start=435
+  _globals['_LISTEVENTSRESPONSE']._serialized_end=526
+  _globals['_WATCHEVENTSREQUEST']._serialized_start=528
+  _globals['_WATCHEVENTSREQUEST']._serialized_end=577
+  _globals['_WATCHEVENTSRESPONSE']._serialized_start=579
+  _globals['_WATCHEVENTSRESPONSE']._serialized_end=653
+  _globals['_WATCHUSEREVENTSREQUEST']._serialized_start=655
+  _globals['_WATCHUSEREVENTSREQUEST']._serialized_end=708
+  _globals['_WATCHUSEREVENTSRESPONSE']._serialized_start=710
+  _globals['_WATCHUSEREVENTSRESPONSE']._serialized_end=788
+  _globals['_GETSTATEMENTSREQUEST']._serialized_start=790
+  _globals['_GETSTATEMENTSREQUEST']._serialized_end=898
+  _globals['_GETSTATEMENTSRESPONSE']._serialized_start=901
+  _globals['_GETSTATEMENTSRESPONSE']._serialized_end=1178
+  _globals['_MOVEMENT']._serialized_start=1180
+  _globals['_MOVEMENT']._serialized_end=1275
+  _globals['_FEEDSERVICE']._serialized_start=1278
+  _globals['_FEEDSERVICE']._serialized_end=1702
 # @@protoc_insertion_point(module_scope)

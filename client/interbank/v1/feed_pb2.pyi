@@ -15,6 +15,7 @@ import google.protobuf.descriptor
 import google.protobuf.internal.containers
 import google.protobuf.message
 import google.protobuf.timestamp_pb2
+import interbank.v1.checkout_pb2
 import interbank.v1.payment_pb2
 import sys
 import typing
@@ -29,7 +30,8 @@ DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
 @typing.final
 class Event(google.protobuf.message.Message):
     """The decision on a transaction that the user ordered, or that committed with the user as a
-    party. It never changes.
+    party. It never changes. The approval of a payment request has up to three events, in this order:
+    that of its payment, mandate.created, and for the merchant payment_request.paid.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -38,14 +40,28 @@ class Event(google.protobuf.message.Message):
     TYPE_FIELD_NUMBER: builtins.int
     PAYMENT_FIELD_NUMBER: builtins.int
     CURSOR_FIELD_NUMBER: builtins.int
+    PAYMENT_REQUEST_FIELD_NUMBER: builtins.int
+    MANDATE_FIELD_NUMBER: builtins.int
     event_id: builtins.str
     """Unique among the events of all users."""
     type: builtins.str
-    """The kind and the outcome, such as payment.committed or refund.declined."""
+    """The kind and the outcome, such as payment.committed or refund.declined; or one of
+    payment_request.created, .paid, .cancelled and .expired; or mandate.created or .revoked.
+    """
     cursor: builtins.str
     """Continues after this event."""
     @property
-    def payment(self) -> interbank.v1.payment_pb2.Payment: ...
+    def payment(self) -> interbank.v1.payment_pb2.Payment:
+        """The transaction. Every event has it."""
+
+    @property
+    def payment_request(self) -> interbank.v1.checkout_pb2.PaymentRequest:
+        """For the types payment_request.*: the request as of this event."""
+
+    @property
+    def mandate(self) -> interbank.v1.checkout_pb2.Mandate:
+        """For mandate.created and mandate.revoked: the mandate as of this event."""
+
     def __init__(
         self,
         *,
@@ -53,9 +69,11 @@ class Event(google.protobuf.message.Message):
         type: builtins.str = ...,
         payment: interbank.v1.payment_pb2.Payment | None = ...,
         cursor: builtins.str = ...,
+        payment_request: interbank.v1.checkout_pb2.PaymentRequest | None = ...,
+        mandate: interbank.v1.checkout_pb2.Mandate | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payment", b"payment"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cursor", b"cursor", "event_id", b"event_id", "payment", b"payment", "type", b"type"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["mandate", b"mandate", "payment", b"payment", "payment_request", b"payment_request"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["cursor", b"cursor", "event_id", b"event_id", "mandate", b"mandate", "payment", b"payment", "payment_request", b"payment_request", "type", b"type"]) -> None: ...
 
 Global___Event: typing_extensions.TypeAlias = Event
 

@@ -139,6 +139,19 @@ class _DeclineReasonEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._
     is the account's GetBalancesResponse.opening_minor.
     """
     DECLINE_REASON_OPENING_BALANCE_DIFFERS: _DeclineReason.ValueType  # 24
+    DECLINE_REASON_REQUEST_ALREADY_PAID: _DeclineReason.ValueType  # 25
+    """These three decline the approval of a payment request that is no longer open (checkout.proto)."""
+    DECLINE_REASON_REQUEST_CANCELLED: _DeclineReason.ValueType  # 26
+    DECLINE_REASON_REQUEST_EXPIRED: _DeclineReason.ValueType  # 27
+    DECLINE_REASON_MANDATE_CHARGE_LIMIT_EXCEEDED: _DeclineReason.ValueType  # 28
+    """The charge is more than its mandate allows for one charge."""
+    DECLINE_REASON_MANDATE_PERIOD_LIMIT_EXCEEDED: _DeclineReason.ValueType  # 29
+    """The charge is more than what is left of its mandate's allowance for the period."""
+    DECLINE_REASON_MANDATE_REVOKED: _DeclineReason.ValueType  # 30
+    """These two are final for the mandate: every later charge is declined too."""
+    DECLINE_REASON_MANDATE_EXPIRED: _DeclineReason.ValueType  # 31
+    DECLINE_REASON_PAYER_DISABLED: _DeclineReason.ValueType  # 32
+    """The payer of a charge cannot log in, and so could not revoke the mandate."""
 
 class DeclineReason(_DeclineReason, metaclass=_DeclineReasonEnumTypeWrapper): ...
 
@@ -184,6 +197,19 @@ DECLINE_REASON_ACCOUNT_EXISTS: DeclineReason.ValueType  # 23
 is the account's GetBalancesResponse.opening_minor.
 """
 DECLINE_REASON_OPENING_BALANCE_DIFFERS: DeclineReason.ValueType  # 24
+DECLINE_REASON_REQUEST_ALREADY_PAID: DeclineReason.ValueType  # 25
+"""These three decline the approval of a payment request that is no longer open (checkout.proto)."""
+DECLINE_REASON_REQUEST_CANCELLED: DeclineReason.ValueType  # 26
+DECLINE_REASON_REQUEST_EXPIRED: DeclineReason.ValueType  # 27
+DECLINE_REASON_MANDATE_CHARGE_LIMIT_EXCEEDED: DeclineReason.ValueType  # 28
+"""The charge is more than its mandate allows for one charge."""
+DECLINE_REASON_MANDATE_PERIOD_LIMIT_EXCEEDED: DeclineReason.ValueType  # 29
+"""The charge is more than what is left of its mandate's allowance for the period."""
+DECLINE_REASON_MANDATE_REVOKED: DeclineReason.ValueType  # 30
+"""These two are final for the mandate: every later charge is declined too."""
+DECLINE_REASON_MANDATE_EXPIRED: DeclineReason.ValueType  # 31
+DECLINE_REASON_PAYER_DISABLED: DeclineReason.ValueType  # 32
+"""The payer of a charge cannot log in, and so could not revoke the mandate."""
 Global___DeclineReason: typing_extensions.TypeAlias = DeclineReason
 
 class _TransactionKind:
@@ -213,6 +239,22 @@ class _TransactionKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper
     TRANSACTION_KIND_CLOSE: _TransactionKind.ValueType  # 12
     TRANSACTION_KIND_OPEN: _TransactionKind.ValueType  # 13
     """Creates the payee's account with the amount, which may be 0, as its opening balance. Customers never see it."""
+    TRANSACTION_KIND_MANDATE: _TransactionKind.ValueType  # 14
+    """ListPayments has none of the remaining kinds. CheckoutService lists requests and mandates.
+
+    Grants a mandate without a first payment. Its amount is 0.
+    """
+    TRANSACTION_KIND_CHARGE: _TransactionKind.ValueType  # 15
+    """A payment that its payee orders under a mandate. Customers see it as a PAYMENT with a mandate_id."""
+    TRANSACTION_KIND_TERMINATION: _TransactionKind.ValueType  # 16
+    """Tells the banks of a mandate that it was revoked. Customers never see it."""
+    TRANSACTION_KIND_REQUEST: _TransactionKind.ValueType  # 17
+    """The gateway records these four without any bank. A payment request is created, is cancelled
+    or expires, and a mandate is revoked.
+    """
+    TRANSACTION_KIND_CANCELLATION: _TransactionKind.ValueType  # 18
+    TRANSACTION_KIND_REQUEST_EXPIRY: _TransactionKind.ValueType  # 19
+    TRANSACTION_KIND_REVOCATION: _TransactionKind.ValueType  # 20
 
 class TransactionKind(_TransactionKind, metaclass=_TransactionKindEnumTypeWrapper):
     """What a transaction is for. An account without a user, such as @HDFC, is the bank itself."""
@@ -238,6 +280,22 @@ TRANSACTION_KIND_UNFREEZE: TransactionKind.ValueType  # 11
 TRANSACTION_KIND_CLOSE: TransactionKind.ValueType  # 12
 TRANSACTION_KIND_OPEN: TransactionKind.ValueType  # 13
 """Creates the payee's account with the amount, which may be 0, as its opening balance. Customers never see it."""
+TRANSACTION_KIND_MANDATE: TransactionKind.ValueType  # 14
+"""ListPayments has none of the remaining kinds. CheckoutService lists requests and mandates.
+
+Grants a mandate without a first payment. Its amount is 0.
+"""
+TRANSACTION_KIND_CHARGE: TransactionKind.ValueType  # 15
+"""A payment that its payee orders under a mandate. Customers see it as a PAYMENT with a mandate_id."""
+TRANSACTION_KIND_TERMINATION: TransactionKind.ValueType  # 16
+"""Tells the banks of a mandate that it was revoked. Customers never see it."""
+TRANSACTION_KIND_REQUEST: TransactionKind.ValueType  # 17
+"""The gateway records these four without any bank. A payment request is created, is cancelled
+or expires, and a mandate is revoked.
+"""
+TRANSACTION_KIND_CANCELLATION: TransactionKind.ValueType  # 18
+TRANSACTION_KIND_REQUEST_EXPIRY: TransactionKind.ValueType  # 19
+TRANSACTION_KIND_REVOCATION: TransactionKind.ValueType  # 20
 Global___TransactionKind: typing_extensions.TypeAlias = TransactionKind
 
 class _AuthorizationState:
@@ -454,6 +512,22 @@ Global___Session: typing_extensions.TypeAlias = Session
 class PayRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    @typing.final
+    class MetadataEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.str
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.str = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     PAYMENT_ID_FIELD_NUMBER: builtins.int
     PAYER_ACCOUNT_FIELD_NUMBER: builtins.int
     PAYEE_ACCOUNT_FIELD_NUMBER: builtins.int
@@ -462,6 +536,8 @@ class PayRequest(google.protobuf.message.Message):
     MEMO_FIELD_NUMBER: builtins.int
     END_TO_END_ID_FIELD_NUMBER: builtins.int
     CREDITOR_REFERENCE_FIELD_NUMBER: builtins.int
+    METADATA_FIELD_NUMBER: builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     """The idempotency key: a UUID, in lower case with hyphens, that the client generates and
     stores before the first attempt. It is scoped to the user and never expires. Version 7
@@ -485,6 +561,16 @@ class PayRequest(google.protobuf.message.Message):
     """The payee's reference, by which it matches the payment to an invoice (CdtrRefInf/Ref in ISO 20022),
     such as RF18539007547034. Up to 35 characters, on one line. It is optional.
     """
+    idempotency_key: builtins.str
+    """Optional: the text from which payment_id derives, which then comes back as it was written.
+    Up to 255 characters, on one line. The other party never sees it.
+    """
+    @property
+    def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+        """Text for the caller's own use, which the other party never sees: at most 20 keys of 1 to 40
+        characters, and 2 KiB of keys and values in UTF-8, each on one line. A retry must repeat it.
+        """
+
     def __init__(
         self,
         *,
@@ -496,8 +582,10 @@ class PayRequest(google.protobuf.message.Message):
         memo: builtins.str = ...,
         end_to_end_id: builtins.str = ...,
         creditor_reference: builtins.str = ...,
+        metadata: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
+        idempotency_key: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "creditor_reference", b"creditor_reference", "currency", b"currency", "end_to_end_id", b"end_to_end_id", "memo", b"memo", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "creditor_reference", b"creditor_reference", "currency", b"currency", "end_to_end_id", b"end_to_end_id", "idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id"]) -> None: ...
 
 Global___PayRequest: typing_extensions.TypeAlias = PayRequest
 
@@ -659,16 +747,36 @@ Global___FieldViolation: typing_extensions.TypeAlias = FieldViolation
 class RefundRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    @typing.final
+    class MetadataEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.str
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.str = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     PAYMENT_ID_FIELD_NUMBER: builtins.int
     ORIGINAL_ID_FIELD_NUMBER: builtins.int
     ORIGINAL_PAYER_FIELD_NUMBER: builtins.int
     AMOUNT_MINOR_FIELD_NUMBER: builtins.int
     MEMO_FIELD_NUMBER: builtins.int
     CURRENCY_FIELD_NUMBER: builtins.int
+    METADATA_FIELD_NUMBER: builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     """The idempotency key of this refund, as in PayRequest."""
     original_id: builtins.str
-    """The payment_id of the payment, capture or captured authorization, whose payee is the caller."""
+    """The payment_id of the payment, capture or captured authorization, whose payee is the caller,
+    or the request_id of the caller's payment request that it paid.
+    """
     original_payer: builtins.str
     """Its payer. Required if several payers have used that id with the caller."""
     amount_minor: builtins.int
@@ -676,6 +784,11 @@ class RefundRequest(google.protobuf.message.Message):
     memo: builtins.str
     currency: builtins.str
     """The currency that the caller expects. If set, the request is invalid unless the original has the same."""
+    idempotency_key: builtins.str
+    @property
+    def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+        """As in PayRequest."""
+
     def __init__(
         self,
         *,
@@ -685,9 +798,11 @@ class RefundRequest(google.protobuf.message.Message):
         amount_minor: builtins.int | None = ...,
         memo: builtins.str = ...,
         currency: builtins.str = ...,
+        metadata: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
+        idempotency_key: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "currency", b"currency", "memo", b"memo", "original_id", b"original_id", "original_payer", b"original_payer", "payment_id", b"payment_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "currency", b"currency", "idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_payer", b"original_payer", "payment_id", b"payment_id"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_amount_minor", b"_amount_minor"]) -> typing.Literal["amount_minor"] | None: ...
 
 Global___RefundRequest: typing_extensions.TypeAlias = RefundRequest
@@ -721,6 +836,22 @@ class AuthorizeRequest(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    @typing.final
+    class MetadataEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.str
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.str = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     PAYMENT_ID_FIELD_NUMBER: builtins.int
     PAYER_ACCOUNT_FIELD_NUMBER: builtins.int
     PAYEE_ACCOUNT_FIELD_NUMBER: builtins.int
@@ -728,15 +859,22 @@ class AuthorizeRequest(google.protobuf.message.Message):
     CURRENCY_FIELD_NUMBER: builtins.int
     MEMO_FIELD_NUMBER: builtins.int
     DURATION_FIELD_NUMBER: builtins.int
+    METADATA_FIELD_NUMBER: builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     payer_account: builtins.str
     payee_account: builtins.str
     amount_minor: builtins.int
     currency: builtins.str
     memo: builtins.str
+    idempotency_key: builtins.str
     @property
     def duration(self) -> google.protobuf.duration_pb2.Duration:
         """Whole seconds, from 1 second to 30 days. 7 days if absent."""
+
+    @property
+    def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+        """As in PayRequest."""
 
     def __init__(
         self,
@@ -748,9 +886,11 @@ class AuthorizeRequest(google.protobuf.message.Message):
         currency: builtins.str = ...,
         memo: builtins.str = ...,
         duration: google.protobuf.duration_pb2.Duration | None = ...,
+        metadata: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
+        idempotency_key: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["duration", b"duration"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "currency", b"currency", "duration", b"duration", "memo", b"memo", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "currency", b"currency", "duration", b"duration", "idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id"]) -> None: ...
 
 Global___AuthorizeRequest: typing_extensions.TypeAlias = AuthorizeRequest
 
@@ -781,16 +921,34 @@ Global___AuthorizeResponse: typing_extensions.TypeAlias = AuthorizeResponse
 class CaptureRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    @typing.final
+    class MetadataEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.str
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.str = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     PAYMENT_ID_FIELD_NUMBER: builtins.int
     ORIGINAL_ID_FIELD_NUMBER: builtins.int
     ORIGINAL_PAYER_FIELD_NUMBER: builtins.int
     AMOUNT_MINOR_FIELD_NUMBER: builtins.int
     MEMO_FIELD_NUMBER: builtins.int
     CURRENCY_FIELD_NUMBER: builtins.int
+    METADATA_FIELD_NUMBER: builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     """The idempotency key of this capture, as in PayRequest."""
     original_id: builtins.str
-    """The payment_id of the authorization, whose payee is the caller."""
+    """The payment_id of the authorization, whose payee is the caller, or the request_id of its request."""
     original_payer: builtins.str
     """Its payer. Required if several payers have used that id with the caller."""
     amount_minor: builtins.int
@@ -798,6 +956,11 @@ class CaptureRequest(google.protobuf.message.Message):
     memo: builtins.str
     currency: builtins.str
     """The currency that the caller expects. If set, the request is invalid unless the original has the same."""
+    idempotency_key: builtins.str
+    @property
+    def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+        """As in PayRequest."""
+
     def __init__(
         self,
         *,
@@ -807,9 +970,11 @@ class CaptureRequest(google.protobuf.message.Message):
         amount_minor: builtins.int | None = ...,
         memo: builtins.str = ...,
         currency: builtins.str = ...,
+        metadata: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
+        idempotency_key: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "currency", b"currency", "memo", b"memo", "original_id", b"original_id", "original_payer", b"original_payer", "payment_id", b"payment_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "currency", b"currency", "idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_payer", b"original_payer", "payment_id", b"payment_id"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_amount_minor", b"_amount_minor"]) -> typing.Literal["amount_minor"] | None: ...
 
 Global___CaptureRequest: typing_extensions.TypeAlias = CaptureRequest
@@ -841,17 +1006,40 @@ Global___CaptureResponse: typing_extensions.TypeAlias = CaptureResponse
 class VoidRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    @typing.final
+    class MetadataEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.str
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.str = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     PAYMENT_ID_FIELD_NUMBER: builtins.int
     ORIGINAL_ID_FIELD_NUMBER: builtins.int
     ORIGINAL_PAYER_FIELD_NUMBER: builtins.int
     MEMO_FIELD_NUMBER: builtins.int
+    METADATA_FIELD_NUMBER: builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     """The idempotency key of this void, as in PayRequest."""
     original_id: builtins.str
-    """The payment_id of the authorization, whose payee is the caller."""
+    """The payment_id of the authorization, whose payee is the caller, or the request_id of its request."""
     original_payer: builtins.str
     """Its payer. Required if several payers have used that id with the caller."""
     memo: builtins.str
+    idempotency_key: builtins.str
+    @property
+    def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+        """As in PayRequest."""
+
     def __init__(
         self,
         *,
@@ -859,8 +1047,10 @@ class VoidRequest(google.protobuf.message.Message):
         original_id: builtins.str = ...,
         original_payer: builtins.str = ...,
         memo: builtins.str = ...,
+        metadata: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
+        idempotency_key: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["memo", b"memo", "original_id", b"original_id", "original_payer", b"original_payer", "payment_id", b"payment_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_payer", b"original_payer", "payment_id", b"payment_id"]) -> None: ...
 
 Global___VoidRequest: typing_extensions.TypeAlias = VoidRequest
 
@@ -931,6 +1121,22 @@ Global___GetPaymentResponse: typing_extensions.TypeAlias = GetPaymentResponse
 class Payment(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    @typing.final
+    class MetadataEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.str
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.str = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     PAYMENT_ID_FIELD_NUMBER: builtins.int
     PAYER_ACCOUNT_FIELD_NUMBER: builtins.int
     PAYEE_ACCOUNT_FIELD_NUMBER: builtins.int
@@ -948,6 +1154,10 @@ class Payment(google.protobuf.message.Message):
     RELEASED_MINOR_FIELD_NUMBER: builtins.int
     END_TO_END_ID_FIELD_NUMBER: builtins.int
     CREDITOR_REFERENCE_FIELD_NUMBER: builtins.int
+    METADATA_FIELD_NUMBER: builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
+    REQUEST_ID_FIELD_NUMBER: builtins.int
+    MANDATE_ID_FIELD_NUMBER: builtins.int
     REFUNDED_MINOR_FIELD_NUMBER: builtins.int
     AUTHORIZATION_STATE_FIELD_NUMBER: builtins.int
     CAPTURED_MINOR_FIELD_NUMBER: builtins.int
@@ -970,6 +1180,11 @@ class Payment(google.protobuf.message.Message):
     end_to_end_id: builtins.str
     """For a payment: as in PayRequest."""
     creditor_reference: builtins.str
+    idempotency_key: builtins.str
+    request_id: builtins.str
+    """For an approval: the request_id of the payee's payment request."""
+    mandate_id: builtins.str
+    """For a charge, and for a committed approval that granted a mandate."""
     refunded_minor: builtins.int
     """The remaining fields change over time. Only GetPayment and ListPayments set them.
 
@@ -989,6 +1204,10 @@ class Payment(google.protobuf.message.Message):
     @property
     def expires_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
         """For an authorization: its deadline."""
+
+    @property
+    def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+        """As in PayRequest. Only the user who ordered the transaction sees them."""
 
     @property
     def refund_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
@@ -1016,6 +1235,10 @@ class Payment(google.protobuf.message.Message):
         released_minor: builtins.int = ...,
         end_to_end_id: builtins.str = ...,
         creditor_reference: builtins.str = ...,
+        metadata: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
+        idempotency_key: builtins.str = ...,
+        request_id: builtins.str = ...,
+        mandate_id: builtins.str = ...,
         refunded_minor: builtins.int = ...,
         authorization_state: Global___AuthorizationState.ValueType = ...,
         captured_minor: builtins.int = ...,
@@ -1023,7 +1246,7 @@ class Payment(google.protobuf.message.Message):
         ended_by_id: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["created_at", b"created_at", "decided_at", b"decided_at", "expires_at", b"expires_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "authorization_state", b"authorization_state", "captured_minor", b"captured_minor", "created_at", b"created_at", "creditor_reference", b"creditor_reference", "currency", b"currency", "decided_at", b"decided_at", "direction", b"direction", "end_to_end_id", b"end_to_end_id", "ended_by_id", b"ended_by_id", "expires_at", b"expires_at", "kind", b"kind", "memo", b"memo", "original_id", b"original_id", "outcome", b"outcome", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id", "reason", b"reason", "refund_ids", b"refund_ids", "refunded_minor", b"refunded_minor", "released_minor", b"released_minor"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "authorization_state", b"authorization_state", "captured_minor", b"captured_minor", "created_at", b"created_at", "creditor_reference", b"creditor_reference", "currency", b"currency", "decided_at", b"decided_at", "direction", b"direction", "end_to_end_id", b"end_to_end_id", "ended_by_id", b"ended_by_id", "expires_at", b"expires_at", "idempotency_key", b"idempotency_key", "kind", b"kind", "mandate_id", b"mandate_id", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "outcome", b"outcome", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id", "reason", b"reason", "refund_ids", b"refund_ids", "refunded_minor", b"refunded_minor", "released_minor", b"released_minor", "request_id", b"request_id"]) -> None: ...
 
 Global___Payment: typing_extensions.TypeAlias = Payment
 
@@ -1108,8 +1331,8 @@ class ListPaymentsResponse(google.protobuf.message.Message):
     PAYMENTS_FIELD_NUMBER: builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
     next_page_token: builtins.str
-    """Empty on the last page. A call with a filter examines at most 2,500 transactions, so a page
-    that is short or empty need not be the last.
+    """Empty on the last page. A call examines at most 2,500 transactions, so with a filter, or for a
+    merchant, a page that is short or empty need not be the last.
     """
     @property
     def payments(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Payment]: ...

@@ -26,7 +26,7 @@ from nodes.storage.postgres.store import PostgresStore
 from nodes.storage.postgres.tables import (
     CONTRADICTION,
     DECISION,
-    OPEN_AUTHORIZATION,
+    DUE,
     RECOVERY,
     REGISTERED_FILE,
     REGISTRY,
@@ -78,7 +78,16 @@ WHERE sequence = ANY (ARRAY(
     ORDER BY expires_at_us, sequence LIMIT $3
 )) ORDER BY expires_at_us, sequence
 """
-_END_AUTHORIZATIONS = """
+_MANDATES = """
+WHERE sequence = ANY (ARRAY(
+    (SELECT sequence FROM decision WHERE payer >= $1 AND (payer, sequence) < ($1, $2)
+     AND mandate_terms IS NOT NULL AND outcome <> 3 AND kind <> 17 ORDER BY payer DESC, sequence DESC LIMIT $3)
+    UNION ALL
+    (SELECT sequence FROM decision WHERE payee >= $1 AND (payee, sequence) < ($1, $2)
+     AND mandate_terms IS NOT NULL AND outcome <> 3 AND kind <> 17 ORDER BY payee DESC, sequence DESC LIMIT $3)
+)) ORDER BY sequence DESC LIMIT $3
+"""
+_END_DUE_ROWS = """
 DELETE FROM open_authorization USING fence WHERE payment_id = ANY (?::bytea[])
 AND ((payment_id, payer) IN (SELECT * FROM unnest(?::bytea[], ?::text[]))) IS TRUE
 """
@@ -87,7 +96,7 @@ _SAVE_TOTALS = "UPDATE totals SET sums = ?, checksum = ? FROM fence"
 _COMMITTED = """
 SELECT payment_id, coalesce(nullif(initiator, ''), payer), epoch
 FROM (SELECT * FROM decision WHERE sequence > $2 AND sequence <= $3 ORDER BY sequence DESC OFFSET 0) AS decision
-WHERE outcome = 2 AND $1 IN (payer_bank, payee_bank) AND kind <> $4 LIMIT 1
+WHERE outcome = 2 AND $1 IN (payer_bank, payee_bank) AND kind <> $4 AND kind NOT BETWEEN 17 AND 20 LIMIT 1
 """
 """The newest committed attempt of a bank within a range of sequences, except those of one kind."""
 _EPOCHS = """
@@ -135,7 +144,7 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
             CONTRADICTION.insert(list(map(_without_nul, changes.contradictions)), "ON CONFLICT DO NOTHING"),
             DECISION.insert(decisions),
             (_COUNT, [committed, declined]) if decisions else None,
-            *_change_authorizations(decisions),
+            *_change_due_rows(decisions),
             SETTLEMENT_WINDOW.insert(gateway_rows.windows_to_rows(changes.windows)),
             REGISTERED_FILE.insert(changes.files, "ON CONFLICT DO NOTHING"),
             (_SAVE_TOTALS, gateway_rows.totals_to_row(changes.totals)) if changes.totals else None,
@@ -195,8 +204,11 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
     async def read_followups(self, reference: IdempotencyKey, limit: int) -> list[Decision]:
         return await DECISION.select(self._connection, _FOLLOWUPS, *reference, limit)
 
-    async def due_authorizations(self, now_us: int, banks: Collection[str], limit: int) -> list[Decision]:
+    async def due_decisions(self, now_us: int, banks: Collection[str], limit: int) -> list[Decision]:
         return await DECISION.select(self._connection, _DUE, now_us, array(banks), limit)
+
+    async def mandates_of(self, user: str, before: int, limit: int) -> list[Decision]:
+        return [] if "\0" in user else await DECISION.select(self._connection, _MANDATES, user, before, limit)
 
     async def totals(self) -> Totals:
         return gateway_rows.totals_from_rows(await self._connection.execute(gateway_rows.READ_TOTALS))
@@ -262,12 +274,12 @@ async def unknown_banks(connection: Connection, known: Collection[str], *, paid:
     return [name for (name,) in banks if name not in known and await has_paid(name) == paid]
 
 
-def _change_authorizations(decisions: Sequence[Decision]) -> list[Write | None]:
-    opened, ended = gateway_rows.authorization_changes(decisions)
+def _change_due_rows(decisions: Sequence[Decision]) -> list[Write | None]:
+    opened, ended = gateway_rows.due_changes(decisions)
     if not ended:
-        return [OPEN_AUTHORIZATION.insert(opened)]
+        return [DUE.insert(opened)]
     ids, payers = map(array, zip(*ended, strict=True), ("bytea", "text"))
-    return [OPEN_AUTHORIZATION.insert(opened), (_END_AUTHORIZATIONS, [ids, ids, payers])]
+    return [DUE.insert(opened), (_END_DUE_ROWS, [ids, ids, payers])]
 
 
 def _without_nul(contradiction: Contradiction) -> Contradiction:

@@ -42,8 +42,8 @@ async def gateway_records(connection: Connection) -> GatewayRecords:
     windows, errors = gateway_rows.windows_from_rows(await connection.execute(gateway_rows.READ_WINDOWS))
     if not await connection.value(_COUNTERS_ARE_RIGHT):
         errors.append("its table counters does not match the decisions")
-    if await connection.value(gateway_rows.COUNT_WRONG_AUTHORIZATIONS):
-        errors.append(gateway_rows.WRONG_AUTHORIZATIONS)
+    if await connection.value(gateway_rows.COUNT_WRONG_DUE_ROWS):
+        errors.append(gateway_rows.WRONG_DUE_ROWS)
     changes, change_errors = decode_changes(text for (text,) in await connection.execute(READ_CHANGES))
     passwords = {row.user: row.password for row in await tables.REGISTRY["password"].select(connection, "")}
     return GatewayRecords(

@@ -16,7 +16,7 @@ from nodes.core.ledger import Account, Entry
 from nodes.core.models import Contradiction, Decision, IdempotencyKey, Kind
 from nodes.core.records import Recovery, RegisteredFile
 from nodes.storage.columns import CheckpointRow, Columns, Stored
-from nodes.storage.gateway_rows import AuthorizationRow, WindowRow
+from nodes.storage.gateway_rows import DueRow, WindowRow
 from nodes.storage.interface import Session
 from nodes.storage.postgres.connection import Connection
 from nodes.storage.registry import ROW_TYPES
@@ -45,6 +45,7 @@ class Table(Columns[Stored]):
     def __init__(self, name: str, record: type[Stored], **renamed: str) -> None:
         super().__init__(name, record, **renamed)
         types = [*map(_sql_type, self._annotations.values()), *("bytea", "text") * len(self._keys)]
+        types += ["text"] * len(self._documents)
         self._types = dict(zip(self._columns, types, strict=True))
         self._select = f"SELECT {_quote(self._columns)} FROM {name}"
         self._inserts = {each: self._insert_statement(each) for each in (self._columns, self._common_columns)}
@@ -119,7 +120,7 @@ DECISION = Table("decision", Decision)
 CONTRADICTION = Table("contradiction", Contradiction)
 RESOLUTION = Table("resolution", Resolution, commit="is_commit")
 RECOVERY = Table("recovery", Recovery)
-OPEN_AUTHORIZATION = Table("open_authorization", AuthorizationRow)
+DUE = Table("open_authorization", DueRow)
 SETTLEMENT_WINDOW = Table("settlement_window", WindowRow)
 REGISTERED_FILE = Table("registered_file", RegisteredFile)
 SESSION = Table("session", Session)

@@ -34,8 +34,8 @@ from nodes.storage.sqlite.store import SqliteStore
 from nodes.storage.sqlite.tables import (
     CONTRADICTION,
     DECISION,
+    DUE,
     FOLLOWS,
-    OPEN_AUTHORIZATION,
     RECOVERY,
     REGISTERED_FILE,
     REGISTRY,
@@ -50,7 +50,7 @@ _PAYMENT_ID = attrgetter("transaction.payment_id")
 _NEWEST_COMMITTED = """
 SELECT payment_id, ordered_by, epoch FROM decision
 WHERE sequence > (SELECT max(sequence) FROM decision) - 10000 AND outcome = 2 AND ? IN (payer_bank, payee_bank)
-ORDER BY sequence DESC LIMIT 1
+AND kind NOT BETWEEN 17 AND 20 ORDER BY sequence DESC LIMIT 1
 """
 _NEWEST_DECISION_EPOCH = """
 SELECT coalesce((
@@ -71,6 +71,17 @@ WHERE sequence IN (
         AND payer_bank IN (SELECT value FROM json_each(?2)) AND payee_bank IN (SELECT value FROM json_each(?2))
     ORDER BY expires_at_us, sequence LIMIT ?3
 ) ORDER BY expires_at_us, sequence
+"""
+_MANDATES = """
+WHERE sequence IN (
+    SELECT * FROM (
+        SELECT sequence FROM decision WHERE payer = ?1 AND sequence < ?2
+        AND mandate_terms IS NOT NULL AND outcome = 2 AND kind <> 17 ORDER BY sequence DESC LIMIT ?3
+    ) UNION ALL SELECT * FROM (
+        SELECT sequence FROM decision WHERE payee = ?1 AND sequence < ?2
+        AND mandate_terms IS NOT NULL AND outcome = 2 AND kind <> 17 ORDER BY sequence DESC LIMIT ?3
+    )
+) ORDER BY sequence DESC LIMIT ?3
 """
 
 
@@ -144,13 +155,13 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
     def _add_decisions(self, decisions: Sequence[Decision], committed: int) -> None:
         DECISION.insert(self._connection, decisions)
         self._history.add(decisions)
-        opened, ended = gateway_rows.authorization_changes(decisions)
-        if opened:
-            OPEN_AUTHORIZATION.insert(self._connection, opened)
+        opened, ended = gateway_rows.due_changes(decisions)
         if ended:
             self._connection.executemany(
                 "DELETE FROM open_authorization WHERE (payment_id, payer) = (?, ?)", ended
             )
+        if opened:
+            DUE.insert(self._connection, opened)
         self._newest_id = max(self._newest_id, *map(_PAYMENT_ID, decisions))
         self._execute(
             "UPDATE counters SET committed = committed + ?, declined = declined + ?",
@@ -215,8 +226,11 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
     async def read_followups(self, reference: IdempotencyKey, limit: int) -> list[Decision]:
         return DECISION.select(self._connection, f"WHERE {FOLLOWS} ORDER BY sequence LIMIT ?", *reference, limit)
 
-    async def due_authorizations(self, now_us: int, banks: Collection[str], limit: int) -> list[Decision]:
+    async def due_decisions(self, now_us: int, banks: Collection[str], limit: int) -> list[Decision]:
         return DECISION.select(self._connection, _DUE, now_us, json.encode(list(banks)).decode(), limit)
+
+    async def mandates_of(self, user: str, before: int, limit: int) -> list[Decision]:
+        return DECISION.select(self._connection, _MANDATES, user, before, limit)
 
     async def totals(self) -> Totals:
         return gateway_rows.totals_from_rows(self._execute(gateway_rows.READ_TOTALS))
@@ -273,7 +287,8 @@ def unknown_banks(connection: apsw.Connection, known: Collection[str], *, paid: 
     An OPEN is not one. For each bank, this scans the decisions until it finds one.
     """
     has_paid = (
-        "SELECT EXISTS (SELECT 1 FROM decision WHERE ? IN (payer_bank, payee_bank) AND outcome = 2 AND kind <> 13)"
+        "SELECT EXISTS (SELECT 1 FROM decision WHERE ? IN (payer_bank, payee_bank) AND outcome = 2 AND kind <> 13"
+        " AND kind NOT BETWEEN 17 AND 20)"
     )
     unknown = [name for (name,) in connection.execute("SELECT name FROM bank ORDER BY name") if name not in known]
     return [name for name in unknown if connection.execute(has_paid, (name,)).get == paid]

@@ -7,7 +7,7 @@ of a second; an audit of the files checks everything. Every function returns its
 
 import apsw
 
-from nodes.storage.gateway_rows import COUNT_WRONG_AUTHORIZATIONS, WRONG_AUTHORIZATIONS
+from nodes.storage.gateway_rows import COUNT_WRONG_DUE_ROWS, WRONG_DUE_ROWS
 from nodes.storage.sqlite.schema import Schema, check_schema
 
 _FULL_CHECK_PAGES_MAX = 3_000
@@ -89,6 +89,6 @@ def check_derived_tables(connection: apsw.Connection) -> list[str]:
     missing, wrong = connection.execute(_COMPARE_HISTORY_INDEX).get
     if missing or wrong:
         errors.append(f"the payment history index lacks {missing} rows and has {wrong} wrong ones")
-    if connection.execute(COUNT_WRONG_AUTHORIZATIONS).get:
-        errors.append(WRONG_AUTHORIZATIONS)
+    if connection.execute(COUNT_WRONG_DUE_ROWS).get:
+        errors.append(WRONG_DUE_ROWS)
     return errors

@@ -14,7 +14,7 @@ from nodes.core.ledger import Account, Entry
 from nodes.core.models import Contradiction, Decision, IdempotencyKey, Kind
 from nodes.core.records import Recovery, RegisteredFile
 from nodes.storage.columns import CheckpointRow, Columns, Row, Stored
-from nodes.storage.gateway_rows import AuthorizationRow, WindowRow
+from nodes.storage.gateway_rows import DueRow, WindowRow
 from nodes.storage.interface import Session
 from nodes.storage.registry import ROW_TYPES
 
@@ -96,7 +96,7 @@ DECISION = Table("decision", Decision)
 CONTRADICTION = Table("contradiction", Contradiction)
 RESOLUTION = Table("resolution", Resolution, commit="is_commit")
 RECOVERY = Table("recovery", Recovery)
-OPEN_AUTHORIZATION = Table("open_authorization", AuthorizationRow)
+DUE = Table("open_authorization", DueRow)
 SETTLEMENT_WINDOW = Table("settlement_window", WindowRow)
 REGISTERED_FILE = Table("registered_file", RegisteredFile)
 SESSION = Table("session", Session)

@@ -280,7 +280,7 @@ class Gateway(Process):
     # -- its own tasks, and the operator's --------------------------------------
 
     def expire(self) -> None:
-        """Release the authorizations that are due, as one round of `expire_authorizations` does."""
+        """Release the authorizations that are due, as one round of `follow_up_due` does."""
 
         def begin(due: list[tuple[Transaction, Consent]]) -> None:
             for transaction, token in due:

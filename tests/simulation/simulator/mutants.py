@@ -477,7 +477,7 @@ MUTANTS = [
     Mutant(424, "captures at the deadline", coordinator, "check_deadline", "now_us >= original.expires_at_us", "now_us >= original.expires_at_us + (kind is Kind.CAPTURE)"),
     Mutant(659, "checks the deadline of a capture before it waits", Coordinator, "_start_followups", "original.transaction, self._now_us", "original.transaction, pending.created_at_us"),
     Mutant(1, "settles a debt twice", coordinator, "check_followup", "Reason.ALREADY_SETTLED if earlier else ", ""),
-    Mutant(58, "expires an authorization early", expiry, "due_expiries", "due_authorizations(now_us,", "due_authorizations(now_us + 10**6,"),
+    Mutant(58, "expires an authorization early", expiry, "due_expiries", "due_decisions(now_us,", "due_decisions(now_us + 10**6,"),
     Mutant(8, "never expires an authorization between two banks", expiry, "due_expiries", "for decision in due]", "for decision in due if len(decision.transaction.banks) == 1]"),
     Mutant(67, "repeats the id of a declined expiry", expiry, "expiry_of", "(now_us // 1000)", "(1)"),
     # -- follow-ups and accounts at a bank

@@ -545,7 +545,7 @@ async def test_a_bank_sums_the_committed_followups_in_its_journal(bank):
 
 async def test_an_authorization_is_due_from_its_deadline_until_a_committed_decision_ends_it(gateway):
     async def due(now_us=50, banks=("HDFC", "ICICI"), limit=9):
-        return sequences(await gateway.store.due_authorizations(now_us, banks, limit))
+        return sequences(await gateway.store.due_decisions(now_us, banks, limit))
 
     first = [
         authorization(1, 30),

@@ -78,7 +78,7 @@ def test_every_kind_is_migrated(folder, postgres, run):
         async with await database_at(config.database("gateway")).open_gateway() as store:
             assert await store.windows() == history.windows
             assert await store.totals() == replace_fields(history.totals, day_ends_at_us=66_600_000_000)
-            assert [each.transaction for each in await store.due_authorizations(2**62, BANKS, 9)] == [history.open]
+            assert [each.transaction for each in await store.due_decisions(2**62, BANKS, 9)] == [history.open]
             assert (await store.load_followups([history.paid.key]))[history.paid.key].amount_minor == 100
         for bank in ("ICICI", "SBI"):
             async with await database_at(config.database(bank)).open_bank(bank) as store:

@@ -1,0 +1,131 @@
+"""Mandates: a payer lets a merchant charge an account, within a limit for each charge and for each period.
+
+A mandate is granted by the approval of a payment request that asks for one, and is identified by that approval's
+key. The banks have its terms in their journals, and check each charge as the gateway does.
+
+What is known about a mandate is kept as the follow-ups (`nodes.core.followups`) of two kinds of derived key:
+
+    `allowance_key`   The charges of one period refer to it. Their sum, with those in flight, is limited.
+    `end_key`         The revocation refers to it, and so does the termination.
+
+A *revocation* needs no bank. The gateway records it at once, declines the charges in flight, and starts no more.
+It then orders a *termination* until one commits, after which the banks decline charges too.
+
+Source: Open Banking (UK), Variable Recurring Payments: control parameters with calendar periods.
+"""
+
+from datetime import date, datetime, time, timedelta
+from hashlib import sha256
+from typing import assert_never
+
+from msgspec.structs import replace
+
+from interbank.money import PAYMENT_MAX
+from interbank.names import parse_time_zone
+from nodes.core.models import (
+    BY_GATEWAY,
+    PAYMENT_ID_BYTES,
+    IdempotencyKey,
+    Kind,
+    MandateTerms,
+    Period,
+    Reason,
+    Transaction,
+    new_gateway_id,
+)
+
+ENDS_AT_MAX_US = 253_370_764_800_000_000
+"""The start of the year 9999."""
+
+
+def are_valid_terms(terms: MandateTerms) -> bool:
+    """Return whether terms from another node are such as the gateway accepts."""
+    try:
+        parse_time_zone(terms.time_zone)
+    except ValueError:
+        return False
+    return (
+        0 < terms.per_charge_minor <= terms.per_period_minor <= PAYMENT_MAX
+        and terms.period in list(Period)
+        and 0 <= terms.ends_at_us < ENDS_AT_MAX_US
+    )
+
+
+def period_of(terms: MandateTerms, at_us: int) -> tuple[date, date]:
+    """Return the first day of the period that has ``at_us``, and the first day of the next."""
+    day = datetime.fromtimestamp(at_us // 1_000_000, parse_time_zone(terms.time_zone)).date()
+    match terms.period:
+        case Period.DAY:
+            return day, day + timedelta(days=1)
+        case Period.WEEK:
+            monday = day - timedelta(days=day.weekday())
+            return monday, monday + timedelta(weeks=1)
+        case Period.MONTH:
+            first = day.replace(day=1)
+            return first, (first + timedelta(days=31)).replace(day=1)
+        case _:
+            assert_never(terms.period)
+
+
+def period_ends_at_us(terms: MandateTerms, at_us: int) -> int:
+    """Return when the period that has ``at_us`` ends."""
+    _, following = period_of(terms, at_us)
+    return int(datetime.combine(following, time(), parse_time_zone(terms.time_zone)).timestamp()) * 1_000_000
+
+
+def has_expired(terms: MandateTerms, now_us: int) -> bool:
+    """Return whether a mandate has reached its end."""
+    return 0 < terms.ends_at_us <= now_us
+
+
+def allowance_key(mandate: IdempotencyKey, terms: MandateTerms, at_us: int) -> IdempotencyKey:
+    """Return the reference of the charges that the gateway accepts in the period that has ``at_us``."""
+    first, _ = period_of(terms, at_us)
+    return _derive_key(mandate, first.isoformat())
+
+
+def end_key(mandate: IdempotencyKey) -> IdempotencyKey:
+    """Return the reference of a mandate's revocation and termination."""
+    return _derive_key(mandate, "end")
+
+
+def _derive_key(mandate: IdempotencyKey, purpose: str) -> IdempotencyKey:
+    """No user can order a transaction under the result, or refer to it, because it is a key of the gateway."""
+    payment_id, payer = mandate
+    return sha256(payment_id + f"{payer} {purpose}".encode()).digest()[:PAYMENT_ID_BYTES], BY_GATEWAY
+
+
+def check_charge(amount_minor: int, terms: MandateTerms, charged_minor: int) -> Reason:
+    """Return the limit that a charge exceeds, given the sum of the other charges of its period."""
+    if amount_minor > terms.per_charge_minor:
+        return Reason.MANDATE_CHARGE_LIMIT_EXCEEDED
+    if charged_minor + amount_minor > terms.per_period_minor:
+        return Reason.MANDATE_PERIOD_LIMIT_EXCEEDED
+    return Reason.NONE
+
+
+# -- orders ---------------------------------------------------------------------
+
+
+def charge_of(grant: Transaction, payment_id: bytes, amount_minor: int, now_us: int) -> Transaction:
+    """Return the payee's order for a charge. Its consent must have the time ``now_us``, which sets its period."""
+    assert grant.mandate_terms is not None
+    accounts = grant.payer, grant.payer_bank, grant.payee, grant.payee_bank
+    allowance = allowance_key(grant.key, grant.mandate_terms, now_us)
+    charge = Transaction(payment_id, *accounts, amount_minor, grant.currency, "", Kind.CHARGE, allowance)
+    return replace(charge, other_initiator=grant.payee, mandate=grant.key)
+
+
+def revocation_of(grant: Transaction, user: str, now_us: int) -> Transaction:
+    """Return the order of the payer or the payee to revoke the mandate of ``grant``."""
+    accounts = grant.payer, grant.payer_bank, grant.payee, grant.payee_bank
+    payment_id, reference = new_gateway_id(grant.key, now_us), end_key(grant.key)
+    revocation = Transaction(payment_id, *accounts, 0, grant.currency, "", Kind.REVOCATION, reference)
+    return replace(revocation, other_initiator="" if user == grant.payer else user, mandate=grant.key)
+
+
+def termination_of(revocation: Transaction, now_us: int) -> Transaction:
+    """Return the gateway's order to tell the banks of ``revocation``. Each has a new id, as a decline is final."""
+    assert revocation.reference is not None
+    payment_id = new_gateway_id(revocation.reference, now_us)
+    return replace(revocation, payment_id=payment_id, memo="", kind=Kind.TERMINATION, other_initiator=BY_GATEWAY)
