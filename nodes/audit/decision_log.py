@@ -1,4 +1,4 @@
-"""Checks the rules that span several decisions: follow-ups, reservations and settlement windows."""
+"""Checks the rules that span several decisions: follow-ups of all kinds, reservations and windows."""
 
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
@@ -9,10 +9,25 @@ from interbank.money import format_money
 from nodes.audit.reconcile import Finding, Reconciliation
 from nodes.core.followups import Followups, add_followup, check_followup
 from nodes.core.ledger import Entry
-from nodes.core.models import ENDINGS, Decision, IdempotencyKey, Kind, Outcome, Transaction
+from nodes.core.mandates import end_key
+from nodes.core.models import (
+    APPROVALS,
+    ENDINGS,
+    GATEWAY_ONLY,
+    LOST_MEMO,
+    WITHOUT_POSTING,
+    Decision,
+    IdempotencyKey,
+    Kind,
+    Outcome,
+    Transaction,
+)
+from nodes.core.payment_requests import is_approval_of
 from nodes.core.records import GATEWAY, BankRecords, GatewayRecords
 from nodes.core.settlement import Debt, Window, Windows, window_number
 from nodes.core.totals import Totals
+
+_FOLLOWUPS = {Kind.REFUND, Kind.SETTLEMENT, Kind.CHARGE, *ENDINGS, *APPROVALS, *WITHOUT_POSTING} - {Kind.REQUEST}
 
 
 class DecisionLogChecker:
@@ -39,10 +54,10 @@ class DecisionLogChecker:
                 continue
             if unchecked:
                 self._totals.add(transaction)
-            if transaction.kind is not plain:
+            if transaction.kind is not plain or transaction.reference:
                 self._reserved[transaction.payer_bank, transaction.payer] += _reserved_by(transaction)
                 if transaction.reference:
-                    self._references.add(transaction.reference)
+                    self._references.add(transaction.mandate or transaction.reference)
                 if transaction.kind is Kind.SETTLEMENT:
                     self._settlements.append(transaction)
 
@@ -86,7 +101,9 @@ class DecisionLogChecker:
             for transaction in [each.transaction for each in page if each.outcome == Outcome.COMMITTED]:
                 if reference := transaction.reference:
                     earlier = followups.get(reference)
-                    if error := _check_followup(transaction, originals.get(reference), earlier):
+                    original = originals.get(transaction.mandate or reference)
+                    is_revoked = transaction.mandate is not None and end_key(transaction.mandate) in followups
+                    if error := _check_followup(transaction, original, earlier, is_revoked=is_revoked):
                         yield Finding("follow-up", GATEWAY, f"committed, although {error}", transaction.key)
                     else:
                         followups[reference] = add_followup(earlier, transaction.kind, transaction.amount_minor)
@@ -101,12 +118,24 @@ def _reserved_by(record: Transaction | Entry) -> int:
 
 
 def _check_followup(
-    transaction: Transaction, original: Transaction | None, earlier: Followups | None
+    transaction: Transaction, original: Transaction | None, earlier: Followups | None, *, is_revoked: bool
 ) -> str | None:
-    if transaction.kind not in (Kind.REFUND, Kind.SETTLEMENT, *ENDINGS):
+    if transaction.kind not in _FOLLOWUPS:
         return "its kind refers to no other transaction"
+    # A recovery cannot order what it finds at the banks against what only the gateway had recorded.
+    is_recovered = transaction.memo == LOST_MEMO
+    if is_recovered and transaction.request_key and earlier and earlier.kind in GATEWAY_ONLY:
+        earlier = None
     if reason := check_followup(transaction, original, earlier):
         return f"it had to be declined: {reason.name.lower().replace('_', ' ')}"
+    if is_revoked and transaction.kind is Kind.CHARGE and not is_recovered:
+        return "its mandate had been revoked"
+    if transaction.request_key:
+        return (
+            None
+            if is_recovered or is_approval_of(transaction, original)
+            else "its request asks for something else"
+        )
     accounts = [(transaction.payer, transaction.payer_bank), (transaction.payee, transaction.payee_bank)]
     if transaction.kind is Kind.REFUND:
         accounts.reverse()

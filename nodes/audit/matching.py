@@ -11,7 +11,7 @@ from operator import attrgetter
 from typing import TypeVar
 
 from nodes.core.ledger import Entry, Hold, clearing_account, paid_in_account
-from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Transaction
+from nodes.core.models import Decision, IdempotencyKey, Kind, MandateTerms, Outcome, Transaction
 from nodes.core.records import Pages
 
 _Item = TypeVar("_Item", bound=Hashable)
@@ -19,10 +19,21 @@ _Item = TypeVar("_Item", bound=Hashable)
 _PARTITIONS = 64
 """Bounds the memory of the search for duplicate decisions."""
 
-Posting = tuple[str, str, int, str, Kind, IdempotencyKey | None, int, int]
+Posting = tuple[
+    str, str, int, str, Kind, IdempotencyKey | None, int, int, IdempotencyKey | None, MandateTerms | None
+]
 """What a transaction does within one bank: (debit account, credit account, *`_TERMS`)."""
 
-_TERMS = "amount_minor", "currency", "kind", "reference", "expires_at_us", "released_minor"
+_TERMS = (
+    "amount_minor",
+    "currency",
+    "kind",
+    "reference",
+    "expires_at_us",
+    "released_minor",
+    "mandate",
+    "mandate_terms",
+)
 
 actual_posting: Callable[[Entry | Hold], Posting] = attrgetter("debit_account", "credit_account", *_TERMS)
 """Returns what a bank has posted or holds."""
@@ -46,6 +57,8 @@ def expected_posting(bank: str, transaction: Transaction) -> Posting:
         transaction.reference,
         transaction.expires_at_us,
         transaction.released_minor,
+        transaction.mandate,
+        transaction.mandate_terms,
     )
 
 

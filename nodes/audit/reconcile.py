@@ -194,7 +194,10 @@ def _matches_receipt(transaction: Transaction, receipt: ClientReceipt) -> bool:
 
 
 def _describe(posting: Posting) -> str:
-    debit_account, credit_account, amount_minor, currency, kind, reference, expires_at_us, released_minor = posting
+    debit_account, credit_account, amount_minor, currency, kind, reference, expires_at_us, released_minor = (
+        posting[:8]
+    )
+    mandate, terms = posting[8:]
     text = f"{format_money(amount_minor, currency)} from {debit_account} to {credit_account}"
     if kind != Kind.PAYMENT:
         text += f" ({_name(Kind, kind)})"
@@ -205,4 +208,7 @@ def _describe(posting: Posting) -> str:
         text += f" with expires_at_us {expires_at_us}"
     if released_minor:
         text += f", releasing {format_money(released_minor, currency)}"
-    return text
+    if mandate:
+        payment_id, payer = mandate
+        text += f" under the mandate {format_payment_id(payment_id)} of {payer}"
+    return text + (f", granting {terms}" if terms else "")

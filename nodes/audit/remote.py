@@ -135,7 +135,11 @@ class _RemoteReader:
 
     def _fetch_records(self) -> Iterator[bytes]:
         until = self._head.last_sequence
-        return (self._client.read_records(after, until).page for after in range(0, until, RECORDS_PAGE))
+        after = 0
+        while after < until:
+            response = self._client.read_records(after, until)
+            yield response.page
+            after = response.shortened_to if response.shortened_to > after else after + RECORDS_PAGE
 
     def _fetch_chain(self, recoveries: Sequence[Recovery]) -> Iterator[bytes]:
         """Leave out the entry numbers that ``recoveries`` skipped, of which there can be billions."""

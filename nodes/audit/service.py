@@ -14,6 +14,7 @@ from msgspec import field
 from msgspec.msgpack import encode
 from msgspec.structs import astuple
 
+from interbank.tls import MESSAGE_BYTES_MAX
 from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import audit_pb2_grpc
 from nodes.core.heuristic import Resolution
@@ -31,6 +32,8 @@ from nodes.telemetry.audit_log import AuditLog
 SNAPSHOTS_RETAINED = 3
 """The number of audits that can read at once. Each costs a copy of the accounts that change while it runs."""
 
+_PAGE_BYTES_MAX = MESSAGE_BYTES_MAX - 1024
+"""Decisions with metadata can exceed it."""
 _WINDOWS_PAGE = 100
 """Fewer than of other records, because a window has a flow for each pair of banks."""
 
@@ -140,7 +143,11 @@ class GatewayAuditService(_AuditService[GatewayStore]):
     async def ReadRecords(self, request: pb.ReadRecordsRequest, context: Context) -> pb.ReadRecordsResponse:
         """Return a page of decisions."""
         page = await self._query(lambda state: state.store.read_decisions(*_page_range(request)))
-        return pb.ReadRecordsResponse(page=encode(page))
+        shortened_to = 0
+        while len(encoded := encode(page)) > _PAGE_BYTES_MAX and len(page) > 1:
+            page = page[: len(page) // 2]
+            shortened_to = page[-1].sequence
+        return pb.ReadRecordsResponse(page=encoded, shortened_to=shortened_to)
 
 
 class BankAuditService(_AuditService[BankStore]):

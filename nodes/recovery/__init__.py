@@ -4,5 +4,6 @@
 apply the pure `rules` to a staging database, audit it, and only then swap it in. No node may be running. The
 recovery is recorded in the gateway's hash chain, and every later audit shows it.
 
-`logs` reads what only the gateway knew, `windows` restores its settlement windows, and `access` its users.
+`logs` reads what only the gateway knew, `windows` restores its settlement windows, `access` its users, and
+`checkout` its payment requests and revocations.
 """

@@ -35,6 +35,7 @@ from nodes.core.records import (
 from nodes.core.validation import ProtocolError, format_payment_id
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
 from nodes.recovery.access import RestoredAccess, restore_access
+from nodes.recovery.checkout import restore_checkout
 from nodes.recovery.logs import GatewayLogs
 from nodes.recovery.rules import RebuiltRecords, RecoveryError, Sort, rebuild_decisions
 from nodes.recovery.windows import restore_windows
@@ -108,7 +109,8 @@ async def recover_gateway(  # noqa: PLR0913
                 await store.commit(GatewayChanges(files=page))
             windows = await restore_windows(store, rebuilt, logs, actor, time.time_ns() // 1000)
             access = await restore_access(store, logs, actor, copied_at_us)
-        if not (is_stale or files or windows.written or access.changed):
+            checkout = await restore_checkout(store, logs, with_requests=True)
+        if not (is_stale or files or checkout or windows.written or access.changed):
             raise RecoveryError("the gateway's database is up to date with the banks: there is nothing to recover")
         _audit_result(staged, ledgers)
         previous = None if dry_run else database.replace_with(staged)

@@ -22,7 +22,8 @@ from msgspec.structs import replace
 from interbank.money import AMOUNT_MAX, EXPONENTS
 from interbank.names import is_user_name
 from nodes.core.hash_chain import HASH_BYTES
-from nodes.core.models import LOST_MEMO, Decision, Kind, Outcome, Reason, Transaction
+from nodes.core.mandates import are_valid_terms
+from nodes.core.models import LOST_MEMO, Decision, Kind, MandateTerms, Outcome, Reason, Transaction
 from nodes.core.records import RegisteredFile
 from nodes.core.registry import User
 from nodes.core.settlement import Debt, Window
@@ -70,6 +71,8 @@ class _Transaction(Struct):
     released_minor: _Amount = 0
     window: Annotated[int, Meta(ge=0, le=2**63 - 1)] = 0
     reference: _Reference | None = None
+    mandate: _Reference | None = None
+    mandate_terms: MandateTerms | None = None
 
 
 class _Action(Struct):
@@ -97,9 +100,10 @@ class GatewayLogs:
         self.audit_logs = [path for path in paths if path.name.startswith("audit.log")]
         self.damaged = Counter[str]()
 
-    def decisions(self) -> Iterator[Decision]:
+    def decisions(self, *, gateway_only: bool = False) -> Iterator[Decision]:
         """Yield the decisions of all files, oldest first, without sequences and with `LOST_MEMO`."""
-        files = (self._read(path, _parse_decision) for path in self.transaction_logs)
+        marker = b'"is_gateway_only":true' if gateway_only else b""
+        files = (self._read(path, _parse_decision, marker) for path in self.transaction_logs)
         return merge(*files, key=attrgetter("epoch", "decided_at_us"))
 
     def closed_windows(self) -> list[Window]:
@@ -167,6 +171,7 @@ def _parse_decision(text: bytes) -> Decision:
     kind, reason = Kind[line.kind.upper()], Reason[(line.reason or "none").upper()]
     outcome = Outcome.DECLINED if reason else Outcome.COMMITTED
     is_plausible = line.currency in EXPONENTS and 0 < line.epoch <= time.time_ns() // 1000
+    is_plausible = is_plausible and (line.mandate_terms is None or are_valid_terms(line.mandate_terms))
     if line.outcome != outcome.name.lower() or not is_plausible:
         raise ValueError("no gateway writes this line")
     reference = (line.reference.payment_id.bytes, line.reference.payer) if line.reference else None
@@ -177,6 +182,8 @@ def _parse_decision(text: bytes) -> Decision:
         Transaction(line.payment_id.bytes, *accounts, *amount, LOST_MEMO, kind, reference, line.initiator),
         expires_at_us=_to_us(line.expires_at),
         released_minor=line.released_minor,
+        mandate=(line.mandate.payment_id.bytes, line.mandate.payer) if line.mandate else None,
+        mandate_terms=line.mandate_terms,
     )
     return Decision(0, line.epoch, transaction, outcome, reason, _to_us(line.created_at), _to_us(line.decided_at))
 

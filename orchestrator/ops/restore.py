@@ -26,6 +26,7 @@ from nodes.common.platform import fsync_directory
 from nodes.core.records import RegistryRecords
 from nodes.core.registry import check_users
 from nodes.recovery.access import RestoredAccess, restore_access
+from nodes.recovery.checkout import restore_checkout
 from nodes.recovery.logs import GatewayLogs
 from nodes.storage import database_at
 from nodes.storage.copy import copy_node, read_node
@@ -171,7 +172,7 @@ async def _prepare_databases(staging: ClusterFolder, banks: Iterable[str]) -> No
 async def _restore_access(
     staging: ClusterFolder, current: Location | None, folder: ClusterFolder, actor: str, *, is_new: bool
 ) -> RestoredAccess:
-    """Repeat the later changes of users from the logs, and from the current database if it is intact."""
+    """Repeat the later revocations, and the later changes of users, which an intact database also has."""
     replaced = RegistryRecords()
     if current is not None:
         with suppress(DatabaseError), database_at(current).read_gateway() as records:
@@ -182,6 +183,7 @@ async def _restore_access(
         decided_at_us = [each.decided_at_us for each in await store.read_decisions(last - 1, last)]
         copied_at_us = max([0, *decided_at_us, *(each.at_us for each in changes)])
         logs = GatewayLogs(_log_folders(folder))
+        await restore_checkout(store, logs, with_requests=False)
         return await restore_access(store, logs, actor, copied_at_us, replaced, has_old_file=is_new)
 
 
