@@ -40,8 +40,14 @@ def _names(values: Iterable[tuple[str, int]], prefix: str) -> dict[int, str]:
 
 _REASONS = _names(pb.DeclineReason.items(), "DECLINE_REASON_")
 _KINDS = _names(pb.TransactionKind.items(), "TRANSACTION_KIND_")
-EVENT_TYPES = frozenset(f"{kind}.{end}" for kind in _KINDS.values() if kind for end in ("committed", "declined"))
-EVENT_TYPE_RULE = "must be a kind and an outcome, such as payment.committed or refund.declined"
+_PAYMENT_KINDS = {number: kind for number, kind in _KINDS.items() if 0 < number <= pb.TRANSACTION_KIND_OPEN}
+"""The kinds that a history can have."""
+EVENT_TYPES = frozenset(
+    [f"{kind}.{end}" for kind in _PAYMENT_KINDS.values() for end in ("committed", "declined")]
+    + [f"payment_request.{change}" for change in ("created", "paid", "cancelled", "expired")]
+    + [f"mandate.{change}" for change in ("created", "declined", "revoked")]
+)
+EVENT_TYPE_RULE = "must be a type of event, such as payment.committed, refund.declined or payment_request.paid"
 _STATES = _names(pb.AuthorizationState.items(), "AUTHORIZATION_STATE_")
 _STATUSES = _names(pb.AccountStatus.items(), "ACCOUNT_STATUS_")
 _TRANSFERS = frozenset({"payment", "refund", "capture", "deposit", "withdrawal", "settlement", "open"})
@@ -62,6 +68,14 @@ _ADVICE = {
     "already_settled": "nothing more is owed for this window",
     "account_exists": "it is open already, or was closed",
     "opening_balance_differs": "the account exists; a deposit or a withdrawal changes its balance",
+    "request_already_paid": "a request is paid once, and this attempt has moved nothing",
+    "request_cancelled": "ask the merchant for a new link",
+    "request_expired": "ask the merchant for a new link",
+    "mandate_charge_limit_exceeded": "charge at most what the mandate allows at once",
+    "mandate_period_limit_exceeded": "charge less, or wait for the mandate's next period",
+    "mandate_revoked": "stop charging it; only the payer can grant a new one",
+    "mandate_expired": "stop charging it; only the payer can grant a new one",
+    "payer_disabled": "the payer cannot be charged until an operator enables the user",
 }
 
 
@@ -384,7 +398,9 @@ def _condition_to_proto(name: str, value: Any) -> pb.PaymentFilter:
     if not value:
         raise ValueError("must not be empty")
     if name == "kind":
-        field = {"kinds": [_number_of(each, _KINDS) for each in ([value] if isinstance(value, str) else value)]}
+        field = {
+            "kinds": [_number_of(each, _PAYMENT_KINDS) for each in ([value] if isinstance(value, str) else value)]
+        }
     elif name == "outcome":
         field = {name: _number_of(value, _OUTCOMES)}
     elif name.startswith("decided_"):

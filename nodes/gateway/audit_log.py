@@ -21,6 +21,7 @@ from nodes.core.registry import User
 from nodes.core.settlement import Window
 from nodes.core.validation import format_payment_id
 from nodes.gateway.audit_search import AuditSearch
+from nodes.gateway.codec import format_mandate_id
 from nodes.rpc.context import Caller, peer_host
 from nodes.rpc.interceptors.base import Call, require_decoded
 from nodes.telemetry.audit_log import Actor, AuditLog, Denial, encode_actor
@@ -81,6 +82,7 @@ class PaymentAuditLog(AuditLog):
     def record_request(self, caller: Caller, transaction: Transaction) -> None:
         """Like `record_payments`, for one transaction of any other kind."""
         about = {"original_id": format_payment_id(transaction.original_id)} if transaction.reference else {}
+        about = {"mandate_id": format_mandate_id(transaction.mandate)} if transaction.mandate else about
         about |= {"actor": transaction.actor, "reason": transaction.memo} if transaction.actor else {}
         self.record(
             caller,

@@ -19,6 +19,7 @@ from nodes.core.coordinator import Coordinator, Effects, Request
 from nodes.core.followups import Followups
 from nodes.core.hash_chain import HashChain
 from nodes.core.heuristic import AttemptState, Resolution, ResolutionError
+from nodes.core.mandates import end_key
 from nodes.core.models import AttemptKey, Contradiction, Decision, DecisionMessage, IdempotencyKey, Vote
 from nodes.core.records import RECORDS_LOST, RECORDS_PAGE
 from nodes.core.settlement import Debt, Window, Windows
@@ -212,9 +213,11 @@ async def _load(
     for event in events:
         if isinstance(event, Begin):
             keys += [request.transaction.key for request in event.requests]
-            references.update(
-                [each.transaction.reference for each in event.requests if each.transaction.reference]
-            )
+            for followup in [each.transaction for each in event.requests if each.transaction.reference]:
+                references.update(
+                    filter(None, [followup.reference, followup.mandate and end_key(followup.mandate)])
+                )
+                keys += filter(None, [followup.mandate])
         elif isinstance(event, Inquiry):
             keys += [attempt.key for attempt in event.attempts]
         elif isinstance(event, Connected):

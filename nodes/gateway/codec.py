@@ -1,9 +1,11 @@
 """Converts between protobuf messages and the records of `nodes.core`, for messages that only the gateway uses."""
 
 import math
+from base64 import urlsafe_b64encode
 from collections.abc import Iterable
 
 from google.protobuf.timestamp_pb2 import Timestamp
+from msgspec import json
 
 from interbank.v1 import bank_pb2, payment_pb2
 from nodes.core.coordinator import (
@@ -16,7 +18,7 @@ from nodes.core.coordinator import (
     PendingAttempt,
     RecordConflict,
 )
-from nodes.core.models import BY_OPERATOR, LOST_MEMO, AttemptKey, Decision, Kind, Transaction
+from nodes.core.models import BY_OPERATOR, LOST_MEMO, AttemptKey, Decision, IdempotencyKey, Kind, Transaction
 from nodes.core.validation import ProtocolError, ValidationError, format_payment_id, parse_payment_id
 from nodes.rpc.errors import (
     RETRY_AFTER_S,
@@ -30,6 +32,8 @@ from nodes.rpc.errors import (
     invalid_fields,
 )
 from nodes.wire.codec import keys_from_proto
+
+MANDATE_PREFIX = "mdt_"
 
 
 def payment_id_from_request(text: str, field: str = "payment_id") -> bytes:
@@ -53,6 +57,22 @@ def timestamp_to_proto(at_us: int) -> Timestamp:
     return Timestamp(seconds=at_us // 1_000_000, nanos=at_us % 1_000_000 * 1000)
 
 
+def format_mandate_id(mandate: IdempotencyKey) -> str:
+    """Return the public id of a mandate. It encodes the key of the grant, and so needs no index."""
+    payment_id, payer = mandate
+    return MANDATE_PREFIX + urlsafe_b64encode(payment_id + payer.encode()).decode().rstrip("=")
+
+
+def public_kind(transaction: Transaction) -> Kind:
+    """Return the kind that customers see. A charge is a payment, which clients of release 1.0 understand."""
+    return Kind.PAYMENT if transaction.kind is Kind.CHARGE else transaction.kind
+
+
+def metadata_of(transaction: Transaction) -> dict[str, str]:
+    """Decode the metadata of a transaction. It is only for its initiator."""
+    return json.decode(transaction.metadata or "{}", type=dict[str, str])
+
+
 def payment_to_proto(record: Decision | PendingAttempt, user: str) -> payment_pb2.Payment:
     """Encode a decided or in-flight transaction, as ``user`` sees it, who may be `BY_OPERATOR`."""
     transaction = record.transaction
@@ -73,11 +93,21 @@ def payment_to_proto(record: Decision | PendingAttempt, user: str) -> payment_pb
         outcome=payment_pb2.OUTCOME_PENDING,
         direction=_direction(transaction, user),
         created_at=timestamp_to_proto(record.created_at_us),
-        kind=payment_pb2.TransactionKind.ValueType(transaction.kind),
-        original_id=format_payment_id(transaction.original_id) if transaction.reference else "",
+        kind=payment_pb2.TransactionKind.ValueType(public_kind(transaction)),
         expires_at=timestamp_to_proto(transaction.expires_at_us) if transaction.expires_at_us else None,
         released_minor=transaction.released_minor,
     )
+    if user == transaction.initiator and (transaction.metadata or transaction.key_text):
+        message.metadata.update(metadata_of(transaction))
+        message.idempotency_key = transaction.key_text
+    if transaction.mandate:
+        message.mandate_id = format_mandate_id(transaction.mandate)
+    elif transaction.request_key:
+        message.request_id = format_payment_id(transaction.original_id)
+        if transaction.mandate_terms and isinstance(record, Decision) and record.is_committed:
+            message.mandate_id = format_mandate_id(transaction.key)
+    elif transaction.reference:
+        message.original_id = format_payment_id(transaction.original_id)
     if isinstance(record, Decision):
         message.outcome = payment_pb2.Outcome.ValueType(record.outcome)
         message.reason = payment_pb2.DeclineReason.ValueType(record.reason)

@@ -1,4 +1,7 @@
-"""Releases authorizations whose deadline has passed, each with a transaction of its own."""
+"""The transactions that the gateway orders when they are due.
+
+An authorization or a payment request expires at its deadline, and a revoked mandate is terminated at its banks.
+"""
 
 import asyncio
 import time
@@ -6,27 +9,32 @@ import time
 from nodes.core.consent import fingerprint
 from nodes.core.coordinator import Decided
 from nodes.core.followups import expiry_of
-from nodes.core.models import Consent, Transaction
+from nodes.core.mandates import termination_of
+from nodes.core.models import Consent, Kind, Transaction
+from nodes.core.payment_requests import request_expiry_of
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 
 _INTERVAL_S = 0.5
 _IN_FLIGHT_MAX = 256
 """Bounds the delay of the payments that share a batch with them."""
+_ENDINGS = {Kind.AUTHORIZATION: expiry_of, Kind.REQUEST: request_expiry_of, Kind.REVOCATION: termination_of}
 
 
 async def due_expiries(state: GatewayState, now_us: int) -> list[tuple[Transaction, Consent]]:
-    """Return the next requests to release authorizations. Those of an unavailable bank wait for it."""
+    """Return the next transactions that are due. Those of an unavailable bank wait for it."""
     banks = [bank for bank, is_connected in state.coordinator.connected.items() if is_connected]
-    due = await state.store.due_authorizations(now_us, banks, _IN_FLIGHT_MAX)
-    expiries = [expiry_of(decision.transaction, now_us) for decision in due]
+    # A request needs no bank. But until one has accepted this database as current, it may lack the payment.
+    due = await state.store.due_decisions(now_us, banks and ["", *banks], _IN_FLIGHT_MAX)
+    expiries = [_ENDINGS[decision.transaction.kind](decision.transaction, now_us) for decision in due]
     return [(expiry, Consent("", fingerprint(expiry), now_us)) for expiry in expiries]
 
 
-async def expire_authorizations(engine: PaymentEngine) -> None:
-    """Release what is due, until cancelled."""
+async def follow_up_due(engine: PaymentEngine) -> None:
+    """Order what is due, until cancelled."""
+    totals = engine.coordinator.totals
     while True:
-        if not (engine.coordinator.totals.reserved and await _expire_some(engine)):
+        if not ((totals.reserved or totals.has_checkout) and await _expire_some(engine)):
             await asyncio.sleep(_INTERVAL_S)
 
 

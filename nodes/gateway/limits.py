@@ -1,6 +1,6 @@
 """Gives the limiter (`nodes.core.limits`) the limits of the registry, and reports their use in the status.
 
-Only a user who has a session can order a payment, so the limiter needs only the limits of those users.
+Only a user who has a session or is being charged can pay, so the limiter needs only the limits of those users.
 """
 
 import heapq
@@ -30,7 +30,8 @@ class ConfiguredLimits:
         limiter.users = self._users
 
     def use_user(self, user: User) -> None:
-        """Set the limits of a user who has a session, or may get one."""
+        """Set the limits of a user who has a session, may get one, or is being charged."""
+        (self._limiter.disabled.discard if user.is_enabled else self._limiter.disabled.add)(user.name)
         if user.limits:
             self._users[user.name] = user.limits
         elif self._users.pop(user.name, None) and user.name in self._nearest:

@@ -19,6 +19,7 @@ from interbank.v1 import (
     account_pb2_grpc,
     admin_pb2_grpc,
     audit_pb2_grpc,
+    checkout_pb2_grpc,
     feed_pb2_grpc,
     file_pb2_grpc,
     operator_pb2,
@@ -47,10 +48,11 @@ from nodes.gateway.balance_monitor import BalanceMonitor
 from nodes.gateway.banks.registry import BankRegistry
 from nodes.gateway.batch import begin_epoch
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.expiry import expire_authorizations
+from nodes.gateway.expiry import follow_up_due
 from nodes.gateway.registry import Registry
 from nodes.gateway.services.accounts import AccountService
 from nodes.gateway.services.admin import AdminService
+from nodes.gateway.services.checkout import CheckoutService
 from nodes.gateway.services.feed import FeedService
 from nodes.gateway.services.files import FileService
 from nodes.gateway.services.operator import OperatorService
@@ -86,6 +88,7 @@ _CONNECT_S = 2.0
 _TAKEOVER_CONNECT_S = 0.5
 _SERVICES = (
     payment_pb2_grpc.add_PaymentServiceServicer_to_server,
+    checkout_pb2_grpc.add_CheckoutServiceServicer_to_server,
     account_pb2_grpc.add_AccountServiceServicer_to_server,
     admin_pb2_grpc.add_AdminServiceServicer_to_server,
     webhook_pb2_grpc.add_WebhookServiceServicer_to_server,
@@ -109,6 +112,7 @@ class GatewayOptions(NodeOptions):
     payment_timeout: float
     time_zone: ZoneInfo
     currency: str
+    checkout_url: str
     close_at: list[int] | None
     close_every: int | None
     max_concurrent_calls: int
@@ -153,6 +157,7 @@ def _refuse_users_file(_: click.Context, __: click.Parameter, path: str | None) 
 )
 @click.option("--time-zone", type=parse_time_zone, metavar="NAME", default="UTC", help="Of calendar days (IANA).")
 @click.option("--currency", type=normalize_currency, metavar="CODE", default="INR", help="Of all accounts.")
+@click.option("--checkout-url", default="", metavar="URL", help="Of the console that serves payment links.")
 @click.option(
     "--max-concurrent-calls",
     type=click.IntRange(min=1),
@@ -226,7 +231,12 @@ class Gateway(Node[GatewayStore]):
 
     async def _lead(self, term: Term, store: GatewayStore, stop: asyncio.Event) -> None:
         """Begin a new epoch, and serve. At the end drain the clients' calls, and after them the banks' streams."""
-        log, audit = self._log, self._audit
+        log, audit, time_zone, base_url = (
+            self._log,
+            self._audit,
+            self._options.time_zone,
+            self._options.checkout_url,
+        )
         failpoint("gateway.start.before-new-epoch")
         timeout_ms = int(self._options.payment_timeout * 1000)
         state = await begin_epoch(store, self._options.time_zone, timeout_ms=timeout_ms)
@@ -248,12 +258,13 @@ class Gateway(Node[GatewayStore]):
         self._sessions = sessions = access.sessions
         submitter = Submitter(engine, audit, self._issuer)
         payments = PaymentService(sessions, engine, audit, submitter)
-        feed = FeedService(sessions, engine, audit, self._options.time_zone, registry)
+        feed = FeedService(sessions, engine, audit, time_zone, registry, base_url)
         balance_monitor = BalanceMonitor(engine.snapshots, log)
         status = GatewayStatusReporter(engine, balance_monitor, access.describe)
         term.describe = status.describe
         servicers = (
             payments,
+            CheckoutService(engine, audit, submitter, access, time_zone=time_zone, base_url=base_url),
             AccountService(engine, submitter),
             AdminService(engine, audit, access),
             WebhookService(registry, sessions, engine, audit, lambda: self._server.tls.revoked),
@@ -273,7 +284,7 @@ class Gateway(Node[GatewayStore]):
             await engine.query(access.put_into_force)
             background = [term.spawn(component.run()) for component in (term.watch, access.opener)]
             background.append(term.spawn(balance_monitor.run(access.is_starting)))
-            background.append(term.spawn(expire_authorizations(engine)))
+            background.append(term.spawn(follow_up_due(engine)))
             background.append(term.spawn(close_windows(engine, audit, self._options.closing_times_s)))
             if self._router is not None:
                 # Calls are being held. A moment longer, and they are not rejected for lack of a bank.

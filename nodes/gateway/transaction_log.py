@@ -21,7 +21,7 @@ from typing import cast
 import msgspec
 
 from nodes.common.errors import ConfigError, print_error
-from nodes.core.models import Decision, Kind, Outcome, Reason, Transaction
+from nodes.core.models import GATEWAY_ONLY, Decision, IdempotencyKey, Kind, Outcome, Reason, Transaction
 from nodes.core.settlement import window_number
 from nodes.core.validation import ValidationError, format_payment_id, parse_payment_id
 from nodes.storage.interface import Follower, GatewayStore
@@ -197,7 +197,7 @@ def _to_line(decision: Decision) -> dict[str, object]:
         line["end_to_end_id"] = transaction.end_to_end_id
     if transaction.creditor_reference:
         line["creditor_reference"] = transaction.creditor_reference
-    return line if transaction.kind is _PAYMENT else line | _terms(transaction)
+    return line if transaction.kind is _PAYMENT and not transaction.reference else line | _terms(transaction)
 
 
 def _terms(transaction: Transaction) -> dict[str, object]:
@@ -207,6 +207,8 @@ def _terms(transaction: Transaction) -> dict[str, object]:
         "actor": transaction.actor,
         "expires_at": transaction.expires_at_us and format_time(transaction.expires_at_us),
         "released_minor": transaction.released_minor,
+        "mandate_terms": transaction.mandate_terms,
+        "is_gateway_only": transaction.kind in GATEWAY_ONLY,
     }
     if transaction.kind is Kind.SETTLEMENT:
         terms |= {
@@ -215,6 +217,11 @@ def _terms(transaction: Transaction) -> dict[str, object]:
             "creditor": transaction.payer_bank,
         }
     elif transaction.reference:
-        payment_id, initiator = transaction.reference
-        terms["reference"] = {"payment_id": format_payment_id(payment_id), "payer": initiator}
+        terms["reference"] = _format_key(transaction.reference)
+        terms["mandate"] = transaction.mandate and _format_key(transaction.mandate)
     return {name: value for name, value in terms.items() if value}
+
+
+def _format_key(key: IdempotencyKey) -> dict[str, str]:
+    payment_id, initiator = key
+    return {"payment_id": format_payment_id(payment_id), "payer": initiator}

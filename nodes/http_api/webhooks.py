@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from pydantic import BaseModel, Field, computed_field
 
 from interbank.connection import CALL_TIMEOUT_S
+from interbank.models import EVENT_TYPES
 from interbank.v1 import feed_pb2, webhook_pb2
-from nodes.core.models import Kind
 from nodes.http_api.caller import Caller, CurrentCaller, CurrentCustomer
 from nodes.http_api.openapi import CONFLICT
 from nodes.http_api.schemas import JsonRoute, OptionalText, Page, Resource, StrictModel
@@ -28,13 +28,13 @@ router = APIRouter(prefix="/v1", tags=["Webhooks"], route_class=JsonRoute)
 _ENDPOINTS_PER_USER = 10
 _ROTATION_S = 24 * 3600
 _ID = "^[0-9A-Za-z_-]{0,64}$"
-_EVENT_TYPE = f"^({'|'.join(kind.name.lower() for kind in Kind)})\\.(committed|declined)$"
+_EVENT_TYPE = f"^({'|'.join(sorted(each.replace('.', '[.]') for each in EVENT_TYPES))})$"
 
 _Url = Annotated[str, Field(max_length=2000, examples=["https://shop.example/webhooks"])]
 _Description = Annotated[str, Field(max_length=200, pattern=r"^[^\x00-\x1f]*$")]
 _EventTypes = Annotated[
     list[Annotated[str, Field(pattern=_EVENT_TYPE)]],
-    Field(max_length=32, description="Such as `payment.committed`. Empty for all types."),
+    Field(max_length=len(EVENT_TYPES), description="Such as `payment.committed`. Empty for all types."),
 ]
 
 

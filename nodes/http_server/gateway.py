@@ -13,6 +13,7 @@ from interbank.tls import Tls, dial
 from interbank.v1 import (
     account_pb2_grpc,
     admin_pb2_grpc,
+    checkout_pb2_grpc,
     feed_pb2_grpc,
     file_pb2_grpc,
     operator_pb2_grpc,
@@ -32,6 +33,7 @@ class Stubs:
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self.channel = channel
         self.payments = payment_pb2_grpc.PaymentServiceStub(channel)
+        self.checkout = checkout_pb2_grpc.CheckoutServiceStub(channel)
         self.feed = feed_pb2_grpc.FeedServiceStub(channel)
         self.operator = operator_pb2_grpc.OperatorServiceStub(channel)
         self.accounts = account_pb2_grpc.AccountServiceStub(channel)

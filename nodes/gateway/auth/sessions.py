@@ -9,7 +9,7 @@ rejected before that is durable, and a logout or a password change also ends a s
 
 A failed login does not reveal whether the user exists: an unknown user gets the same error after the same work.
 
-Only the users who have had a session in this term are kept in memory.
+Only the users who have had a session or have been charged in this term are kept in memory.
 """
 
 import asyncio
@@ -256,12 +256,12 @@ class SessionManager:
         is_refused = self._registry.refuses_demo_passwords and password == f"{name}123"
         if user is None or not password_hash or not is_correct or is_refused:
             raise _wrong_password(name if user else "")
-        await self._query(partial(self._keep_in_memory, name))
+        await self._query(partial(self.follow_user, name))
         self._limiter.refund(name, source)
         return user, await self._offload(hash_password, new_password, password_hash) if new_password else ""
 
-    async def _keep_in_memory(self, name: str, state: GatewayState) -> None:
-        """In a query, so that no change falls between the read and the time from which changes are followed."""
+    async def follow_user(self, name: str, state: GatewayState) -> None:
+        """Pass a user who exists to ``on_user``, now and at each change. Call it in a query, to miss no change."""
         self._users |= await state.store.registry.load_users([name])
         self.on_user(self._users[name])
 

@@ -2,15 +2,9 @@
 
 Events are not stored or buffered. A watcher reads a page through the engine, so that it sees only what is durable
 and fenced, sends it, and reads again. At the end of the feed it sleeps until a decision concerns its user.
-
-A cursor names the last event by its payment id and a digest of user, initiator and time. A sequence would reveal
-how many payments others make, and after a restore it would silently point to another event.
 """
 
 import asyncio
-import hashlib
-import re
-from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Set
 from contextlib import contextmanager, suppress
 from datetime import tzinfo
@@ -20,31 +14,26 @@ from interbank.models import EVENT_TYPE_RULE, EVENT_TYPES
 from interbank.v1 import feed_pb2 as pb
 from interbank.v1 import feed_pb2_grpc
 from nodes.common.tasks import cancel_all
-from nodes.core.models import PAYMENT_ID_BYTES, Decision
+from nodes.core.models import Decision
 from nodes.core.registry import Bank
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.auth.sessions import SessionManager
-from nodes.gateway.batch import GatewayState
-from nodes.gateway.codec import payment_to_proto
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry import Registry
 from nodes.gateway.services.balances import read_accounts
-from nodes.gateway.services.history import FILTER_STEP, select
+from nodes.gateway.services.events import read_events
 from nodes.gateway.services.statements import Statements, parse_period
 from nodes.gateway.services.subject import resolve_subject
 from nodes.rpc.context import Context, current_caller, current_principal
 from nodes.rpc.errors import RETRY_AFTER_S, NotFound, Unavailable, invalid_fields
 
-_BEGINNING = "start"
-"""The cursor of a feed that has no events yet."""
-_CURSOR = re.compile(r"[A-Za-z0-9_-]{32}")
 _PAGE_SIZE_DEFAULT = 100
 _PAGE_SIZE_MAX = 500
 _DRAIN_S = 0.2
 
 
 class FeedService(feed_pb2_grpc.FeedServiceServicer):
-    """Implements feed.proto, whose comments are the reference for clients."""
+    """Implements feed.proto, whose comments are the reference for clients. Links begin with ``base_url``."""
 
     def __init__(
         self,
@@ -53,7 +42,9 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         audit: PaymentAuditLog,
         time_zone: tzinfo,
         registry: Registry,
+        base_url: str = "",
     ) -> None:
+        self._read_events = partial(read_events, base_url=base_url)
         self._sessions = sessions
         self._engine = engine
         self._audit = audit
@@ -72,7 +63,7 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         size = min(request.page_size, _PAGE_SIZE_MAX) if request.page_size > 0 else _PAGE_SIZE_DEFAULT
         if not (types := frozenset(request.types)) <= EVENT_TYPES:
             raise invalid_fields(("types", EVENT_TYPE_RULE))
-        return await self._engine.query(partial(_read_page, user, request.after, size, types=types))
+        return await self._engine.query(partial(self._read_events, user, request.after, size, types=types))
 
     async def WatchEvents(
         self, request: pb.WatchEventsRequest, context: Context
@@ -126,7 +117,7 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         is_first = True
         while True:
             wakeup.clear()  # before the read, so that a decision during it is not missed
-            page = await self._engine.query(partial(_read_page, user, cursor, _PAGE_SIZE_DEFAULT))
+            page = await self._engine.query(partial(self._read_events, user, cursor, _PAGE_SIZE_DEFAULT))
             self._require_open()
             if page.events or is_first:
                 yield page
@@ -175,60 +166,3 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         for name in names:
             for wakeup in self._wakeups.get(name, ()):
                 wakeup.set()
-
-
-async def _read_page(
-    user: str, after: str, size: int, state: GatewayState, *, types: Set[str] = frozenset()
-) -> pb.ListEventsResponse:
-    if after == "now":
-        newest = await state.store.history(user, state.coordinator.last_sequence + 1, 1)
-        return pb.ListEventsResponse(cursor=_cursor_of(newest[0], user) if newest else _BEGINNING)
-    limit = FILTER_STEP if types else size
-    read = await state.store.history_after(user, await _resolve_cursor(state, after, user), limit + 1)
-    found, used = select(read, limit, size, (lambda each: _type_of(each) in types) if types else None)
-    return pb.ListEventsResponse(
-        events=[_event_of(decision, user) for decision in found],
-        cursor=_cursor_of(read[used - 1], user) if used else after or _BEGINNING,
-        has_more=used < len(read),
-    )
-
-
-async def _resolve_cursor(state: GatewayState, cursor: str, user: str) -> int:
-    """Return the sequence of the event that a cursor names. Raises `InvalidArgument`."""
-    if cursor in ("", _BEGINNING):
-        return 0
-    if _CURSOR.fullmatch(cursor):
-        for decision in await state.store.decisions_of(urlsafe_b64decode(cursor)[:PAYMENT_ID_BYTES]):
-            if decision.is_visible_to(user) and _cursor_of(decision, user) == cursor:
-                return decision.sequence
-    problem = (
-        f"is not a cursor of {user}'s feed; if it was one, the gateway has since been restored or recovered:"
-        " read the feed from the beginning, and skip the event ids that you have processed"
-    )
-    raise invalid_fields(("after", problem))
-
-
-def _type_of(decision: Decision) -> str:
-    return f"{decision.transaction.kind.name}.{decision.outcome.name}".lower()
-
-
-def _event_of(decision: Decision, user: str) -> pb.Event:
-    transaction = decision.transaction
-    return pb.Event(
-        # Without the time, which a recovery changes. With the outcome, because a lost decline may commit later.
-        event_id="evt_" + _digest(user, *transaction.key, int(decision.outcome))[:16].hex(),
-        type=_type_of(decision),
-        payment=payment_to_proto(decision, user),
-        cursor=_cursor_of(decision, user),
-    )
-
-
-def _cursor_of(decision: Decision, user: str) -> str:
-    payment_id, initiator = decision.transaction.key
-    return urlsafe_b64encode(
-        payment_id + _digest(user, payment_id, initiator, decision.decided_at_us)[:8]
-    ).decode()
-
-
-def _digest(user: str, payment_id: bytes, initiator: str, number: int) -> bytes:
-    return hashlib.sha256(f"{user} {payment_id.hex()} {initiator} {number}".encode()).digest()

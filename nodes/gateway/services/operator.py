@@ -266,7 +266,7 @@ def _terms(bank: str, hold: Hold) -> tuple[object, ...]:
     """Return what the holds of one attempt have in common at both of its banks."""
     banks = (counterparty_bank(each) or bank for each in (hold.debit_account, hold.credit_account))
     amounts = hold.amount_minor, hold.released_minor, hold.currency
-    return *banks, *amounts, hold.kind, hold.reference, hold.expires_at_us
+    return *banks, *amounts, hold.kind, hold.reference, hold.expires_at_us, hold.mandate, hold.mandate_terms
 
 
 async def _traces(state: GatewayState, payment_id: bytes, viewer: str) -> dict[str, pb.PaymentTrace]:

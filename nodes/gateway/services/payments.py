@@ -25,7 +25,7 @@ from nodes.core.coordinator import (
     Request,
 )
 from nodes.core.followups import AUTHORIZATION_DEFAULT_S, AUTHORIZATION_MAX_S, capture_of, refund_of, void_of
-from nodes.core.models import Consent, Kind, Transaction
+from nodes.core.models import GATEWAY_ONLY, Consent, Kind, Transaction
 from nodes.core.validation import (
     ValidationError,
     add_creditor_reference,
@@ -48,7 +48,7 @@ from nodes.gateway.services.balances import BalanceMethods
 from nodes.gateway.services.history import list_payments
 from nodes.gateway.services.login import LoginMethods
 from nodes.gateway.services.subject import resolve_subject
-from nodes.gateway.services.transactions import Submitter, describe_payment
+from nodes.gateway.services.transactions import Submitter, annotated, describe_payment
 from nodes.rpc.context import Context, current_caller, current_principal
 from nodes.rpc.errors import (
     RETRY_AFTER_S,
@@ -145,7 +145,10 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
         """Return all or a part of a payment that the user has received."""
         amount_minor = request.amount_minor if request.HasField("amount_minor") else None
         original, payment_id = await self._find_original(Kind.REFUND, request, amount_minor)
-        return pb.RefundResponse(**await self._submit(refund_of(original, payment_id, amount_minor, request.memo)))
+        refund = refund_of(original, payment_id, amount_minor, request.memo)
+        return pb.RefundResponse(
+            **await self._submit(annotated(refund, request.metadata, request.idempotency_key))
+        )
 
     async def Authorize(self, request: pb.AuthorizeRequest, context: Context) -> pb.AuthorizeResponse:
         """Reserve an amount in the user's account for a payee."""
@@ -163,15 +166,16 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
         """Capture all or a part of an authorization whose payee is the user, and release the rest."""
         amount_minor = request.amount_minor if request.HasField("amount_minor") else None
         original, payment_id = await self._find_original(Kind.CAPTURE, request, amount_minor)
+        capture = capture_of(original, payment_id, amount_minor, request.memo)
         return pb.CaptureResponse(
-            **await self._submit(capture_of(original, payment_id, amount_minor, request.memo))
+            **await self._submit(annotated(capture, request.metadata, request.idempotency_key))
         )
 
     async def Void(self, request: pb.VoidRequest, context: Context) -> pb.VoidResponse:
         """Void an authorization whose payee is the user."""
         original, payment_id = await self._find_original(Kind.VOID, request, None)
         void = void_of(original, payment_id, current_principal().user, request.memo)
-        return pb.VoidResponse(**await self._submit(void))
+        return pb.VoidResponse(**await self._submit(annotated(void, request.metadata, request.idempotency_key)))
 
     async def _find_original(
         self, kind: Kind, request: pb.RefundRequest | pb.CaptureRequest | pb.VoidRequest, amount_minor: int | None
@@ -341,7 +345,8 @@ async def _find_payment(state: GatewayState, payment_id: bytes, user: str, payer
     for decision in sorted(
         await state.store.decisions_of(payment_id), key=lambda each: each.transaction.initiator != user
     ):
-        if decision.is_visible_to(user) and payer in ("", decision.transaction.payer):
+        is_payment = decision.transaction.kind not in (*GATEWAY_ONLY, Kind.TERMINATION)
+        if is_payment and decision.is_visible_to(user) and payer in ("", decision.transaction.payer):
             return await describe_payment(state.store, decision, user)
     if (payment_id, user) in coordinator.contradicted:
         raise rejection_error(RecordConflict(coordinator.contradicted[payment_id, user]))
@@ -366,6 +371,8 @@ def _parse_own_payment(
         raise invalid_fields(*error.violations) from error
     if payment.payer != user:
         raise PermissionDenied(f"{user} may not pay from {request.payer_account}")
+    if request.idempotency_key or request.metadata:
+        return annotated(payment, request.metadata, request.idempotency_key)
     return payment
 
 

@@ -1,20 +1,29 @@
 """What the services share for transactions other than plain payments: finding an original, and submitting."""
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from interbank.names import fold_user, is_user_name
 from interbank.v1 import payment_pb2 as pb
 from nodes.core.consent import fingerprint
-from nodes.core.coordinator import Decided
-from nodes.core.models import BY_OPERATOR, Consent, Decision, IdempotencyKey, Kind, Transaction
-from nodes.core.validation import format_payment_id
+from nodes.core.coordinator import Answer, Decided
+from nodes.core.models import (
+    BY_OPERATOR,
+    REFUNDABLE,
+    WITHOUT_POSTING,
+    Consent,
+    Decision,
+    IdempotencyKey,
+    Kind,
+    Transaction,
+)
+from nodes.core.validation import ValidationError, annotate, format_payment_id
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import payment_id_from_request, payment_to_proto, rejection_error
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.context import Caller, current_caller, current_principal
-from nodes.rpc.errors import RETRY_AFTER_S, NotFound, PermissionDenied, Unavailable, invalid_fields
+from nodes.rpc.errors import RETRY_AFTER_S, NotFound, PermissionDenied, RpcError, Unavailable, invalid_fields
 from nodes.security.tokens import TokenIssuer
 from nodes.storage.interface import GatewayStore
 
@@ -31,6 +40,21 @@ def actor_of(caller: Caller, declared: str) -> str:
     return caller.principal.user if caller.principal else declared
 
 
+def annotated(transaction: Transaction, metadata: Mapping[str, str], key_text: str) -> Transaction:
+    """Return the transaction with a request's ``metadata`` and ``idempotency_key``. Raises `RpcError`."""
+    try:
+        return annotate(transaction, metadata, key_text)
+    except ValidationError as error:
+        raise invalid_fields(*error.violations) from error
+
+
+def not_found(state: GatewayState, field: str, message: str) -> RpcError:
+    """Return the error for a missing record. It is not final while the gateway may lack records."""
+    if state.coordinator.may_lack_records:
+        return Unavailable("the gateway's records may be incomplete", retry_after_s=RETRY_AFTER_S)
+    return NotFound(message, [(field, message)])
+
+
 class Submitter:
     """Submits validated requests to the engine on behalf of the current caller."""
 
@@ -39,25 +63,29 @@ class Submitter:
         self._audit = audit
         self._issuer = issuer
 
-    async def submit(self, transaction: Transaction) -> Decided:
+    async def submit(self, transaction: Transaction, accepted_at_us: int = 0) -> Decided:
         """Return the durable outcome of ``transaction``. Raises `RpcError` if it was not started.
 
         With the initiator `BY_OPERATOR`, call it only from an RPC that only operators may call.
         """
-        caller, now = current_caller(), time.time()
-        self._audit.record_request(caller, transaction)
-        is_operator = transaction.other_initiator == BY_OPERATOR
-        token = self._issuer.operator_bank_token(now) if is_operator else current_principal().bank_token
-        answer = await self._engine.pay(transaction, Consent(token, fingerprint(transaction), int(now * 1e6)))
+        answer = await self.order(transaction, accepted_at_us)
         if not isinstance(answer, Decided):
             raise rejection_error(answer)
         return answer
+
+    async def order(self, transaction: Transaction, accepted_at_us: int = 0) -> Answer:
+        """Like `submit`, but return any answer. ``accepted_at_us`` is the time of the consent, by default now."""
+        now_us = accepted_at_us or time.time_ns() // 1000
+        self._audit.record_request(current_caller(), transaction)
+        is_operator = transaction.other_initiator == BY_OPERATOR
+        token = self._issuer.operator_bank_token(now_us / 1e6) if is_operator else current_principal().bank_token
+        return await self._engine.pay(transaction, Consent(token, fingerprint(transaction), now_us))
 
     async def find_original(self, kind: Kind, key: IdempotencyKey, original_id: str, payer: str) -> Transaction:
         """Return what a follow-up of ``kind`` under ``key`` refers to. Raises `RpcError`.
 
         The initiator in ``key`` must be the original's payee or `BY_OPERATOR`. ``payer`` may be empty if only one
-        payer has used the id.
+        payer has used the id. The id of the initiator's own payment request stands for its approval.
         """
         payment_id, payer = payment_id_from_request(original_id, "original_id"), fold_user(payer)
         if payer and not is_user_name(payer):
@@ -70,29 +98,38 @@ async def _find_original(
 ) -> Transaction:
     _, user = key
     store, shown = state.store, format_payment_id(original_id)
+    decisions = await store.decisions_of(original_id)
+    # A retry means the same original, even if another payer has used its id since.
+    earlier = state.coordinator.in_flight.get(key) or (await store.load_decisions([key])).get(key)
+    reference = earlier.transaction.reference if earlier else None
+    is_request = any(
+        each.transaction.key == (original_id, user) and each.transaction.kind is Kind.REQUEST for each in decisions
+    )
+    # Whoever pays under the key of an order cannot take the place of its approval.
+    if is_request and all(each.transaction.key != reference for each in decisions):
+        approvals = await store.read_followups((original_id, user), 2)
+        if not payer or any(each.transaction.payer == payer for each in approvals):
+            decisions = approvals
     visible = [
         each
-        for each in await store.decisions_of(original_id)
+        for each in decisions
         if (each.is_committed if user == BY_OPERATOR else each.is_visible_to(user))
+        and each.transaction.kind not in WITHOUT_POSTING
         and payer in ("", each.transaction.payer)
     ]
     found = [each for each in visible if user in (each.transaction.payee, BY_OPERATOR)]
     if not found:
         if visible:
             raise PermissionDenied(f"only the payee of {shown} may {kind.name.lower()} it")
-        if state.coordinator.may_lack_records:
-            raise Unavailable("the gateway's records may be incomplete", retry_after_s=RETRY_AFTER_S)
         message = (
             f"there is no payment {shown}" if user == BY_OPERATOR else f"{user} has received no payment {shown}"
         )
-        raise NotFound(message, [("original_id", message)])
-    suitable = (Kind.PAYMENT, Kind.CAPTURE) if kind is Kind.REFUND else (Kind.AUTHORIZATION,)
+        raise not_found(state, "original_id", message)
+    suitable = REFUNDABLE if kind is Kind.REFUND else {Kind.AUTHORIZATION}
     if kind is Kind.REFUND:
         for authorization in [each.transaction for each in found if each.transaction.kind is Kind.AUTHORIZATION]:
             found += await store.read_followups(authorization.key, 1)
-    # A retry means the same original, even if another payer has used its id since.
-    earlier = state.coordinator.in_flight.get(key) or (await store.load_decisions([key])).get(key)
-    found = [each for each in found if earlier and each.transaction.key == earlier.transaction.reference] or found
+    found = [each for each in found if each.transaction.key == reference] or found
     if len(payers := sorted({each.transaction.payer for each in found})) > 1:
         raise invalid_fields(
             ("original_payer", f"is required, because {shown} was used by {', '.join(payers[:5])}")
@@ -126,6 +163,8 @@ async def describe_payments(store: GatewayStore, decisions: Sequence[Decision], 
 async def describe_payment(store: GatewayStore, decision: Decision, user: str) -> pb.Payment:
     """Like `describe_payments`, and with the ids of its follow-ups."""
     [message] = await describe_payments(store, [decision], user)
+    if decision.transaction.kind in WITHOUT_POSTING:
+        return message
     for followup in await store.read_followups(decision.transaction.key, _REFUND_IDS_MAX):
         followup_id = format_payment_id(followup.transaction.payment_id)
         if followup.transaction.kind is Kind.REFUND:

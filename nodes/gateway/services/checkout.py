@@ -1,0 +1,391 @@
+"""The service for payment requests (`nodes.core.payment_requests`) and mandates (`nodes.core.mandates`).
+
+A handler reads what its caller refers to, builds the transaction from that, and submits it. Whether a request is
+still open or a mandate still allows a charge is decided by the coordinator alone.
+"""
+
+import secrets
+import time
+from collections.abc import Sequence
+from datetime import tzinfo
+from functools import partial
+
+from msgspec.structs import replace
+
+from interbank.names import split_account
+from interbank.v1 import checkout_pb2 as pb
+from interbank.v1 import checkout_pb2_grpc
+from nodes.core import mandates
+from nodes.core.coordinator import Decided, Superseded
+from nodes.core.models import Decision, IdempotencyKey, Kind, Transaction
+from nodes.core.payment_requests import approval_of, cancellation_of, request_expiry_of
+from nodes.core.registry import Merchant, User
+from nodes.core.validation import ValidationError, format_payment_id, validate_followup
+from nodes.gateway import checkout_codec as codec
+from nodes.gateway.access import Access
+from nodes.gateway.audit_log import PaymentAuditLog
+from nodes.gateway.batch import GatewayState
+from nodes.gateway.codec import (
+    format_mandate_id,
+    payment_id_from_request,
+    payment_to_proto,
+    rejection_error,
+    timestamp_to_proto,
+)
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.history import format_page_token, page_size, parse_page_token, scan_history
+from nodes.gateway.services.subject import resolve_subject
+from nodes.gateway.services.transactions import Submitter, annotated, not_found
+from nodes.rpc.context import Context, current_principal
+from nodes.rpc.errors import RETRY_AFTER_S, PermissionDenied, Unavailable, invalid_fields
+from nodes.storage.interface import GatewayStore
+
+_OPEN = pb.PAYMENT_REQUEST_STATUS_OPEN
+
+
+class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
+    """Implements checkout.proto, whose comments are the reference for clients. Links begin with ``base_url``."""
+
+    def __init__(
+        self,
+        engine: PaymentEngine,
+        audit: PaymentAuditLog,
+        submitter: Submitter,
+        access: Access,
+        *,
+        time_zone: tzinfo,
+        base_url: str,
+    ) -> None:
+        self._engine = engine
+        self._audit = audit
+        self._submitter = submitter
+        self._access = access
+        self._time_zone = str(time_zone)
+        self._base_url = base_url
+
+    # -- a merchant's requests --------------------------------------------------
+
+    async def CreatePaymentRequest(
+        self, request: pb.CreatePaymentRequestRequest, context: Context
+    ) -> pb.CreatePaymentRequestResponse:
+        """Record a request, or return the one that its key already has."""
+        user, now_us = current_principal().user, _now_us()
+        created = codec.parse_request(request, user, self._access.currency, self._time_zone, now_us)
+        self._require_current_database()
+        created = await self._engine.query(partial(self._admit_request, created))
+        answer = await self._submitter.submit(created)
+        if answer.replayed or not created.expires_at_us:
+            message = await self._read_request(created.key)
+        else:
+            message = codec.request_to_proto(answer.decision, None, self._base_url)
+        return pb.CreatePaymentRequestResponse(payment_request=message, replayed=answer.replayed)
+
+    async def _admit_request(self, request: Transaction, state: GatewayState) -> Transaction:
+        """Apply the checks that depend on the registry or the time. A retry is exempt from them."""
+        if await _is_known(state, request.key):
+            return request
+        user, merchant = await self._require_merchant(request.payee, state)
+        assert request.request_terms is not None
+        if user.account_at(request.payee_bank) is None:
+            raise invalid_fields(("payee_account", f"{user.name} has no account at {request.payee_bank}"))
+        if (url := request.request_terms.return_url) and not codec.is_registered(url, merchant):
+            origins = ", ".join(merchant.origins) or "there are none"
+            raise invalid_fields(
+                ("return_url", f"must be at a registered origin ({origins}); an operator adds one")
+            )
+        if request.mandate_terms and mandates.has_expired(request.mandate_terms, request.expires_at_us):
+            raise invalid_fields(("mandate.ends_at", "must be later than the time at which the request expires"))
+        # A recovery can lose a request and keep its payment. Created again, it is paid, and never expires.
+        return replace(request, expires_at_us=0) if await state.store.load_followups([request.key]) else request
+
+    async def GetPaymentRequest(
+        self, request: pb.GetPaymentRequestRequest, context: Context
+    ) -> pb.GetPaymentRequestResponse:
+        """Return one request of the user."""
+        key = payment_id_from_request(request.request_id, "request_id"), resolve_subject(self._audit, request.user)
+        return pb.GetPaymentRequestResponse(payment_request=await self._read_request(key))
+
+    async def CancelPaymentRequest(
+        self, request: pb.CancelPaymentRequestRequest, context: Context
+    ) -> pb.CancelPaymentRequestResponse:
+        """End a request if it is open, and return how it has ended."""
+        key = payment_id_from_request(request.request_id, "request_id"), current_principal().user
+        created, ending = await self._engine.query(partial(_find_request, key))
+        if ending is None:
+            self._require_current_database()
+            now_us = _now_us()
+            order = request_expiry_of if now_us >= created.transaction.expires_at_us else cancellation_of
+            await self._end(order(created.transaction, now_us))
+            created, ending = await self._engine.query(partial(_find_request, key))
+        if ending is None:  # The deadline passed while the cancellation waited.
+            raise Unavailable("the request is expiring; retry", retry_after_s=RETRY_AFTER_S)
+        return pb.CancelPaymentRequestResponse(
+            payment_request=codec.request_to_proto(created, ending, self._base_url)
+        )
+
+    async def ListPaymentRequests(
+        self, request: pb.ListPaymentRequestsRequest, context: Context
+    ) -> pb.ListPaymentRequestsResponse:
+        """Return a page of the user's requests, newest first."""
+        user, page = resolve_subject(self._audit, request.user), pb.ListPaymentRequestsResponse()
+        if request.status not in pb.PaymentRequestStatus.values():
+            raise invalid_fields(("status", "must be open, paid, cancelled or expired"))
+
+        async def choose(store: GatewayStore, read: Sequence[Decision]) -> list[Decision]:
+            found = [
+                each
+                for each in read
+                if each.transaction.kind is Kind.REQUEST
+                and request.end_to_end_id in ("", each.transaction.end_to_end_id)
+            ]
+            if not request.status:
+                return found
+            ended = {key: each.kind for key, each in (await store.load_followups(_keys(found))).items()}
+            return [
+                each for each in found if codec.status_after(ended.get(each.transaction.key)) == request.status
+            ]
+
+        async def add(store: GatewayStore, found: Sequence[Decision]) -> None:
+            endings = await _find_endings(store, _keys(found))
+            page.payment_requests.extend(
+                codec.request_to_proto(each, endings.get(each.transaction.key), self._base_url) for each in found
+            )
+
+        page.next_page_token = await scan_history(self._engine, request, user, choose, add)
+        return page
+
+    async def _read_request(self, key: IdempotencyKey) -> pb.PaymentRequest:
+        return codec.request_to_proto(*await self._engine.query(partial(_find_request, key)), self._base_url)
+
+    # -- the payer's side -------------------------------------------------------
+
+    async def GetCheckout(self, request: pb.GetCheckoutRequest, context: Context) -> pb.GetCheckoutResponse:
+        """Return what a link is for."""
+        link = codec.parse_link(request.link)
+        view = await self._engine.query(partial(self._view, link, ""))
+        return pb.GetCheckoutResponse(checkout=view.checkout)
+
+    async def GetOwnCheckout(
+        self, request: pb.GetOwnCheckoutRequest, context: Context
+    ) -> pb.GetOwnCheckoutResponse:
+        """Return what a link is for, and what the user has done with it."""
+        return await self._engine.query(
+            partial(self._view, codec.parse_link(request.link), current_principal().user)
+        )
+
+    async def _view(self, link: tuple[bytes, bytes], user: str, state: GatewayState) -> pb.GetOwnCheckoutResponse:
+        request = await _find_linked(link, state)
+        ending = (await _find_endings(state.store, [request.key])).get(request.key)
+        status = codec.status_after(ending.transaction.kind if ending else None)
+        payee = await self._access.registry.load_enabled(request.payee, state)
+        merchant = payee.merchant if payee else None
+        if merchant is None and status == _OPEN:
+            raise codec.unknown_link()
+        if status == _OPEN and _now_us() >= request.expires_at_us:
+            status = pb.PAYMENT_REQUEST_STATUS_EXPIRED
+        assert request.request_terms is not None
+        view = pb.GetOwnCheckoutResponse(
+            checkout=codec.checkout_to_proto(request, status, merchant or Merchant(request.payee), self._base_url),
+            is_for_another_payer=request.request_terms.payer not in ("", user),
+        )
+        for record in [ending] if ending else state.coordinator.in_flight.values() if user else ():
+            if record.transaction.payer == user and record.transaction.request_key == request.key:
+                view.payment.CopyFrom(payment_to_proto(record, user))
+                break
+        return view
+
+    async def Approve(self, request: pb.ApproveRequest, context: Context) -> pb.ApproveResponse:
+        """Pay a request. Only the account comes from the caller."""
+        user, payment_id = current_principal().user, payment_id_from_request(request.payment_id)
+        link, account = codec.parse_link(request.link), split_account(request.payer_account)
+        if account is None:
+            raise invalid_fields(("payer_account", "must be an account written user@BANK, such as alice@ICICI"))
+        if account[0] != user:
+            raise PermissionDenied(f"{user} may not pay from {request.payer_account}")
+
+        async def find(state: GatewayState) -> Transaction:
+            found = await _find_linked(link, state)
+            payee = await self._access.registry.load_enabled(found.payee, state)
+            if not ((payee and payee.merchant) or await _is_known(state, (payment_id, user))):
+                raise codec.unknown_link()
+            return found
+
+        asked = await self._engine.query(find)
+        assert asked.request_terms is not None
+        if asked.request_terms.payer not in ("", user):
+            raise PermissionDenied(f"this request is for another payer than {user}")
+        if account == (asked.payee, asked.payee_bank):
+            raise invalid_fields(("payer_account", "must not be the account that the request pays into"))
+        if request.grants_mandate != (asked.mandate_terms is not None):
+            problem = "must be true: this request asks for a mandate, which lets the merchant charge you again"
+            raise invalid_fields(
+                ("grants_mandate", problem if asked.mandate_terms else "must be false for this request")
+            )
+        approval = annotated(approval_of(asked, payment_id, account, _now_us()), {}, request.idempotency_key)
+        answer = await self._submitter.submit(approval)
+        return pb.ApproveResponse(payment=payment_to_proto(answer.decision, user), replayed=answer.replayed)
+
+    # -- mandates ---------------------------------------------------------------
+
+    async def Charge(self, request: pb.ChargeRequest, context: Context) -> pb.ChargeResponse:
+        """Take a payment under a mandate whose merchant is the user."""
+        user, payment_id = current_principal().user, payment_id_from_request(request.payment_id)
+        mandate = codec.parse_mandate_id(request.mandate_id)
+        try:
+            validate_followup(request.amount_minor, request.memo, request.end_to_end_id)
+        except ValidationError as error:
+            raise invalid_fields(*error.violations) from error
+
+        async def find(state: GatewayState) -> Transaction:
+            found = (await _find_grant(mandate, user, state)).transaction
+            if found.payee != user:
+                raise PermissionDenied("only the merchant of a mandate may charge it")
+            if not await _is_known(state, (payment_id, user)):
+                await self._require_merchant(user, state)
+                if not await state.store.registry.load_users([found.payer]):
+                    raise PermissionDenied(f"{found.payer} is not a user, and so could not revoke this mandate")
+                await self._access.sessions.follow_user(found.payer, state)  # so that the payer's limits apply
+            return found
+
+        grant = await self._engine.query(find)
+        if request.currency.upper() not in ("", grant.currency):
+            raise invalid_fields(("currency", f"must be {grant.currency}, the currency of the mandate"))
+        now_us = _now_us()
+        charge = mandates.charge_of(grant, payment_id, request.amount_minor, now_us)
+        charge = replace(charge, memo=request.memo, end_to_end_id=request.end_to_end_id)
+        answer = await self._submitter.submit(annotated(charge, request.metadata, request.idempotency_key), now_us)
+        return pb.ChargeResponse(payment=payment_to_proto(answer.decision, user), replayed=answer.replayed)
+
+    async def GetMandate(self, request: pb.GetMandateRequest, context: Context) -> pb.GetMandateResponse:
+        """Return one mandate of the user."""
+        mandate, user = codec.parse_mandate_id(request.mandate_id), resolve_subject(self._audit, request.user)
+        return pb.GetMandateResponse(mandate=await self._engine.query(partial(_read_mandate, mandate, user)))
+
+    async def ListMandates(self, request: pb.ListMandatesRequest, context: Context) -> pb.ListMandatesResponse:
+        """Return a page of the user's mandates, newest first."""
+        user, size = resolve_subject(self._audit, request.user), page_size(request)
+
+        async def read(state: GatewayState) -> pb.ListMandatesResponse:
+            before = await parse_page_token(state.store, request.page_token, user)
+            found = await state.store.mandates_of(user, before, size + 1)
+            return pb.ListMandatesResponse(
+                mandates=await _describe_mandates(state.store, found[:size], user),
+                next_page_token=format_page_token(found[size - 1]) if found[size:] else "",
+            )
+
+        return await self._engine.query(read)
+
+    async def RevokeMandate(self, request: pb.RevokeMandateRequest, context: Context) -> pb.RevokeMandateResponse:
+        """Revoke a mandate unless that has been done, and return it."""
+        mandate, user = codec.parse_mandate_id(request.mandate_id), current_principal().user
+        granted = await self._engine.query(partial(_find_grant, mandate, user))
+        await self._end(mandates.revocation_of(granted.transaction, user, _now_us()))
+        return pb.RevokeMandateResponse(mandate=await self._engine.query(partial(_read_mandate, mandate, user)))
+
+    async def _end(self, ending: Transaction) -> None:
+        """Return once ``ending``, or something that came first, is durable."""
+        if not isinstance(answer := await self._submitter.order(ending), Decided | Superseded):
+            raise rejection_error(answer)
+
+    # -- checks -----------------------------------------------------------------
+
+    async def _require_merchant(self, name: str, state: GatewayState) -> tuple[User, Merchant]:
+        user = await self._access.registry.load_enabled(name, state)
+        if user is None or user.merchant is None:
+            raise PermissionDenied(
+                f"{name} is not a merchant, and so may not ask for money: an operator makes one with"
+                f" `cluster user set {name} --merchant NAME`"
+            )
+        return user, user.merchant
+
+    def _require_current_database(self) -> None:
+        """No bank takes part in a request, so none would keep it out of a database that is known to be stale."""
+        if self._engine.divergence.gateway_error:
+            raise Unavailable("the gateway's records are incomplete", retry_after_s=RETRY_AFTER_S)
+
+
+def _now_us() -> int:
+    return time.time_ns() // 1000
+
+
+def _keys(decisions: Sequence[Decision]) -> list[IdempotencyKey]:
+    return [each.transaction.key for each in decisions]
+
+
+async def _is_known(state: GatewayState, key: IdempotencyKey) -> bool:
+    return key in state.coordinator.in_flight or bool(await state.store.load_decisions([key]))
+
+
+async def _find_endings(
+    store: GatewayStore, references: Sequence[IdempotencyKey]
+) -> dict[IdempotencyKey, Decision]:
+    """Return what ended each of these requests or mandates, for those that have ended."""
+    endings = {}
+    for reference in await store.load_followups(references):
+        found = await store.read_followups(reference, 2)
+        # A recovery can find the payment of a request that had seemed unpaid. The payment counts.
+        endings[reference] = next((each for each in found if each.transaction.request_key), found[0])
+    return endings
+
+
+async def _find_request(key: IdempotencyKey, state: GatewayState) -> tuple[Decision, Decision | None]:
+    """Return a request, and what has ended it. Raises `RpcError`."""
+    created = (await state.store.load_decisions([key])).get(key)
+    if created is None or created.transaction.kind is not Kind.REQUEST:
+        request_id, user = key
+        raise not_found(state, "request_id", f"{user} has no payment request {format_payment_id(request_id)}")
+    return created, (await _find_endings(state.store, [key])).get(key)
+
+
+async def _find_linked(link: tuple[bytes, bytes], state: GatewayState) -> Transaction:
+    """Return the request with this id and this secret. Raises `RpcError`."""
+    request_id, secret = link
+    for decision in await state.store.decisions_of(request_id):
+        if (terms := decision.transaction.request_terms) and secrets.compare_digest(terms.secret, secret):
+            return decision.transaction
+    raise not_found(state, "link", codec.unknown_link().message)
+
+
+async def _find_grant(mandate: IdempotencyKey, user: str, state: GatewayState) -> Decision:
+    """Return the decision that granted a mandate of which ``user`` is a party. Raises `RpcError`."""
+    found = (await state.store.load_decisions([mandate])).get(mandate)
+    is_grant = found and found.is_committed and found.transaction.request_key and found.transaction.mandate_terms
+    if found is None or not is_grant or not found.is_visible_to(user):
+        raise not_found(state, "mandate_id", f"{user} has no mandate {format_mandate_id(mandate)}")
+    return found
+
+
+async def _read_mandate(mandate: IdempotencyKey, user: str, state: GatewayState) -> pb.Mandate:
+    [message] = await _describe_mandates(state.store, [await _find_grant(mandate, user, state)], user)
+    return message
+
+
+async def _describe_mandates(store: GatewayStore, granted: Sequence[Decision], user: str) -> list[pb.Mandate]:
+    """Encode mandates in their present state."""
+    now_us, grants = _now_us(), [each.transaction for each in granted]
+    endings = await _find_endings(store, [mandates.end_key(grant.key) for grant in grants])
+    requests = await store.load_decisions([grant.reference for grant in grants if grant.reference])
+    payees = await store.registry.load_users({grant.payee for grant in grants})
+    allowances = {
+        grant.key: mandates.allowance_key(grant.key, grant.mandate_terms, now_us)
+        for grant in grants
+        if grant.mandate_terms
+    }
+    charged = await store.load_followups(allowances.values())
+    messages = []
+    for decision, grant in zip(granted, grants, strict=True):
+        assert grant.mandate_terms is not None
+        assert grant.reference is not None
+        ending = endings.get(mandates.end_key(grant.key))
+        message = codec.mandate_to_proto(decision, ending, requests.get(grant.reference), user)
+        if ending is None and mandates.has_expired(grant.mandate_terms, now_us):
+            message.status = pb.MANDATE_STATUS_EXPIRED
+        if (payee := payees.get(grant.payee)) and payee.merchant:
+            message.merchant_name = payee.merchant.name
+        if charges := charged.get(allowances[grant.key]):
+            message.period_charged_minor = charges.amount_minor
+        message.period_ends_at.CopyFrom(
+            timestamp_to_proto(mandates.period_ends_at_us(grant.mandate_terms, now_us))
+        )
+        messages.append(message)
+    return messages
