@@ -1,4 +1,7 @@
-"""A history with every kind of transaction, and a check that copies of it behave like the original."""
+"""A history with every kind of transaction, and a check that copies of it behave like the original.
+
+`tests.support.checkout` has the same for payment requests and mandates.
+"""
 
 from pathlib import Path
 from types import SimpleNamespace
@@ -8,10 +11,11 @@ from msgspec.structs import replace
 
 from nodes.core.followups import capture_of, expiry_of, refund_of, void_of
 from nodes.core.ledger import AccountStatus
-from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Reason, Transaction
+from nodes.core.models import BY_OPERATOR, THE_BANK, WITHOUT_POSTING, Kind, Reason, Transaction
 from nodes.gateway.batch import close_window, store_window
 from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
 
+CHECKOUT_KINDS = WITHOUT_POSTING | {Kind.CHARGE}
 DEADLINE_US = 5_000_000_000
 """That of the authorization which stays open. It is on the same day as the whole history."""
 
@@ -76,7 +80,7 @@ def write_history(folder: Path) -> SimpleNamespace:
     cluster.pay(20)
     close(cluster)
     cluster.pay(7)
-    assert {each.kind for each in committed} == set(Kind)
+    assert {each.kind for each in committed} == set(Kind) - CHECKOUT_KINDS
     history = SimpleNamespace(cluster=cluster, committed=committed, refused=refused, paid=paid, open=left_open)
     history.accounts, history.totals = _accounts(cluster), cluster.gateway.coordinator.totals
     history.windows = complete(cluster.gateway.store.windows())

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from interbank.v1 import feed_pb2 as pb
-from nodes.core.models import PAYMENT_ID_BYTES, Decision, IdempotencyKey, Kind
+from nodes.core.models import LOST_MEMO, PAYMENT_ID_BYTES, Decision, IdempotencyKey, Kind
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.checkout_codec import mandate_to_proto, request_to_proto
 from nodes.gateway.codec import payment_to_proto, public_kind
@@ -24,12 +24,12 @@ from nodes.storage.interface import GatewayStore
 _BEGINNING = "start"
 """The cursor of a feed that has no events yet."""
 _CURSOR = re.compile(r"[A-Za-z0-9_-]{32}")
-_GRANTED, _PAID = "mandate.created", "payment_request.paid"
+_GRANTED, _REVOKED, _PAID = "mandate.created", "mandate.revoked", "payment_request.paid"
 _TYPES = {
     Kind.REQUEST: "payment_request.created",
     Kind.CANCELLATION: "payment_request.cancelled",
     Kind.REQUEST_EXPIRY: "payment_request.expired",
-    Kind.REVOCATION: "mandate.revoked",
+    Kind.REVOCATION: _REVOKED,
     Kind.TERMINATION: "",
 }
 
@@ -67,7 +67,9 @@ async def read_events(
 def _positions(decision: Decision, user: str) -> list[_Position]:
     transaction = decision.transaction
     types = [_TYPES.get(transaction.kind, f"{public_kind(transaction).name}.{decision.outcome.name}".lower())]
-    if transaction.request_key and decision.is_committed:
+    if transaction.kind is Kind.TERMINATION and transaction.memo == LOST_MEMO:
+        types = [_REVOKED]  # The recovery that found it at the banks may have lost the revocation.
+    elif transaction.request_key and decision.is_committed:
         types = [] if transaction.kind is Kind.MANDATE else types
         types += [_GRANTED] * (transaction.mandate_terms is not None) + [_PAID] * (user == transaction.payee)
     return [_Position(decision, number, each) for number, each in enumerate(types)]
@@ -117,7 +119,7 @@ def _event_of(
     elif position.type.startswith("payment_request.") and transaction.reference:
         created = related.get(transaction.reference) or _lost_request(decision)
         event.payment_request.CopyFrom(request_to_proto(created, decision, base_url))
-    elif position.type == _GRANTED or transaction.kind is Kind.REVOCATION:
+    elif position.type in (_GRANTED, _REVOKED):
         granted, ending = (related[transaction.mandate], decision) if transaction.mandate else (decision, None)
         request = related.get(granted.transaction.reference) if granted.transaction.reference else None
         event.mandate.CopyFrom(mandate_to_proto(granted, ending, request, user))

@@ -4,6 +4,7 @@ To test another kind of store, add it to `KINDS`.
 """
 
 from contextlib import AsyncExitStack, closing
+from functools import partial
 from zoneinfo import ZoneInfo
 
 import apsw
@@ -24,6 +25,7 @@ from nodes.core.hash_chain import (
 )
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import BALANCE_MAX, Account, AccountStatus, Entry, Hold, LedgerChanges
+from nodes.core.mandates import revocation_of, termination_of
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, AttemptKey, Contradiction, Decision, Kind, Outcome
 from nodes.core.records import GATEWAY, Recovery, RegisteredFile, StoredPassword
 from nodes.core.registry import Bank, DeclaredUser, RegistryChange, new_user
@@ -47,6 +49,7 @@ from nodes.storage.postgres import schema as postgres_schema
 from nodes.storage.registry import RegistryWrites
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.sqlite import schema as sqlite_schema
+from tests.support import checkout
 from tests.support.databases import alter
 from tests.support.stored_records import (
     DECLINED,
@@ -564,6 +567,30 @@ async def test_an_authorization_is_due_from_its_deadline_until_a_committed_decis
     )
     await gateway.restart()
     assert await due() == [2, 7]
+    await gateway.stop()
+    with gateway.database.read_gateway() as records:
+        assert not records.file_errors
+
+
+async def test_an_open_request_and_an_untold_revocation_are_due_and_mandates_are_listed(gateway):
+    def decided(sequence, transaction, outcome=Outcome.COMMITTED):
+        return Decision(sequence, 1, transaction, outcome, Reason.NONE, 5, 6)
+
+    asked, unpaid = checkout.request(0, checkout.TERMS, 20), checkout.request(5, checkout.TERMS, 30)
+    granted, second = checkout.approval(asked), checkout.approval(unpaid, payer="carol")
+    revocation = revocation_of(granted, "bob", 1)
+    first = [decided(1, asked), decided(2, unpaid), decided(3, checkout.approval(unpaid), Outcome.DECLINED)]
+    await commit_gateway(gateway.store, first)
+    await commit_gateway(gateway.store, [decided(4, granted), decided(5, revocation)])
+    due = partial(gateway.store.due_decisions, limit=9)
+    assert await due(30, ["", "HDFC", "ICICI"]) == [decided(5, revocation), decided(2, unpaid)]
+    assert (sequences(await due(29, ["", "HDFC"])), sequences(await due(30, [""]))) == ([], [2])
+    assert await gateway.store.newest_committed("HDFC") == AttemptKey(*granted.key, 1)
+    await commit_gateway(gateway.store, [decided(6, termination_of(revocation, 2)), decided(7, second)])
+    assert await due(30, ["", "HDFC", "ICICI"]) == []
+    pages = ("bob", 99, 9), ("bob", 99, 1), ("bob", 7, 9), ("alice", 99, 9), ("amy", 99, 9), ("dave", 99, 9)
+    found = [sequences(await gateway.store.mandates_of(*page)) for page in pages]
+    assert found == [[7, 4], [7], [4], [4], [], []]
     await gateway.stop()
     with gateway.database.read_gateway() as records:
         assert not records.file_errors

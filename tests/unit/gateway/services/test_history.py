@@ -10,7 +10,7 @@ from interbank.v1 import feed_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.core.models import Decision, Kind, Outcome, Reason, Transaction
 from nodes.gateway.registry import Registry
-from nodes.gateway.services import feed, history
+from nodes.gateway.services import events, history
 from nodes.gateway.services.feed import FeedService
 from nodes.gateway.services.payments import PaymentService
 from nodes.rpc.context import set_caller
@@ -32,7 +32,7 @@ FROM_CAROL = [*range(20, 6, -1)]
 
 @pytest.fixture(autouse=True)
 async def recorded(gateway, monkeypatch):
-    for module in (history, feed):
+    for module in (history, events):
         monkeypatch.setattr(module, "FILTER_STEP", 3)
     for number, (payer, payee, kind, reason) in enumerate(LOG, 1):
         terms = {"kind": kind, "end_to_end_id": f"INV-{number}"}

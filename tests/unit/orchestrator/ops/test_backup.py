@@ -16,7 +16,8 @@ from msgspec.structs import replace
 
 from interbank import Outbox, OutboxState, PaymentRequest, new_payment_id
 from nodes.common.errors import ConfigError
-from nodes.core.models import Contradiction
+from nodes.core.mandates import revocation_of, termination_of
+from nodes.core.models import Contradiction, Reason
 from nodes.core.records import StoredPassword
 from nodes.storage import database_at
 from nodes.storage.interface import GatewayChanges, SchemaVersionError, Session, SessionChanges
@@ -32,6 +33,14 @@ from orchestrator.ops.backup import relative_users_path, take_backup
 from orchestrator.ops.restore import recover_node
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.preflight import require_databases
+from tests.support.checkout import (
+    assert_checkout_behaves_like,
+    charge,
+    grant,
+    reason_of,
+    write_checkout_history,
+    write_log,
+)
 from tests.support.databases import alter
 from tests.support.every_kind import assert_behaves_like, write_history
 from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
@@ -101,6 +110,24 @@ def test_a_restored_history_of_every_kind_behaves_like_the_original(folder):
     restore_backup(folder, backup)
     assert at_gateway(folder, lambda store: store.windows()) == history.windows
     assert_behaves_like(history, folder.state)
+
+
+def test_a_restore_keeps_requests_and_mandates_and_repeats_a_later_revocation(folder):
+    for path in folder.state.glob("*.db"):
+        path.unlink()
+    history = write_checkout_history(folder.state)
+    granted = grant(cluster := InProcessCluster(folder.state))
+    cluster.stop()
+    backup, _ = save(folder)
+    (cluster := InProcessCluster(folder.state)).submit(revocation_of(granted, "alice", 1))
+    write_log(cluster, folder.logs)
+    cluster.stop()
+    restore_backup(folder, backup)
+    cluster = InProcessCluster(folder.state)
+    assert reason_of(cluster.submit(charge(cluster, granted, 1))) is Reason.MANDATE_REVOKED
+    cluster.submit(termination_of(revocation_of(granted, "alice", 1), 1))
+    cluster.stop()
+    assert_checkout_behaves_like(history, folder.state)
 
 
 def test_a_recorded_contradiction_blocks_neither_backup_nor_restore(folder):

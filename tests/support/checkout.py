@@ -1,0 +1,106 @@
+"""Payment requests and mandates of the merchant bob, for an `InProcessCluster`, and a history with all of them."""
+
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+
+from msgspec.structs import replace
+
+from nodes.core import mandates
+from nodes.core.coordinator import Answer, Decided, Superseded
+from nodes.core.followups import refund_of
+from nodes.core.models import Kind, MandateTerms, Period, Reason, RequestTerms, Transaction
+from nodes.core.payment_requests import approval_of, cancellation_of, request_expiry_of
+from nodes.gateway.expiry import due_expiries
+from nodes.gateway.transaction_log import TransactionLog
+from tests.support.every_kind import CHECKOUT_KINDS, DEADLINE_US, new_id
+from tests.support.in_process_cluster import InProcessCluster, complete
+
+TERMS = MandateTerms(60, 100, Period.DAY, "UTC")
+
+
+def request(
+    amount_minor: int, mandate: MandateTerms | None = None, deadline_us=DEADLINE_US, **terms
+) -> Transaction:
+    created = Transaction(new_id(), "bob", "HDFC", "bob", "HDFC", amount_minor, "INR", "tea", Kind.REQUEST)
+    asked = {"request_terms": RequestTerms(b"s" * 16, **terms), "mandate_terms": mandate}
+    return replace(created, expires_at_us=deadline_us, duration_s=60, metadata='{"order":"1"}', **asked)
+
+
+def approval(asked: Transaction, bank: str = "ICICI", payer: str = "alice") -> Transaction:
+    return approval_of(asked, new_id(), (payer, bank), 1)
+
+
+def grant(cluster: InProcessCluster, terms: MandateTerms = TERMS, amount_minor: int = 0) -> Transaction:
+    """Have alice grant a mandate, and return her approval."""
+    granted = approval(asked := request(amount_minor, terms))
+    assert [reason_of(cluster.submit(each)) for each in (asked, granted)] == [Reason.NONE] * 2
+    return granted
+
+
+def charge(cluster: InProcessCluster, granted: Transaction, amount_minor: int) -> Transaction:
+    return mandates.charge_of(granted, new_id(), amount_minor, cluster.now_us)
+
+
+def reason_of(answer: Answer) -> Reason:
+    assert isinstance(answer, Decided | Superseded), answer
+    return answer.decision.reason if isinstance(answer, Decided) else answer.reason
+
+
+def follow_up(cluster: InProcessCluster) -> list[Kind]:
+    """Do what is due, as the gateway would, and return the kinds that committed."""
+    due = [each for each, _ in complete(due_expiries(cluster.gateway, cluster.now_us))]
+    return [each.kind for each in due if not reason_of(cluster.submit(each))]
+
+
+def write_log(cluster: InProcessCluster, folder: Path) -> None:
+    with closing(TransactionLog(folder / "transactions.json")) as log:
+        complete(log.open(cluster.gateway.store))
+
+
+def write_checkout_history(folder: Path) -> SimpleNamespace:
+    """Leave a stopped cluster and its transaction log in ``folder``. The banks know only of one revocation."""
+    cluster = InProcessCluster(folder)
+    paid, cancelled, expired, still_open = request(10), request(11), request(12, deadline_us=1), request(13)
+    active, terminated, revoked = grant(cluster, amount_minor=5), grant(cluster), grant(cluster)
+    charged, revocation = charge(cluster, active, 60), mandates.revocation_of(terminated, "alice", 1)
+    committed = [
+        *(paid, approval(paid), cancelled, cancellation_of(cancelled, 1), expired, request_expiry_of(expired, 1)),
+        *(still_open, charged, refund_of(charged, new_id(), 20), refund_of(active, new_id(), None)),
+        *(revocation, mandates.termination_of(revocation, 1), mandates.revocation_of(revoked, "bob", 1)),
+    ]
+    assert not any(reason_of(cluster.submit(each)) for each in committed)
+    assert {each.kind for each in (*committed, revoked)} >= CHECKOUT_KINDS
+    assert reason_of(cluster.submit(approval(paid))) is Reason.REQUEST_ALREADY_PAID
+    assert reason_of(cluster.submit(charge(cluster, revoked, 1))) is Reason.MANDATE_REVOKED
+    write_log(cluster, folder)
+    cluster.stop()
+    requests = {"paid": paid, "cancelled": cancelled, "expired": expired, "open": still_open}
+    return SimpleNamespace(
+        cluster=cluster, committed=committed, active=active, terminated=terminated, revoked=revoked, **requests
+    )
+
+
+def assert_checkout_behaves_like(history: SimpleNamespace, folder: Path, *, has_links: bool = True) -> None:
+    """Start the cluster in ``folder``, and try what ``history`` has ended and what it has left open."""
+    cluster = InProcessCluster(folder)
+    cluster.now_us = history.cluster.now_us
+    assert all(cluster.submit(each).replayed for each in history.committed if each.kind is not Kind.REVOCATION)
+    expected = [
+        (approval(history.paid), Reason.REQUEST_ALREADY_PAID),
+        (approval(history.cancelled), Reason.REQUEST_CANCELLED),
+        (approval(history.expired), Reason.REQUEST_EXPIRED),
+        (charge(cluster, history.terminated, 1), Reason.MANDATE_REVOKED),
+        (charge(cluster, history.revoked, 1), Reason.MANDATE_REVOKED),
+        (charge(cluster, history.active, 41), Reason.MANDATE_PERIOD_LIMIT_EXCEEDED),
+        (charge(cluster, history.active, 40), Reason.NONE),
+    ]
+    assert [reason_of(cluster.submit(each)) for each, _ in expected] == [reason for _, reason in expected]
+    assert follow_up(cluster) == [Kind.TERMINATION] + [Kind.REQUEST_EXPIRY] * (not has_links)
+    assert reason_of(cluster.submit(approval(history.open))) is (
+        Reason.NONE if has_links else Reason.REQUEST_EXPIRED
+    )
+    cluster.now_us = DEADLINE_US
+    assert complete(due_expiries(cluster.gateway, cluster.now_us)) == []
+    cluster.stop()
+    assert cluster.audit().findings == []
