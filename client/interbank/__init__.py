@@ -17,6 +17,9 @@ Errors. `Client.pay` renews the session and retries until its timeout. Every `Cl
 and ``may_have_moved``. If that is true, pay again with the same key, however late, to learn the outcome.
 `NotFound` from `Client.payment` is final only five minutes after the last attempt, which may still arrive.
 
+API keys. A server should keep no password: ``Client(..., api_key=key)`` replaces the login, and may do only what
+the key's scopes allow. `Client.create_api_key` makes one.
+
 Many payments. `Client.pay_many` sends batches, at about a tenth of the cost of separate calls. `AsyncClient` has
 the same methods for asyncio, and also batches concurrent calls of `pay`.
 
@@ -44,6 +47,7 @@ import importlib
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from interbank.api_keys import ApiKey, NewApiKey
     from interbank.async_client import AsyncClient
     from interbank.camt053 import statements_to_camt053
     from interbank.client import Client
@@ -90,6 +94,7 @@ _MODULES = (
     "tls",
     "errors",
     "models",
+    "api_keys",
     "feed",
     "camt053",
     "payment_files",
@@ -101,6 +106,7 @@ _MODULES = (
 
 __all__ = [
     "ActiveSession",
+    "ApiKey",
     "AsyncClient",
     "Balance",
     "Balances",
@@ -123,6 +129,7 @@ __all__ = [
     "InvalidArgument",
     "InvalidFile",
     "Movement",
+    "NewApiKey",
     "NotFound",
     "NotStarted",
     "Outbox",

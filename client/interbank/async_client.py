@@ -15,6 +15,7 @@ import grpc
 from google.protobuf.message import Message
 from tenacity import AsyncRetrying
 
+from interbank.api_keys import ApiKey, NewApiKey, creation_request
 from interbank.async_connection import AsyncConnection
 from interbank.batcher import Batcher
 from interbank.connection import (
@@ -50,7 +51,7 @@ from interbank.payment_files import FileResult
 from interbank.retry import Answer, Attempts, Request, Result, login_errors, policy, seconds, split_batches, unwrap
 from interbank.session import SessionState
 from interbank.tls import PathLike, Pem, Tls, load_client_tls
-from interbank.v1 import feed_pb2, file_pb2_grpc
+from interbank.v1 import api_key_pb2, api_key_pb2_grpc, feed_pb2, file_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
 
 
@@ -73,11 +74,12 @@ class AsyncClient:
         certificate: Pem | None = None,
         key: Pem | None = None,
         revoked: PathLike | None = None,
+        api_key: str | None = None,
         retry: bool = True,
     ) -> None:
         address = join_addresses(address)
         tls = load_client_tls(certs, name, (ca, certificate, key), revoked)
-        self._session = SessionState()
+        self._session = SessionState(api_key)
         self._connection = AsyncConnection(address, tls, self._session)
         self._batcher = Batcher(self._connection, self._session)
         self._retry = retry
@@ -137,6 +139,36 @@ class AsyncClient:
         """Return the user's active sessions, newest first."""
         response = await self._query(lambda: self._connection.stub.ListSessions, pb.ListSessionsRequest())
         return tuple(map(ActiveSession.from_proto, response.sessions))
+
+    async def create_api_key(
+        self,
+        name: str,
+        scopes: str | Iterable[str],
+        *,
+        password: str,
+        daily_limit_minor: int | None = None,
+        expires_in: timedelta | None = None,
+    ) -> NewApiKey:
+        """Create a key for the logged-in user, like `Client.create_api_key`."""
+        request, user = (
+            creation_request(password, name, scopes, daily_limit_minor, expires_in),
+            self._session.current.user,
+        )
+        return NewApiKey.from_proto(await self._authorized(lambda: self._api_keys.CreateApiKey, request, user))
+
+    async def api_keys(self) -> tuple[ApiKey, ...]:
+        """Return the user's active keys and the last that have ended, newest first."""
+        response = await self._query(lambda: self._api_keys.ListApiKeys, api_key_pb2.ListApiKeysRequest())
+        return tuple(map(ApiKey.from_proto, response.api_keys))
+
+    async def revoke_api_key(self, key_id: str) -> ApiKey:
+        """End a key for good, like `Client.revoke_api_key`."""
+        request = api_key_pb2.RevokeApiKeyRequest(id=key_id)
+        return ApiKey.from_proto((await self._query(lambda: self._api_keys.RevokeApiKey, request)).api_key)
+
+    @property
+    def _api_keys(self) -> "api_key_pb2_grpc.ApiKeyServiceAsyncStub":
+        return api_key_pb2_grpc.ApiKeyServiceStub(self._connection.channel)
 
     async def pay(  # noqa: PLR0913 - keyword arguments
         self,

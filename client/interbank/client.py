@@ -13,6 +13,7 @@ from uuid import UUID
 import grpc
 from tenacity import Retrying
 
+from interbank.api_keys import ApiKey, NewApiKey, creation_request
 from interbank.connection import (
     ATTEMPT_TIMEOUT_S,
     CALL_TIMEOUT_S,
@@ -49,7 +50,7 @@ from interbank.payment_files import FileResult
 from interbank.retry import Answer, Attempts, Request, Result, login_errors, policy, seconds, split_batches, unwrap
 from interbank.session import Session, SessionState
 from interbank.tls import PathLike, Pem, Tls, load_client_tls
-from interbank.v1 import feed_pb2, feed_pb2_grpc, file_pb2_grpc, payment_pb2_grpc
+from interbank.v1 import api_key_pb2, api_key_pb2_grpc, feed_pb2, feed_pb2_grpc, file_pb2_grpc, payment_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
 
 _GetMethod = Callable[[], Callable[..., Response]]
@@ -64,6 +65,8 @@ class Client(Connection):
     ``certs`` is a cluster's certs folder or a copy of it, and ``name`` is the program's name under ``clients`` in
     cluster.yaml. Alternatively, give ``ca``, ``certificate`` and ``key`` as paths or as PEM bytes, and
     ``revoked``, the path of revoked.json. Raises `CertificateError`. Replaced files are reloaded.
+
+    With ``api_key``, the client needs no `login`, and may do what the key's scopes allow.
 
     With ``retry=False``, every method but `pay_file` makes one attempt. All methods raise `ClientError`.
 
@@ -80,19 +83,21 @@ class Client(Connection):
         certificate: Pem | None = None,
         key: Pem | None = None,
         revoked: PathLike | None = None,
+        api_key: str | None = None,
         retry: bool = True,
         interceptors: Sequence[Any] = (),
     ) -> None:
         address = join_addresses(address)
         super().__init__(address, load_client_tls(certs, name, (ca, certificate, key), revoked), interceptors)
         self._retry = retry
-        self._session = SessionState()
+        self._session = SessionState(api_key)
         self._unknown: set[str] = set()
 
     def _open(self) -> None:
         super()._open()
         self._stub = payment_pb2_grpc.PaymentServiceStub(self._channel)
         self._feed = feed_pb2_grpc.FeedServiceStub(self._channel)
+        self._api_keys = api_key_pb2_grpc.ApiKeyServiceStub(self._channel)
         self._files = file_pb2_grpc.FileServiceStub(self._channel)
         # On the wire, this is a stream of one request. The stub's method needs threads, which hang under gevent.
         self._pay_many = self._channel.unary_stream(
@@ -121,7 +126,7 @@ class Client(Connection):
             self._retrying()(self._call, lambda: self._stub.Logout, request, metadata=session.metadata)
 
     def change_password(self, password: str, new_password: str) -> SessionInfo:
-        """Change the password of the logged-in user, and end all of the user's other sessions.
+        """Change the password of the logged-in user, and end the user's other sessions and API keys.
 
         It is never retried. After `OutcomeUnknown` or `Unavailable`, either password may be valid: try both.
         """
@@ -134,6 +139,41 @@ class Client(Connection):
         """Return the user's active sessions, newest first."""
         response = self._query(lambda: self._stub.ListSessions, pb.ListSessionsRequest())
         return tuple(map(ActiveSession.from_proto, response.sessions))
+
+    # API keys
+
+    def create_api_key(
+        self,
+        name: str,
+        scopes: str | Iterable[str],
+        *,
+        password: str,
+        daily_limit_minor: int | None = None,
+        expires_in: timedelta | None = None,
+    ) -> NewApiKey:
+        """Create a key for the logged-in user, whose ``password`` is needed again. Store its ``secret`` now.
+
+        ``scopes`` are among read, requests, refunds, charge, webhooks and pay. The last needs a daily limit.
+        Raises `PermissionDenied` for a wrong password, and `FailedPrecondition` if 20 keys are active. It is never
+        retried: after `OutcomeUnknown` or `Unavailable`, `api_keys` may list a key whose secret was lost.
+        """
+        request, user = (
+            creation_request(password, name, scopes, daily_limit_minor, expires_in),
+            self._session.current.user,
+        )
+        return NewApiKey.from_proto(
+            self._authorized(lambda: self._api_keys.CreateApiKey, request, user, at_most_once=True)
+        )
+
+    def api_keys(self) -> tuple[ApiKey, ...]:
+        """Return the user's active keys and the last that have ended, newest first."""
+        response = self._query(lambda: self._api_keys.ListApiKeys, api_key_pb2.ListApiKeysRequest())
+        return tuple(map(ApiKey.from_proto, response.api_keys))
+
+    def revoke_api_key(self, key_id: str) -> ApiKey:
+        """End the key with this id for good, with its streams and webhook endpoints. Raises `NotFound`."""
+        request = api_key_pb2.RevokeApiKeyRequest(id=key_id)
+        return ApiKey.from_proto(self._query(lambda: self._api_keys.RevokeApiKey, request).api_key)
 
     # Payments
 

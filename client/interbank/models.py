@@ -60,6 +60,7 @@ _ADVICE = {
     "already_voided": "ask the payer to pay or to authorize again",
     "exceeds_authorized": "capture at most the authorized amount",
     "user_limit_exceeded": "pay less, wait until tomorrow if it is the daily limit, or ask the operator",
+    "api_key_limit_exceeded": "pay less, wait until tomorrow, or use a key with a higher daily limit",
     "bank_limit_exceeded": "the payer's bank must settle first; try later, or pay from another bank",
     "account_frozen": "ask the operator to unfreeze it",
     "account_closed": "use another account",

@@ -60,6 +60,7 @@ _REASON_CODES = {
     "balance_limit_exceeded": "AM02",
     "not_authorized": "AG01",
     "user_limit_exceeded": "AM14",
+    "api_key_limit_exceeded": "AM14",
     "bank_limit_exceeded": "AM13",
     "account_frozen": "AC06",
     "account_closed": "AC04",

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
+from interbank.api_key_format import user_of_api_key
 from interbank.errors import Unauthenticated, invalid_field
 from interbank.models import SessionInfo
 from interbank.names import fold_user
@@ -34,10 +35,18 @@ class Session:
 
 
 class SessionState:
-    """The ``current`` session of one client."""
+    """The ``current`` session of one client. An ``api_key`` takes the place of one, until a login.
 
-    def __init__(self) -> None:
+    Raises `InvalidArgument` if the key is malformed.
+    """
+
+    def __init__(self, api_key: str | None = None) -> None:
         self.current = Session()
+        if api_key is not None:
+            try:
+                self.current = Session(user_of_api_key(api_key), (("authorization", f"Bearer {api_key}"),))
+            except ValueError as error:
+                raise invalid_field("api_key", str(error)) from None
 
     def require(self, user: str) -> Session:
         """Return the current session. Raises `Unauthenticated` if ``user`` is given and is not its user."""

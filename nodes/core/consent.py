@@ -8,6 +8,8 @@ in `nodes.bank.consent`.
 An operator's token is signed for one request. An expiry has no token: the bank checks the stored deadline.
 Nor has the termination of a mandate, which only withdraws a permission.
 
+The token of an API key has the key's scopes, and consents only to the kinds that they allow.
+
 The token must be valid when the request is accepted, not when the bank votes, so a session that expires
 in between does not decline a transaction in flight.
 
@@ -20,8 +22,18 @@ from zlib import crc32
 from msgspec import msgpack
 
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Consent, Kind, Record, Transaction
+from nodes.core.roles import Scope
 
 _encode = msgpack.Encoder().encode
+_SCOPES = {
+    Kind.PAYMENT: Scope.PAY,
+    Kind.AUTHORIZATION: Scope.PAY,
+    Kind.REFUND: Scope.REFUNDS,
+    Kind.CAPTURE: Scope.REFUNDS,
+    Kind.VOID: Scope.REFUNDS,
+    Kind.CHARGE: Scope.CHARGE,
+}
+"""The scope with which an API key may order each kind. No key may order the others."""
 
 
 class TokenClaims(Record, frozen=True):
@@ -30,6 +42,8 @@ class TokenClaims(Record, frozen=True):
     user: str
     not_before_us: int
     expires_at_us: int
+    scopes: tuple[Scope, ...] | None = None
+    """Those of an API key. None for a session or an operator, whom no scope restricts."""
 
 
 def fingerprint(transaction: Transaction) -> int:
@@ -60,7 +74,13 @@ def has_consent(transaction: Transaction, consent: Consent, claims: TokenClaims 
         claims is not None
         and claims.user == transaction.initiator
         and claims.not_before_us <= consent.accepted_at_us <= claims.expires_at_us
+        and (claims.scopes is None or _required_scope(transaction) in claims.scopes)
     )
+
+
+def _required_scope(transaction: Transaction) -> Scope | None:
+    """Return None if no key may order it. Only a person approves a payment request or grants a mandate."""
+    return None if transaction.request_key or transaction.mandate_terms else _SCOPES.get(transaction.kind)
 
 
 def _may_order(transaction: Transaction) -> bool:

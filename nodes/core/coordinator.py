@@ -716,6 +716,8 @@ def _check_idempotency(first: Transaction, retry: Transaction) -> IdempotencyCon
         retry = replace(retry, request_terms=replace(retry.request_terms, secret=first.request_terms.secret))
     if retry.mandate_terms and first.mandate_terms:
         retry = replace(retry, mandate_terms=replace(retry.mandate_terms, time_zone=first.mandate_terms.time_zone))
+    if retry.api_key_id != first.api_key_id:
+        retry = replace(retry, api_key_id=first.api_key_id)
     if first.memo == LOST_MEMO:
         retry = as_inferred(retry)
     if first.payee == UNKNOWN_USER:

@@ -3,6 +3,7 @@
     per payment     the amount of a payment, a charge or an authorization
     per day         the user's payments, charges and captures of the calendar day + open authorizations
                     + those in flight
+    API key         the payments and authorizations that it has ordered in the calendar day + those in flight
     net debit cap   the bank's net debit in each closed window + outgoing - incoming in the open window
                     + open outgoing authorizations + outgoing in flight
 
@@ -20,7 +21,7 @@ from collections.abc import Mapping
 
 from nodes.core.models import Kind, Reason, Record, Transaction
 from nodes.core.settlement import Windows
-from nodes.core.totals import Totals
+from nodes.core.totals import Totals, api_key_spender
 
 CAP_WARNING = 0.8
 """The share of a net debit cap from which the gateway's status warns."""
@@ -45,11 +46,13 @@ class Limiter:
         self.caps: Mapping[str, int] = {}
         self.disabled: set[str] = set()
         """The users who cannot log in, and so could not revoke a mandate. They are not charged."""
+        self.api_keys: Mapping[str, Mapping[str, int]] = {}
+        """The daily limits, by user and by the id of the key. A key that is missing may pay nothing."""
         self._totals = totals
         self._windows = windows
         self._paying: dict[str, int] = {}
         self._sending: dict[str, int] = {}
-        """The amounts in flight, by user and by bank."""
+        """The amounts in flight, by user or `api_key_spender`, and by bank."""
         self._authorizing: dict[str, int] = {}
         """The part of ``_sending`` that is authorizations."""
 
@@ -69,7 +72,7 @@ class Limiter:
         is_capped = bank in self.caps and bank != transaction.payee_bank and transaction.kind in _LIMITED_TRANSFERS
         return not is_capped or self.net_debit_minor(bank) <= self.caps[bank]
 
-    def admit(self, transaction: Transaction) -> Reason:
+    def admit(self, transaction: Transaction) -> Reason:  # noqa: PLR0911 - one for each limit
         """Return the limit that a transaction exceeds. Otherwise count it as in flight until `release`."""
         if transaction.kind not in _LIMITED:
             return _NO_REASON
@@ -83,6 +86,8 @@ class Limiter:
                 return Reason.USER_LIMIT_EXCEEDED
             if per_day is not None and self.used_today_minor(payer) + amount_minor > per_day:
                 return Reason.USER_LIMIT_EXCEEDED
+        if transaction.api_key_id and self._exceeds_api_key_limit(transaction):
+            return Reason.API_KEY_LIMIT_EXCEEDED
         if is_outgoing:
             cap = self.caps.get(bank)
             if cap is not None and self.net_debit_minor(bank) + self._needed_minor(transaction) > cap:
@@ -92,6 +97,9 @@ class Limiter:
             self._sending[bank] = self._sending.get(bank, 0) + amount_minor
         if is_spending:
             self._paying[payer] = self._paying.get(payer, 0) + amount_minor
+        if transaction.api_key_id:
+            spender = api_key_spender(transaction)
+            self._paying[spender] = self._paying.get(spender, 0) + amount_minor
         return _NO_REASON
 
     def release(self, transaction: Transaction) -> None:
@@ -103,6 +111,12 @@ class Limiter:
                     self._authorizing[transaction.payer_bank] -= transaction.amount_minor
             if transaction.kind is not _REFUND:
                 self._paying[transaction.payer] -= transaction.amount_minor
+            if transaction.api_key_id:
+                self._paying[api_key_spender(transaction)] -= transaction.amount_minor
+
+    def _exceeds_api_key_limit(self, transaction: Transaction) -> bool:
+        limit_minor = self.api_keys.get(transaction.payer, {}).get(transaction.api_key_id, 0)
+        return self.used_today_minor(api_key_spender(transaction)) + transaction.amount_minor > limit_minor
 
     def _needed_minor(self, transaction: Transaction) -> int:
         """Return how much of the cap must be free. An authorization may not use the open window's net credit."""

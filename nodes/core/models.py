@@ -169,6 +169,7 @@ class Reason(IntEnum):
     MANDATE_REVOKED = 30
     MANDATE_EXPIRED = 31
     PAYER_DISABLED = 32
+    API_KEY_LIMIT_EXCEEDED = 40
 
 
 class VoteKind(IntEnum):
@@ -248,6 +249,8 @@ class Transaction(Record, frozen=True):
     """The initiator's own keys and values, as a JSON object with sorted keys. Empty if there are none."""
     key_text: str = ""
     """The text from which the payment id derives, if the initiator sent it."""
+    api_key_id: str = ""
+    """The API key that ordered a payment or an authorization. A retry may come with other credentials."""
 
     @property
     def initiator(self) -> str:

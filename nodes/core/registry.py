@@ -25,6 +25,7 @@ from msgspec import DecodeError, json
 from msgspec.structs import replace
 
 from interbank.money import format_amount
+from nodes.core.api_keys import ApiKey, KeyStatus, describe_keys, keep_revocations
 from nodes.core.limits import UserLimits
 from nodes.core.models import Record
 from nodes.core.roles import Role
@@ -32,7 +33,7 @@ from nodes.core.roles import Role
 _Value = TypeVar("_Value")
 
 NO_LIMITS = UserLimits()
-ACCESS_FIELDS = "role", "password_digest", "is_disabled", "limits", "merchant"
+ACCESS_FIELDS = "role", "password_digest", "is_disabled", "limits", "merchant", "api_keys"
 
 
 class RegistryError(Exception):
@@ -80,7 +81,7 @@ class User(Record, frozen=True):
     role: Role
     password_digest: str
     credential_digest: str
-    """Changes with the password, the role and the status, and never returns. Sessions and grants end with it."""
+    """Changes with the password, the role and the status, and never returns. Sessions, keys and grants end too."""
     credential_version: int = 0
     """Release 1.0.1 counted those changes instead. A webhook endpoint's grant with a lower count has ended."""
     is_disabled: bool = False
@@ -94,6 +95,7 @@ class User(Record, frozen=True):
     """When each of `ACCESS_FIELDS` and ``credential_digest`` was last changed, for those that ever were."""
     idempotency_key: str = ""
     merchant: Merchant | None = None
+    api_keys: tuple[ApiKey, ...] = ()
 
     @property
     def is_removed(self) -> bool:
@@ -104,6 +106,10 @@ class User(Record, frozen=True):
     def is_enabled(self) -> bool:
         """Whether the user may log in."""
         return not (self.is_disabled or self.is_removed)
+
+    def status_of(self, key: ApiKey, now_us: int) -> KeyStatus:
+        """Return the status of one of the user's API keys."""
+        return key.status(self.credential_digest if self.is_enabled else "", now_us)
 
     def account_at(self, bank: str) -> UserAccount | None:
         """Return the user's account at ``bank``, or None."""
@@ -397,10 +403,13 @@ def reconcile(one: User, other: User) -> User:
 
     The newer record need not be right: a gateway may have been started without its database, and have
     created the user from users.json. So each field comes from the record that changed it last.
+    An API key that either has as revoked stays so.
     """
     older, newer = sorted((one, other), key=lambda user: (bool(user.set_at_us), user.changed_at_us))
     later = {name: at_us for name, at_us in older.set_at_us.items() if at_us > newer.set_at_us.get(name, 0)}
     fields = {name: getattr(older, name) for name in (*ACCESS_FIELDS, "credential_digest") if name in later}
+    last, earlier = (older, newer) if "api_keys" in later else (newer, older)
+    fields["api_keys"] = keep_revocations(last.api_keys, earlier.api_keys)
     accounts = (*newer.accounts, *(each for each in older.accounts if not newer.account_at(each.bank)))
     user = replace(newer, **fields, accounts=accounts, set_at_us={**newer.set_at_us, **later})
     # The role and the merchant may come from different records.
@@ -426,7 +435,9 @@ def describe_change(old: User | None, new: User) -> str:
     if new.is_removed and not old.is_removed:
         return "disabled, because the file no longer has the user"
     status = [] if old.is_enabled == new.is_enabled else ["enabled" if new.is_enabled else "disabled"]
-    return ", ".join([*status, *(f"{name} changed" for name in changed)])
+    return ", ".join(
+        [*status, *(f"{name} changed" for name in changed), *describe_keys(old.api_keys, new.api_keys)]
+    )
 
 
 def describe_banks(old: Mapping[str, Bank], new: Mapping[str, Bank]) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""The roles of users."""
+"""The roles of users, and the scopes of their API keys."""
 
 from enum import IntEnum
 
@@ -9,3 +9,14 @@ class Role(IntEnum):
     CUSTOMER = 1
     OPERATOR = 2
     AUDITOR = 3
+
+
+class Scope(IntEnum):
+    """What an API key may do. The values are those of interbank.v1.Scope."""
+
+    READ = 1
+    REQUESTS = 2
+    REFUNDS = 3
+    CHARGE = 4
+    WEBHOOKS = 5
+    PAY = 6

@@ -40,7 +40,10 @@ class Totals(Struct):
     reserved: dict[str, int] = {}
     """The open authorizations of each user who has any."""
     spent: dict[str, int] = {}
-    """What each user has paid, or has had captured, in the calendar day that ends at ``day_ends_at_us``."""
+    """What each user has paid, or has had captured, in the calendar day that ends at ``day_ends_at_us``.
+
+    Under `api_key_spender`, it also has what each API key has paid or authorized in that day.
+    """
     day_ends_at_us: int = 0
     previous_spent: dict[str, int] = {}
     previous_day_ends_at_us: int = 0
@@ -75,6 +78,9 @@ class Totals(Struct):
     def add(self, transaction: Transaction) -> None:
         """Add a transaction that has committed."""
         kind, amount_minor = transaction.kind, transaction.amount_minor
+        if transaction.api_key_id:
+            spender = api_key_spender(transaction)
+            self.spent[spender] = self.spent.get(spender, 0) + amount_minor
         if kind is not _PAYMENT:
             if kind is Kind.AUTHORIZATION:
                 self._reserve(transaction, amount_minor)
@@ -105,6 +111,11 @@ class Totals(Struct):
             self.reserved[transaction.payer] = reserved_minor
         if transaction.payer_bank != transaction.payee_bank:
             self.net_debit[transaction.payer_bank] = self.net_debit.get(transaction.payer_bank, 0) + change_minor
+
+
+def api_key_spender(transaction: Transaction) -> str:
+    """Return the name under which the API key of a transaction is counted. No user can have it."""
+    return f"{transaction.payer}/{transaction.api_key_id}"
 
 
 def _is_cleared(kind: Kind) -> bool:

@@ -15,7 +15,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.common.batch_queue import BatchQueue, PendingQuery
@@ -63,6 +63,13 @@ _BANK_TEXT_MAX = 200
 """The number of characters kept from each text in a bank's report of a contradiction."""
 _QUERIES_PER_STEP_MAX = 16
 """Further queries wait for the next step, so that a flood of them cannot starve transactions."""
+
+
+class RunQuery(Protocol):
+    """The type of `PaymentEngine.query`."""
+
+    def __call__(self, function: Callable[[GatewayState], Awaitable[T]], /) -> "asyncio.Future[T]":
+        """Queue ``function``."""
 
 
 class PaymentEngine(BankListener):

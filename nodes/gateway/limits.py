@@ -1,6 +1,6 @@
 """Gives the limiter (`nodes.core.limits`) the limits of the registry, and reports their use in the status.
 
-Only a user who has a session or is being charged can pay, so the limiter needs only the limits of those users.
+Only a user who has a session, has presented an API key or is being charged can pay, so it needs no others' limits.
 """
 
 import heapq
@@ -27,11 +27,14 @@ class ConfiguredLimits:
         self._nearest: list[str] = []
         self._near_count = 0
         self._rank_at_s = 0.0
-        limiter.users = self._users
+        self._api_keys: dict[str, dict[str, int]] = {}
+        limiter.users, limiter.api_keys = self._users, self._api_keys
 
     def use_user(self, user: User) -> None:
-        """Set the limits of a user who has a session, may get one, or is being charged."""
+        """Set the limits of a user who has a session or an API key, may get one, or is being charged."""
         (self._limiter.disabled.discard if user.is_enabled else self._limiter.disabled.add)(user.name)
+        if user.api_keys:
+            self._api_keys[user.name] = {key.id: key.daily_limit_minor for key in user.api_keys}
         if user.limits:
             self._users[user.name] = user.limits
         elif self._users.pop(user.name, None) and user.name in self._nearest:

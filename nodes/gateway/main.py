@@ -18,6 +18,7 @@ from interbank.names import PeerKind, parse_time_zone
 from interbank.v1 import (
     account_pb2_grpc,
     admin_pb2_grpc,
+    api_key_pb2_grpc,
     audit_pb2_grpc,
     checkout_pb2_grpc,
     feed_pb2_grpc,
@@ -52,6 +53,7 @@ from nodes.gateway.expiry import follow_up_due
 from nodes.gateway.registry import Registry
 from nodes.gateway.services.accounts import AccountService
 from nodes.gateway.services.admin import AdminService
+from nodes.gateway.services.api_keys import ApiKeyService
 from nodes.gateway.services.checkout import CheckoutService
 from nodes.gateway.services.feed import FeedService
 from nodes.gateway.services.files import FileService
@@ -91,6 +93,8 @@ _SERVICES = (
     checkout_pb2_grpc.add_CheckoutServiceServicer_to_server,
     account_pb2_grpc.add_AccountServiceServicer_to_server,
     admin_pb2_grpc.add_AdminServiceServicer_to_server,
+    api_key_pb2_grpc.add_ApiKeyServiceServicer_to_server,
+    api_key_pb2_grpc.add_ApiKeyAdminServiceServicer_to_server,
     webhook_pb2_grpc.add_WebhookServiceServicer_to_server,
     feed_pb2_grpc.add_FeedServiceServicer_to_server,
     file_pb2_grpc.add_FileServiceServicer_to_server,
@@ -205,6 +209,7 @@ class Gateway(Node[GatewayStore]):
             log,
             store=certificates,
             authenticate=self._authenticate,
+            admit_api_key=self._admit_api_key,
             denied=self._audit.deny,
             on_console_call=lambda call, rule: self._audit.record_console_call(call, is_read=rule.is_read_only),
             limits=Limits(options.max_concurrent_calls, options.rate_limit, _EXEMPT_FROM_LIMITS),
@@ -267,6 +272,8 @@ class Gateway(Node[GatewayStore]):
             CheckoutService(engine, audit, submitter, access, time_zone=time_zone, base_url=base_url),
             AccountService(engine, submitter),
             AdminService(engine, audit, access),
+            api_keys := ApiKeyService(engine, access),
+            api_keys,
             WebhookService(registry, sessions, engine, audit, lambda: self._server.tls.revoked),
             feed,
             FileService(engine, audit, registry, self._options.currency, self._options.time_zone),
@@ -321,14 +328,21 @@ class Gateway(Node[GatewayStore]):
         self._sessions.close()
         self._sessions, self._server.on_renewal = None, lambda _old, _new: None
 
-    def _authenticate(self, token: str, binding: str) -> Principal:
+    def _require_sessions(self) -> SessionManager:
         if self._sessions is None:
             raise Unavailable("this replica is no longer the leader")
+        return self._sessions
+
+    async def _admit_api_key(self, secret: str, host: str) -> None:
+        await self._require_sessions().api_keys.admit(secret, host)
+
+    def _authenticate(self, token: str, binding: str) -> Principal:
+        sessions = self._require_sessions()
         try:
-            return self._sessions.authenticate(token, binding)
+            return sessions.authenticate(token, binding)
         except Unauthenticated:
             if current_call.get().method == _LOGOUT:  # whose caller takes this error as a success
-                self._sessions.require_durable_endings()
+                sessions.require_durable_endings()
             raise
 
     def _describe(self, status: operator_pb2.GetStatusResponse) -> None:

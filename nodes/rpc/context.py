@@ -26,8 +26,16 @@ class Principal(NamedTuple):
     user: str
     role: int
     token_id: str
+    """The id of the session or of the API key."""
     bank_token: str = ""
     """What banks receive with this user's payments (`nodes.security.tokens`)."""
+    scopes: tuple[int, ...] | None = None
+    """Those of an API key, as in interbank.v1.Scope. None for a session."""
+
+    @property
+    def api_key_id(self) -> str:
+        """The id of the API key; empty for a session."""
+        return "" if self.scopes is None else self.token_id
 
 
 class Caller(NamedTuple):
@@ -37,7 +45,7 @@ class Caller(NamedTuple):
     thumbprint: str
     principal: Principal | None
     token: str = ""
-    """The bearer token that authenticated the principal. It must never be sent to a bank."""
+    """The bearer token or API key that authenticated the principal. It must never be sent to a bank."""
     revoked_before: int = 0
     """The entry of its identity in the revocation list, or 0."""
 
@@ -55,7 +63,8 @@ class Caller(NamedTuple):
         """The fields that identify this caller in the audit log."""
         fields = {"certificate": peer_name(self.identity), "thumbprint": self.thumbprint}
         if self.principal is not None:
-            fields |= {"user": self.principal.user, "session": self.principal.token_id}
+            credential = "api_key" if self.principal.api_key_id else "session"
+            fields |= {"user": self.principal.user, credential: self.principal.token_id}
         return fields
 
 

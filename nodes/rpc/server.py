@@ -25,7 +25,7 @@ from nodes.common.file_watch import POLL_INTERVAL_S, FileWatch
 from nodes.rpc.context import Context
 from nodes.rpc.health_service import HealthService
 from nodes.rpc.interceptors.access_control import AccessControlInterceptor, AccessRule, load_access_rules
-from nodes.rpc.interceptors.authentication import Authenticate, AuthenticationInterceptor
+from nodes.rpc.interceptors.authentication import AdmitApiKey, Authenticate, AuthenticationInterceptor
 from nodes.rpc.interceptors.base import Call, Interceptor
 from nodes.rpc.interceptors.errors import ErrorInterceptor
 from nodes.rpc.interceptors.limits import Limits, LimitsInterceptor
@@ -54,9 +54,10 @@ _MONITORING_METHODS = frozenset(
 class NodeServer:
     """The server of one node. `add` its services, then `start` it.
 
-    ``authenticate`` verifies bearer tokens, and is required if any method needs a session. ``denied`` is called
-    for each call that fails authentication or access control, and ``on_console_call`` as
-    `AccessControlInterceptor` describes. A request larger than ``max_message_bytes`` fails with
+    ``authenticate`` verifies bearer tokens, and is required if any method needs a session. ``admit_api_key``
+    precedes it for an API key. ``denied`` is called for each call that fails authentication or access control, and
+    ``on_console_call`` as `AccessControlInterceptor` describes.
+    A request larger than ``max_message_bytes`` fails with
     RESOURCE_EXHAUSTED. ``tls`` is reloaded from ``store``, by default from its own files.
     """
 
@@ -68,6 +69,7 @@ class NodeServer:
         *,
         store: CertificateStore | None = None,
         authenticate: Authenticate | None = None,
+        admit_api_key: AdmitApiKey | None = None,
         denied: Callable[[Denial], None] = lambda _: None,
         on_console_call: Callable[[Call, AccessRule], None] = lambda _call, _rule: None,
         limits: Limits | None = None,
@@ -86,6 +88,7 @@ class NodeServer:
         self._listen = listen
         self._log = log
         self._authenticate = authenticate
+        self._admit_api_key = admit_api_key
         self._denied = denied
         self._on_console_call = on_console_call
         self._logging = LoggingInterceptor(log, _MONITORING_METHODS)
@@ -112,7 +115,7 @@ class NodeServer:
         self.add(add_ServerReflectionServicer_to_server, reflection_service(self._services.names))
         rules = load_access_rules(self._services.names)
         require_free_address(self._listen)
-        self._authentication = AuthenticationInterceptor(self.tls, rules, self._authenticate)
+        self._authentication = AuthenticationInterceptor(self.tls, rules, self._authenticate, self._admit_api_key)
         self._interceptors = interceptors = [
             self._logging,
             ErrorInterceptor(self._log, self._denied),

@@ -13,7 +13,8 @@ takes the place of the thumbprint (`nodes.rpc.context.Caller.binding`).
 
 A bank never receives an access token. It receives a bank token, which has the same form, user, role and lifetime,
 but names no session and no certificate, so the gateway accepts it from nobody. The bank token of an operator's
-request has the subject ``@operator``, which no user can have.
+request has the subject ``@operator``, which no user can have. That of an API key has one more claim, ``scope``,
+with the names of the key's scopes between spaces. A key has no access token.
 """
 
 import math
@@ -29,7 +30,7 @@ from jwt.types import Options
 
 from interbank.names import Identity, PeerKind, is_user_name
 from nodes.core.models import BY_OPERATOR
-from nodes.core.roles import Role
+from nodes.core.roles import Role, Scope
 from nodes.security.signing_keys import TokenKeys, key_id, public_key_to_pem
 
 LIFETIME_S_MAX = 3600
@@ -37,6 +38,8 @@ LEEWAY_S = 5
 """The tolerated clock skew."""
 
 _OPERATOR_LIFETIME_S = 60
+_API_KEY_RENEWAL_S = LIFETIME_S_MAX // 2
+_SCOPES = {scope.name.lower(): scope for scope in Scope}
 _UNBOUND = "none"
 """The session and the certificate of a bank token. No session id and no thumbprint is this short."""
 _ALGORITHM = "ES256"
@@ -67,6 +70,7 @@ class AccessToken(NamedTuple):
     not_before: int
     expires_at: int
     key_id: str
+    scopes: tuple[Scope, ...] | None = None
 
 
 class TokenError(Exception):
@@ -102,7 +106,17 @@ def decode_token(token: str, cluster: str, keys: Mapping[str, ec.EllipticCurvePu
     if not is_valid or not isinstance(thumbprint, str):
         raise jwt.InvalidTokenError
     not_before = max(claims["iat"], claims["nbf"])
-    return AccessToken(claims["sub"], claims["role"], claims["jti"], thumbprint, not_before, claims["exp"], kid)
+    scopes = _parse_scopes(claims["scope"]) if "scope" in claims else None
+    return AccessToken(
+        claims["sub"], claims["role"], claims["jti"], thumbprint, not_before, claims["exp"], kid, scopes
+    )
+
+
+def _parse_scopes(claim: object) -> tuple[Scope, ...]:
+    """Leave out a scope of a later release, which allows nothing here."""
+    if not isinstance(claim, str):
+        raise jwt.InvalidTokenError
+    return tuple(_SCOPES[name] for name in claim.split() if name in _SCOPES)
 
 
 class TokenIssuer:
@@ -148,13 +162,27 @@ class TokenIssuer:
             claims.user, claims.role, claims.not_before, claims.expires_at, _UNBOUND, _UNBOUND
         )
 
+    def api_key_bank_token(self, user: str, role: int, scopes: tuple[Scope, ...], now: float) -> str:
+        """Return the token that banks receive for an API key. It is signed once in half an hour."""
+        issued_at = int(now) // _API_KEY_RENEWAL_S * _API_KEY_RENEWAL_S
+        return self._bank_tokens(user, role, issued_at, issued_at + LIFETIME_S_MAX, _UNBOUND, _UNBOUND, scopes)
+
     def operator_bank_token(self, now: float) -> str:
         """Return the token that banks receive with a request that an operator makes at the Unix time ``now``."""
         return self._sign(
             BY_OPERATOR, Role.OPERATOR, int(now), int(now) + _OPERATOR_LIFETIME_S, _UNBOUND, _UNBOUND
         )
 
-    def _sign(self, user: str, role: int, issued_at: int, expires_at: int, token_id: str, thumbprint: str) -> str:
+    def _sign(  # noqa: PLR0913, PLR0917 - one for each claim
+        self,
+        user: str,
+        role: int,
+        issued_at: int,
+        expires_at: int,
+        token_id: str,
+        thumbprint: str,
+        scopes: tuple[Scope, ...] | None = None,
+    ) -> str:
         claims = {
             "iss": _issuer(self._cluster),
             "aud": self._cluster,
@@ -166,6 +194,8 @@ class TokenIssuer:
             "jti": token_id,
             "cnf": {"x5t#S256": thumbprint},
         }
+        if scopes is not None:
+            claims["scope"] = " ".join(scope.name.lower() for scope in scopes)
         return jwt.encode(claims, self._signing_key, _ALGORITHM, {"typ": _TYPE, "kid": self.key_id})
 
     def verify(self, token: str, thumbprint: str, now: float) -> AccessToken:

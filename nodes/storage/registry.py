@@ -42,7 +42,10 @@ class PasswordRow(Struct):
 
 
 class NoteRow(Struct):
-    """What `cluster apply` has completed. A copy of the database has no notes, so everything is compared again."""
+    """What `cluster apply` has completed, or when a user's API keys were last used.
+
+    A copy of the database has no notes, so an apply compares everything again.
+    """
 
     name: str
     value: str

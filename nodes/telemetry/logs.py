@@ -23,6 +23,7 @@ from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 from structlog.typing import EventDict, FilteringBoundLogger, Processor
 
+from interbank.api_key_format import redact_api_keys
 from interbank.names import Identity
 from interbank.v1 import access_pb2
 from nodes.core.models import Contradiction
@@ -89,7 +90,8 @@ def peer_name(identity: Identity) -> str:
 
 
 def truncate(text: str) -> str:
-    """Limit untrusted text to a length that cannot fill a log."""
+    """Limit untrusted text to a length that cannot fill a log, and mask any API key in it."""
+    text = redact_api_keys(text)
     return text if len(text) <= _TEXT_MAX else text[:_TEXT_MAX] + "..."
 
 

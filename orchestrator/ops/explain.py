@@ -43,6 +43,7 @@ _GATEWAY_RULES: dict[int, str] = {
     Reason.ALREADY_VOIDED: "the authorization had already been voided",
     Reason.EXCEEDS_AUTHORIZED: "the amount exceeds the authorization",
     Reason.USER_LIMIT_EXCEEDED: "it would have exceeded a limit of the payer",
+    Reason.API_KEY_LIMIT_EXCEEDED: "it would have exceeded the daily limit of the API key that ordered it",
     Reason.BANK_LIMIT_EXCEEDED: "it would have exceeded the net debit cap of the payer's bank",
     Reason.ALREADY_SETTLED: "the debt had already been settled",
 }

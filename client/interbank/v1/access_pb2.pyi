@@ -77,6 +77,44 @@ ROLE_OPERATOR: Role.ValueType  # 2
 ROLE_AUDITOR: Role.ValueType  # 3
 Global___Role: typing_extensions.TypeAlias = Role
 
+class _Scope:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _ScopeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Scope.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    SCOPE_UNSPECIFIED: _Scope.ValueType  # 0
+    SCOPE_READ: _Scope.ValueType  # 1
+    """Read balances, transactions, statements, events, payment requests and mandates."""
+    SCOPE_REQUESTS: _Scope.ValueType  # 2
+    """Create, read and cancel payment requests."""
+    SCOPE_REFUNDS: _Scope.ValueType  # 3
+    """Refund, capture and void."""
+    SCOPE_CHARGE: _Scope.ValueType  # 4
+    """Charge, read and revoke mandates."""
+    SCOPE_WEBHOOKS: _Scope.ValueType  # 5
+    """Manage webhook endpoints, and read the events that they would receive."""
+    SCOPE_PAY: _Scope.ValueType  # 6
+    """Pay and authorize, up to the key's daily limit."""
+
+class Scope(_Scope, metaclass=_ScopeEnumTypeWrapper):
+    """What an API key may do (api_key.proto). A session of a customer may do all of it."""
+
+SCOPE_UNSPECIFIED: Scope.ValueType  # 0
+SCOPE_READ: Scope.ValueType  # 1
+"""Read balances, transactions, statements, events, payment requests and mandates."""
+SCOPE_REQUESTS: Scope.ValueType  # 2
+"""Create, read and cancel payment requests."""
+SCOPE_REFUNDS: Scope.ValueType  # 3
+"""Refund, capture and void."""
+SCOPE_CHARGE: Scope.ValueType  # 4
+"""Charge, read and revoke mandates."""
+SCOPE_WEBHOOKS: Scope.ValueType  # 5
+"""Manage webhook endpoints, and read the events that they would receive."""
+SCOPE_PAY: Scope.ValueType  # 6
+"""Pay and authorize, up to the key's daily limit."""
+Global___Scope: typing_extensions.TypeAlias = Scope
+
 @typing.final
 class AccessRule(google.protobuf.message.Message):
     """Who may call an RPC. All other callers are denied."""
@@ -86,6 +124,7 @@ class AccessRule(google.protobuf.message.Message):
     PEERS_FIELD_NUMBER: builtins.int
     ROLES_FIELD_NUMBER: builtins.int
     CONSOLE_FIELD_NUMBER: builtins.int
+    SCOPES_FIELD_NUMBER: builtins.int
     @property
     def peers(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___PeerKind.ValueType]:
         """The kinds of peer that may call. Empty only if `console` is present."""
@@ -98,15 +137,22 @@ class AccessRule(google.protobuf.message.Message):
     def console(self) -> Global___ConsoleRule:
         """If present, the console (client/console) may call as well, under this rule instead of the above."""
 
+    @property
+    def scopes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___Scope.ValueType]:
+        """An API key may call if it has one of these scopes, so none may if this is empty. A key is also
+        accepted from the HTTP API, for a caller who has no certificate.
+        """
+
     def __init__(
         self,
         *,
         peers: collections.abc.Iterable[Global___PeerKind.ValueType] | None = ...,
         roles: collections.abc.Iterable[Global___Role.ValueType] | None = ...,
         console: Global___ConsoleRule | None = ...,
+        scopes: collections.abc.Iterable[Global___Scope.ValueType] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["console", b"console"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["console", b"console", "peers", b"peers", "roles", b"roles"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["console", b"console", "peers", b"peers", "roles", b"roles", "scopes", b"scopes"]) -> None: ...
 
 Global___AccessRule: typing_extensions.TypeAlias = AccessRule
 

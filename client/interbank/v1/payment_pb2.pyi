@@ -152,6 +152,8 @@ class _DeclineReasonEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._
     DECLINE_REASON_MANDATE_EXPIRED: _DeclineReason.ValueType  # 31
     DECLINE_REASON_PAYER_DISABLED: _DeclineReason.ValueType  # 32
     """The payer of a charge cannot log in, and so could not revoke the mandate."""
+    DECLINE_REASON_API_KEY_LIMIT_EXCEEDED: _DeclineReason.ValueType  # 40
+    """The daily limit of the API key with which it was ordered."""
 
 class DeclineReason(_DeclineReason, metaclass=_DeclineReasonEnumTypeWrapper): ...
 
@@ -210,6 +212,8 @@ DECLINE_REASON_MANDATE_REVOKED: DeclineReason.ValueType  # 30
 DECLINE_REASON_MANDATE_EXPIRED: DeclineReason.ValueType  # 31
 DECLINE_REASON_PAYER_DISABLED: DeclineReason.ValueType  # 32
 """The payer of a charge cannot log in, and so could not revoke the mandate."""
+DECLINE_REASON_API_KEY_LIMIT_EXCEEDED: DeclineReason.ValueType  # 40
+"""The daily limit of the API key with which it was ordered."""
 Global___DeclineReason: typing_extensions.TypeAlias = DeclineReason
 
 class _TransactionKind:

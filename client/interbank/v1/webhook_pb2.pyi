@@ -46,6 +46,7 @@ class Grant(google.protobuf.message.Message):
     CREDENTIAL_VERSION_FIELD_NUMBER: builtins.int
     CLIENTS_FIELD_NUMBER: builtins.int
     REVOCATIONS_DIGEST_FIELD_NUMBER: builtins.int
+    API_KEYS_FIELD_NUMBER: builtins.int
     credential_digest: builtins.str
     """Changes with the user's role, password and status, and never returns to an earlier value."""
     credential_version: builtins.int
@@ -60,6 +61,10 @@ class Grant(google.protobuf.message.Message):
         oldest certificate that it used was valid.
         """
 
+    @property
+    def api_keys(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The ids of the API keys that have changed the endpoint."""
+
     def __init__(
         self,
         *,
@@ -67,8 +72,9 @@ class Grant(google.protobuf.message.Message):
         credential_version: builtins.int = ...,
         clients: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
         revocations_digest: builtins.str = ...,
+        api_keys: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["clients", b"clients", "credential_digest", b"credential_digest", "credential_version", b"credential_version", "revocations_digest", b"revocations_digest"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["api_keys", b"api_keys", "clients", b"clients", "credential_digest", b"credential_digest", "credential_version", b"credential_version", "revocations_digest", b"revocations_digest"]) -> None: ...
 
 Global___Grant: typing_extensions.TypeAlias = Grant
 

@@ -51,7 +51,7 @@ class WebhookServiceServicer(object):
 
     def AuthorizeEndpointChange(self, request, context):
         """Writes a change that the caller asks for to the audit log, and returns the endpoint's grant
-        from now on. The API calls it with its caller's session, before it makes the change.
+        from now on. The API calls it with its caller's session or key, before it makes the change.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -84,7 +84,7 @@ class WebhookServiceStub(typing.Generic[_WebhookServiceAuthorizeEndpointChangeTy
 
     AuthorizeEndpointChange: _WebhookServiceAuthorizeEndpointChangeType
     """Writes a change that the caller asks for to the audit log, and returns the endpoint's grant
-    from now on. The API calls it with its caller's session, before it makes the change.
+    from now on. The API calls it with its caller's session or key, before it makes the change.
     """
 
     CheckEndpoint: _WebhookServiceCheckEndpointType
@@ -109,7 +109,7 @@ class WebhookServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.webhook_pb2.AuthorizeEndpointChangeResponse, collections.abc.Awaitable[interbank.v1.webhook_pb2.AuthorizeEndpointChangeResponse]]:
         """Writes a change that the caller asks for to the audit log, and returns the endpoint's grant
-        from now on. The API calls it with its caller's session, before it makes the change.
+        from now on. The API calls it with its caller's session or key, before it makes the change.
         """
 
     @abc.abstractmethod

@@ -1,1 +1,1 @@
-"""User authentication: passwords, sessions and tokens."""
+"""User authentication: passwords, sessions, tokens and API keys."""

@@ -22,19 +22,22 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 from msgspec.structs import replace
 
+from interbank.api_key_format import API_KEY_PREFIX
 from interbank.names import USER_NAME_RULE, fold_user, is_user_name
 from nodes.common.limits import source_of
 from nodes.common.platform import lower_thread_priority
 from nodes.core.registry import User, digest_password
+from nodes.gateway.auth.api_keys import ApiKeyVerifier
 from nodes.gateway.auth.login_limiter import LoginLimiter
 from nodes.gateway.batch import GatewayState
+from nodes.gateway.engine import RunQuery
 from nodes.gateway.registry import NOT_APPLIED, Registry
 from nodes.rpc.context import Caller, Principal
-from nodes.rpc.errors import RETRY_AFTER_S, Unauthenticated, Unavailable, invalid_fields
+from nodes.rpc.errors import RETRY_AFTER_S, PermissionDenied, Unauthenticated, Unavailable, invalid_fields
 from nodes.rpc.interceptors.limits import ConcurrencyLimit
 from nodes.security.passwords import (
     PASSWORD_RULE,
@@ -59,10 +62,6 @@ _NICE_INCREMENT = 5
 _IMITATED_HASHES = 100
 
 
-class _Query(Protocol):
-    def __call__(self, function: Callable[[GatewayState], Awaitable[_Result]], /) -> "asyncio.Future[_Result]": ...
-
-
 @dataclass(frozen=True, slots=True)
 class LoginResult:
     """A new session and its token. ``expires_at`` is a Unix time."""
@@ -84,15 +83,15 @@ class SessionManager:
         self,
         registry: Registry,
         tokens: TokenIssuer,
-        query: _Query,
+        query: RunQuery,
         *,
         clock: Callable[[], float] = time.time,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self.on_ended: Callable[[list[str]], None] = lambda _: None
-        """Called with the token ids of sessions that are ended before they expire."""
+        """Called with the ids of the sessions and API keys that may have ended before their expiry."""
         self.on_user: Callable[[User], None] = lambda _: None
-        """Called with a user before the first session is accepted, and again at each change."""
+        """Called with a user before the first session or API key is accepted, and again at each change."""
         self._tokens = tokens
         self._registry = registry
         self._query = query
@@ -116,6 +115,10 @@ class SessionManager:
         self._deadlines: dict[str, float] = {}
         """The monotonic expiry of each durable session, so that setting the clock back extends no session."""
         registry.on_changed.append(self._use_changes)
+        self.api_keys = ApiKeyVerifier(registry, tokens, query, clock, monotonic)
+        # Looked up at each call, because both are replaced later.
+        self.api_keys.on_ended = lambda ids: self.on_ended(ids)  # noqa: PLW0108
+        self.api_keys.on_user = lambda user: self.on_user(user)  # noqa: PLW0108
 
     async def load(self, store: GatewayStore) -> None:
         """Load the sessions, unless that has been done. Call it in a query, whenever the registry is open."""
@@ -140,10 +143,12 @@ class SessionManager:
         self._hashing.shutdown(wait=False, cancel_futures=True)
 
     def authenticate(self, token: str, binding: str) -> Principal:
-        """Return the user of a token that a caller with this `Caller.binding` presents.
+        """Return the user of a token that a caller with this `Caller.binding` presents, or of an admitted key.
 
         Raises `Unauthenticated`, or `Unavailable` until the registry is open.
         """
+        if token.startswith(API_KEY_PREFIX):
+            return self.api_keys.authenticate(token)
         try:
             claims = self._tokens.verify(token, binding, self._clock())
         except TokenError as error:
@@ -169,8 +174,10 @@ class SessionManager:
             )
 
     def remaining_s(self, token_id: str) -> float:
-        """Return the seconds until a session expires, which are not positive if it has ended."""
-        return self._deadlines.get(token_id, 0) - self._monotonic()
+        """Return the seconds until a session or an API key may expire. They are not positive if it is unknown."""
+        if token_id in self._deadlines:
+            return self._deadlines[token_id] - self._monotonic()
+        return self.api_keys.remaining_s(token_id)
 
     async def log_in(
         self, name: str, password: str, caller: Caller, new_password: str = "", *, host: str = ""
@@ -183,6 +190,25 @@ class SessionManager:
         name = fold_user(name)
         if not is_user_name(name):
             raise invalid_fields(("user", f"must be {USER_NAME_RULE}"))
+        user, new_hash = await self._check_password(name, password, caller, host, new_password)
+        if new_hash:
+            user = await self._query(partial(self._change_password, user, new_hash, caller))
+        return await self._create_session(user, caller)
+
+    async def confirm_password(self, name: str, password: str, caller: Caller, host: str) -> User:
+        """Return a logged-in user who has typed the password again, under the limits of `log_in`.
+
+        A wrong one raises `PermissionDenied`, because `Unauthenticated` would say that the session has ended.
+        """
+        try:
+            user, _ = await self._check_password(name, password, caller, host, "")
+        except Unauthenticated:
+            raise PermissionDenied("the password is wrong", [("password", "is wrong")]) from None
+        return user
+
+    async def _check_password(
+        self, name: str, password: str, caller: Caller, host: str, new_password: str
+    ) -> tuple[User, str]:
         if not is_password(password):
             raise invalid_fields(("password", f"must be {PASSWORD_RULE}"))
         self._require_loaded()
@@ -197,10 +223,7 @@ class SessionManager:
                 if new_password:
                     # Validate it first. Otherwise this error would confirm a guess without an audit log entry.
                     await self._validate_new_password(name, new_password)
-                user, new_hash = await self._verify_password(name, password, source, new_password)
-        if new_hash:
-            user = await self._query(partial(self._change_password, user, new_hash, caller))
-        return await self._create_session(user, caller)
+                return await self._verify_password(name, password, source, new_password)
 
     async def log_out(self, principal: Principal, *, everywhere: bool = False) -> None:
         """End a session, or all sessions of its user, durably."""

@@ -49,7 +49,7 @@ from nodes.gateway.services.history import list_payments
 from nodes.gateway.services.login import LoginMethods
 from nodes.gateway.services.subject import resolve_subject
 from nodes.gateway.services.transactions import Submitter, annotated, describe_payment
-from nodes.rpc.context import Context, current_caller, current_principal
+from nodes.rpc.context import Context, Principal, current_caller, current_principal
 from nodes.rpc.errors import (
     RETRY_AFTER_S,
     NotFound,
@@ -91,7 +91,7 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
     async def Pay(self, request: pb.PayRequest, context: Context) -> pb.PayResponse:
         """Execute one payment, and respond once its outcome is durable."""
         principal = current_principal()
-        payment = _parse_own_payment(request, principal.user, request.end_to_end_id)
+        payment = _parse_own_payment(request, principal, request.end_to_end_id)
         self._audit.record_payments(current_caller(), [payment])
         failpoint("gateway.pay.admitted")
         consent = Consent(principal.bank_token, fingerprint(payment), time.time_ns() // 1000)
@@ -152,7 +152,7 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
 
     async def Authorize(self, request: pb.AuthorizeRequest, context: Context) -> pb.AuthorizeResponse:
         """Reserve an amount in the user's account for a payee."""
-        transaction = _parse_own_payment(request, current_principal().user)
+        transaction = _parse_own_payment(request, current_principal())
         duration_s = request.duration.seconds if request.HasField("duration") else AUTHORIZATION_DEFAULT_S
         if not 0 < duration_s <= AUTHORIZATION_MAX_S or request.duration.nanos:
             raise invalid_fields(("duration", "must be whole seconds, from 1 second to 30 days"))
@@ -256,7 +256,7 @@ class _PaymentStream:
         stopping: asyncio.Event,
     ) -> None:
         self._caller = current_caller()
-        self._user = current_principal().user
+        self._principal = current_principal()
         self._sessions = sessions
         self._engine = engine
         self._audit = audit
@@ -312,7 +312,7 @@ class _PaymentStream:
             return
         for request in requests[:admitted]:
             try:
-                payment = _parse_own_payment(request, self._user, request.end_to_end_id)
+                payment = _parse_own_payment(request, self._principal, request.end_to_end_id)
             except RpcError as error:
                 if isinstance(error, PermissionDenied):
                     self._audit.deny_payment(self._caller, request.payment_id, error.message)
@@ -357,9 +357,9 @@ async def _find_payment(state: GatewayState, payment_id: bytes, user: str, payer
 
 
 def _parse_own_payment(
-    request: pb.PayRequest | pb.AuthorizeRequest, user: str, end_to_end_id: str = ""
+    request: pb.PayRequest | pb.AuthorizeRequest, principal: Principal, end_to_end_id: str = ""
 ) -> Transaction:
-    """Validate a request, and require that it debits an account of ``user``. Raises `RpcError`."""
+    """Validate a request, and require that it debits an account of the caller. Raises `RpcError`."""
     accounts = request.payer_account, request.payee_account
     try:
         payment = parse_payment(
@@ -369,8 +369,10 @@ def _parse_own_payment(
             payment = add_creditor_reference(payment, request.creditor_reference)
     except ValidationError as error:
         raise invalid_fields(*error.violations) from error
-    if payment.payer != user:
-        raise PermissionDenied(f"{user} may not pay from {request.payer_account}")
+    if payment.payer != principal.user:
+        raise PermissionDenied(f"{principal.user} may not pay from {request.payer_account}")
+    if principal.scopes is not None:
+        payment = replace(payment, api_key_id=principal.api_key_id)
     if request.idempotency_key or request.metadata:
         return annotated(payment, request.metadata, request.idempotency_key)
     return payment

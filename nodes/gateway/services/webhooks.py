@@ -1,9 +1,10 @@
 """The service that ties each webhook endpoint to the credentials with which it was set up.
 
 The HTTP API stores a grant with the endpoint, and asks before each attempt whether it still holds. Nothing has to
-reach the API when a password changes or a client is revoked, so the API cannot miss it by being down.
+reach the API when a password changes, or a client or an API key is revoked, so it cannot miss that by being down.
 """
 
+import time
 from collections.abc import Callable
 from functools import partial
 from hashlib import sha256
@@ -12,6 +13,7 @@ from interbank.names import PeerKind
 from interbank.tls import RevocationList
 from interbank.v1 import webhook_pb2 as pb
 from interbank.v1 import webhook_pb2_grpc
+from nodes.core.api_keys import KeyStatus
 from nodes.core.registry import User
 from nodes.core.roles import Role
 from nodes.gateway.auth.sessions import SessionManager
@@ -42,7 +44,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
     async def AuthorizeEndpointChange(
         self, request: pb.AuthorizeEndpointChangeRequest, context: Context
     ) -> pb.AuthorizeEndpointChangeResponse:
-        """Record the change, and make the grant depend on the caller's client as well."""
+        """Record the change, and make the grant depend on the caller's client and API key as well."""
         caller, user = current_caller(), await self._load_customer(current_principal().user)
         self._sessions.authenticate(caller.token, caller.binding)  # so that the credentials are the session's
         response = pb.AuthorizeEndpointChangeResponse(grant=request.grant)
@@ -52,11 +54,15 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
             if user and self._end_reason(user, grant):
                 # Its clients stay, so that only the revocations up to now are forgiven.
                 grant.credential_digest, grant.credential_version = user.credential_digest, user.credential_version
+                grant.api_keys[:] = sorted(_active_api_keys(user).intersection(grant.api_keys))
                 for client, before in self._revoked_clients():
                     if client in grant.clients:
                         grant.clients[client] = max(grant.clients[client], before)
-        client, valid_from = caller.identity.name, int(max(0, current_call.get().peer.valid_from))
-        grant.clients[client] = min(valid_from, grant.clients.get(client, valid_from))
+        if caller.identity.kind is PeerKind.CLIENT:
+            client, valid_from = caller.identity.name, int(max(0, current_call.get().peer.valid_from))
+            grant.clients[client] = min(valid_from, grant.clients.get(client, valid_from))
+        if (key_id := current_principal().api_key_id) and key_id not in grant.api_keys:
+            grant.api_keys.append(key_id)
         fields = {"endpoint": request.endpoint_id, "change": request.change, "origin": request.origin}
         self._audit.record(caller, "change-webhook-endpoint", **fields, host=peer_host(context))
         return response
@@ -82,6 +88,8 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
             return "the user is disabled, removed or no longer a customer"
         if grant.credential_digest != user.credential_digest or grant.credential_version < user.credential_version:
             return "the user's password, role or status has changed"
+        if ended := set(grant.api_keys) - _active_api_keys(user):
+            return f"the API key {min(ended)} was revoked or has expired"
         for client, before in self._revoked_clients():
             if client in grant.clients and grant.clients[client] < before:
                 return f"client/{client} was revoked"
@@ -96,3 +104,8 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
 
     def _revocations_digest(self) -> str:
         return sha256(str(sorted(self._revoked_clients())).encode()).hexdigest()[:16]
+
+
+def _active_api_keys(user: User) -> set[str]:
+    now_us = time.time_ns() // 1000
+    return {key.id for key in user.api_keys if user.status_of(key, now_us) is KeyStatus.ACTIVE}

@@ -4,19 +4,22 @@ A rule names the kinds of certificate that may call a method and, if the method 
 the user. A call is denied unless a rule allows it, and a server that has a method without a rule does not start.
 
 Some methods for operators have a second rule, under which the console calls them with the token of its user.
+An API key also needs one of the rule's scopes, so a method that declares none refuses every key.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
 
+from interbank.api_keys import describe_scope
 from interbank.models import describe_role
 from interbank.names import Identity, PeerKind
 from interbank.v1 import access_pb2
 from nodes.common.errors import ConfigError
+from nodes.rpc.context import Principal
 from nodes.rpc.errors import PermissionDenied
 from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
 
@@ -29,6 +32,7 @@ class AccessRule(NamedTuple):
     peers: frozenset[PeerKind]
     roles: frozenset[int]
     console: "AccessRule | None" = None
+    scopes: frozenset[int] = frozenset()
 
     @property
     def is_read_only(self) -> bool:
@@ -64,7 +68,12 @@ class AccessControlInterceptor(Interceptor):
         """Check the method's rule. Once is enough for a stream, because a change of role ends the session."""
         declared, caller = self._rules.get(call.method, DENY_ALL), call.authenticated_caller
         rule = declared.for_identity(caller.identity)
-        if caller.identity.kind not in rule.peers:
+        kind = caller.identity.kind
+        if caller.principal and caller.principal.scopes is not None:
+            require_scope(caller.principal, rule.scopes, _name(call))
+            if kind is PeerKind.API:  # it forwards a client that has no certificate
+                kind = PeerKind.CLIENT
+        if kind not in rule.peers:
             raise PermissionDenied(f"the certificate of {caller.identity.path} may not call {_name(call)}")
         if rule.roles:
             assert caller.principal is not None
@@ -77,6 +86,21 @@ class AccessControlInterceptor(Interceptor):
             if rule is declared.console:
                 self._on_console_call(call, rule)
         return await proceed(call)
+
+
+def require_scope(principal: Principal, scopes: Collection[int], action: str) -> None:
+    """Raise `PermissionDenied` for an API key that has none of the ``scopes`` that allow ``action``."""
+    if principal.scopes is None or any(scope in scopes for scope in principal.scopes):
+        return
+    if not scopes:
+        raise PermissionDenied(f"no API key may call {action}: log in with the password instead")
+    needed, held = (
+        " or ".join(map(describe_scope, sorted(scopes))),
+        ", ".join(map(describe_scope, principal.scopes)),
+    )
+    raise PermissionDenied(
+        f"{action} needs the scope {needed}; the API key {principal.token_id} has only {held}: create another key"
+    )
 
 
 def load_access_rules(services: Iterable[str]) -> dict[str, AccessRule]:
@@ -100,7 +124,9 @@ def _access_rule(method: MethodDescriptor) -> AccessRule:
         raise ConfigError(
             f"/{service}/{method.name} has no access rule: declare who may call it in its .proto file"
         )
-    return AccessRule(frozenset(map(PeerKind, declared.peers)), frozenset(declared.roles), console)
+    return AccessRule(
+        frozenset(map(PeerKind, declared.peers)), frozenset(declared.roles), console, frozenset(declared.scopes)
+    )
 
 
 def _name(call: Call) -> str:

@@ -8,19 +8,23 @@ A call may come through a proxy, which passes on its caller's certificate. Certi
 believed only from Envoy and the HTTP API, for clients, and from another replica of this node, for anybody but the
 gateway. A replica must also present the fencing token of the lease, so that a node's key alone is not enough.
 The console forwards no certificate, only the address of its user, which counts for rate limits and the audit log.
+
+An API key takes the place of a token. The HTTP API forwards no certificate for a caller who has only a key. Such a
+call is always authenticated by its key, whatever the method, so that it never has the rights of the API itself.
 """
 
 import asyncio
 import secrets
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 
 from google.protobuf.message import Message
 
+from interbank.api_key_format import API_KEY_PREFIX
 from interbank.errors import CERTIFICATE_FIELD
 from interbank.names import Identity, PeerKind
 from interbank.tls import Tls
-from nodes.rpc.context import FORWARDED_FOR_KEY, Caller, Metadata, Principal, forwarded_host
+from nodes.rpc.context import FORWARDED_FOR_KEY, Caller, Metadata, Principal, forwarded_host, peer_host
 from nodes.rpc.errors import PermissionDenied, Unauthenticated, Unavailable
 from nodes.rpc.interceptors.access_control import DENY_ALL, AccessRule
 from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
@@ -28,17 +32,29 @@ from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, Peer, read_forwarded_p
 
 FENCING_TOKEN_KEY = "x-fencing-token"  # noqa: S105 - the name of metadata
 _PROXIES = PeerKind.PROXY, PeerKind.API
+_BEARER_API_KEY = f"Bearer {API_KEY_PREFIX}"
 _HOST_MAX = 64
 _CALLER_REMEMBERED_S = 24 * 3600
 
 Authenticate = Callable[[str, str], Principal]
 """Takes a token and the caller's `Caller.binding`, and returns the user. Raises `RpcError`."""
+AdmitApiKey = Callable[[str, str], Awaitable[None]]
+"""Takes an API key and the caller's IP address, and prepares `Authenticate` for that key. Raises `RpcError`."""
 
 
 class AuthenticationInterceptor(Interceptor):
-    """Sets `Call.caller`. ``authenticate`` may be None if no rule requires a session."""
+    """Sets `Call.caller`. ``authenticate`` may be None if no rule requires a session.
 
-    def __init__(self, tls: Tls, rules: Mapping[str, AccessRule], authenticate: Authenticate | None) -> None:
+    Without ``admit_api_key``, an API key is treated like any other token.
+    """
+
+    def __init__(
+        self,
+        tls: Tls,
+        rules: Mapping[str, AccessRule],
+        authenticate: Authenticate | None,
+        admit_api_key: AdmitApiKey | None = None,
+    ) -> None:
         super().__init__()
         self.fencing_token = ""
         """That of the lease which this process holds; empty if it holds none."""
@@ -46,6 +62,7 @@ class AuthenticationInterceptor(Interceptor):
         self._has_ca_changed = False
         self._rules = rules
         self._authenticate = authenticate
+        self._admit_api_key = admit_api_key
         self._streams: dict[Call, asyncio.Timeout] = {}
         self._last_calls: dict[Identity, tuple[Peer, float]] = {}
 
@@ -53,9 +70,12 @@ class AuthenticationInterceptor(Interceptor):
         """Verify the certificate, and the bearer token if the method requires a session."""
         identity = self.verify_certificate(call)
         rule = self._rules.get(call.method, DENY_ALL).for_identity(identity)
+        admit_api_key = self._admit_api_key if _has_api_key(call.metadata) else None
         # A certificate that may not call the method is denied by the next interceptor, whatever its token.
-        if rule.roles and identity.kind in rule.peers:
+        if (rule.roles and identity.kind in rule.peers) or (admit_api_key and identity.kind is PeerKind.API):
             token = _bearer_token(call.metadata)
+            if admit_api_key:
+                await admit_api_key(token, peer_host(call.context))
             self._verify_token(call, identity, token)
             call.for_each_request(lambda _: self._verify_token(call, identity, token))
         else:
@@ -110,7 +130,7 @@ class AuthenticationInterceptor(Interceptor):
         if call.proxy is None and (sender.kind in _PROXIES or sender == self._tls.identity):
             self._read_forwarded(call)
         if call.proxy is None:
-            if sender.is_console:
+            if sender.is_console or sender.kind is PeerKind.API:
                 _read_forwarded_host(call)
             return sender
         identity = self._verify_peer(call, call.peer)
@@ -160,10 +180,12 @@ class AuthenticationInterceptor(Interceptor):
         if not self._has_ca_changed and (call.proxy is None or peer is call.proxy):
             return True
         # A client's session outlasts a CA rotation, because its token is bound to the old certificate. That
-        # certificate cannot start another session. The console's tokens are bound to no one certificate.
+        # certificate cannot start another session. The console's tokens are bound to no one certificate, and
+        # API keys to none at all.
         if (
             identity.kind is PeerKind.CLIENT
             and not identity.is_console
+            and not _has_api_key(call.metadata)
             and self._rules.get(call.method, DENY_ALL).for_identity(identity).roles
         ):
             return True
@@ -173,6 +195,10 @@ class AuthenticationInterceptor(Interceptor):
 def _read_forwarded_host(call: Call) -> None:
     # The last address is the one that the proxy itself appended.
     forwarded_host.set(str(dict(call.metadata).get(FORWARDED_FOR_KEY, "")).rpartition(",")[2].strip()[:_HOST_MAX])
+
+
+def _has_api_key(metadata: Metadata) -> bool:
+    return any(key == "authorization" and str(value).startswith(_BEARER_API_KEY) for key, value in metadata)
 
 
 def _bearer_token(metadata: Metadata) -> str:

@@ -67,6 +67,8 @@ def _denial(call: Call, error: RpcError) -> Denial:
     principal = call.caller.principal if call.caller else None
     if user := error.about or (principal.user if principal else ""):
         about["user"] = user
+    if principal and principal.api_key_id:
+        about["api_key"] = principal.api_key_id
     if call.request is not None:
         about["request"] = describe(call.request)
     name, details = caller_name(call.peer), truncate(error.message)

@@ -6,6 +6,7 @@ commit need. Limits follow the identity and not the certificate, because a clien
 a renewal, and can derive a second one from each: an ECDSA signature (r, s) is equally valid as (r, -s).
 
 Strangers share the console's identity, so its limits apply to each user, and before a login to each address.
+A call with an API key counts for that key, whichever certificate it comes with.
 """
 
 import time
@@ -27,6 +28,7 @@ from nodes.rpc.health_service import WATCH_METHOD
 from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
 
 _CLIENTS_TRACKED = 10_000
+_CERTIFICATE = "this certificate"
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,17 +74,20 @@ class LimitsInterceptor(Interceptor):
         """Admit a client's call if it is within both limits."""
         caller = call.authenticated_caller
         identity = caller.identity
-        if identity.kind is not PeerKind.CLIENT or call.method in self._exempt_methods:
+        api_key_id = caller.principal.api_key_id if caller.principal else ""
+        if not (api_key_id or identity.kind is PeerKind.CLIENT) or call.method in self._exempt_methods:
             return await proceed(call)
         client = key = identity.path
-        if identity.is_console:
+        if api_key_id:
+            key = f"the API key {api_key_id}"
+        elif identity.is_console:
             key += (
                 f" for {caller.principal.user}"
                 if caller.principal
                 else f" at {source_of(peer_host(call.context))}"
             )
         try:
-            self._concurrency.acquire(key)
+            self._concurrency.acquire(key, "this API key" if api_key_id else _CERTIFICATE)
         except ResourceExhausted:
             self.rejections[client, "max_concurrent_calls"] += 1
             raise
@@ -117,10 +122,10 @@ class ConcurrencyLimit:
         self._total = total
         self._in_flight: Counter[str] = Counter()
 
-    def acquire(self, identity: str) -> None:
-        """Take a slot. Raises `ResourceExhausted` at once if none is free."""
+    def acquire(self, identity: str, holder: str = _CERTIFICATE) -> None:
+        """Take a slot. Raises `ResourceExhausted`, which names the ``holder``, at once if none is free."""
         if self._in_flight[identity] >= self._per_identity:
-            message = f"this certificate has too many {self._what} in flight; retry later"
+            message = f"{holder} has too many {self._what} in flight; retry later"
             raise ResourceExhausted(message, retry_after_s=RETRY_AFTER_S)
         if self._total is not None and self._in_flight.total() >= self._total:
             message = f"this node has too many {self._what} in flight; retry later"

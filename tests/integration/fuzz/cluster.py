@@ -31,6 +31,7 @@ from interbank.names import Identity, PeerKind
 from interbank.v1 import (
     account_pb2_grpc,
     admin_pb2_grpc,
+    api_key_pb2_grpc,
     audit_pb2_grpc,
     bank_pb2,
     bank_pb2_grpc,
@@ -48,12 +49,13 @@ from nodes.bank.batch import load_state, open_accounts
 from nodes.bank.consent import TokenVerifier
 from nodes.bank.engine import BankEngine
 from nodes.bank.service import BankService
+from nodes.core.api_keys import ApiKey
 from nodes.core.consent import fingerprint
 from nodes.core.coordinator import Coordinator, Request
 from nodes.core.hash_chain import HashChain, genesis_head
 from nodes.core.models import Consent, Prepare, Transaction
-from nodes.core.registry import Bank, DeclaredUser
-from nodes.core.roles import Role
+from nodes.core.registry import Bank, DeclaredUser, RegistryChange
+from nodes.core.roles import Role, Scope
 from nodes.gateway.access import Access
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.audit_search import AuditSearch
@@ -67,6 +69,7 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry import Registry
 from nodes.gateway.services.accounts import AccountService
 from nodes.gateway.services.admin import AdminService
+from nodes.gateway.services.api_keys import ApiKeyService
 from nodes.gateway.services.feed import FeedService
 from nodes.gateway.services.files import FileService
 from nodes.gateway.services.operator import OperatorService
@@ -89,6 +92,7 @@ from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
 from nodes.storage.interface import Counters
+from nodes.storage.registry_change import store_registry_change
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from nodes.storage.sqlite.schema import migrate
@@ -126,11 +130,15 @@ _COMMON_SERVICES = [
     "interbank.v1.CertificateService",
     "grpc.health.v1.Health",
 ]
+API_KEY = ApiKey("0" * 64, "till", (Scope.READ,), "", 1)
+"""alice has it, so that there is one to revoke."""
 SERVICES = {
     "gateway": [
         "interbank.v1.PaymentService",
         "interbank.v1.AccountService",
         "interbank.v1.AdminService",
+        "interbank.v1.ApiKeyService",
+        "interbank.v1.ApiKeyAdminService",
         "interbank.v1.FeedService",
         "interbank.v1.FileService",
         "interbank.v1.WebhookService",
@@ -358,6 +366,9 @@ class FuzzCluster:
         self._access = Access(self.gateway, Registry(_NullAuditLog()), dialer, issuer, "INR")
         self.sessions = self._access.sessions
         self.sessions._limiter = LoginLimiter(count().__next__)
+        alice = complete(self.store.registry.load_users(["alice"]))["alice"]
+        change, users = RegistryChange(0, "alice", "why", 1), [replace(alice, api_keys=(API_KEY,))]
+        complete(store_registry_change(self.store, state.chain, change, users))
         complete(self._access.put_into_force(state))
         self.banks = {name: LocalBank(name, self.gateway, issuer) for name in BANKS}
         for bank in self.banks.values():
@@ -499,6 +510,9 @@ class FuzzCluster:
         admin_pb2_grpc.add_AdminServiceServicer_to_server(
             AdminService(self.gateway, audit_log, self._access), services
         )
+        api_keys = ApiKeyService(self.gateway, self._access)
+        api_key_pb2_grpc.add_ApiKeyServiceServicer_to_server(api_keys, services)
+        api_key_pb2_grpc.add_ApiKeyAdminServiceServicer_to_server(api_keys, services)
         registry = self._access.registry
         file_pb2_grpc.add_FileServiceServicer_to_server(
             FileService(self.gateway, audit_log, registry, "INR", UTC), services

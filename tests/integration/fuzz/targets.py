@@ -28,6 +28,7 @@ from interbank.payment_files import FileResult, InvalidFile, file_payment_id, re
 from interbank.v1 import (
     account_pb2,
     admin_pb2,
+    api_key_pb2,
     audit_pb2,
     bank_pb2,
     certificate_pb2,
@@ -51,6 +52,7 @@ from tests.integration.fuzz import history
 from tests.integration.fuzz.cluster import (
     ADMITTED,
     API,
+    API_KEY,
     AUDITOR,
     CONSOLE,
     GATEWAY,
@@ -393,6 +395,16 @@ def all_targets() -> list[Target]:
         RpcTarget(
             "AdminService/ListUsers", CONSOLE, lambda _: admin_pb2.ListUsersRequest(prefix="a", page_size=1)
         ),
+        RpcTarget("ApiKeyService/CreateApiKey", SHELL, lambda _: _CREATE_API_KEY),
+        RpcTarget("ApiKeyService/ListApiKeys", SHELL, lambda _: api_key_pb2.ListApiKeysRequest()),
+        RpcTarget("ApiKeyService/RevokeApiKey", SHELL, lambda _: api_key_pb2.RevokeApiKeyRequest(id=API_KEY.id)),
+        RpcTarget("ApiKeyService/CheckScope", SHELL, lambda _: api_key_pb2.CheckScopeRequest(scope="SCOPE_PAY")),
+        RpcTarget(
+            "ApiKeyAdminService/ListUserApiKeys",
+            OPERATOR,
+            lambda _: api_key_pb2.ListUserApiKeysRequest(user="alice"),
+        ),
+        RpcTarget("ApiKeyAdminService/RevokeUserApiKey", OPERATOR, lambda _: _REVOKE_API_KEY),
         RpcTarget(
             "FeedService/ListEvents",
             SHELL,
@@ -477,6 +489,10 @@ _AT_EVERY_NODE: list[tuple[str, Callable[[random.Random], Message]]] = [
 ]
 _ID = "01890a5d-ac96-774b-bcce-b302099a8057"
 _REGISTER = registry_pb2.RegisterBankRequest(name="HDFC", address="localhost:1")
+_CREATE_API_KEY = api_key_pb2.CreateApiKeyRequest(
+    password="alice123", name="till", scopes=["SCOPE_PAY"], daily_limit_minor=5, expires_in={"seconds": 60}
+)
+_REVOKE_API_KEY = api_key_pb2.RevokeUserApiKeyRequest(user="alice", id=API_KEY.id, actor="dave", reason="why")
 _LOG_IN = payment_pb2.LoginRequest(user="alice", password="alice123")
 _HEAD = bank_pb2.ChainHead(number=1, last_sequence=1, hash=bytes(32))
 _SHELL_LINES = [

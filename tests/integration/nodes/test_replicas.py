@@ -10,7 +10,16 @@ import pytest
 
 from interbank import Client, InvalidArgument
 from interbank.names import PeerKind
-from interbank.v1 import bank_pb2, bank_pb2_grpc, feed_pb2, feed_pb2_grpc, payment_pb2_grpc, replica_pb2_grpc
+from interbank.v1 import (
+    bank_pb2,
+    bank_pb2_grpc,
+    feed_pb2,
+    feed_pb2_grpc,
+    payment_pb2_grpc,
+    replica_pb2_grpc,
+    webhook_pb2,
+    webhook_pb2_grpc,
+)
 from interbank.v1 import payment_pb2 as pb
 from nodes.core.limits import UserLimits
 from nodes.core.registry import Bank
@@ -127,6 +136,39 @@ def test_a_follower_serves_calls_streams_and_errors_as_the_leader_does(nodes):
         log = nodes.folder / f"{name}.json"
         wait_until(lambda log=log: len(read_lines(log)) >= 150, f"the transaction log of {name}")
         assert {each.payment_id for each in (*paid, *streamed)} <= {line["payment_id"] for line in read_lines(log)}
+
+
+@pytest.mark.slow
+def test_an_api_key_keeps_its_daily_limit_and_its_revocation_across_a_failover(nodes):
+    leader, follower = nodes.roles("gateway")
+    files, api = nodes.client_files, nodes.authority.leaf(nodes.authority.identity(PeerKind.API))
+    with (
+        Client(nodes.addresses[follower], ca=files.ca, certificate=files.certificate, key=files.key) as owner,
+        nodes.channel(follower, api, PeerKind.API) as channel,
+        nodes.client(at=follower) as alice,
+    ):
+        owner.login("alice", "alice123")
+        kept, revoked = (
+            owner.create_api_key(name, "pay", password="alice123", daily_limit_minor=10) for name in ("a", "b")
+        )
+        owner.revoke_api_key(revoked.key.id)
+        # As the HTTP API forwards a caller who has no certificate.
+        alice.stub = payment_pb2_grpc.PaymentServiceStub(channel)
+        alice.metadata = [("authorization", f"Bearer {kept.secret}"), ("x-forwarded-for", "192.0.2.7")]
+        assert alice.pay("bob@HDFC", 6, timeout=DEADLINE_S).outcome == pb.OUTCOME_COMMITTED
+        for_the_api, request = (
+            webhook_pb2_grpc.WebhookServiceStub(channel).CheckEndpoint,
+            webhook_pb2.CheckEndpointRequest(),
+        )
+        assert code_of(for_the_api, request, metadata=alice.metadata) is grpc.StatusCode.PERMISSION_DENIED
+        denial = {"api_key": kept.key.id, "host": "192.0.2.7"}.items()
+        logs = [*nodes.folder.glob("gateway*audit.log")]
+        wait_until(lambda: any(denial <= line.items() for log in logs for line in read_lines(log)), "the denial")
+        nodes.kill(leader)
+        outcomes = [pay_until_decided(alice, alice.request("bob@HDFC", minor)) for minor in (5, 4)]
+        assert outcomes == [pb.OUTCOME_DECLINED, pb.OUTCOME_COMMITTED]
+        alice.metadata = [("authorization", f"Bearer {revoked.secret}")]
+        assert code_of(alice.pay, "bob@HDFC", 1) is grpc.StatusCode.UNAUTHENTICATED
 
 
 @pytest.mark.slow

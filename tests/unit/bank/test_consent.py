@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from nodes.bank.consent import TokenVerifier
 from nodes.core.consent import fingerprint
 from nodes.core.models import Consent
-from nodes.core.roles import Role
+from nodes.core.roles import Role, Scope
 from nodes.core.validation import ProtocolError
 from nodes.security.signing_keys import RetiredKey, TokenKeys, public_key_to_pem
 from nodes.security.tokens import TokenIssuer
@@ -127,3 +127,13 @@ def test_a_key_of_another_type_is_refused_every_time(pem):
     for _ in range(2):
         with pytest.raises(ProtocolError, match="token_keys"):
             verifier.use_keys([pem])
+
+
+@pytest.mark.parametrize(
+    ("scopes", "expected"), [((Scope.READ, Scope.PAY), True), ((Scope.READ, Scope.REFUNDS), False), ((), False)]
+)
+def test_the_token_of_an_api_key_is_consent_to_a_payment_only_with_the_scope_pay(scopes, expected):
+    token = TokenIssuer(TokenKeys(KEY), "payments.test").api_key_bank_token(
+        "alice", Role.CUSTOMER, scopes, NOW + 9
+    )
+    assert trusting(KEY).has_consent(ordered(token, NOW + 9)) is expected

@@ -48,11 +48,11 @@ async def test_nodes_and_operators_have_no_limits(tmp_path, kind, name):
         await asyncio.gather(*(watch.read() for watch in watches))
 
 
-async def admit(interceptor, name="shell", method="Pay", items=0, principal=None):
+async def admit(interceptor, name="shell", method="Pay", items=0, principal=None, kind=PeerKind.CLIENT):
     async def proceed(_):
         return admit_items(items)
 
-    caller = Caller(Identity(CLUSTER, PeerKind.CLIENT, name), "", principal)
+    caller = Caller(Identity(CLUSTER, kind, name), "", principal)
     return await interceptor.intercept(SimpleNamespace(authenticated_caller=caller, method=method), proceed)
 
 
@@ -71,6 +71,15 @@ async def test_each_user_of_the_console_has_a_quota_of_their_own(clock):
     with pytest.raises(ResourceExhausted):
         await admit(interceptor, "console", principal=Principal("bob", 1, "second"))
     await admit(interceptor, "console", principal=Principal("alice", 1, "third"))
+
+
+async def test_each_api_key_has_one_quota_with_or_without_a_certificate(clock):
+    interceptor = LimitsInterceptor(Limits(rate_limit=1), clock)
+    first, second = (Principal("bob", 1, key_id, scopes=(1,)) for key_id in ("key_1", "key_2"))
+    await admit(interceptor, principal=first)
+    with pytest.raises(ResourceExhausted, match="the API key key_1 exceeds"):
+        await admit(interceptor, "", principal=first, kind=PeerKind.API)
+    await admit(interceptor, "", principal=second, kind=PeerKind.API)
 
 
 async def test_an_exempt_method_is_served_when_the_quota_is_used_up(clock):

@@ -1,0 +1,47 @@
+"""The text of an API key: ``ibk_``, its user, ``_``, 192 random bits and a CRC-32, both in hexadecimal.
+
+The prefix lets secret scanners and the logs recognize a key. The checksum tells a misspelled key from an unknown
+one without asking the gateway. The user's name tells the gateway in which record to look.
+"""
+
+import re
+import secrets
+from hashlib import sha256
+from zlib import crc32
+
+from interbank.names import is_user_name
+
+API_KEY_PREFIX = "ibk_"
+MISSPELLED = "the API key is misspelled or incomplete: copy it again"
+
+_KEY = re.compile(rf"({API_KEY_PREFIX}(.{{1,64}})_[0-9a-f]{{48}})([0-9a-f]{{8}})", re.ASCII)
+_KEY_IN_TEXT = re.compile(rf"{API_KEY_PREFIX}[\w.-]{{1,64}}_[0-9a-f]{{16}}\w*", re.ASCII)
+"""Also matches a key that is cut short or misspelled near its end, which is nearly as secret."""
+
+
+def new_api_key(user: str) -> str:
+    """Return a random key of ``user``."""
+    body = f"{API_KEY_PREFIX}{user}_{secrets.token_hex(24)}"
+    return body + _checksum(body)
+
+
+def user_of_api_key(key: str) -> str:
+    """Return the user whom a key names. Raises ValueError, which does not repeat the key, if it is malformed."""
+    match = _KEY.fullmatch(key)
+    if match is None or not is_user_name(match[2]) or _checksum(match[1]) != match[3]:
+        raise ValueError(MISSPELLED)
+    return match[2]
+
+
+def digest_api_key(key: str) -> str:
+    """Return what the gateway stores of a key. A key is too long to guess, so a fast hash is enough."""
+    return sha256(key.encode(errors="replace")).hexdigest()
+
+
+def redact_api_keys(text: str) -> str:
+    """Return ``text`` with every key in it masked."""
+    return _KEY_IN_TEXT.sub(f"{API_KEY_PREFIX}***", text) if API_KEY_PREFIX in text else text
+
+
+def _checksum(body: str) -> str:
+    return f"{crc32(body.encode()):08x}"

@@ -1,0 +1,166 @@
+"""The services that create, list and revoke API keys. Each change is one of its user's record in the registry."""
+
+import time
+from collections.abc import Sequence
+from functools import partial
+
+from msgspec.structs import replace
+
+from interbank.api_key_format import digest_api_key, new_api_key
+from interbank.api_keys import SCOPES, SCOPES_RULE
+from interbank.money import AMOUNT_MAX
+from interbank.names import USER_NAME_RULE, fold_user, is_user_name
+from interbank.sanitize import validate_memo
+from interbank.v1 import access_pb2, api_key_pb2_grpc
+from interbank.v1 import api_key_pb2 as pb
+from nodes.core.api_keys import ACTIVE_KEYS_MAX, LIFETIME_S_MAX, ApiKey, add_key
+from nodes.core.registry import User
+from nodes.core.roles import Scope
+from nodes.gateway.access import Access
+from nodes.gateway.admin_codec import check_field, parse_actor, parse_reason
+from nodes.gateway.batch import GatewayState
+from nodes.gateway.codec import timestamp_to_proto
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.transactions import actor_of
+from nodes.rpc.context import Caller, Context, current_caller, current_principal, peer_host
+from nodes.rpc.errors import FailedPrecondition, NotFound, Unauthenticated, invalid_fields
+from nodes.rpc.interceptors.access_control import require_scope
+
+_NAME_MAX = 64
+_BY_THE_USER = "requested by the user"
+
+
+class ApiKeyService(api_key_pb2_grpc.ApiKeyServiceServicer, api_key_pb2_grpc.ApiKeyAdminServiceServicer):
+    """Implements both services of api_key.proto, whose comments are the reference for clients."""
+
+    def __init__(self, engine: PaymentEngine, access: Access) -> None:
+        self._engine = engine
+        self._registry = access.registry
+        self._sessions = access.sessions
+        self._currency = access.currency
+
+    async def CreateApiKey(self, request: pb.CreateApiKeyRequest, context: Context) -> pb.CreateApiKeyResponse:
+        """Verify the password, and store the hash of a new key."""
+        caller, name = current_caller(), current_principal().user
+        _validate(request)
+        verified = await self._sessions.confirm_password(name, request.password, caller, peer_host(context))
+        secret = new_api_key(name)
+
+        async def create(state: GatewayState) -> pb.ApiKey:
+            old, now_us = await self._load(name, state), time.time_ns() // 1000
+            if old.credential_digest != verified.credential_digest:
+                raise Unauthenticated("this session has ended: log in again")
+            key = ApiKey(
+                digest_api_key(secret),
+                request.name,
+                tuple(sorted({Scope(each) for each in request.scopes})),
+                old.credential_digest,
+                now_us,
+                now_us + request.expires_in.seconds * 1_000_000 if request.HasField("expires_in") else 0,
+                request.daily_limit_minor,
+            )
+            if (keys := add_key(old.api_keys, key)) is None:
+                raise FailedPrecondition(f"{name} has {ACTIVE_KEYS_MAX} active API keys: revoke one first")
+            changed = [(old, replace(old, api_keys=keys))]
+            [new] = await self._registry.commit_users(state, caller, (name, _BY_THE_USER), changed, {})
+            return (await self._describe(new, [key], state))[0]
+
+        return pb.CreateApiKeyResponse(api_key=await self._engine.query(create), secret=secret)
+
+    async def ListApiKeys(self, request: pb.ListApiKeysRequest, context: Context) -> pb.ListApiKeysResponse:
+        """Return the caller's keys."""
+        keys = await self._engine.query(partial(self._list, current_principal().user))
+        return pb.ListApiKeysResponse(api_keys=keys)
+
+    async def RevokeApiKey(self, request: pb.RevokeApiKeyRequest, context: Context) -> pb.RevokeApiKeyResponse:
+        """Revoke one of the caller's keys."""
+        name = current_principal().user
+        revoke = partial(self._revoke, name, request.id, current_caller(), (name, _BY_THE_USER))
+        return pb.RevokeApiKeyResponse(api_key=await self._engine.query(revoke))
+
+    async def CheckScope(self, request: pb.CheckScopeRequest, context: Context) -> pb.CheckScopeResponse:
+        """Return the caller's name, unless the caller's key lacks the scope."""
+        check_field("scope", request.scope in SCOPES.values(), "must be a Scope")
+        principal = current_principal()
+        require_scope(principal, {request.scope}, "this request")
+        await self._engine.confirm_lease()  # a deposed leader may not know of a revocation
+        return pb.CheckScopeResponse(user=principal.user)
+
+    async def ListUserApiKeys(
+        self, request: pb.ListUserApiKeysRequest, context: Context
+    ) -> pb.ListUserApiKeysResponse:
+        """Return the keys of any user."""
+        keys = await self._engine.query(partial(self._list, _parse_user(request.user)))
+        return pb.ListUserApiKeysResponse(api_keys=keys)
+
+    async def RevokeUserApiKey(
+        self, request: pb.RevokeUserApiKeyRequest, context: Context
+    ) -> pb.RevokeUserApiKeyResponse:
+        """Revoke a key of any user."""
+        caller = current_caller()
+        why = parse_actor(actor_of(caller, request.actor)), parse_reason(request.reason)
+        revoke = partial(self._revoke, _parse_user(request.user), request.id, caller, why)
+        return pb.RevokeUserApiKeyResponse(api_key=await self._engine.query(revoke))
+
+    async def _load(self, name: str, state: GatewayState) -> User:
+        self._registry.require_open()
+        if (user := (await state.store.registry.load_users([name])).get(name)) is None:
+            raise NotFound(f"there is no user {name}: `cluster user ls` lists them")
+        return user
+
+    async def _list(self, name: str, state: GatewayState) -> list[pb.ApiKey]:
+        user = await self._load(name, state)
+        return await self._describe(user, sorted(user.api_keys, key=lambda key: -key.created_at_us), state)
+
+    async def _revoke(
+        self, name: str, key_id: str, caller: Caller, why: tuple[str, str], state: GatewayState
+    ) -> pb.ApiKey:
+        user = await self._load(name, state)
+        if (key := next((each for each in user.api_keys if each.id == key_id), None)) is None:
+            raise NotFound(f"{name} has no API key with this id; an id begins with key_, and the list has it")
+        if not key.revoked_at_us:
+            key = replace(key, revoked_at_us=time.time_ns() // 1000)
+            new = replace(user, api_keys=tuple(key if each.id == key_id else each for each in user.api_keys))
+            await self._registry.commit_users(state, caller, why, [(user, new)], {})
+        return (await self._describe(user, [key], state))[0]
+
+    async def _describe(self, user: User, keys: Sequence[ApiKey], state: GatewayState) -> list[pb.ApiKey]:
+        uses, now_us = await self._sessions.api_keys.read_uses(user, state), time.time_ns() // 1000
+        return [
+            pb.ApiKey(
+                id=key.id,
+                name=key.name,
+                scopes=map(access_pb2.Scope.ValueType, key.scopes),
+                status=pb.ApiKeyStatus.ValueType(user.status_of(key, now_us)),
+                daily_limit_minor=key.daily_limit_minor,
+                currency=self._currency,
+                created_at=timestamp_to_proto(key.created_at_us),
+                expires_at=timestamp_to_proto(key.expires_at_us) if key.expires_at_us else None,
+                revoked_at=timestamp_to_proto(key.revoked_at_us) if key.revoked_at_us else None,
+                last_used_at=timestamp_to_proto(uses[key.id] * 1_000_000) if key.id in uses else None,
+            )
+            for key in keys
+        ]
+
+
+def _parse_user(text: str) -> str:
+    check_field("user", is_user_name(name := fold_user(text)), f"must be {USER_NAME_RULE}")
+    return name
+
+
+def _validate(request: pb.CreateApiKeyRequest) -> None:
+    is_name = bool(request.name.strip()) and len(request.name) <= _NAME_MAX
+    check_field("name", is_name, f"must say what the key is for, in 1 to {_NAME_MAX} characters")
+    try:
+        validate_memo(request.name)
+    except ValueError as error:
+        raise invalid_fields(("name", str(error))) from None
+    check_field("scopes", bool(request.scopes) and set(request.scopes) <= set(SCOPES.values()), SCOPES_RULE)
+    if access_pb2.SCOPE_PAY in request.scopes:
+        is_limit = 0 < request.daily_limit_minor <= AMOUNT_MAX
+        check_field("daily_limit_minor", is_limit, "the scope pay needs a daily limit, which is a positive amount")
+    else:
+        check_field("daily_limit_minor", not request.daily_limit_minor, "applies only to a key with the scope pay")
+    if request.HasField("expires_in"):
+        is_lifetime = 0 < request.expires_in.seconds <= LIFETIME_S_MAX and not request.expires_in.nanos
+        check_field("expires_in", is_lifetime, "must be whole seconds, from 1 second to 3,650 days")
