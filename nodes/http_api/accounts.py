@@ -16,6 +16,7 @@ from interbank.v1 import feed_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.http_api import schemas
 from nodes.http_api.caller import CurrentCaller
+from nodes.http_api.openapi import SESSION_ONLY
 from nodes.http_server.problems import to_problem
 
 router = APIRouter(prefix="/v1", route_class=schemas.JsonRoute)
@@ -31,7 +32,7 @@ class _XmlResponse(Response):
 
 @router.post("/sessions", tags=["Sessions"], status_code=201, openapi_extra={"security": [{"certificate": []}]})
 async def create_session(caller: CurrentCaller, body: schemas.SessionRequest) -> schemas.NewSession:
-    """Log in for at most an hour, and optionally change the password."""
+    """Log in for at most an hour, and optionally change the password, which also ends the user's API keys."""
     message = pb.LoginRequest(**body.model_dump())
     with caller.connect() as gateway:
         login = await gateway.payments.Login(message, metadata=caller.metadata, timeout=ATTEMPT_TIMEOUT_S)
@@ -39,7 +40,7 @@ async def create_session(caller: CurrentCaller, body: schemas.SessionRequest) ->
     return schemas.NewSession.model_validate(session | {"expires_at": login.expires_at.ToJsonString()})
 
 
-@router.get("/sessions", tags=["Sessions"])
+@router.get("/sessions", tags=["Sessions"], openapi_extra=SESSION_ONLY)
 async def list_sessions(caller: CurrentCaller) -> schemas.SessionList:
     """List the active sessions of the calling user, newest first."""
     message = pb.ListSessionsRequest()
@@ -49,14 +50,14 @@ async def list_sessions(caller: CurrentCaller) -> schemas.SessionList:
     return schemas.SessionList.whole(sessions, user=found.user, role=describe_role(found.role))
 
 
-@router.delete("/sessions/current", tags=["Sessions"], status_code=204)
+@router.delete("/sessions/current", tags=["Sessions"], status_code=204, openapi_extra=SESSION_ONLY)
 async def end_session(caller: CurrentCaller) -> None:
     """End the session of this request."""
     with caller.connect() as gateway:
         await gateway.payments.Logout(pb.LogoutRequest(), metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
 
 
-@router.delete("/sessions", tags=["Sessions"], status_code=204)
+@router.delete("/sessions", tags=["Sessions"], status_code=204, openapi_extra=SESSION_ONLY)
 async def end_all_sessions(caller: CurrentCaller) -> None:
     """End all sessions of the calling user, including those of gRPC and the console."""
     message = pb.LogoutRequest(everywhere=True)

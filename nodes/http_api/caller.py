@@ -1,35 +1,47 @@
 """The caller of the current request, on whose behalf the gateway is called."""
 
 import ssl
+from collections.abc import Awaitable, Callable
 from functools import lru_cache
 from typing import Annotated
 
 from fastapi import Depends, Request
 
+from interbank.api_key_format import API_KEY_PREFIX
 from interbank.connection import CALL_TIMEOUT_S
-from interbank.v1 import access_pb2, payment_pb2
+from interbank.v1 import access_pb2, api_key_pb2
 from nodes.http_server.gateway import Gateway
 from nodes.http_server.problems import Problem
 from nodes.rpc.context import FORWARDED_FOR_KEY, select_traceparent
 from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, encode_forwarded_certificate
 
 _TOKEN_MAX = 4096
+_NO_CREDENTIALS = "send 'Authorization: Bearer KEY' with an API key; a login or a token needs a client certificate"
 
 
 class Caller:
-    """Pass ``metadata`` with every call: without it, the gateway would see this node instead of its caller."""
+    """Pass ``metadata`` with every call: without it, the gateway would see this node instead of its caller.
+
+    Raises `Problem` for a request with neither a client certificate nor an API key, for the same reason.
+    """
 
     def __init__(self, request: Request) -> None:
         gateway: Gateway = request.app.state.gateway
         self.connect = gateway.connect
         self.metadata: tuple[tuple[str, str], ...] = (
-            (FORWARDED_CERTIFICATE_KEY, _encode_certificate(request.state.client_certificate)),
             (FORWARDED_FOR_KEY, request.client.host if request.client else ""),
             *select_traceparent(request.headers.items()),
         )
         scheme, _, token = request.headers.get("authorization", "").partition(" ")
-        if scheme.lower() == "bearer" and token.isascii() and token.isprintable() and len(token) <= _TOKEN_MAX:
+        has_token = (
+            scheme.lower() == "bearer" and token.isascii() and token.isprintable() and len(token) <= _TOKEN_MAX
+        )
+        if has_token:
             self.metadata += (("authorization", f"Bearer {token}"),)
+        if certificate := request.scope["state"].get("client_certificate"):
+            self.metadata += ((FORWARDED_CERTIFICATE_KEY, _encode_certificate(certificate)),)
+        elif not (has_token and token.startswith(API_KEY_PREFIX)):
+            raise Problem(401, "unauthenticated", _NO_CREDENTIALS, headers={"WWW-Authenticate": "Bearer"})
 
 
 async def _current_caller(request: Request) -> Caller:
@@ -39,17 +51,19 @@ async def _current_caller(request: Request) -> Caller:
 CurrentCaller = Annotated[Caller, Depends(_current_caller)]
 
 
-async def _current_customer(caller: CurrentCaller) -> str:
-    with caller.connect() as gateway:
-        request = payment_pb2.ListSessionsRequest()
-        session = await gateway.payments.ListSessions(request, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
-    if session.role != access_pb2.ROLE_CUSTOMER:
-        raise Problem(403, "permission_denied", "this needs the role customer")
-    return session.user
+def customer_with(scope: access_pb2.Scope.ValueType) -> Callable[[Caller], Awaitable[str]]:
+    """Return a dependency for what this node does itself: the name of the customer who is calling.
 
+    The gateway confirms the session, or the API key and that it has ``scope``.
+    """
 
-CurrentCustomer = Annotated[str, Depends(_current_customer)]
-"""The name of the customer whose session the gateway has just confirmed, for what this node stores itself."""
+    async def confirm(caller: CurrentCaller) -> str:
+        with caller.connect() as gateway:
+            request = api_key_pb2.CheckScopeRequest(scope=scope)
+            response = await gateway.api_keys.CheckScope(request, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+        return response.user
+
+    return confirm
 
 
 @lru_cache(maxsize=4096)

@@ -16,7 +16,7 @@ from interbank.errors import Rejected
 from interbank.names import PeerKind
 from nodes.common.process import DatabaseOptions, database_options, exit_with_parent, run_node
 from nodes.common.tasks import first_to_end
-from nodes.http_api import accounts, backup, payment_files, payments, webhooks
+from nodes.http_api import accounts, api_keys, backup, payment_files, payments, webhooks
 from nodes.http_api.election import Election
 from nodes.http_api.openapi import add_documentation
 from nodes.http_api.webhook_client import WebhookClient
@@ -68,6 +68,7 @@ def create_app(gateway: Gateway) -> FastAPI:
     app.include_router(payments.router)
     app.include_router(payment_files.router)
     app.include_router(accounts.router)
+    app.include_router(api_keys.router)
     app.include_router(webhooks.router)
     app.include_router(backup.router)
     add_documentation(app)

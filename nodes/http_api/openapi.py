@@ -19,15 +19,24 @@ from nodes.http_server.problems import MEDIA_TYPE
 KEY_HEADER = "Idempotency-Key"
 REPLAYED_HEADER = "Idempotent-Replayed"
 
-_DESCRIPTION = """Payments between banks, as JSON over mutual TLS. Create a session, and send its token with
-the same client certificate. Amounts are strings of digits in minor units: `"25000"` of INR is ₹250.00.
+_DESCRIPTION = """Payments between banks, as JSON over TLS. Send an API key as `Authorization: Bearer KEY`, or
+create a session with a client certificate, and send its token with the same certificate.
+Amounts are strings of digits in minor units: `"25000"` of INR is ₹250.00.
 
 Store each request that moves money together with its `Idempotency-Key` before you send it, and repeat it until you
 know its outcome. Every error is a problem document, whose `retry` says whether and how."""
 _SECURITY_SCHEMES = {
     "certificate": {"type": "mutualTLS", "description": "A client certificate from the cluster's CA."},
     "token": {"type": "http", "scheme": "bearer", "description": "From `create_session`."},
+    "api_key": {
+        "type": "http",
+        "scheme": "bearer",
+        "description": "From `create_api_key`, with a scope that allows the operation. It needs no certificate.",
+    },
 }
+_SESSION: dict[str, list[str]] = {"certificate": [], "token": []}
+SESSION_ONLY = {"security": [_SESSION]}
+"""The ``openapi_extra`` of a route that no API key may call."""
 _KEY = {
     "name": KEY_HEADER,
     "in": "header",
@@ -48,8 +57,8 @@ def _problem(description: str, schema: str = "ProblemDocument", **more: object) 
 
 _ERRORS = {
     "400": _problem("The request is invalid. `errors` names the fields."),
-    "401": _problem("The credentials are wrong, or the session has ended. Log in, and repeat the request."),
-    "403": _problem("The user, the certificate or the origin is not allowed."),
+    "401": _problem("The credentials are wrong or have ended. Log in or use a valid key, and repeat the request."),
+    "403": _problem("The user, the certificate or the origin is not allowed, or the API key lacks a scope."),
     "404": _problem("The object or the bank does not exist, or belongs to another user."),
     "408": _problem("The request stalled on its way. Repeat it."),
     "413": _problem("The body has more than 16 KiB, or a payment file is too large."),
@@ -170,7 +179,7 @@ def _describe(app: FastAPI) -> dict[str, Any]:
             del responses["422"]
         operation["responses"] = dict(sorted(responses.items()))
         operation["summary"] = operation["summary"].capitalize()
-        operation.setdefault("security", [{"certificate": [], "token": []}])
+        operation.setdefault("security", [{"api_key": []}, _SESSION])
     return document
 
 

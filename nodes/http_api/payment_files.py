@@ -5,7 +5,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import Annotated, Any
 
-from fastapi import APIRouter, Query, Request, Response
+from fastapi import APIRouter, Depends, Query, Request, Response
 
 from interbank import (
     ClientError,
@@ -22,9 +22,10 @@ from interbank.file_payer import FilePayer, summarize
 from interbank.models import answer_from_proto
 from interbank.payment_files import FILE_BYTES_MAX, Instruction
 from interbank.retry import Answer
+from interbank.v1 import access_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.http_api import schemas
-from nodes.http_api.caller import Caller, CurrentCaller, CurrentCustomer
+from nodes.http_api.caller import Caller, CurrentCaller, customer_with
 from nodes.http_api.openapi import KEY_HEADER, PAYMENT_FILE
 from nodes.http_api.payments import idempotency_key
 from nodes.http_server.problems import Problem
@@ -33,6 +34,7 @@ from nodes.rpc.interceptors.limits import ConcurrencyLimit
 
 router = APIRouter(prefix="/v1")
 
+_Customer = Annotated[str, Depends(customer_with(access_pb2.SCOPE_PAY))]
 _UPLOAD_TIMEOUT_S = 120.0
 _in_progress = ConcurrencyLimit("files", per_identity=2, total=4)
 """A file is in memory from its upload until its response."""
@@ -42,7 +44,7 @@ _in_progress_by_user = ConcurrencyLimit("files", per_identity=2)
 
 @router.post("/payment_files", tags=["Payments"], **PAYMENT_FILE)
 async def pay_file(
-    request: Request, caller: CurrentCaller, user: CurrentCustomer, query: Annotated[schemas.FileQuery, Query()]
+    request: Request, caller: CurrentCaller, user: _Customer, query: Annotated[schemas.FileQuery, Query()]
 ) -> Response:
     """Pay a pain.001 (`application/xml`) or a CSV (`text/csv`). The same file again pays only what is left.
 
@@ -61,8 +63,9 @@ async def pay_file(
         asyncio.to_thread,
         CALL_TIMEOUT_S,
     )
+    client = getattr(request.state, "client_identity", user)  # a caller with an API key may have no certificate
     try:
-        with _in_progress.hold(request.state.client_identity), _in_progress_by_user.hold(user):
+        with _in_progress.hold(client), _in_progress_by_user.hold(user):
             result = await payer.pay(await _read_body(request), key, dry_run=query.dry_run, force=query.force)
             return await asyncio.to_thread(_respond, result, media_type if wants_report else "")
     except RpcError as error:

@@ -354,7 +354,7 @@ class SessionRequest(StrictModel):
     user: str = Field(examples=["alice"])
     password: str = Field(examples=["alice123"], json_schema_extra={"format": "password"})
     new_password: str = Field("", json_schema_extra={"format": "password"})
-    """Replaces the password, and ends the user's other sessions. If no response arrives, try both passwords."""
+    """Replaces the password, and ends other sessions and API keys. If no response arrives, try both passwords."""
 
 
 class _Order(StrictModel):

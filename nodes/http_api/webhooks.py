@@ -13,8 +13,8 @@ from pydantic import BaseModel, Field, computed_field
 
 from interbank.connection import CALL_TIMEOUT_S
 from interbank.models import EVENT_TYPES
-from interbank.v1 import feed_pb2, webhook_pb2
-from nodes.http_api.caller import Caller, CurrentCaller, CurrentCustomer
+from interbank.v1 import access_pb2, feed_pb2, webhook_pb2
+from nodes.http_api.caller import Caller, CurrentCaller, customer_with
 from nodes.http_api.openapi import CONFLICT
 from nodes.http_api.schemas import JsonRoute, OptionalText, Page, Resource, StrictModel
 from nodes.http_api.webhook_client import ForbiddenUrl
@@ -30,6 +30,7 @@ _ROTATION_S = 24 * 3600
 _ID = "^[0-9A-Za-z_-]{0,64}$"
 _EVENT_TYPE = f"^({'|'.join(sorted(each.replace('.', '[.]') for each in EVENT_TYPES))})$"
 
+_Customer = Annotated[str, Depends(customer_with(access_pb2.SCOPE_WEBHOOKS))]
 _Url = Annotated[str, Field(max_length=2000, examples=["https://shop.example/webhooks"])]
 _Description = Annotated[str, Field(max_length=200, pattern=r"^[^\x00-\x1f]*$")]
 _EventTypes = Annotated[
@@ -142,7 +143,7 @@ async def _current_webhooks(request: Request) -> AsyncIterator[Webhooks]:
 _Webhooks = Annotated[Webhooks, Depends(_current_webhooks)]
 
 
-async def _own_endpoint(endpoint_id: str, user: CurrentCustomer, webhooks: _Webhooks) -> Endpoint:
+async def _own_endpoint(endpoint_id: str, user: _Customer, webhooks: _Webhooks) -> Endpoint:
     is_own = any(each.id == endpoint_id for each in await webhooks.store.endpoints(user))
     return _found(await webhooks.check(endpoint_id) if is_own else None)
 
@@ -152,7 +153,7 @@ _OwnEndpoint = Annotated[Endpoint, Depends(_own_endpoint)]
 
 @router.post("/webhook_endpoints", status_code=201, responses=CONFLICT)
 async def create_webhook_endpoint(
-    body: WebhookEndpointRequest, user: CurrentCustomer, caller: CurrentCaller, webhooks: _Webhooks
+    body: WebhookEndpointRequest, user: _Customer, caller: CurrentCaller, webhooks: _Webhooks
 ) -> WebhookEndpointWithSecret:
     """Register a URL for your events from now on. You may have 10 endpoints."""
     await _check_url(webhooks, body.url, user)
@@ -168,7 +169,7 @@ async def create_webhook_endpoint(
 
 
 @router.get("/webhook_endpoints")
-async def list_webhook_endpoints(user: CurrentCustomer, webhooks: _Webhooks) -> WebhookEndpointList:
+async def list_webhook_endpoints(user: _Customer, webhooks: _Webhooks) -> WebhookEndpointList:
     """List your endpoints, without their secrets."""
     checked = [await webhooks.check(each.id) for each in await webhooks.store.endpoints(user)]
     return WebhookEndpointList.whole(filter(None, checked))
@@ -244,7 +245,7 @@ async def retry_webhook(
 
 @router.get("/webhook_attempts")
 async def list_webhook_attempts(
-    query: Annotated[AttemptsQuery, Query()], user: CurrentCustomer, webhooks: _Webhooks
+    query: Annotated[AttemptsQuery, Query()], user: _Customer, webhooks: _Webhooks
 ) -> WebhookAttemptList:
     """List the attempts of the last 7 days, newest first."""
     found = await webhooks.store.attempts(

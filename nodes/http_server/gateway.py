@@ -13,6 +13,7 @@ from interbank.tls import Tls, dial
 from interbank.v1 import (
     account_pb2_grpc,
     admin_pb2_grpc,
+    api_key_pb2_grpc,
     checkout_pb2_grpc,
     feed_pb2_grpc,
     file_pb2_grpc,
@@ -38,6 +39,8 @@ class Stubs:
         self.operator = operator_pb2_grpc.OperatorServiceStub(channel)
         self.accounts = account_pb2_grpc.AccountServiceStub(channel)
         self.admin = admin_pb2_grpc.AdminServiceStub(channel)
+        self.api_keys = api_key_pb2_grpc.ApiKeyServiceStub(channel)
+        self.api_key_admin = api_key_pb2_grpc.ApiKeyAdminServiceStub(channel)
         self.settlement = settlement_pb2_grpc.SettlementServiceStub(channel)
         self.files = file_pb2_grpc.FileServiceStub(channel)
         self.webhooks = webhook_pb2_grpc.WebhookServiceStub(channel)

@@ -78,7 +78,8 @@ web_options = combine_options(
 class WebServer:
     """Serves an application as the process ``name``, whose certificate is of ``kind``. Raises `ConfigError`.
 
-    With mutual TLS, ``request.state.client_certificate`` is the caller's certificate in DER, and
+    With mutual TLS, a caller may present a certificate, and the application must refuse what needs one. If there
+    is one, ``request.state.client_certificate`` is that certificate in DER, and
     ``request.state.client_identity`` its SPIFFE ID, by which limits must go. A route that takes a larger body than
     16 KiB sets ``request.state.body_bytes_max`` before it reads.
 
@@ -284,7 +285,7 @@ def _ssl_context(tls: Tls, security: Security) -> ssl.SSLContext:
         raise TransientError(f"{tls.files.certificate}: cannot be loaded: {error}") from error
     if security == "mutual":
         context.load_verify_locations(cadata=tls.ca_pem.decode())
-        context.verify_mode = ssl.CERT_REQUIRED
+        context.verify_mode = ssl.CERT_OPTIONAL  # one that is presented must still be from the CA
     return context
 
 

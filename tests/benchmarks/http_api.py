@@ -1,5 +1,6 @@
 """``make bench-http``: 64 callers of the HTTP API against 64 callers of gRPC's `Pay`, on one cluster.
 
+The HTTP callers are measured twice: with a certificate and a token, and with an API key alone.
 The HTTP callers write their requests by hand. A client library would take more CPU time than the server does.
 """
 
@@ -34,12 +35,14 @@ _LENGTH = re.compile(rb"content-length: (\d+)")
 class HttpCallers:
     """Each caller has a connection of its own, and pays as those of the gRPC generator do."""
 
-    def __init__(self, config: GeneratorConfig, port: int) -> None:
-        self._config, self._port = config, port
+    def __init__(self, config: GeneratorConfig, port: int, *, with_api_key: bool = False) -> None:
+        self._config, self._port, self._with_api_key = config, port, with_api_key
         self._tls = ssl.create_default_context(cafile=config.tls_files.ca)
         self._tls.load_cert_chain(config.tls_files.certificate, config.tls_files.key)
         with httpx.Client(base_url=f"https://localhost:{port}", verify=self._tls, trust_env=False) as client:
             self._requests = [self._log_in(client, payer) for payer in config.payers]
+        if with_api_key:
+            self._tls = ssl.create_default_context(cafile=config.tls_files.ca)
         self._connections: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = []
 
     def measure(self, system: slices.System, slice_s: float) -> slices.Slice:
@@ -55,8 +58,14 @@ class HttpCallers:
 
     def _log_in(self, client: httpx.Client, payer: str) -> Iterator[bytes]:
         session = client.post("/v1/sessions", json={"user": payer, "password": self._config.password})
+        bearer = session.raise_for_status().json()["token"]
+        if self._with_api_key:
+            key = {"name": "bench", "scopes": ["pay"], "daily_limit_minor": "1000000000"}
+            headers = {"Authorization": f"Bearer {bearer}"}
+            created = client.post("/v1/api_keys", json=key | {"password": self._config.password}, headers=headers)
+            bearer = created.raise_for_status().json()["secret"]
         head = "POST /v1/payments HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
-        head += f"Authorization: Bearer {session.raise_for_status().json()['token']}\r\n"
+        head += f"Authorization: Bearer {bearer}\r\n"
         amount = {"amount_minor": "1", "currency": self._config.currency}
         bodies = (
             json.dumps({"payer_account": source, "payee_account": target, **amount})
@@ -100,16 +109,21 @@ def main(rounds: int, slice_s: float, scratch: Path) -> None:
         config = LOAD.generator_config(cluster)
         system = slices.System("cluster", [*slices.node_pids(cluster).values()])
         over_http = partial(HttpCallers(config, port).measure, system, slice_s)
+        with_key = partial(HttpCallers(config, port, with_api_key=True).measure, system, slice_s)
         over_http()  # to warm up
+        with_key()
         with system.load(config, slice_s) as over_grpc:
-            measured = slices.alternate({"HTTP": over_http, "gRPC": over_grpc}, rounds)
+            measured = slices.alternate({"HTTP": over_http, "HTTP, API key": with_key, "gRPC": over_grpc}, rounds)
         click.echo(slices.audit(cluster, system.committed), err=True)
     click.echo("| 64 callers | payments/s | median ms | CPU µs of the nodes |\n| --- | ---: | ---: | ---: |")
     for name, each in measured.items():
         click.echo("| {} | {:,.0f} | {:.1f} | {:,.0f} |".format(name, *slices.median(each)))
-    click.echo("| ratio | {:.2f} | {:.2f} | {:.2f} |".format(*slices.median_ratio(*measured.values())))
+    for label, one, other in (("ratio", "HTTP", "gRPC"), ("key to token", "HTTP, API key", "HTTP")):
+        ratios = slices.median_ratio(measured[one], measured[other])
+        click.echo("| {} | {:.2f} | {:.2f} | {:.2f} |".format(label, *ratios))
     click.echo(
-        f"\n{rounds} x {slice_s:g} s of each, alternating; the goal is a ratio of at least {GOAL} in the rate."
+        f"\n{rounds} x {slice_s:g} s of each, alternating; the goal is a ratio of at least {GOAL} in the rate,"
+        " and a key that takes no more CPU time than a token."
     )
 
 

@@ -74,7 +74,7 @@ def test_each_feature_is_measured_beside_a_paying_client():
 
 def test_http_is_compared_with_grpc():
     titles, messages = run(sys.executable, "http_api", "")
-    assert titles == ["HTTP", "gRPC", "ratio"]
+    assert titles == ["HTTP", "HTTP, API key", "gRPC", "ratio", "key to token"]
     assert "money OK" in messages
 
 

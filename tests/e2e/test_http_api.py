@@ -295,8 +295,7 @@ def test_a_token_is_useless_with_another_certificate_whatever_the_headers_claim(
 
 
 def test_only_a_valid_certificate_of_a_client_is_accepted(cluster, connect):
-    with pytest.raises(httpx.TransportError):
-        connect(certificate=None).get("/openapi.json")
+    assert problem(log_in(connect(certificate=None), "alice"))[0] == 401
     for name in ("HDFC", "gateway", "operator", "api"):
         assert problem(log_in(connect(certificate=name), "alice"))[0] == 403, name
     lost = connect("bob", "lost")

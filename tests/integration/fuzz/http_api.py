@@ -17,12 +17,12 @@ from tests.support.running_cluster import ROOT, RunningCluster, environment
 
 _REQUESTS_PER_EXAMPLE = 200
 """Roughly, over all passes and operations."""
-_WITH_SESSION = "--exclude-tag Sessions --exclude-operation-id stream_events"
+_WITH_SESSION = "--exclude-tag Sessions --exclude-operation-id stream_events --exclude-operation-id create_api_key"
 _PASSES = (
     ("alice", _WITH_SESSION),
     ("bob", f"{_WITH_SESSION} --phases examples,fuzzing"),  # the payee in the examples
     ("eve", f"{_WITH_SESSION} --phases examples,fuzzing"),
-    ("charlie", "--include-tag Sessions"),  # apart, because these end the session
+    ("charlie", "--include-tag Sessions --include-operation-id create_api_key"),  # these end sessions or logins
 )
 """A user and options. The stream of events never ends, so schemathesis cannot check it."""
 
