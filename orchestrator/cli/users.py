@@ -173,7 +173,7 @@ def user_add(
 @user.command("disable")
 @_change_options
 def user_disable(**options: Any) -> None:
-    """End a user's sessions and refuse logins. The accounts can still receive.
+    """End a user's sessions and API keys, and refuse logins. The accounts can still receive.
 
     \b
     Examples:
@@ -198,7 +198,7 @@ def user_enable(**options: Any) -> None:
 @password_option
 @_change_options
 def user_passwd(*, password: str | None, **options: Any) -> None:
-    """Set a user's password, and end the user's sessions.
+    """Set a user's password, and end the user's sessions and API keys.
 
     \b
     Examples:
@@ -209,7 +209,7 @@ def user_passwd(*, password: str | None, **options: Any) -> None:
 
 
 @user.command("set")
-@click.option("--role", type=_ROLE, help="This ends the user's sessions.")
+@click.option("--role", type=_ROLE, help="This ends the user's sessions and API keys.")
 @click.option("--per-payment", metavar="AMOUNT|none", help="The most that one payment may be.")
 @click.option("--per-day", metavar="AMOUNT|none", help="The most that the user may pay in a calendar day.")
 @_accounts_option
@@ -258,6 +258,47 @@ def user_set(
     if not fields:
         raise click.UsageError("give at least one option that says what to change")
     change.make("changed", fields, in_file)
+
+
+@user.command("keys")
+@_name_argument
+@output_option
+@folder_option
+def user_keys(*, name: str, output: str, folder: ClusterFolder) -> None:
+    """List a user's API keys. The cluster must be running.
+
+    \b
+    Examples:
+      cluster user keys bob
+    """
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.ops.admin_client import connect_gateway
+    from orchestrator.output.api_keys import api_key_to_json, render_api_keys
+
+    with connect_gateway(load_config(folder.config)) as gateway:
+        keys = gateway.list_api_keys(name)
+    print_result(output, "\n".join(render_api_keys(keys)), api_keys=[*map(api_key_to_json, keys)])
+
+
+@user.command("revoke-key")
+@_change_options
+@click.argument("key_id", metavar="ID")
+def user_revoke_key(
+    *, name: str, key_id: str, reason: str, actor: str, output: str, folder: ClusterFolder
+) -> None:
+    """Revoke one of a user's API keys, with its streams and webhook endpoints. The cluster must be running.
+
+    \b
+    Examples:
+      cluster user revoke-key bob key_3f9a6c1e5b7d2048 --reason "found in a public repository"
+    """
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.ops.admin_client import connect_gateway
+    from orchestrator.output.api_keys import api_key_to_json
+
+    with connect_gateway(load_config(folder.config)) as gateway:
+        key = gateway.revoke_api_key(name, key_id, actor, reason or "cluster user revoke-key")
+    print_result(output, f"{name}: API key {key.id} revoked", user=name, api_key=api_key_to_json(key))
 
 
 @user.command("hash-password")

@@ -22,6 +22,7 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.console import (
     account,
     accounts,
+    api_keys,
     audit_log,
     chaos,
     in_doubt,
@@ -47,6 +48,7 @@ _SCREENS = (
     security,
     account,
     webhooks,
+    api_keys,
     accounts,
     users,
     settlement,

@@ -14,10 +14,11 @@ from uuid import uuid4
 from fastapi import APIRouter, Form, Query, Request, Response
 from pydantic import BaseModel, BeforeValidator, Field, SecretStr
 
-from interbank import ClientError, InvalidArgument, NotFound, PermissionDenied, Unauthenticated
+from interbank import ApiKey, ClientError, InvalidArgument, NotFound, PermissionDenied, Unauthenticated
 from interbank.money import format_amount, parse_amount
 from interbank.names import fold_user, normalize_user
 from interbank.v1 import admin_pb2 as pb
+from interbank.v1 import api_key_pb2
 from nodes.core.merchants import parse_merchant
 from nodes.core.registry import Merchant
 from nodes.http_server.problems import to_problem
@@ -163,11 +164,14 @@ async def show_user(
     """Show a user and, with a change, what that will do and the form that orders it."""
     if (user := await _find_user(console, session, name)) is None:
         raise NotFound("there is no such user")
+    query = api_key_pb2.ListUserApiKeysRequest(user=name)
+    listed = await session.call(console, lambda gateway: gateway.api_key_admin.ListUserApiKeys, query)
+    shown: dict[str, Any] = {"user": user, "change": change, "keys": [*map(ApiKey.from_proto, listed.api_keys)]}
     try:
         preview = _preview(console, change)
     except InvalidArgument as error:
-        return page(request, "users_details.html.j2", 400, user=user, change=change, error=error.message)
-    return page(request, "users_details.html.j2", 200, user=user, change=change, **preview)
+        return page(request, "users_details.html.j2", 400, **shown, error=error.message)
+    return page(request, "users_details.html.j2", 200, **shown, **preview)
 
 
 class _Order(_Change):

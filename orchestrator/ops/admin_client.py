@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
-from interbank import ClientError, OutcomeUnknown, Unavailable
+from interbank import ApiKey, ClientError, OutcomeUnknown, Unavailable
 from interbank.connection import Connection
 from interbank.errors import Internal
 from interbank.names import Identity, PeerKind
@@ -16,6 +16,8 @@ from interbank.v1 import (
     account_pb2_grpc,
     admin_pb2,
     admin_pb2_grpc,
+    api_key_pb2,
+    api_key_pb2_grpc,
     audit_pb2,
     audit_pb2_grpc,
     bank_pb2,
@@ -54,6 +56,7 @@ class AdminClient(Connection):
         self._node = operator_pb2_grpc.NodeServiceStub(self._channel)
         self._accounts = account_pb2_grpc.AccountServiceStub(self._channel)
         self._admin = admin_pb2_grpc.AdminServiceStub(self._channel)
+        self._api_keys = api_key_pb2_grpc.ApiKeyAdminServiceStub(self._channel)
         self._audit = audit_pb2_grpc.AuditServiceStub(self._channel)
         self._settlement = settlement_pb2_grpc.SettlementServiceStub(self._channel)
         self._operator = operator_pb2_grpc.OperatorServiceStub(self._channel)
@@ -124,6 +127,16 @@ class AdminClient(Connection):
     def list_users(self, **fields: Any) -> admin_pb2.ListUsersResponse:
         """Return a page of users. ``fields`` are those of `ListUsersRequest`."""
         return self._call(lambda: self._admin.ListUsers, admin_pb2.ListUsersRequest(**fields))
+
+    def list_api_keys(self, user: str) -> list[ApiKey]:
+        """Return a user's API keys, newest first."""
+        request = api_key_pb2.ListUserApiKeysRequest(user=user)
+        return [*map(ApiKey.from_proto, self._call(lambda: self._api_keys.ListUserApiKeys, request).api_keys)]
+
+    def revoke_api_key(self, user: str, key_id: str, actor: str, reason: str) -> ApiKey:
+        """Revoke one of a user's API keys. It is safe to repeat."""
+        request = api_key_pb2.RevokeUserApiKeyRequest(user=user, id=key_id, actor=actor, reason=reason)
+        return ApiKey.from_proto(self._call(lambda: self._api_keys.RevokeUserApiKey, request).api_key)
 
     def change_account(self, request: account_pb2.ChangeAccountRequest) -> account_pb2.ChangeAccountResponse:
         """Deposit, withdraw, freeze, unfreeze or close. It is safe to repeat the same request."""

@@ -47,6 +47,7 @@ from orchestrator.output.errors import (
 )
 from orchestrator.output.pipes import discard_stdout, exit_with_reader
 from orchestrator.shell import parser, rendering
+from orchestrator.shell.api_keys import run_key_command
 from orchestrator.shell.parser import Command, ParseError, Simple
 from orchestrator.shell.pay_file import pay_file
 from orchestrator.shell.rendering import Output, describe_item, relabel_fields
@@ -68,7 +69,7 @@ _EXIT_CODES = {
 }
 
 
-def execute(session: ShellSession, command: Command) -> Output:  # noqa: PLR0911 - one case per command
+def execute(session: ShellSession, command: Command) -> Output:  # noqa: PLR0911, PLR0912 - one case per command
     """Run a command that has one result and needs no further input."""
     match command:
         case parser.LogIn(user):
@@ -80,6 +81,8 @@ def execute(session: ShellSession, command: Command) -> Output:  # noqa: PLR0911
             return rendering.render_password_change(session.user)
         case Simple.LIST_SESSIONS:
             return rendering.render_sessions(session.query(lambda client: client.sessions()))
+        case parser.CreateKey() | parser.ListKeys() | parser.RevokeKey():
+            return run_key_command(session, command)
         case parser.ShowBalance(bank, user):
             return rendering.render_balances(session.query(lambda client: client.balances(bank, user)))
         case parser.ShowHistory(count, user):

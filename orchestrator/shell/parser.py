@@ -13,6 +13,7 @@ from enum import Enum, auto
 from functools import partial
 from itertools import takewhile
 
+from interbank.api_keys import SCOPES, SCOPES_RULE
 from interbank.names import (
     fold_bank,
     fold_user,
@@ -50,7 +51,10 @@ statement ... --format csv | camt053         for a program; also camt053.08
 outbox ls | send | cancel ID                 payments made on this machine
 watch [--for 10s]                            show new payments as they arrive
 balance, history, statement ... of USER      of another user, for auditors
-password                                     change it; ends your other sessions
+key create NAME SCOPE,... [for 90d]          a new API key; asks your password
+key create NAME pay limit AMOUNT             one that may pay so much a day
+key ls | revoke ID                           your API keys; end one for good
+password                                     change it; ends sessions and keys
 sessions                                     your active sessions
 logout [everywhere]                          end this session, or all of yours
 menu                                         the menu; its numbers work, too
@@ -84,7 +88,7 @@ _QUOTES = {
 _DURATION = re.compile(r"([0-9]{1,7})([smhd])")
 _UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 _OPTIONS = {"memo": 'memo "..."', "id": "id KEY", "--force": "--force", "for": "for 3d", "of": "of PAYER"}
-_OPTIONS |= {"--dry-run": "--dry-run", "--report": "--report PATH"}
+_OPTIONS |= {"--dry-run": "--dry-run", "--report": "--report PATH", "limit": "limit AMOUNT"}
 _FLAGS = ("--force", "--dry-run")
 _WORD = re.compile(r"\S+")
 
@@ -219,6 +223,28 @@ class Watch:
 
 
 @dataclass(frozen=True)
+class CreateKey:
+    """Create an API key. ``limit`` is its daily limit as typed."""
+
+    name: str
+    scopes: tuple[str, ...]
+    limit: str | None = None
+    duration: timedelta | None = None
+
+
+@dataclass(frozen=True)
+class ListKeys:
+    """Show the user's API keys."""
+
+
+@dataclass(frozen=True)
+class RevokeKey:
+    """Revoke an API key."""
+
+    key_id: str
+
+
+@dataclass(frozen=True)
 class MenuChoice:
     """Run a command of the menu, prompting for its parameters."""
 
@@ -240,6 +266,9 @@ Command = (
     | ShowPayment
     | ShowStatement
     | Watch
+    | CreateKey
+    | ListKeys
+    | RevokeKey
     | MenuChoice
 )
 
@@ -379,9 +408,13 @@ def _parse_pay(verb: str, words: list[str]) -> Command:
     payment = Pay(payee, amount, bank, options.get("memo", ""), key, is_forced="--force" in options)
     if "for" not in options:
         return payment if verb == "pay" else Authorize(payment)
-    if not (match := _DURATION.fullmatch(options["for"])):
-        raise ParseError(f"{quote(options['for'])} is not a duration; write: for 3d, or 12h, 30m or 90s")
-    return Authorize(payment, timedelta(**{_UNITS[match[2]]: int(match[1])}))
+    return Authorize(payment, _parse_duration(options["for"]))
+
+
+def _parse_duration(text: str) -> timedelta:
+    if not (match := _DURATION.fullmatch(text)):
+        raise ParseError(f"{quote(text)} is not a duration; write: for 3d, or 12h, 30m or 90s")
+    return timedelta(**{_UNITS[match[2]]: int(match[1])})
 
 
 def _parse_pay_file(words: list[str]) -> Command:
@@ -502,6 +535,27 @@ def _parse_outbox(words: list[str]) -> Command:
             raise ParseError("write: outbox ls, outbox send, or outbox cancel ID")
 
 
+def _parse_api_key(words: list[str]) -> Command:
+    match words:
+        case [] | ["ls"]:
+            return ListKeys()
+        case ["revoke", key_id]:
+            return RevokeKey(key_id)
+        case ["create", name, listed, *rest]:
+            scopes = tuple(listed.lower().split(","))
+            if not SCOPES.keys() >= set(scopes):
+                raise ParseError(f"the scopes {SCOPES_RULE}, with commas and without spaces between them")
+            options = _parse_options(rest, ("limit", "for"), "the scopes")
+            if ("pay" in scopes) != ("limit" in options):
+                raise ParseError(
+                    "the scope pay, and no other, needs a daily limit; write: key create till pay limit 500"
+                )
+            duration = _parse_duration(options["for"]) if "for" in options else None
+            return CreateKey(name, scopes, options.get("limit"), duration)
+        case _:
+            raise ParseError('write: key create "web shop" read,refunds, or key ls, or key revoke ID')
+
+
 def _parse_watch(words: list[str]) -> Command:
     if words[:1] == ["--for"] and len(words) == 2:
         words = words[1:]
@@ -523,6 +577,7 @@ _PARSERS: dict[str, Callable[[list[str]], Command]] = {
     "statement": _parse_statement,
     "outbox": _parse_outbox,
     "watch": _parse_watch,
+    "key": _parse_api_key,
 }
 _SIMPLE = {
     "password": Simple.CHANGE_PASSWORD,
@@ -537,6 +592,7 @@ COMMAND_WORDS = tuple(name for name in (*_PARSERS, *_SIMPLE) if name != "?")
 _KEYWORDS = {
     "balance": ("of",),
     "history": ("-n", "of"),
+    "key": ("create", "ls", "revoke", "limit", "for", *SCOPES),
     "logout": ("everywhere",),
     "outbox": ("ls", "send", "cancel"),
     "pay": ("from", "memo", "id", "--force"),

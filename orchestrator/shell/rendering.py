@@ -102,7 +102,7 @@ def render_logout(user: str, pending: Sequence[OutboxItem]) -> Output:
 
 def render_password_change(user: str) -> Output:
     """Render `password`."""
-    line = f"{user} has a new password. All other sessions have ended."
+    line = f"{user} has a new password. All other sessions have ended. So have any API keys."
     return Output([line], {"user": user, "password_changed": True})
 
 

@@ -55,6 +55,7 @@ _RECONNECT_INTERVAL_S = 0.5
 _STOP_TIMEOUT_S = 1.0
 _RATE_LIMIT_WAIT_S = 5.0
 _DUPLICATE_WINDOW_S = 60.0
+_NO_PASSWORD = "there is no terminal to ask for the password: use --password-file, or set CLUSTER_PASSWORD"  # noqa: S105
 NEVER_STARTED = (OutboxState.REJECTED, OutboxState.EXPIRED, OutboxState.CANCELLED)
 
 T = TypeVar("T")
@@ -177,9 +178,7 @@ class ShellSession:
             raise CommandError(f"{self.user} is logged in; run `logout` first")
         password = self._passwords.get_or_prompt(user)
         if password is None:
-            raise CommandError(
-                "there is no terminal to ask for the password: use --password-file, or set CLUSTER_PASSWORD"
-            )
+            raise CommandError(_NO_PASSWORD)
         try:
             info = _wait_out_limits(partial(self._client.login, user, password, renew=False))
         except Unauthenticated:
@@ -215,6 +214,12 @@ class ShellSession:
                 self.user, self.is_logged_in, self._untried_password = "", False, None
                 self.pending.switch_user("")
         return user, pending
+
+    def ask_password_again(self) -> str:
+        """Return the password of the logged-in user, for a call that needs it."""
+        if (password := self._passwords.get_or_prompt(self._require_worker().user)) is None:
+            raise CommandError(_NO_PASSWORD)
+        return password
 
     def change_password(self) -> None:
         """Prompt for the current password and a new one, and change it."""

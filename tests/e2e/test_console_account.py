@@ -123,7 +123,7 @@ def test_every_route_refuses_an_anonymous_caller_and_an_invented_token(cluster):
     ("user", "allowed"),
     [
         ("alice", r"GET /$|\w+ /account\b|GET /payments/1"),
-        ("eve", r"GET /(?!chaos|account/webhooks)"),
+        ("eve", r"GET /(?!chaos|account/webhooks|account/api-keys)"),
         ("dave", r"\w+ /(?!account\b)|GET /account/payments"),
     ],
 )

@@ -388,7 +388,9 @@ def test_after_a_change_the_new_password_is_asked_for(tmp_path):
         prompt_new=lambda: "violet ladder tuesday",
     )
     shell.do("login alice")
-    assert shell.text("password") == "alice has a new password. All other sessions have ended."
+    assert (
+        shell.text("password") == "alice has a new password. All other sessions have ended. So have any API keys."
+    )
     shell.gateway.expire()
     assert shell.text("balance HDFC")
     assert next(typed, None) is None, "it was asked for"

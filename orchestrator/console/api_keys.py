@@ -1,0 +1,90 @@
+"""API keys: the screen on which a customer manages them, and an operator's revocation."""
+
+import shlex
+from datetime import timedelta
+from typing import Annotated
+
+from fastapi import APIRouter, Form, Request, Response
+from pydantic import BaseModel, Field, SecretStr
+
+from interbank import ApiKey, ClientError, InvalidArgument, NewApiKey, Unauthenticated
+from interbank.api_keys import creation_request
+from interbank.money import parse_amount
+from interbank.v1 import api_key_pb2 as pb
+from nodes.http_server.problems import to_problem
+from orchestrator.console.pages import load_page, page, receipt
+from orchestrator.console.sessions import CurrentSession
+from orchestrator.console.state import CurrentConsole
+
+_SCREEN = "/account/api-keys"
+
+router = APIRouter()
+
+
+@router.get(_SCREEN)
+async def list_keys(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
+    """Show the customer's keys, and the form for a new one."""
+    listed = await session.call(console, lambda gateway: gateway.api_keys.ListApiKeys, pb.ListApiKeysRequest())
+    return page(request, "api_keys.html.j2", keys=[*map(ApiKey.from_proto, listed.api_keys)])
+
+
+class _NewKey(BaseModel):
+    """The fields of the form. 0 ``days`` is a key that does not expire."""
+
+    name: str = ""
+    scope: list[str] = []
+    daily_limit: str = ""
+    days: int = Field(0, ge=0, le=3650)
+    password: SecretStr = SecretStr("")
+
+    def to_request(self, currency: str) -> pb.CreateApiKeyRequest:
+        """Return the gateway's request. Raises `InvalidArgument`."""
+        try:
+            limit_minor = parse_amount(self.daily_limit, currency) if self.daily_limit.strip() else None
+        except ValueError as error:
+            raise InvalidArgument(f"daily limit: {error}") from error
+        expires_in = timedelta(days=self.days) if self.days else None
+        return creation_request(self.password.get_secret_value(), self.name, self.scope, limit_minor, expires_in)
+
+
+@router.post(_SCREEN)
+async def create_key(
+    request: Request, console: CurrentConsole, session: CurrentSession, form: Annotated[_NewKey, Form()]
+) -> Response:
+    """Replace the form with the new key, which no other response has. An error replaces only its message."""
+    # The gateway refuses and records any other role here, whatever the form has.
+    await session.call(console, lambda gateway: gateway.api_keys.ListApiKeys, pb.ListApiKeysRequest())
+    try:
+        order = form.to_request(console.config.currency)
+        created = await session.call(console, lambda gateway: gateway.api_keys.CreateApiKey, order)
+    except Unauthenticated:
+        raise
+    except ClientError as error:
+        problem = to_problem(error)
+        return page(request, "api_keys_answer.html.j2", problem.status, problem=problem)
+    return receipt(request, "api_keys_created.html.j2", new=NewApiKey.from_proto(created))
+
+
+@router.post(f"{_SCREEN}/{{key_id}}/revoke")
+async def revoke_key(console: CurrentConsole, session: CurrentSession, key_id: str) -> Response:
+    """Revoke one of the customer's keys."""
+    await session.call(console, lambda gateway: gateway.api_keys.RevokeApiKey, pb.RevokeApiKeyRequest(id=key_id))
+    return load_page(_SCREEN)
+
+
+@router.post("/users/{name}/api-keys/{key_id}/revoke")
+async def revoke_key_of_user(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    name: str,
+    key_id: str,
+    reason: Annotated[str, Form()] = "",
+) -> Response:
+    """Revoke a key of any user, as an operator."""
+    order = pb.RevokeUserApiKeyRequest(user=name, id=key_id, reason=reason)
+    await session.call(console, lambda gateway: gateway.api_key_admin.RevokeUserApiKey, order)
+    command = shlex.join(
+        ["./cluster", "user", "revoke-key", name, key_id, "--reason", reason, "--by", session.user]
+    )
+    return receipt(request, "api_keys_revoked.html.j2", name=name, key_id=key_id, command=command)
