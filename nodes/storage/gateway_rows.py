@@ -20,9 +20,9 @@ SELECT count(*) FROM (
             SELECT payment_id, payer, sequence, expires_at_us, payer_bank, payee_bank FROM decision
             WHERE kind = 3 AND outcome = 2
             UNION ALL SELECT payment_id, payer, sequence, expires_at_us, '', '' FROM decision
-            WHERE kind = 17 AND expires_at_us > 0
+            WHERE kind = 17 AND outcome = 2 AND expires_at_us > 0
             UNION ALL SELECT reference_id, reference_payer, sequence, 0, payer_bank, payee_bank FROM decision
-            WHERE kind = 20
+            WHERE kind = 20 AND outcome = 2
         ) AS original WHERE NOT EXISTS (
             SELECT 1 FROM decision WHERE reference_id = original.payment_id AND reference_payer = original.payer
                 AND outcome = 2 AND sequence > original.sequence AND kind IN (1, 3, 4, 5, 6, 14, 16, 18, 19)

@@ -13,7 +13,7 @@ from grpc_health.v1 import health_pb2
 from interbank.connection import REQUEST_BYTES_MAX
 from interbank.names import Identity, PeerKind
 from interbank.tls import direct_name, expected_server_name, load_revocations
-from interbank.v1 import api_key_pb2, feed_pb2, file_pb2, payment_pb2
+from interbank.v1 import api_key_pb2, checkout_pb2, feed_pb2, file_pb2, payment_pb2
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.lock import cluster_lock
 from orchestrator.config.paths import PROXY
@@ -23,6 +23,7 @@ from orchestrator.proxy.addresses import GATEWAY, split_address
 
 _SERVICES = (
     payment_pb2.DESCRIPTOR.services_by_name["PaymentService"],
+    checkout_pb2.DESCRIPTOR.services_by_name["CheckoutService"],
     feed_pb2.DESCRIPTOR.services_by_name["FeedService"],
     file_pb2.DESCRIPTOR.services_by_name["FileService"],
     api_key_pb2.DESCRIPTOR.services_by_name["ApiKeyService"],

@@ -69,7 +69,7 @@ TAMPERINGS = [
     ("gateway", f"UPDATE decision SET payee_bank = 'SBI' WHERE {CAPTURE}", "follow-up", "not those of its original"),
     ("gateway", "UPDATE decision SET outcome = 2 WHERE kind = 5", "follow-up", "already captured"),
     ("gateway", f"UPDATE decision SET released_minor = 0 WHERE {CAPTURE}", "follow-up", "exceeds authorized"),
-    ("gateway", f"UPDATE decision SET kind = 1 WHERE {VOID}", "follow-up", "its kind refers to no other transaction"),
+    ("gateway", f"UPDATE decision SET kind = 7 WHERE {VOID}", "follow-up", "its kind refers to no other transaction"),
     ("gateway", "UPDATE decision SET reference_id = (SELECT min(reference_id) FROM decision WHERE kind = 9) WHERE kind = 9", "follow-up", "already settled"),
     ("gateway", "UPDATE decision SET amount_minor = 199 WHERE kind = 9", "window", "window 1 has a debt of ICICI to HDFC of 200 minor units, but 199 were settled"),
     ("gateway", "UPDATE decision SET outcome = 3 WHERE kind = 9", "window", "window 2 has a debt of HDFC to ICICI of 30 minor units, but 0 were settled"),

@@ -105,7 +105,7 @@ def test_a_declined_approval_leaves_the_request_open_for_the_next(cluster):
 )
 @pytest.mark.parametrize("end", [cancellation_of, request_expiry_of])
 def test_a_request_is_not_paid_while_it_is_cancelled_or_expires(cluster, end, payer, expected):
-    cluster.submit(asked := request(10, deadline_us=cluster.now_us + 10_000_001))
+    cluster.submit(asked := request(10, deadline_us=cluster.now_us + 20_000_001))
     attempt, ending, running = approval(asked, payer=payer), end(asked, 1), Race(cluster)
     running.begin(attempt)
     cluster.now_us += end is request_expiry_of

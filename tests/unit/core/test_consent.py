@@ -66,6 +66,10 @@ MAY_ORDER = {
     Kind.CAPTURE: {"bob"},
     Kind.VOID: {"bob", "@operator"},
     Kind.EXPIRY: {"@gateway"},
+    Kind.MANDATE: {""},
+    Kind.CHARGE: {"bob"},
+    Kind.TERMINATION: {"@gateway"},
+    **{kind: set() for kind in (Kind.REQUEST, Kind.CANCELLATION, Kind.REQUEST_EXPIRY, Kind.REVOCATION)},
 }
 
 

@@ -165,7 +165,7 @@ def test_valid_prepares_are_accepted(good):
         ({"amount_minor": AMOUNT_MAX + 1}, "amount_minor"),
         ({"currency": "inr"}, "currency"),
         ({"kind": Kind.REFUND, "reference": (b"x", "bob")}, "reference"),
-        ({"reference": (PACKED_ID, "bob")}, "a transaction"),
+        ({"mandate": (PACKED_ID, "bob")}, "a transaction"),
         ({"other_initiator": "bob"}, "a transaction"),
         ({"released_minor": 1}, "a transaction"),
         ({"payer": "@operator"}, "payer"),

@@ -26,7 +26,7 @@ from nodes.core.hash_chain import (
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import BALANCE_MAX, Account, AccountStatus, Entry, Hold, LedgerChanges
 from nodes.core.mandates import revocation_of, termination_of
-from nodes.core.models import BY_GATEWAY, BY_OPERATOR, AttemptKey, Contradiction, Decision, Kind, Outcome
+from nodes.core.models import BY_GATEWAY, BY_OPERATOR, AttemptKey, Contradiction, Decision, Kind, Outcome, Reason
 from nodes.core.records import GATEWAY, Recovery, RegisteredFile, StoredPassword
 from nodes.core.registry import Bank, DeclaredUser, RegistryChange, new_user
 from nodes.core.roles import Role

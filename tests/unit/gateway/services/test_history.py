@@ -89,7 +89,7 @@ async def test_a_filter_finds_nothing_that_the_user_may_not_see(gateway, number)
 
 
 async def test_a_call_examines_only_a_part_of_a_long_history(gateway):
-    assert await payment_pages(gateway, 20, end_to_end_id="INV-1") == [[], [1]]
+    assert await payment_pages(gateway, 2, end_to_end_id="INV-1") == [[], [1]]
 
 
 @pytest.mark.parametrize(
