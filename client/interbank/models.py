@@ -3,7 +3,7 @@
 import os
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass, fields
+from dataclasses import KW_ONLY, dataclass, field, fields
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from functools import partial
@@ -305,6 +305,14 @@ class PaymentView(_Amount):
     refund_ids: tuple[str, ...] = ()
     ended_by_id: str = ""
     """The id of the capture, void or expiry that ended an authorization."""
+    _: KW_ONLY
+    metadata: Mapping[str, str] = field(default_factory=dict, hash=False)
+    idempotency_key: str = ""
+    """As it was written, unless it is the id. Only whoever ordered the transaction sees it and the metadata."""
+    request_id: str = ""
+    """Of an approval: the id of the merchant's `PaymentRequestView`."""
+    mandate_id: str = ""
+    """Of a charge, whose ``kind`` is payment, and of a committed approval that granted a mandate."""
 
     @classmethod
     def from_proto(cls, payment: pb.Payment, **more: Any) -> Self:
@@ -332,6 +340,10 @@ class PaymentView(_Amount):
             captured_minor=payment.captured_minor,
             refund_ids=tuple(payment.refund_ids),
             ended_by_id=payment.ended_by_id,
+            metadata=dict(payment.metadata),
+            idempotency_key=payment.idempotency_key,
+            request_id=payment.request_id,
+            mandate_id=payment.mandate_id,
             **more,
         )
 
