@@ -112,12 +112,12 @@ async def export_camt053(caller: CurrentCaller, query: Annotated[schemas.Camt053
 
 @router.get("/events", tags=["Events"])
 async def list_events(caller: CurrentCaller, query: Annotated[schemas.EventsQuery, Query()]) -> schemas.EventList:
-    """List the decisions on the user's transactions, oldest first. A payee sees no declines."""
+    """List the user's events, oldest first. A payee sees no declines."""
     types = parse_event_types(query.type, "type")
     message = feed_pb2.ListEventsRequest(user=query.user, after=query.cursor, page_size=query.limit, types=types)
     with caller.connect() as gateway:
         page = await gateway.feed.ListEvents(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
-    events = [*map(schemas.Event.from_proto, page.events)]
+    events = [*map(schemas.event_from_proto, page.events)]
     return schemas.EventList(data=events, has_more=page.has_more, next_cursor=page.cursor)
 
 
@@ -146,7 +146,7 @@ async def _open_watch(
 async def stream_events(watch: Annotated[_Watch, Depends(_open_watch)]) -> AsyncIterator[ServerSentEvent]:
     """Send the events after a cursor, and then each new one, as server-sent events.
 
-    Each has its type as `event`, the `Event` as `data`, and its cursor as `id`. An idle stream has a comment every
+    Each has its type as `event`, the event as `data`, and its cursor as `id`. An idle stream has a comment every
     15 seconds. When the session ends or the gateway stops, the last event is a `problem`: reconnect with the last
     `id` as `Last-Event-ID`.
     """
@@ -157,7 +157,7 @@ async def stream_events(watch: Annotated[_Watch, Depends(_open_watch)]) -> Async
     try:
         while message is not None:
             for event in message.events:
-                yield ServerSentEvent(event=event.type, data=schemas.Event.from_proto(event), id=event.cursor)
+                yield ServerSentEvent(event=event.type, data=schemas.event_from_proto(event), id=event.cursor)
             message = await anext(messages, None)
     except grpc.RpcError as error:
         yield ServerSentEvent(event="problem", data=to_problem(from_rpc_error(error)).to_json())

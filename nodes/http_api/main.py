@@ -16,7 +16,7 @@ from interbank.errors import Rejected
 from interbank.names import PeerKind
 from nodes.common.process import DatabaseOptions, database_options, exit_with_parent, run_node
 from nodes.common.tasks import first_to_end
-from nodes.http_api import accounts, api_keys, backup, payment_files, payments, webhooks
+from nodes.http_api import accounts, api_keys, backup, checkout, payment_files, payments, webhooks
 from nodes.http_api.election import Election
 from nodes.http_api.openapi import add_documentation
 from nodes.http_api.webhook_client import WebhookClient
@@ -32,9 +32,15 @@ _HTTP_NAMES = {
     "page_token": "cursor",
     "next_page_token": "next_cursor",
     "duration": "duration_seconds",
+    "is_manual_capture": "capture",
+    "link": "url",
+    "mandate_id": "mandate",
 }
 """The fields that have another name in gRPC."""
-_GRPC_NAME = re.compile(r"^after(?=:)|\b(next_)?page_token\b|\bduration(?= differs)")
+_HTTP_NAMES_WITH_ID = _HTTP_NAMES | {"mandate_id": "id", "request_id": "id"}
+"""The same, for a route with an id in its path."""
+_GRPC_NAME = re.compile(r"(^|(?<=; ))\w+(?=: )|\b(next_)?page_token\b|\b\w+(?= differs)")
+"""The places of a message that can name a field."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,6 +73,7 @@ def create_app(gateway: Gateway) -> FastAPI:
     )
     app.include_router(payments.router)
     app.include_router(payment_files.router)
+    app.include_router(checkout.router)
     app.include_router(accounts.router)
     app.include_router(api_keys.router)
     app.include_router(webhooks.router)
@@ -81,10 +88,9 @@ def create_app(gateway: Gateway) -> FastAPI:
 async def _respond_with_problem(request: Request, error: Exception) -> Response:
     problem = to_problem(error)
     if isinstance(error, Rejected):
-        problem.detail = _to_http_names(problem.detail)
-        problem.violations = [
-            (_HTTP_NAMES.get(field, field), _to_http_names(text)) for field, text in error.violations
-        ]
+        names = _HTTP_NAMES_WITH_ID if "id" in request.path_params else _HTTP_NAMES
+        problem.detail = _rename(problem.detail, names)
+        problem.violations = [(names.get(field, field), _rename(text, names)) for field, text in error.violations]
     elif problem.status == HTTPStatus.METHOD_NOT_ALLOWED:  # Starlette names only the methods of one route
         problem.headers = {"Allow": ", ".join(each for each in HTTPMethod if _has_route(request, each))}
     return problem.to_response()
@@ -94,8 +100,8 @@ def _has_route(request: Request, method: str) -> bool:
     return any(route.matches({**request.scope, "method": method})[0] is Match.FULL for route in request.app.routes)
 
 
-def _to_http_names(message: str) -> str:
-    return _GRPC_NAME.sub(lambda name: _HTTP_NAMES[name[0]], message)
+def _rename(message: str, names: dict[str, str]) -> str:
+    return _GRPC_NAME.sub(lambda name: names.get(name[0], name[0]), message)
 
 
 async def _serve(options: ApiOptions, stop: asyncio.Event) -> None:

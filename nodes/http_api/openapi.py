@@ -13,7 +13,15 @@ from markupsafe import Markup
 from pydantic.json_schema import models_json_schema
 
 from interbank import __version__
-from nodes.http_api.schemas import Declined, FileProblem, Payment, PaymentFile, ProblemDocument, WebhookTestEvent
+from nodes.http_api.schemas import (
+    AlreadyPaid,
+    Declined,
+    FileProblem,
+    Payment,
+    PaymentFile,
+    ProblemDocument,
+    WebhookTestEvent,
+)
 from nodes.http_server.problems import MEDIA_TYPE
 
 KEY_HEADER = "Idempotency-Key"
@@ -70,6 +78,7 @@ _ERRORS = {
     "504": _problem("The gateway did not respond. The outcome is unknown: repeat the request with the same key."),
 }
 CONFLICT: dict[int | str, dict[str, Any]] = {409: _problem("The present state forbids it. `code` says why.")}
+_KEY_CONFLICT = _problem("The key belongs to another request. `errors` names the field that differs.")
 IDEMPOTENT: dict[str, Any] = {
     "status_code": 201,
     "response_model": Payment,
@@ -82,11 +91,23 @@ IDEMPOTENT: dict[str, Any] = {
             "Declined",
             headers=_REPLAYED,
         ),
-        422: _problem("The key belongs to another request. `errors` names the field that differs."),
+        422: _KEY_CONFLICT,
     },
     "openapi_extra": {"parameters": [_KEY]},
 }
 """The arguments of a route that creates a transaction."""
+APPROVAL: dict[str, Any] = IDEMPOTENT | {"openapi_extra": IDEMPOTENT["openapi_extra"] | SESSION_ONLY}
+IDEMPOTENT_REQUEST: dict[str, Any] = {
+    "status_code": 201,
+    "response_description": "Created. A replay returns the request in its present state.",
+    "responses": {201: {"headers": _REPLAYED}, 422: _KEY_CONFLICT},
+    "openapi_extra": {"parameters": [_KEY]},
+}
+"""The arguments of the route that creates a payment request, which nothing can decline."""
+CANCELLATION: dict[str, Any] = {
+    "response_description": "It is cancelled or has expired, and will never be paid.",
+    "responses": {409: _problem("It was paid first. `payment_request` has its payment.", "AlreadyPaid")},
+}
 _FILE = {media_type: {"schema": {"type": "string"}} for media_type in ("application/xml", "text/csv")}
 PAYMENT_FILE: dict[str, Any] = {
     "response_model": PaymentFile,
@@ -158,7 +179,9 @@ def add_documentation(app: FastAPI) -> None:
 
 def _describe(app: FastAPI) -> dict[str, Any]:
     document = get_openapi(title="Payments API", version=__version__, description=_DESCRIPTION, routes=app.routes)
-    models = [(each, "serialization") for each in (ProblemDocument, Declined, FileProblem, WebhookTestEvent)]
+    models = [
+        (each, "serialization") for each in (ProblemDocument, Declined, AlreadyPaid, FileProblem, WebhookTestEvent)
+    ]
     _, others = models_json_schema(models, ref_template="#/components/schemas/{model}")  # type: ignore[arg-type]
     schemas = others["$defs"] | document["components"]["schemas"]
     del schemas["HTTPValidationError"], schemas["ValidationError"]
@@ -169,6 +192,8 @@ def _describe(app: FastAPI) -> dict[str, Any]:
     document["servers"] = [{"url": "https://localhost:5443"}]
     document["webhooks"] = {
         **_webhook("event", "Receive the decision on a transaction", "Event"),
+        **_webhook("payment_request_event", "Receive a change of a payment request", "PaymentRequestEvent"),
+        **_webhook("mandate_event", "Receive a change of a mandate", "MandateEvent"),
         **_webhook("test_event", "Receive a test", "WebhookTestEvent"),
     }
     document["components"] = {"schemas": dict(sorted(schemas.items())), "securitySchemes": _SECURITY_SCHEMES}

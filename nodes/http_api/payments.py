@@ -1,6 +1,7 @@
 """The routes that move or reserve money, and those that look transactions up."""
 
 import re
+from collections.abc import Callable
 from http import HTTPStatus
 from typing import Annotated, Any, cast
 
@@ -9,25 +10,31 @@ from google.protobuf.duration_pb2 import Duration
 
 from interbank.connection import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S
 from interbank.models import PaymentFilter, describe_reason, filter_to_proto
-from interbank.names import normalize_account, payment_id_from_key
+from interbank.names import is_key_text, normalize_account, payment_id_from_key
+from interbank.v1 import checkout_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.http_api import schemas
 from nodes.http_api.caller import Caller, CurrentCaller
 from nodes.http_api.openapi import IDEMPOTENT, KEY_HEADER, REPLAYED_HEADER
+from nodes.http_server.gateway import Stubs
 from nodes.http_server.problems import Problem, invalid_request
 
 router = APIRouter(prefix="/v1", route_class=schemas.JsonRoute)
 
-_Id = Annotated[str, Path(alias="id", description="An id, or its idempotency key.", examples=["order-1042"])]
+IdOrKey = Annotated[str, Path(alias="id", description="An id, or its idempotency key.", examples=["order-1042"])]
 _QUOTED = re.compile(r'"((?:[^"\\]|\\["\\])*)"')
 """A string of RFC 9651, which is how the IETF's draft writes an idempotency key."""
 
 
 # The hot path does without FastAPI's dependencies and header parameters, which are slow.
 @router.post("/payments", tags=["Payments"], **IDEMPOTENT)
-async def create_payment(request: Request, body: schemas.PaymentRequest) -> Response:
-    """Move money from an account of the caller, exactly once for each idempotency key."""
-    caller, message = Caller(request), pb.PayRequest(**_fields(request, body))
+async def create_payment(request: Request, body: schemas.PaymentOrCharge) -> Response:
+    """Move money from an account of the caller, or charge a mandate, exactly once for each idempotency key."""
+    if isinstance(body, schemas.ChargeRequest):
+        fields = order_fields(request, body)
+        charge = checkout_pb2.ChargeRequest(mandate_id=fields.pop("mandate"), **fields)
+        return await submit(request, lambda gateway: gateway.checkout.Charge, charge)
+    caller, message = Caller(request), pb.PayRequest(**order_fields(request, body))
     with caller.connect() as gateway:
         result = await gateway.payments.Pay(message, metadata=caller.metadata, timeout=ATTEMPT_TIMEOUT_S)
     payer, payee = normalize_account(body.payer_account), normalize_account(body.payee_account)
@@ -43,6 +50,8 @@ async def create_payment(request: Request, body: schemas.PaymentRequest) -> Resp
         memo=message.memo,
         end_to_end_id=message.end_to_end_id,
         creditor_reference=message.creditor_reference,
+        metadata=body.metadata or None,
+        idempotency_key=message.idempotency_key,
         direction=pb.DIRECTION_BETWEEN_OWN_ACCOUNTS if is_own else pb.DIRECTION_OUTGOING,
         outcome=result.outcome,
         reason=result.reason,
@@ -67,10 +76,10 @@ async def list_payments(
 
 @router.get("/payments/{id:path}", tags=["Payments"])
 async def get_payment(
-    caller: CurrentCaller, key: _Id, query: Annotated[schemas.PaymentQuery, Query()]
+    caller: CurrentCaller, key: IdOrKey, query: Annotated[schemas.PaymentQuery, Query()]
 ) -> schemas.PaymentDetails:
     """Return a transaction of any kind. A 404 is final only five minutes after the last attempt to create it."""
-    message = pb.GetPaymentRequest(payment_id=_to_id(key, "id"), **query.model_dump())
+    message = pb.GetPaymentRequest(payment_id=to_id(key, "id"), **query.model_dump())
     with caller.connect() as gateway:
         found = await gateway.payments.GetPayment(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
     return schemas.PaymentDetails.from_proto(found.payment)
@@ -79,38 +88,44 @@ async def get_payment(
 @router.post("/refunds", tags=["Refunds"], **IDEMPOTENT)
 async def create_refund(request: Request, body: schemas.RefundRequest) -> Response:
     """Return all or a part of a payment or a capture to its payer. Only its payee may do this."""
-    fields = _fields(request, body)
-    fields["original_id"] = _to_id(body.original_id, "original_id")
-    return await _submit(request, "Refund", pb.RefundRequest(**fields))
+    fields = order_fields(request, body)
+    fields["original_id"] = to_id(body.original_id, "original_id")
+    return await submit(request, lambda gateway: gateway.payments.Refund, pb.RefundRequest(**fields))
 
 
 @router.post("/authorizations", tags=["Authorizations"], **IDEMPOTENT)
 async def create_authorization(request: Request, body: schemas.AuthorizationRequest) -> Response:
     """Reserve an amount in an account of the caller, which the payee can capture until it expires."""
-    fields = _fields(request, body)
+    fields = order_fields(request, body)
     duration = Duration(seconds=fields.pop("duration_seconds"))
-    return await _submit(request, "Authorize", pb.AuthorizeRequest(**fields, duration=duration))
+    return await submit(
+        request, lambda gateway: gateway.payments.Authorize, pb.AuthorizeRequest(**fields, duration=duration)
+    )
 
 
 @router.post("/authorizations/{id:path}/capture", tags=["Authorizations"], **IDEMPOTENT)
 async def capture_authorization(
     request: Request,
-    key: _Id,
+    key: IdOrKey,
     body: schemas.CaptureRequest = schemas.CaptureRequest(),  # noqa: B008
 ) -> Response:
-    """Take all or a part of an authorization, and release the rest. Only its payee may do this."""
-    message = pb.CaptureRequest(**_fields(request, body), original_id=_to_id(key, "id"))
-    return await _submit(request, "Capture", message)
+    """As its payee, take all or a part of an authorization, and release the rest. `id` may be its request's."""
+    message = pb.CaptureRequest(**order_fields(request, body), original_id=to_id(key, "id"))
+    return await submit(request, lambda gateway: gateway.payments.Capture, message)
 
 
 @router.post("/authorizations/{id:path}/void", tags=["Authorizations"], **IDEMPOTENT)
 async def void_authorization(
     request: Request,
-    key: _Id,
+    key: IdOrKey,
     body: schemas.VoidRequest = schemas.VoidRequest(),  # noqa: B008
 ) -> Response:
-    """Release all of an authorization. Only its payee may do this."""
-    return await _submit(request, "Void", pb.VoidRequest(**_fields(request, body), original_id=_to_id(key, "id")))
+    """As its payee, release all of an authorization. `id` may be that of its payment request."""
+    return await submit(
+        request,
+        lambda gateway: gateway.payments.Void,
+        pb.VoidRequest(**order_fields(request, body), original_id=to_id(key, "id")),
+    )
 
 
 def idempotency_key(request: Request) -> str:
@@ -127,27 +142,32 @@ def idempotency_key(request: Request) -> str:
     return re.sub(r"\\(.)", r"\1", quoted[1]) if (quoted := _QUOTED.fullmatch(key)) else key
 
 
-def _fields(request: Request, body: schemas.StrictModel) -> dict[str, Any]:
-    """Return the fields of the gateway's request: the members of the body, and the id from the header."""
-    fields = body.model_dump() | {"payment_id": _to_id(idempotency_key(request), KEY_HEADER)}
+def order_fields(request: Request, body: schemas.StrictModel, id_field: str = "payment_id") -> dict[str, Any]:
+    """Return the fields of the gateway's request: the members of the body, and the id and key from the header."""
+    fields, key = body.model_dump(), idempotency_key(request)
+    fields[id_field] = to_id(key, KEY_HEADER)
+    # Any text is a key, even one that the gateway would not store.
+    if key != fields[id_field] and is_key_text(key):
+        fields["idempotency_key"] = key
     if "amount_minor" in fields:
         fields["amount_minor"] = int(fields["amount_minor"]) if fields["amount_minor"] else None
         fields["currency"] = fields["currency"].upper()
     return fields
 
 
-def _to_id(key: str, field: str) -> str:
+def to_id(key: str, field: str) -> str:
+    """Return the id that an idempotency key or an id stands for. Raises `Problem`, which names ``field``."""
     try:
         return payment_id_from_key(key)
     except ValueError:
         raise invalid_request((field, "must not be blank, nor the UUID of all zeros")) from None
 
 
-async def _submit(request: Request, method: str, message: object) -> Response:
+async def submit(request: Request, method: Callable[[Stubs], Any], message: object) -> Response:
+    """Call an RPC that creates a transaction, and respond with it. Raises `Problem` if it was declined."""
     caller = Caller(request)
     with caller.connect() as gateway:
-        call = getattr(gateway.payments, method)
-        result = await call(message, metadata=caller.metadata, timeout=ATTEMPT_TIMEOUT_S)
+        result = await method(gateway)(message, metadata=caller.metadata, timeout=ATTEMPT_TIMEOUT_S)
     return _respond(result.payment, is_replayed=result.replayed)
 
 

@@ -3,20 +3,25 @@
 import json
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Annotated, Any, Generic, Literal, Self, TypeVar
 
 from fastapi import Request, Response
 from fastapi.routing import APIRoute
-from pydantic import AwareDatetime, BaseModel, BeforeValidator, ConfigDict, Field
+from google.protobuf.message import Message
+from google.protobuf.timestamp_pb2 import Timestamp
+from pydantic import AwareDatetime, BaseModel, BeforeValidator, ConfigDict, Field, WrapValidator, model_validator
 
 from interbank.models import OutcomeName, PaymentView
-from interbank.v1 import feed_pb2, payment_pb2
+from interbank.v1 import checkout_pb2, feed_pb2, payment_pb2
 from nodes.core.followups import AUTHORIZATION_DEFAULT_S, AUTHORIZATION_MAX_S
+from nodes.core.payment_requests import REQUEST_DEFAULT_S, REQUEST_MAX_S
 from nodes.http_server.problems import Problem, Retry, invalid_request
 
 _Item = TypeVar("_Item")
+_ORDERED_BY_CUSTOMERS = frozenset({"payment", "refund", "authorization", "capture", "void", "mandate"})
 
 Minor = Annotated[str, BeforeValidator(str), Field(pattern="^-?[0-9]+$", description="In minor units.")]
 OptionalText = Annotated[str | None, BeforeValidator(lambda text: text or None)]
@@ -25,6 +30,23 @@ OptionalText = Annotated[str | None, BeforeValidator(lambda text: text or None)]
 def _one_of(values: list[str], prefix: str) -> str:
     """Describe an enum that may grow. A client generated from a closed one would fail on a new value."""
     return f"One of {', '.join(f'`{each.removeprefix(prefix).lower()}`' for each in values[1:])}."
+
+
+def _members(message: Message) -> dict[str, Any]:
+    """Return the fields of a message, with times as datetimes, enums as words, and None for an absent message."""
+    members = {}
+    for field in message.DESCRIPTOR.fields:
+        value = getattr(message, field.name)
+        if field.enum_type:
+            known = field.enum_type.values_by_number
+            name = known[value].name if value in known else f"unknown_{value}"  # from a newer gateway
+            value = name.removeprefix(known[0].name.removesuffix("UNSPECIFIED")).lower()
+        elif isinstance(value, Message) and not message.HasField(field.name):
+            value = None
+        elif isinstance(value, Message):
+            value = value.ToDatetime(UTC) if isinstance(value, Timestamp) else _members(value)
+        members[field.name] = value
+    return members
 
 
 class JsonRoute(APIRoute):
@@ -116,6 +138,23 @@ class Payment(Resource):
     """Of an authorization."""
     released_minor: Minor
     """Of a capture: the part of the authorization that it released."""
+    request_id: OptionalText
+    """Of an approval: the payment request that it pays."""
+    mandate_id: OptionalText
+    """Of a charge, and of a committed approval that granted a mandate."""
+    metadata: dict[str, str]
+    """Empty unless you ordered the transaction. That of a payment request is on the request."""
+    idempotency_key: OptionalText
+    """As you wrote it, or else the `id`, which works as the same key. Null unless you ordered the transaction."""
+
+    @model_validator(mode="after")
+    def _default_key_to_id(self) -> Self:
+        # The gateway is sent no key that is the id, so that a UUID takes no space.
+        if self.idempotency_key is None and self.kind in _ORDERED_BY_CUSTOMERS:
+            is_by_payee = self.kind in ("capture", "void") or (self.mandate_id and not self.request_id)
+            if self.direction != ("outgoing" if is_by_payee else "incoming"):
+                self.idempotency_key = self.id
+        return self
 
     @classmethod
     def from_proto(cls, payment: payment_pb2.Payment) -> Self:
@@ -136,23 +175,170 @@ class PaymentDetails(Payment):
     """The capture, void or expiry that ended an authorization. Null in a list."""
 
 
-class Event(Resource):
-    """The decision on a transaction. It never changes, and is also the payload of a webhook."""
+class MandateTerms(Resource):
+    """What a mandate allows. A first payment is not a charge, and does not count towards these limits."""
 
+    per_charge_minor: Minor
+    per_period_minor: Minor
+    period: str = Field(description=_one_of(checkout_pb2.Period.keys(), "PERIOD_"))
+    ends_at: datetime | None
+    """Null if it lasts until it is revoked."""
+    time_zone: str
+    """The IANA time zone of its calendar periods. A week begins on Monday."""
+
+
+class _Asked(Resource):
+    """What both the merchant and the payer see of a payment request."""
+
+    id: str = Field(validation_alias="request_id")
+    """The UUID that follows from the request's idempotency key."""
+    status: str = Field(description=_one_of(checkout_pb2.PaymentRequestStatus.keys(), "PAYMENT_REQUEST_STATUS_"))
+    payee_account: str
+    amount_minor: Minor
+    """In minor units. It is 0 for a mandate without a first payment."""
+    currency: str
+    description: str
+    capture: Annotated[str, BeforeValidator(lambda is_manual: "manual" if is_manual else "automatic")] = Field(
+        validation_alias="is_manual_capture"
+    )
+    """`automatic`, or `manual` if the approval is an authorization, which moves no money until it is captured."""
+    mandate: MandateTerms | None
+    """The mandate that it asks for."""
+    expires_at: datetime
+
+
+# Clients that were generated for release 1.0 know the body of a payment as PaymentRequest.
+class PaymentRequestResource(_Asked):
+    """A merchant's request for money. It is `open` until it is `paid`, `cancelled` or `expired`, for good."""
+
+    url: OptionalText
+    """Send the payer here. Whoever has it can see and pay the request. Null if a recovery has lost it."""
+    return_url: OptionalText
+    payer: OptionalText
+    """The only user who may approve it."""
+    end_to_end_id: OptionalText
+    metadata: dict[str, str]
+    idempotency_key: str
+    """As you wrote it, or else the `id`, which works as the same key."""
+    created_at: datetime
+    ended_at: datetime | None
+    """When it was paid, was cancelled or expired."""
+    payer_account: OptionalText
+    """The account that approved it."""
+    payment_id: OptionalText
+    """The payment or the authorization, once a request with an amount is paid."""
+    mandate_id: OptionalText
+    """The mandate, once a request that asks for one is paid."""
+
+    @classmethod
+    def from_proto(cls, request: checkout_pb2.PaymentRequest) -> Self:
+        """Convert a payment request."""
+        key = request.idempotency_key or request.request_id
+        return cls.model_validate(_members(request) | {"idempotency_key": key})
+
+
+class Checkout(_Asked):
+    """A payment request as its payer sees it."""
+
+    merchant_name: str
+    """The name under which an operator has registered the merchant. `description` is the merchant's own words."""
+    return_url: OptionalText
+    """Where to go afterwards, with the request's id in the query parameter `payment_request`."""
+    is_for_another_payer: bool
+    payment: Payment | None
+    """Your approval that has committed, or else one that is in flight."""
+
+    @classmethod
+    def from_proto(cls, view: checkout_pb2.GetOwnCheckoutResponse) -> Self:
+        """Convert the response to `GetOwnCheckout`."""
+        payment = Payment.from_proto(view.payment) if view.HasField("payment") else None
+        own = {"is_for_another_payer": view.is_for_another_payer, "payment": payment}
+        return cls.model_validate(_members(view.checkout) | own)
+
+
+class Mandate(Resource):
+    """A payer's permission for a merchant to charge an account."""
+
+    id: str = Field(validation_alias="mandate_id")
+    status: str = Field(description=_one_of(checkout_pb2.MandateStatus.keys(), "MANDATE_STATUS_"))
+    terms: MandateTerms
+    currency: str
+    payer_account: str
+    payee_account: str
+    description: str
+    request_id: str
+    """The payment request that asked for it."""
+    metadata: dict[str, str]
+    """That of the request. Empty for the payer."""
+    created_at: datetime
+    revoked_at: datetime | None
+    revoked_by: OptionalText
+    """The user who revoked it."""
+
+    @classmethod
+    def from_proto(cls, mandate: checkout_pb2.Mandate) -> Self:
+        """Convert a mandate."""
+        return cls.model_validate(_members(mandate))
+
+
+class MandateDetails(Mandate):
+    """A mandate, and what has been charged in its present period."""
+
+    merchant_name: OptionalText
+    """Null if the payee is no longer a merchant."""
+    period_charged_minor: Minor
+    period_ends_at: datetime
+
+
+class _Event(Resource):
     id: str
     type: str
-    """The kind and the outcome, such as `payment.committed` or `refund.declined`."""
     timestamp: datetime
     cursor: str
     """Continues the feed after this event."""
+
+
+class Event(_Event):
+    """The decision on a transaction. It never changes, and is also the payload of a webhook."""
+
+    type: str
+    """The kind and the outcome, such as `payment.committed` or `refund.declined`."""
     data: Payment
 
-    @classmethod
-    def from_proto(cls, event: feed_pb2.Event) -> Self:
-        """Convert an event."""
-        data = Payment.from_proto(event.payment)
-        timestamp = data.decided_at or data.created_at
-        return cls(id=event.event_id, type=event.type, timestamp=timestamp, cursor=event.cursor, data=data)
+
+class PaymentRequestEvent(_Event):
+    """A change of a payment request, which only its merchant gets. `data` is the request as of this event."""
+
+    type: str
+    """`payment_request.created`, `.paid`, `.cancelled` or `.expired`."""
+    data: PaymentRequestResource
+
+
+class MandateEvent(_Event):
+    """A change of a mandate, which its payer and its merchant get. `data` is the mandate as of this event."""
+
+    type: str
+    """`mandate.created` or `mandate.revoked`."""
+    data: Mandate
+
+
+AnyEvent = Event | PaymentRequestEvent | MandateEvent
+
+
+def event_from_proto(event: feed_pb2.Event) -> AnyEvent:
+    """Convert an event of any type."""
+    timestamp = event.payment.decided_at.ToDatetime(UTC)
+    head: dict[str, Any] = {
+        "id": event.event_id,
+        "type": event.type,
+        "timestamp": timestamp,
+        "cursor": event.cursor,
+    }
+    if event.HasField("payment_request"):
+        return PaymentRequestEvent(**head, data=PaymentRequestResource.from_proto(event.payment_request))
+    if event.HasField("mandate"):
+        return MandateEvent(**head, data=Mandate.from_proto(event.mandate))
+    return Event(**head, data=Payment.from_proto(event.payment))
 
 
 class WebhookTestEvent(Resource):
@@ -165,8 +351,8 @@ class WebhookTestEvent(Resource):
 
 
 def event_to_json(event: feed_pb2.Event) -> dict[str, Any]:
-    """Return an event as JSON: ``id``, ``type``, ``timestamp``, ``cursor``, and the payment in ``data``."""
-    return Event.from_proto(event).model_dump(mode="json")
+    """Return an event as JSON: ``id``, ``type``, ``timestamp``, ``cursor``, and what it is about in ``data``."""
+    return event_from_proto(event).model_dump(mode="json")
 
 
 class FieldError(Resource):
@@ -194,6 +380,12 @@ class Declined(ProblemDocument):
     """The error for a transaction that was recorded as declined."""
 
     payment: Payment
+
+
+class AlreadyPaid(ProblemDocument):
+    """The error for a payment request that was paid before it could be cancelled."""
+
+    payment_request: PaymentRequestResource
 
 
 class FileQuery(BaseModel):
@@ -335,7 +527,15 @@ class PaymentList(Page[PaymentDetails]):
     """Transactions, newest first. The last page has no cursor. With a filter, an earlier one can be empty."""
 
 
-class EventList(Page[Event]):
+class PaymentRequestList(Page[PaymentRequestResource]):
+    """Payment requests, newest first. The last page has no cursor, and an earlier one can be empty."""
+
+
+class MandateList(Page[MandateDetails]):
+    """Mandates, newest first. The last page has no cursor."""
+
+
+class EventList(Page[AnyEvent]):
     """Events, oldest first. Even an empty page has a cursor, with which to ask for later events."""
 
 
@@ -346,6 +546,23 @@ Amount = Annotated[
 ]
 Currency = Annotated[str, Field(pattern="^[A-Za-z]{3}$", description="ISO 4217.", examples=["INR"])]
 Memo = Annotated[str, Field(description="Up to 140 characters, on one line.", examples=["order 1042"])]
+_EndToEndId = Annotated[
+    str,
+    Field(
+        description="A reference that both parties see: up to 35 characters, on one line. It need not be unique."
+    ),
+]
+
+
+def _parse_time(text: object) -> datetime:
+    """Unlike pydantic, take no number: it would read `2026` as seconds since 1970."""
+    with suppress(ValueError):
+        if isinstance(text, str):
+            return datetime.fromisoformat(text.upper())
+    raise ValueError("must be a time such as 2026-04-01T00:00:00Z; in a URL, write any + as %2B")
+
+
+_Time = Annotated[AwareDatetime, BeforeValidator(_parse_time)]
 
 
 class SessionRequest(StrictModel):
@@ -357,7 +574,12 @@ class SessionRequest(StrictModel):
     """Replaces the password, and ends other sessions and API keys. If no response arrives, try both passwords."""
 
 
-class _Order(StrictModel):
+class _Annotated(StrictModel):
+    metadata: dict[str, str] = Field(default_factory=dict, examples=[{"order": "1042"}])
+    """Your own text, which the other party never sees: up to 20 keys of 40 characters, and 2 KiB in all."""
+
+
+class _Order(_Annotated):
     payer_account: str = Field(examples=["alice@ICICI"])
     payee_account: str = Field(examples=["bob@HDFC"])
     amount_minor: Amount
@@ -368,10 +590,29 @@ class _Order(StrictModel):
 class PaymentRequest(_Order):
     """A payment from an account of the caller. Accounts are written `user@BANK`."""
 
-    end_to_end_id: str = ""
-    """A reference that the payee also sees: up to 35 characters, on one line. It need not be unique."""
+    end_to_end_id: _EndToEndId = ""
     creditor_reference: str = ""
     """The payee's reference from its invoice, such as RF18539007547034: up to 35 characters, on one line."""
+
+
+class ChargeRequest(_Annotated):
+    """Or a charge under a mandate whose merchant is the caller. `currency`, if given, must be the mandate's."""
+
+    mandate: str
+    """The id of the mandate, which determines both accounts."""
+    amount_minor: Amount
+    currency: Currency = ""
+    memo: Memo = ""
+    end_to_end_id: _EndToEndId = ""
+
+
+def _parse_payment(body: object, _: object) -> PaymentRequest | ChargeRequest:
+    """Validate only the shape that is meant. A union would report the errors of both, under their class names."""
+    is_charge = isinstance(body, dict) and ("mandate" in body or "mandate_id" in body)
+    return (ChargeRequest if is_charge else PaymentRequest).model_validate(body, from_attributes=True)
+
+
+PaymentOrCharge = Annotated[PaymentRequest | ChargeRequest, WrapValidator(_parse_payment)]
 
 
 class AuthorizationRequest(_Order):
@@ -381,7 +622,7 @@ class AuthorizationRequest(_Order):
     """How long the payee can capture it: up to 30 days."""
 
 
-class VoidRequest(StrictModel):
+class VoidRequest(_Annotated):
     """The details of a void."""
 
     original_payer: str = ""
@@ -400,7 +641,56 @@ class RefundRequest(CaptureRequest):
     """Without `amount_minor`, all that has not been refunded. `currency`, if given, must be the original's."""
 
     original_id: str = Field(examples=["order-1042"])
-    """The id or the idempotency key of a payment, capture or captured authorization whose payee is the caller."""
+    """The id or the key of a payment, capture, captured authorization or paid request whose payee you are."""
+
+
+class NewMandateTerms(StrictModel):
+    """The limits of the mandate that a payment request asks for."""
+
+    per_charge_minor: Amount
+    per_period_minor: Amount
+    """The most for all charges of one period, in minor units. A refund does not restore it."""
+    period: Literal["day", "week", "month"]
+    """A calendar period in the cluster's time zone."""
+    ends_at: _Time | None = None
+    """Without it, the mandate lasts until it is revoked."""
+
+
+class NewPaymentRequest(_Annotated):
+    """A request for a payment, for a mandate, or for both. Only a mandate can do without `amount_minor`."""
+
+    payee_account: str = Field(examples=["shop@HDFC"])
+    """An account of the caller."""
+    amount_minor: Amount = ""
+    currency: Currency
+    description: str = Field("", examples=["Order 1042"])
+    """What the payer reads, and the memo of the payment: up to 140 characters, on one line."""
+    end_to_end_id: _EndToEndId = ""
+    expires_in: int = Field(REQUEST_DEFAULT_S, ge=1, le=REQUEST_MAX_S)
+    """In seconds: up to 30 days."""
+    capture: Literal["automatic", "manual"] = "automatic"
+    """With `manual`, the approval is an authorization for 7 days. Capture or void it by the request's id."""
+    return_url: str = ""
+    """Where the payer goes afterwards, at one of your registered origins. A visit to it proves nothing."""
+    payer: str = ""
+    """The only user who may approve it. That user is not notified."""
+    mandate: NewMandateTerms | None = None
+
+
+class CheckoutRequest(StrictModel):
+    """A payment link. It is in the body because it is a secret, which an access log would keep."""
+
+    url: str
+    """The `url` of the payment request, or its last path segment."""
+
+
+class ApprovalRequest(CheckoutRequest):
+    """The payer's approval. The payee and the amount are those of the payment request."""
+
+    payer_account: str = Field(examples=["alice@ICICI"])
+    """An account of the caller."""
+    grants_mandate: bool = False
+    """Must be `true` exactly if the request asks for a mandate, so that nobody grants one unawares."""
 
 
 class UserQuery(BaseModel):
@@ -419,23 +709,24 @@ class PaymentQuery(UserQuery):
     """The user who paid. A payee should set it, because different payers may use the same id."""
 
 
-def _parse_time(text: str) -> datetime:
-    """Unlike pydantic, take no number: it would read `2026` as seconds since 1970."""
-    try:
-        return datetime.fromisoformat(text.upper())
-    except ValueError:
-        raise ValueError("must be a time such as 2026-04-01T00:00:00Z, with any + written as %2B") from None
-
-
-_Time = Annotated[AwareDatetime, BeforeValidator(_parse_time)]
-
-
-class PaymentsQuery(UserQuery):
-    """Selects a page of the payments that meet all conditions."""
+class PageQuery(UserQuery):
+    """Selects a page of a list."""
 
     limit: int = Field(20, ge=1, le=500)
     cursor: str = ""
-    """The `next_cursor` of the previous page. Repeat the conditions with it."""
+    """The `next_cursor` of the previous page. Repeat any conditions with it."""
+
+
+class PaymentRequestsQuery(PageQuery):
+    """Selects a page of the payment requests that meet all conditions."""
+
+    status: Literal["open", "paid", "cancelled", "expired"] | None = None
+    end_to_end_id: str | None = Field(None, min_length=1)
+
+
+class PaymentsQuery(PageQuery):
+    """Selects a page of the payments that meet all conditions."""
+
     kind: list[str] | None = Field(None, examples=[["payment", "capture"]])
     """A `kind` of transaction. Repeat the parameter to select any of several."""
     outcome: Literal["committed", "declined"] | None = None

@@ -80,7 +80,8 @@ def new_secret() -> str:
 def new_delivery(endpoint_id: str, event: Mapping[str, Any]) -> Delivery:
     """Return a delivery of an event, given as JSON, that is due now."""
     payload = json.dumps(event, separators=(",", ":")).encode()
-    return Delivery(endpoint_id, event["id"], event["type"], event["data"].get("id", ""), payload, time.time())
+    payment_id = "" if event["type"] in ("mandate.created", "mandate.revoked") else event["data"].get("id", "")
+    return Delivery(endpoint_id, event["id"], event["type"], payment_id, payload, time.time())
 
 
 def signed_headers(endpoint: Endpoint, delivery: Delivery, now: float) -> dict[str, str]:

@@ -106,6 +106,7 @@ class WebhookAttempt(Resource):
     event_id: str
     event_type: str
     payment_id: OptionalText
+    """The id of the transaction or the payment request that the event is about."""
     attempted_at: datetime
     duration_ms: int
     status_code: int | None
@@ -128,7 +129,7 @@ class AttemptsQuery(BaseModel, extra="forbid"):
     """Selects a page of attempts."""
 
     endpoint: str = Field("", pattern=_ID, description="Only those to the endpoint with this id.")
-    payment_id: str = Field("", pattern=_ID, description="Only those for the transaction with this id.")
+    payment_id: str = Field("", pattern=_ID, description="Only those for this transaction or payment request.")
     limit: int = Field(100, ge=1, le=500)
     cursor: str = Field("", pattern=_ID, description="The `next_cursor` of the previous page.")
 

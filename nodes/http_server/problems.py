@@ -28,6 +28,7 @@ _MESSAGES = {
     "missing": "is required",
     "extra_forbidden": "is not known here; check its spelling",
     "model_attributes_type": "must be a JSON object",
+    "dict_type": "must be a JSON object",
 }
 """Replacements for the messages of pydantic, by their type."""
 _CLIENT_ERRORS: dict[type[errors.ClientError], tuple[int, str]] = {
@@ -124,7 +125,8 @@ def to_problem(error: Exception) -> Problem:
 
 
 def _describe(error: Mapping[str, Any]) -> str:
-    if error["loc"][-1] == "amount_minor" and error["type"].startswith("string_"):
+    is_amount = str(error["loc"][-1]).endswith("_minor") and "metadata" not in error["loc"]
+    if is_amount and error["type"].startswith("string_"):
         return 'must be a string of 1 to 15 digits in minor units, above zero, such as "25000" for 250.00'
     return _MESSAGES.get(error["type"], error["msg"].removeprefix("Value error, ").replace("Input should", "must"))
 

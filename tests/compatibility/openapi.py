@@ -14,8 +14,12 @@ def current_document() -> dict[str, Any]:
 
 
 def breaking_changes(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
-    """Return a line for each. Bounds, patterns and defaults are not compared."""
-    before, after = _describe(old), _describe(new)
+    """Return a line for each. Bounds, patterns and defaults are not compared.
+
+    A new shape beside a known one, such as a new type of event, is an addition, as a new value of an enum is.
+    """
+    known = {f"#/components/schemas/{name}" for name in old["components"]["schemas"]}
+    before, after = _describe(old, known), _describe(new, known)
     found = []
     for place, was in before.items():
         if place not in after:
@@ -33,7 +37,7 @@ def breaking_changes(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
     return sorted(f"{' '.join(place)} {change}" for place, change in found)
 
 
-def _describe(document: dict[str, Any]) -> dict[Place, set[str]]:
+def _describe(document: dict[str, Any], known: set[str]) -> dict[Place, set[str]]:
     """Return for each place its types, its enumerated values, and whether it is ``required``."""
     places: dict[Place, set[str]] = {}
 
@@ -42,7 +46,10 @@ def _describe(document: dict[str, Any]) -> dict[Place, set[str]]:
         facts.update(["required"] * is_required)
         if "$ref" in schema:
             add(place, document["components"]["schemas"][schema["$ref"].rpartition("/")[2]])
-        for variant in (*schema.get("anyOf", ()), *schema.get("oneOf", ()), *schema.get("allOf", ())):
+        shapes = [*schema.get("anyOf", ()), *schema.get("oneOf", ())]
+        if any(each.get("$ref") in known for each in shapes):
+            shapes = [each for each in shapes if "$ref" not in each or each["$ref"] in known]
+        for variant in (*shapes, *schema.get("allOf", ())):
             add(place, variant)
         facts.update(map(repr, schema.get("enum", ())), [f"of type {schema['type']}"] if "type" in schema else [])
         if "items" in schema:

@@ -32,6 +32,10 @@ def add_parameter(operation, *, required):
     operation["parameters"].append({"in": "query", "name": "new", "schema": TEXT, "required": required})
 
 
+def shapes_of(operation):
+    return operation["requestBody"]["content"]["application/json"]["schema"]["anyOf"]
+
+
 @pytest.mark.parametrize(
     ("path", "change", "expected"),
     [
@@ -39,9 +43,14 @@ def add_parameter(operation, *, required):
         (PAY, lambda each: each.pop("parameters"), "header parameter Idempotency-Key was removed"),
         (PAY, lambda each: add_parameter(each, required=True), "query parameter new is now required"),
         (PAY, lambda each: add_parameter(each, required=False), None),
-        (REQUEST, lambda each: each["properties"].pop("memo"), "body application/json memo was removed"),
+        (PAY, lambda each: shapes_of(each).pop(0), "body application/json payer_account was removed"),
+        (REQUEST, lambda each: each["properties"].pop("payee_account"), "json payee_account was removed"),
         (REQUEST, lambda each: each["required"].append("memo"), "memo is now required"),
-        (REQUEST, lambda each: each["properties"].update(memo={"type": "integer"}), "no longer be of type string"),
+        (
+            REQUEST,
+            lambda each: each["properties"].update(payer_account={"type": "integer"}),
+            "no longer be of type string",
+        ),
         (REQUEST, lambda each: add_field(each, required=True), "new is now required"),
         (REQUEST, lambda each: add_field(each, required=False), None),
         (PAYMENT, lambda each: each["properties"].pop("memo"), "data [] data memo was removed"),

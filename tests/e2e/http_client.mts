@@ -14,6 +14,8 @@ await api.POST("/v1/refunds", { params: { header }, body: { original_id: "order-
 await api.POST("/v1/webhook_endpoints", { body: { url: "https://shop.example" } });
 await api.PATCH("/v1/webhook_endpoints/{endpoint_id}", { params: { path: { endpoint_id: "we_1" } }, body: { enabled: true } });
 await api.GET("/v1/payments");
+await api.POST("/v1/payment_requests", { params: { header }, body: { payee_account: "shop@HDFC", amount_minor: "100", currency: "INR" } });
+await api.POST("/v1/payments", { params: { header }, body: { mandate: "ID", amount_minor: "100" } });
 
 const paid = await api.POST("/v1/payments", { params: { header }, body: order });
 console.log(paid.data?.id.length, paid.error && "payment" in paid.error && paid.error.payment.reason);

@@ -9,6 +9,7 @@ import ssl
 import subprocess
 import sys
 from contextlib import ExitStack
+from itertools import islice
 from urllib.parse import quote
 from uuid import uuid4
 
@@ -30,6 +31,8 @@ pytestmark = pytest.mark.cluster
 CALLS_MAX = 4
 PAYMENT = {"payer_account": "alice@ICICI", "payee_account": "bob@HDFC", "amount_minor": "100", "currency": "INR"}
 IBAN = "GB33BUKB20201555555555"
+ASKED = {"payee_account": "shop@HDFC", "amount_minor": "100", "currency": "INR"}
+TERMS = {"per_charge_minor": "50", "per_period_minor": "1000", "period": "month"}
 JSON = {"Content-Type": "application/json"}
 
 
@@ -84,6 +87,11 @@ def bob(connect):
     return connect("bob")
 
 
+@pytest.fixture(scope="module")
+def shop(connect):
+    return connect("shop")
+
+
 def log_in(client, user, **more):
     return client.post("/v1/sessions", json={"user": user, "password": f"{user}123", **more})
 
@@ -94,6 +102,18 @@ def post(client, path, key=None, **body):
 
 def pay(client, key=None, **changes):
     return post(client, "payments", key, **PAYMENT | changes)
+
+
+def ask(client, key=None, **changes):
+    """Create a payment request. A member that is None is left out."""
+    body = {name: value for name, value in (ASKED | changes).items() if value is not None}
+    return post(client, "payment_requests", key, **body)
+
+
+def approve(client, request, key=None, **changes):
+    return post(
+        client, "checkout/approve", key, **{"url": request["url"], "payer_account": "alice@ICICI"} | changes
+    )
 
 
 def problem(response):
@@ -225,6 +245,164 @@ def test_the_payee_captures_voids_and_refunds_by_text_keys(alice, bob):
     )
 
 
+@pytest.mark.parametrize(
+    ("key", "is_kept"),
+    [("Order/7 ₹", True), (str(uuid4()), True), (str(uuid4()).upper(), True), ("k" * 256, False), ("a\tb", False)],
+    ids=["text", "UUID", "upper-case UUID", "long", "tab"],
+)
+def test_the_key_and_the_metadata_come_back_only_to_who_set_them(alice, bob, key, is_kept):
+    paid = pay(alice, key.encode(), metadata={"order": "7"}).json()
+    assert (paid["idempotency_key"], paid["metadata"]) == (key if is_kept else paid["id"], {"order": "7"})
+    assert alice.get(f"/v1/payments/{paid['id']}").json().items() >= paid.items()
+    assert alice.get("/v1/statements?bank=ICICI").json()["data"][0]["movements"][-1]["payment"] == paid
+    seen = bob.get(f"/v1/payments/{paid['id']}").json()
+    assert (seen["idempotency_key"], seen["metadata"]) == (None, {})
+    assert problem(pay(alice, key.encode(), metadata={"order": "8"}))[1:] == (
+        "idempotency_conflict",
+        "no",
+        "metadata",
+    )
+
+
+def test_a_request_is_paid_once_through_its_link_which_no_log_keeps(cluster, alice, bob, shop):
+    details = {"description": "Tea", "metadata": {"cart": "9"}, "return_url": "http://localhost:8000/done"}
+    first, again = (ask(shop, "cart/9", **details) for _ in range(2))
+    assert [(each.status_code, each.headers.get("Idempotent-Replayed")) for each in (first, again)] == [
+        (201, None),
+        (201, "true"),
+    ]
+    request = first.json()
+    assert request == again.json() == shop.get("/v1/payment_requests/cart/9").json()
+    assert request.items() >= (ASKED | details | {"status": "open", "idempotency_key": "cart/9"}).items()
+    assert problem(ask(shop, "cart/9", **details, expires_in=60)) == (
+        422,
+        "idempotency_conflict",
+        "no",
+        "expires_in",
+    )
+    assert problem(alice.get("/v1/payment_requests/cart/9")) == (404, "not_found", "no", "id")
+    seen = post(alice, "checkout/lookup", url=request["url"]).json()
+    assert (seen["merchant_name"], seen["amount_minor"], seen["payment"]) == ("Example Shop", "100", None)
+    payment = approve(alice, request).json()
+    assert (payment["request_id"], payment["memo"], payment["metadata"]) == (request["id"], "Tea", {})
+    assert post(alice, "checkout/lookup", url=request["url"]).json()["payment"] == payment
+    second = approve(bob, request, payer_account="bob@HDFC")
+    assert (second.status_code, second.json()["payment"]["reason"]) == (402, "request_already_paid")
+    paid = shop.get("/v1/payment_requests/cart/9").json()
+    assert (paid["status"], paid["payment_id"], paid["payer_account"]) == ("paid", payment["id"], "alice@ICICI")
+    too_late = post(shop, "payment_requests/cart/9/cancel")
+    assert (problem(too_late), too_late.json()["payment_request"]) == ((409, "request_already_paid", "no"), paid)
+    refund = post(shop, "refunds", original_id="cart/9", metadata={"why": "cold"}).json()
+    assert (refund["original_id"], refund["metadata"]) == (payment["id"], {"why": "cold"})
+    wrong = post(alice, "checkout/lookup", url=request["url"][:-1])
+    assert problem(wrong) == (404, "not_found", "no", "url")
+    logs = "".join(each.read_text() for each in cluster.folder.glob("logs/*.*"))
+    assert "/v1/checkout/approve" in logs
+    assert request["url"][-20:-1] not in logs + wrong.text
+
+
+def test_requests_are_cancelled_and_listed(alice, shop):
+    reference = uuid4().hex
+    older, newer = (ask(shop, end_to_end_id=reference).json() for _ in range(2))
+    first, again = (post(shop, f"payment_requests/{older['id']}/cancel") for _ in range(2))
+    assert (first.status_code, first.json()["status"], first.json()) == (200, "cancelled", again.json())
+    assert approve(alice, older).json()["payment"]["reason"] == "request_cancelled"
+
+    def find(**conditions):
+        return shop.get("/v1/payment_requests", params={"end_to_end_id": reference, **conditions}).json()
+
+    assert find()["data"] == [newer, first.json()]
+    assert find(status="open")["data"] == find(limit=1)["data"] == [newer]
+    assert find(cursor=find(limit=1)["next_cursor"])["data"] == [first.json()]
+
+
+@pytest.mark.parametrize("action", ["capture", "void"])
+def test_a_request_with_manual_capture_is_captured_or_voided_by_its_own_id(alice, shop, action):
+    request = ask(shop, capture="manual").json()
+    held = approve(alice, request).json()
+    assert (request["capture"], held["kind"]) == ("manual", "authorization")
+    ended = post(shop, f"authorizations/{request['id']}/{action}", metadata={"a": "b"}).json()
+    assert (ended["original_id"], ended["metadata"]) == (held["id"], {"a": "b"})
+    assert (ended["idempotency_key"], alice.get(f"/v1/payments/{ended['id']}").json()["idempotency_key"]) == (
+        ended["id"],
+        None,
+    )
+
+
+def test_a_mandate_is_charged_until_it_is_revoked_and_each_event_has_its_object(alice, bob, shop):
+    start, terms = feed_end(shop), TERMS | {"ends_at": "2200-01-01T00:00:00Z"}
+    request = ask(shop, amount_minor=None, mandate=terms, metadata={"plan": "gold"}).json()
+    assert problem(approve(alice, request)) == (400, "invalid_request", "no", "grants_mandate")
+    mandate_id = approve(alice, request, grants_mandate=True).json()["mandate_id"]
+    path = f"mandates/{mandate_id}"
+
+    def charge(client=shop, amount_minor="50"):
+        return post(client, "payments", mandate=mandate_id, amount_minor=amount_minor, metadata={"month": "1"})
+
+    charged = charge().json()
+    assert charged.items() >= {"payer_account": "alice@ICICI", "mandate_id": mandate_id, "kind": "payment"}.items()
+    assert (charged["metadata"], charged["idempotency_key"]) == ({"month": "1"}, charged["id"])
+    assert alice.get(f"/v1/payments/{charged['id']}").json()["idempotency_key"] is None
+    assert charge(amount_minor="51").json()["payment"]["reason"] == "mandate_charge_limit_exceeded"
+    assert problem(charge(bob)) == (404, "not_found", "no", "mandate")
+    assert (
+        problem(bob.get(f"/v1/{path}")) == problem(post(bob, f"{path}/revoke")) == (404, "not_found", "no", "id")
+    )
+    mandate = shop.get(f"/v1/{path}").json()
+    assert mandate["terms"].items() >= terms.items()
+    assert (mandate["period_charged_minor"], mandate["metadata"]) == ("50", {"plan": "gold"})
+    assert alice.get("/v1/mandates").json()["data"][0] == mandate | {"metadata": {}}
+    assert post(alice, f"{path}/revoke").json()["revoked_by"] == "alice"
+    assert charge().json()["payment"]["reason"] == "mandate_revoked"
+    events = shop.get("/v1/events", params={"cursor": start}).json()["data"]
+    assert [
+        (each["type"], each["data"]["id"], each["data"]["status"]) for each in events if "status" in each["data"]
+    ] == [
+        ("payment_request.created", request["id"], "open"),
+        ("mandate.created", mandate_id, "active"),
+        ("payment_request.paid", request["id"], "paid"),
+        ("mandate.revoked", mandate_id, "revoked"),
+    ]
+    with shop.stream("GET", "/v1/events/stream", params={"cursor": start}) as response:
+        assert [json.loads(each["data"]) for each in islice(server_sent_events(response), len(events))] == events
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "field"),
+    [
+        ("payment_requests", ASKED | {"return_url": "https://evil.example"}, "return_url"),
+        ("payment_requests", ASKED | {"description": "a\nb"}, "description"),
+        ("payment_requests", ASKED | {"metadata": {"order": 7}}, "metadata.order"),
+        ("payment_requests", ASKED | {"metadata": {"order": "7" * 3000}}, "metadata"),
+        (
+            "payment_requests",
+            ASKED | {"mandate": TERMS | {"per_charge_minor": "1001"}},
+            "mandate.per_charge_minor",
+        ),
+        ("payment_requests", ASKED | {"mandate": TERMS | {"ends_at": 2200}}, "mandate.ends_at"),
+        (
+            "payment_requests",
+            ASKED | {"mandate": TERMS | {"ends_at": "0001-01-01T00:00:00+14:00"}},
+            "mandate.ends_at",
+        ),
+        ("payment_requests", {"payee_account": "shop@HDFC", "currency": "INR"}, "amount_minor"),
+        (
+            "payment_requests",
+            {"payee_account": "shop@HDFC", "currency": "INR", "mandate": TERMS, "capture": "manual"},
+            "capture",
+        ),
+        ("payments", {"mandate": "x"}, "amount_minor"),
+        ("payments", {"mandate": "x", "amount_minor": "1"}, "mandate"),
+        ("payments", {"mandate": "x", "amount_minor": "1", "payer_account": "alice@ICICI"}, "payer_account"),
+        ("mandates/x/revoke", {}, "id"),
+    ],
+)
+def test_an_invalid_request_or_charge_is_400_with_only_its_http_field(shop, path, body, field):
+    response = post(shop, path, **body)
+    assert problem(response) == (400, "invalid_request", "no", field)
+    assert response.json()["detail"].startswith(f"{field}: ")
+
+
 def test_lists_page_by_cursor_and_agree_with_statements_and_balances(alice):
     ids = [pay(alice, memo="=1+1").json()["id"] for _ in range(3)]
     first = alice.get("/v1/payments?limit=2").json()
@@ -251,7 +429,9 @@ def test_lists_page_by_cursor_and_agree_with_statements_and_balances(alice):
     assert alice.get("/v1/statements.xml?version=04").status_code == 400
 
 
-@pytest.mark.parametrize("path", ["payments", "balances", "statements", "statements.csv", "events"])
+@pytest.mark.parametrize(
+    "path", ["payments", "payment_requests", "mandates", "balances", "statements", "statements.csv", "events"]
+)
 def test_only_an_auditor_reads_the_data_of_another_user(connect, alice, bob, path):
     assert connect("eve").get(f"/v1/{path}?user=alice").text == alice.get(f"/v1/{path}").text
     assert problem(bob.get(f"/v1/{path}?user=alice")) == (403, "permission_denied", "no")

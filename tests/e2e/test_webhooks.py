@@ -119,6 +119,22 @@ def test_a_new_endpoint_gets_the_later_events_of_the_feed(bob, pay, receiver):
     assert bob.call("GET", f"/v1/webhook_attempts?payment_id={payment_id}")["data"] == [attempt]
 
 
+def test_a_shop_learns_that_its_request_is_paid_and_gets_its_metadata(cluster, receiver):
+    with Customer(cluster, "shop") as shop, Customer(cluster, "alice") as alice:
+        for customer in shop, alice:
+            assert customer.log_in()
+            customer.headers["Idempotency-Key"] = "order-1042"
+        endpoint = shop.register(receiver.url, event_types=["payment_request.paid"])
+        order = {"payee_account": "shop@HDFC", "amount_minor": "100", "currency": "INR", "metadata": {"cart": "7"}}
+        request = shop.call("POST", "/v1/payment_requests", **order)
+        payment = alice.call("POST", "/v1/checkout/approve", url=request["url"], payer_account="alice@ICICI")
+        (attempt,) = shop.attempts(endpoint, 1)
+        (event,) = verified(endpoint, receiver.file)
+        assert (event["type"], attempt["payment_id"]) == ("payment_request.paid", request["id"])
+        assert event["data"] == shop.call("GET", "/v1/payment_requests/order-1042")
+        assert event["data"].items() >= (order | {"status": "paid", "payment_id": payment["id"]}).items()
+
+
 def test_only_its_owner_sees_an_endpoint_and_never_its_secret_again(cluster, bob, receiver):
     endpoint = bob.register(receiver.url)
     path, event_id = endpoint["path"], bob.call("POST", f"{endpoint['path']}/test")["event_id"]
