@@ -1,8 +1,10 @@
 """``make fuzz-http``: schemathesis against the HTTP API of a new cluster, logged in, over mutual TLS.
 
-It repeats its passes with new seeds until the API has logged enough requests. Then the ledgers must add up.
+It repeats its passes with new seeds until the API has logged enough requests. Then the ledgers must add up, and
+every operation must have succeeded at least once, which `schemathesis_hooks` helps it to.
 """
 
+import json
 import ssl
 import subprocess
 import tempfile
@@ -13,16 +15,20 @@ import click
 import httpx
 
 from orchestrator.config.paths import ClusterFolder
+from tests.compatibility.openapi import current_document
 from tests.support.running_cluster import ROOT, RunningCluster, environment
 
 _REQUESTS_PER_EXAMPLE = 200
 """Roughly, over all passes and operations."""
-_WITH_SESSION = "--exclude-tag Sessions --exclude-operation-id stream_events --exclude-operation-id create_api_key"
+_WITH_SESSION = "--exclude-operation-id-regex ^(stream_events|end_.*|create_session|create_api_key)$"
 _PASSES = (
     ("alice", _WITH_SESSION),
-    ("bob", f"{_WITH_SESSION} --phases examples,fuzzing"),  # the payee in the examples
+    ("shop", f"{_WITH_SESSION} --phases examples,fuzzing"),  # the merchant
     ("eve", f"{_WITH_SESSION} --phases examples,fuzzing"),
-    ("charlie", "--include-tag Sessions --include-operation-id create_api_key"),  # these end sessions or logins
+    # Apart, because these end the session, or have logins refused.
+    ("charlie", "--include-operation-id end_session"),
+    ("charlie", "--include-operation-id end_all_sessions"),
+    ("charlie", "--include-operation-id create_session --include-operation-id create_api_key"),
 )
 """A user and options. The stream of events never ends, so schemathesis cannot check it."""
 
@@ -32,7 +38,7 @@ _PASSES = (
 @click.option("--seed", default=0)
 @click.option("--program", default=str(ROOT / ".venv-schemathesis/bin/schemathesis"))
 def main(requests: int, seed: int, program: str) -> None:
-    """Exit with 1 if schemathesis or the audit finds anything."""
+    """Exit with 1 if schemathesis or the audit finds anything, or an operation never succeeds."""
     with tempfile.TemporaryDirectory() as scratch, RunningCluster(Path(scratch), is_web=True) as cluster:
         cluster.run("up")
         folder = ClusterFolder(cluster.folder)
@@ -43,16 +49,38 @@ def main(requests: int, seed: int, program: str) -> None:
         command += [f"{cluster.api_url}/openapi.json", "--tls-verify", ca]
         command += ["--request-cert", certificate, "--request-cert-key", key]
         command += ["--max-examples", str(max(1, requests // _REQUESTS_PER_EXAMPLE))]
-        for number, (user, options) in zip(count(1), cycle(_PASSES)):
+        (successes := Path(scratch, "successes")).touch()
+        settings = {
+            "url": cluster.api_url,
+            "ca": ca,
+            "cert": [certificate, key],
+            "successes": successes,
+        }
+
+        def log_in(user: str) -> str:
             credentials = {"user": user, "password": f"{user}123"}
             session = httpx.post(f"{cluster.api_url}/v1/sessions", json=credentials, verify=tls, trust_env=False)
-            header = f"Authorization: Bearer {session.raise_for_status().json()['token']}"
+            return str(session.raise_for_status().json()["token"])
+
+        for number, (user, options) in zip(count(1), cycle(_PASSES)):
+            tokens = {each: log_in(each) for each in (user, "shop", "bob")}
+            variables = environment(
+                NO_PROXY="*",
+                SCHEMATHESIS_HOOKS=str(Path(__file__).with_name("schemathesis_hooks.py")),
+                FUZZ_SETTINGS=json.dumps(settings | {"user": user, "tokens": tokens}, default=str),
+            )
+            header = f"Authorization: Bearer {tokens[user]}"
             run = [*command, "--seed", str(seed + number), "--header", header, *options.split()]
-            if subprocess.run(run, cwd=scratch, env=environment(NO_PROXY="*"), check=False).returncode:
+            if subprocess.run(run, cwd=scratch, env=variables, check=False).returncode:
                 raise click.ClickException(f"schemathesis has findings as {user}")
             sent = sum(log.read_text().count('"/v1/') for log in cluster.folder.glob("logs/api*"))
             if sent >= requests and number >= len(_PASSES):
                 break
+        operations = {
+            each["operationId"] for path in current_document()["paths"].values() for each in path.values()
+        }
+        if missed := operations - {"stream_events", *successes.read_text().split()}:
+            raise click.ClickException(f"these operations never succeeded: {', '.join(sorted(missed))}")
         click.echo(f"{cluster.run('audit').stdout}No findings in {sent:,} requests.")
 
 
