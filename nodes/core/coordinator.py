@@ -104,7 +104,6 @@ _REQUEST_FIELDS = {
     "other_initiator": "initiator",
     "mandate": "mandate_id",
     "mandate_terms": "mandate",
-    "request_terms": "payer, capture or return_url",
 }
 """The fields of `Transaction` that have another name in a client's request."""
 _PAYMENT_REQUEST_FIELDS = {"payer_bank": "payee_account", "memo": "description", "duration_s": "expires_in"}
@@ -726,6 +725,12 @@ def _check_idempotency(first: Transaction, retry: Transaction) -> IdempotencyCon
         return None
     if retry.kind is not first.kind and Kind.REQUEST in (retry.kind, first.kind):
         return IdempotencyConflict("kind")
-    name = next(name for name in Transaction.__struct_fields__ if getattr(first, name) != getattr(retry, name))
+    name = _first_difference(first, retry)
+    if name == "request_terms" and first.request_terms and retry.request_terms:
+        return IdempotencyConflict(_first_difference(first.request_terms, retry.request_terms))
     renamed = _PAYMENT_REQUEST_FIELDS if first.kind is Kind.REQUEST else {}
     return IdempotencyConflict(renamed.get(name) or _REQUEST_FIELDS.get(name, name))
+
+
+def _first_difference(one: Record, other: Record) -> str:
+    return next(name for name in one.__struct_fields__ if getattr(one, name) != getattr(other, name))

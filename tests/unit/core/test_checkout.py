@@ -160,6 +160,7 @@ def test_a_retry_of_a_request_has_another_secret_and_deadline_but_nothing_else(c
     )
     assert cluster.submit(retry).decision.transaction == asked
     changes = {"metadata": {"metadata": ""}, "description": {"memo": ""}, "mandate": {"mandate_terms": None}}
+    changes["payer"] = {"request_terms": replace(retry.request_terms, payer="carol")}
     for field, change in changes.items():
         assert cluster.submit(replace(retry, **change)) == IdempotencyConflict(field)
 
