@@ -70,6 +70,8 @@ console:
   # Behind a reverse proxy: the URL that browsers use, and the networks whose X-Forwarded-For is believed.
   # public_url: https://pay.example.org
   # trusted_proxies: [127.0.0.1/32]
+  # Payment links begin with public_url, or else with the address. On the internet, serve only `customers`.
+  # audience: everyone
 
 # Programs that pay, such as [till, webshop]. `up` or `cluster certs renew` issues a certificate for each: copy
 # certs/client/till.crt and till.key to where the program runs. To lock one out, run `cluster certs revoke till`;

@@ -326,10 +326,22 @@ class ApiConfig(_WebConfig, _StoreConfig):
     webhooks: WebhooksConfig = WebhooksConfig()
 
 
+Audience = Literal["everyone", "customers"]
+
+
+class ConsoleReplicaConfig(ServerConfig):
+    """One process of the console, which may have another audience than the rest."""
+
+    audience: Audience | None = None
+
+
 class ConsoleConfig(_WebConfig):
-    """Where the console listens, and the reverse proxy in front of it, if any."""
+    """Where the console listens, whom it serves, and the reverse proxy in front of it, if any."""
 
     address: Address = "localhost:5080"
+    replicas: tuple[Annotated[ConsoleReplicaConfig, BeforeValidator(_expand_replica)], ...] = ()
+    audience: Audience = "everyone"
+    """With ``customers``, it has no screens for operators and auditors, and refuses their logins."""
     public_url: Annotated[str, AfterValidator(_parse_public_url)] = ""
     """Where browsers reach the proxy."""
     trusted_proxies: tuple[Annotated[str, AfterValidator(_parse_network)], ...] = ()
@@ -340,6 +352,17 @@ class ConsoleConfig(_WebConfig):
         """Whether it serves HTTPS, as all replicas do unless they and their load balancer are on loopback."""
         addresses = [each.listen_address for each in self.servers] + [self.balancer] * bool(self.balancer)
         return not all(_LOOPBACK_HOST.fullmatch(split_address(each)[0]) for each in addresses)
+
+    @property
+    def checkout_url(self) -> str:
+        """What the links of payment requests begin with: where a customer's browser reaches the console."""
+        public = [each.address for each in self.replicas if (each.audience or self.audience) == "customers"]
+        return self.public_url or self.url_at(self.balancer or [*public, *self.addresses][0])
+
+    def audience_of(self, name: str) -> Audience:
+        """Return the audience of the process with this name, such as ``console`` or ``console-2``."""
+        own = {f"{CONSOLE}-{number}": each.audience for number, each in enumerate(self.replicas, 1)}
+        return own.get(name) or self.audience
 
 
 class PostgresConfig(_Section):
@@ -656,7 +679,7 @@ def _report_validation_errors(document: YamlDocument, errors: ValidationError) -
 def _suggest_key(key: tuple[str, ...]) -> str:
     section: type[BaseModel] = ClusterConfig
     optional: dict[str, type[BaseModel]] = {POSTGRES: PostgresConfig, API: ApiConfig, CONSOLE: ConsoleConfig}
-    replica = ServerConfig if key[0] in (API, CONSOLE) else ReplicaConfig
+    replica = {API: ServerConfig, CONSOLE: ConsoleReplicaConfig}.get(key[0], ReplicaConfig)
     if key[0] == "banks":
         section, key = BankConfig, key[2:]
     for name in key[:-1]:

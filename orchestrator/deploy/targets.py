@@ -158,6 +158,11 @@ def _publish(member: Member) -> dict[str, object]:
 def export_kubernetes(config: ClusterConfig, target: Path, image: str, namespace: str) -> None:
     """Write a namespace, and for each node a Secret, a StatefulSet and its headless Service."""
     _reject_databases(config, _SUPERVISED | _LOOPBACK)
+    if (console := config.console) and len({each.audience or console.audience for each in console.replicas}) > 1:
+        raise CommandError(
+            "the pods of the console share their arguments and their Service, and so cannot have different"
+            f" audiences: set only console.audience in {config.folder.config}"
+        )
     config = _prepare_containers(config)
     # The name of a Service must start with a letter, which that of a bank need not.
     services = {

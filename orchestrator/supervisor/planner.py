@@ -134,6 +134,7 @@ def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -
             transactions=folder.transaction_log(member.name),
             payment_timeout=f"{config.gateway.payment_timeout:g}s",
             time_zone=config.time_zone,
+            **({"checkout_url": config.console.checkout_url} if config.console else {}),
             **config.settlement.model_dump(exclude_none=True),
             **config.gateway.limits.model_dump(exclude_none=True),
             **flags,
@@ -172,6 +173,7 @@ def _web_command(
         return module_command("nodes.http_api", **flags) + allowed + hosts
     assert config.console is not None
     options = ["--tls"] if config.console.has_tls else []
+    options += ["--customers-only"] if config.console.audience_of(member.name) == "customers" else []
     options += ["--public-url", config.console.public_url] if config.console.public_url else []
     options += [word for network in config.console.trusted_proxies for word in ("--trusted-proxy", network)]
     return module_command("orchestrator.console", file=folder.config, **flags) + options + hosts
