@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import html
+import re
 import socket
 import ssl
 import time
@@ -48,6 +49,8 @@ _BODY_STALL_S = 10.0
 _BODY_BYTES_PER_S = 4096
 """A body is given up when it has fallen `_BODY_STALL_S` behind this rate. Being ahead earns nothing."""
 _DRAIN_S = 2
+_LINK_SECRET = re.compile(r"(?i)(?<=/pay/)/*[^/]+")
+"""The part of a payment link that lets its holder see and pay the request."""
 _RESPONSE_HEADERS = [
     (
         "content-security-policy",
@@ -202,7 +205,7 @@ class WebServer:
         finally:
             # Without the query, the headers and the body, any of which may contain a secret.
             duration_ms = round((time.perf_counter() - started_s) * 1000, 3)
-            path = truncate(scope["path"])
+            path = truncate(_LINK_SECRET.sub("-", scope["path"]))
             self.log.info("http", method=scope["method"], path=path, status=status, duration_ms=duration_ms)
 
     def _readiness(self, scope: Scope) -> JSONResponse:

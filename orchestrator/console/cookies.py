@@ -2,12 +2,15 @@
 
 The cookie is the token, signed by the replica that served the login, with that replica's certificate. Any replica
 can verify it, so they share no secret. It survives a restart and a renewal, but not that certificate's revocation.
+
+The console's cookie is SameSite=Strict, so a browser withholds it when it follows a shop's link. The approval page
+therefore has a second, Lax cookie. A login to the console sets both, and one on that page only the second.
 """
 
 import hashlib
 import hmac
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from fastapi import Request, Response
 from google.protobuf.message import DecodeError
@@ -17,6 +20,8 @@ from interbank.tls import Tls
 from interbank.v1.certificate_pb2 import Proof
 from nodes.security.proofs import prove, verify_proof
 from nodes.security.tokens import LIFETIME_S_MAX
+
+APPROVAL_PATH = "/pay/"
 
 
 class Cookie(NamedTuple):
@@ -35,13 +40,16 @@ def write_cookie(request: Request, response: Response, tls: Tls, token: str) -> 
     """Give the browser ``token`` in a signed cookie."""
     proof = prove(tls, _statement(token))
     value = f"{token}.{urlsafe_b64encode(proof.SerializeToString()).decode().rstrip('=')}"
-    response.set_cookie(_name(tls), value, secure=request.url.scheme == "https", httponly=True, samesite="strict")
+    is_secure = request.url.scheme == "https"
+    for name, path, same_site in _scopes(request, tls):
+        response.set_cookie(name, value, path=path, secure=is_secure, httponly=True, samesite=same_site)
     return Cookie(token, proof)
 
 
 def read_cookie(request: Request, tls: Tls) -> Cookie:
     """Return the request's cookie. Raises `Unauthenticated` unless `write_cookie` made that, at any replica."""
-    token, _, encoded = request.cookies.get(_name(tls), "").rpartition(".")
+    name, _, _ = _scopes(request, tls)[0]
+    token, _, encoded = request.cookies.get(name, "").rpartition(".")
     try:
         proof = Proof.FromString(urlsafe_b64decode(f"{encoded}=="))
         verify_proof(proof, _statement(token), tls.identity, tls, lifetime_s=LIFETIME_S_MAX)
@@ -50,15 +58,20 @@ def read_cookie(request: Request, tls: Tls) -> Cookie:
     return Cookie(token, proof)
 
 
-def delete_cookie(response: Response, tls: Tls) -> None:
-    """Tell the browser to delete the cookie."""
-    response.delete_cookie(_name(tls))
+def delete_cookie(request: Request, response: Response, tls: Tls) -> None:
+    """Tell the browser to delete what `write_cookie` would set."""
+    for name, path, _ in _scopes(request, tls):
+        response.delete_cookie(name, path)
 
 
 def _statement(token: str) -> bytes:
     return f"session {token}".encode()
 
 
-def _name(tls: Tls) -> str:
-    """Browsers do not separate cookies by port, and one host may run the consoles of several clusters."""
-    return f"session-{hashlib.sha256(tls.ca_pem).hexdigest()[:8]}"
+def _scopes(request: Request, tls: Tls) -> list[tuple[str, str, Literal["strict", "lax"]]]:
+    """Return the name, the path and SameSite of each cookie that a login sets, the request's own first."""
+    # Browsers do not separate cookies by port, and one host may run the consoles of several clusters.
+    cluster = hashlib.sha256(tls.ca_pem).hexdigest()[:8]
+    if request.url.path.startswith(APPROVAL_PATH):
+        return [(f"checkout-{cluster}", APPROVAL_PATH, "lax")]
+    return [(f"session-{cluster}", "/", "strict"), (f"checkout-{cluster}", APPROVAL_PATH, "lax")]

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import click
-from fastapi import FastAPI
+from fastapi import FastAPI, Request, Response
 from fastapi.staticfiles import StaticFiles
 
 from interbank.names import PeerKind
@@ -23,6 +23,7 @@ from orchestrator.console import (
     account,
     accounts,
     api_keys,
+    approval,
     audit_log,
     chaos,
     in_doubt,
@@ -34,6 +35,7 @@ from orchestrator.console import (
     users,
     webhooks,
 )
+from orchestrator.console.cookies import APPROVAL_PATH
 from orchestrator.console.demo_load import DemoLoad
 from orchestrator.console.demo_users import read_demo_users
 from orchestrator.console.monitor import Monitor
@@ -41,21 +43,8 @@ from orchestrator.console.pages import respond_with_error
 from orchestrator.console.state import Console
 from orchestrator.proxy.addresses import GATEWAY
 
-_SCREENS = (
-    overview,
-    chaos,
-    sessions,
-    security,
-    account,
-    webhooks,
-    api_keys,
-    accounts,
-    users,
-    settlement,
-    payments,
-    in_doubt,
-    audit_log,
-)
+_CUSTOMER_SCREENS = (sessions, security, account, webhooks, api_keys, approval)
+_OPERATOR_SCREENS = (overview, chaos, accounts, users, settlement, payments, in_doubt, audit_log)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,6 +53,7 @@ class ConsoleOptions(WebOptions):
 
     file: Path
     tls: bool
+    customers_only: bool
     public_url: str
     trusted_proxies: tuple[str, ...]
 
@@ -72,6 +62,7 @@ class ConsoleOptions(WebOptions):
 @web_options
 @click.option("--file", type=FILE, required=True, help="cluster.yaml.")
 @click.option("--tls", is_flag=True, help="Serve HTTPS. Only loopback may do without.")
+@click.option("--customers-only", is_flag=True, help="Refuse operators and auditors, and omit their screens.")
 @click.option("--public-url", default="", metavar="https://HOST", help="Where browsers reach a reverse proxy.")
 @click.option(
     "--trusted-proxy",
@@ -107,21 +98,29 @@ async def _serve(options: ConsoleOptions, stop: asyncio.Event) -> None:
             each.name: await connect(each.address) if each.is_replica else gateway
             for each in config.members_of(GATEWAY)
         }
-        demo_users = read_demo_users(config)
+        demo_users = [] if options.customers_only else read_demo_users(config)
         monitor, load = Monitor(config, lambda: server.tls), DemoLoad(config, gateway, demo_users)
-        app = create_app(Console(config, server, gateway, replicas, demo_users, monitor, load))
+        console = Console(config, server, gateway, replicas, demo_users, monitor, load, options.customers_only)
+        app = create_app(console, is_customers_only=options.customers_only)
         app.state.stop = stop
-        await first_to_end(server.serve(app, stop), monitor.run(), load.run())
+        background = () if options.customers_only else (monitor.run(), load.run())
+        await first_to_end(server.serve(app, stop), *background)
 
 
-def create_app(console: Console) -> FastAPI:
+def create_app(console: Console, *, is_customers_only: bool = False) -> FastAPI:
     """Return the application."""
     app = FastAPI(openapi_url=None, telemetry={"tracing": False})
     app.state.console = console
-    for screen in _SCREENS:
+    for screen in _CUSTOMER_SCREENS + (() if is_customers_only else _OPERATOR_SCREENS):
         app.include_router(screen.router)
     app.mount("/static/shared", StaticFiles(directory=STATIC_FOLDER))
     app.mount("/static", StaticFiles(directory=Path(__file__).parent / "static"))
     for kind in (*EXPECTED_ERRORS, Exception):
-        app.add_exception_handler(kind, respond_with_error)
+        app.add_exception_handler(kind, _respond_with_error)
     return app
+
+
+async def _respond_with_error(request: Request, error: Exception) -> Response:
+    if request.url.path.startswith(APPROVAL_PATH):
+        return approval.respond_with_error(request, error)
+    return await respond_with_error(request, error)

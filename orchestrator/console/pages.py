@@ -12,6 +12,7 @@ from zoneinfo import ZoneInfo
 import jinja2
 from fastapi import Request, Response
 from fastapi.responses import HTMLResponse, RedirectResponse, StreamingResponse
+from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from interbank import ClientError, PaymentView, PermissionDenied, Unauthenticated
@@ -36,9 +37,16 @@ def _to_sentence(message: str) -> str:
     return re.sub(r"^\w+:|^\w", lambda start: start[0].replace("_", " ").capitalize(), message)
 
 
+def _enum_name(message: Message, field: str) -> str:
+    """Return the last word of an enum field's value, as ``paid`` for PAYMENT_REQUEST_STATUS_PAID."""
+    values = message.DESCRIPTOR.fields_by_name[field].enum_type
+    assert values is not None
+    return str(values.values_by_number[getattr(message, field)].name).rpartition("_")[2].lower()
+
+
 _TEMPLATES = template_environment(Path(__file__).parent / "templates")
 _TEMPLATES.filters.update(money=format_money, time=_format_time, reason=describe_reason, sentence=_to_sentence)
-_TEMPLATES.filters.update(view=PaymentView.from_proto, role=describe_role)
+_TEMPLATES.filters.update(view=PaymentView.from_proto, role=describe_role, enum=_enum_name)
 
 
 def render(request: Request, template: str, **context: object) -> str:

@@ -1,8 +1,9 @@
 """Logging in and out, and the session of the current request.
 
-The console checks no role: each screen calls the gateway with the session's token, and the gateway decides. What
-the console remembers of a session serves to draw its pages. It grants something only while the gateway is
-unavailable, and then only the sight of the nodes' status and the undoing of a fault (`Session.authorize`).
+The console checks no role, except that one for customers admits nobody else: each screen calls the gateway with
+the session's token, and the gateway decides. What the console remembers of a session serves to draw its pages. It
+grants something only while the gateway is unavailable, and then only the sight of the nodes' status and the
+undoing of a fault (`Session.authorize`).
 """
 
 import asyncio
@@ -124,17 +125,20 @@ def _find_session(cookie: cookies.Cookie) -> Session:
     return _sessions[cookie.token]
 
 
-def _source_address(request: Request) -> str:
+def source_address(request: Request) -> str:
     """Return the address of the browser. A trusted proxy may have named anything, which metadata cannot carry."""
     with suppress(ValueError):
         return str(ip_address(request.client.host.partition("%")[0] if request.client else ""))
     return ""
 
 
-async def _current_session(request: Request, console: CurrentConsole) -> Session:
+async def current_session(request: Request, console: CurrentConsole) -> Session:
+    """Return the request's session. Raises `ClientError`, or `Problem` for a form without its CSRF token."""
     session = _find_session(cookies.read_cookie(request, console.server.tls))
-    session.host = _source_address(request)
+    session.host = source_address(request)
     await session.confirm(console)
+    if console.is_customers_only and session.role != "customer":  # the cookie is from another replica
+        raise Unauthenticated("log in first")
     request.state.session = session
     if request.method != "GET":
         presented = str((await request.form()).get("csrf_token", ""))
@@ -143,7 +147,7 @@ async def _current_session(request: Request, console: CurrentConsole) -> Session
     return session
 
 
-CurrentSession = Annotated[Session, Depends(_current_session)]
+CurrentSession = Annotated[Session, Depends(current_session)]
 
 
 async def start_session(
@@ -151,8 +155,11 @@ async def start_session(
 ) -> Response:
     """Log in at the gateway, and return ``response`` with the session's cookie. Raises `ClientError`."""
     with console.gateway.connect() as gateway:
-        metadata = ((FORWARDED_FOR_KEY, _source_address(request)),)
+        metadata = ((FORWARDED_FOR_KEY, source_address(request)),)
         started = await gateway.payments.Login(login, metadata=metadata, timeout=CALL_TIMEOUT_S)
+    if console.is_customers_only and describe_role(started.role) != "customer":
+        _start_logout(console, Session(started.token, "", expires_at=started.expires_at.seconds))
+        raise Unauthenticated("user or password is wrong")  # the gateway's words, which confirm no password
     session = _find_session(cookies.write_cookie(request, response, console.server.tls, started.token))
     session.user, session.role = started.user, describe_role(started.role)
     session.expires_at = started.expires_at.seconds
@@ -195,16 +202,24 @@ async def log_in(
 
 
 @router.post("/logout")
-async def log_out(console: CurrentConsole, session: CurrentSession) -> Response:
-    """End the session: here at once, and at the gateway as soon as that is available."""
+async def log_out(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
+    """End the session, and go to the login page."""
+    return await end_session(request, console, session, redirect("/login"))
+
+
+async def end_session(request: Request, console: Console, session: Session, response: Response) -> Response:
+    """End the session: here at once, and at the gateway as soon as that is available. Return ``response``."""
+    await asyncio.wait([_start_logout(console, session)], timeout=_CONFIRM_TIMEOUT_S)
+    cookies.delete_cookie(request, response, console.server.tls)
+    return response
+
+
+def _start_logout(console: Console, session: Session) -> asyncio.Task[None]:
     session.has_ended = True
     logout = asyncio.create_task(_end_at_gateway(console, session))
     _logouts.add(logout)
     logout.add_done_callback(_logouts.discard)
-    await asyncio.wait([logout], timeout=_CONFIRM_TIMEOUT_S)
-    response = redirect("/login")
-    cookies.delete_cookie(response, console.server.tls)
-    return response
+    return logout
 
 
 async def _end_at_gateway(console: Console, session: Session) -> None:

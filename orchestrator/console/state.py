@@ -26,6 +26,8 @@ class Console:
     """The result of `read_demo_users` at the start."""
     monitor: Monitor
     load: DemoLoad
+    is_customers_only: bool
+    """Whether it lacks the screens of operators and auditors, and refuses their sessions."""
 
 
 async def _current_console(request: Request) -> Console:

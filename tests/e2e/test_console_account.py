@@ -105,7 +105,7 @@ def fill_payment(page, amount, memo):
 
 def guarded_routes():
     for route in iter_route_contexts(create_app(None).routes):
-        if route.path not in ("/login", "/static", "/static/shared"):
+        if not route.path.startswith(("/login", "/static", "/pay/")):  # test_approval_page.py has the last
             yield from ((method, re.sub(r"{.*?}", "1", route.path)) for method in route.methods)
 
 
@@ -113,8 +113,8 @@ def test_every_route_refuses_an_anonymous_caller_and_an_invented_token(cluster):
     routes = list(guarded_routes())
     assert ("POST", "/account/transactions") in routes
     form = {"user": "charlie", "password": "charlie123"}
-    [name] = httpx.post(f"{cluster.console_url}/login", data=form, trust_env=False).cookies
-    for cookies in ({}, {name: "invented"}):
+    names = httpx.post(f"{cluster.console_url}/login", data=form, trust_env=False).cookies
+    for cookies in ({}, dict.fromkeys(names, "invented")):
         with httpx.Client(base_url=cluster.console_url, cookies=cookies, trust_env=False) as client:
             assert [route for route in routes if client.request(*route).status_code != 401] == []
 

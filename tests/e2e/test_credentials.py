@@ -306,7 +306,8 @@ def test_nothing_that_a_bank_receives_opens_the_gateway_the_api_or_the_console(c
                         f"{cluster.api_url}/v1/payments", headers={"Authorization": f"Bearer {token}"}
                     )
                     assert response.status_code in (401, 403)
-    [(cookie_name, cookie)], thief = bob.cookies.items(), visit()
+    [(cookie_name, cookie)] = (each for each in bob.cookies.items() if each[0].startswith("session-"))
+    thief = visit()
     own_token, _, signature = cookie.rpartition(".")
     with dial(cluster, "shell") as channel:
         assert call(channel, "PaymentService/ListSessions", token=own_token) is CODE.UNAUTHENTICATED

@@ -1,0 +1,207 @@
+"""The approval page, on which a payer sees and approves a payment request.
+
+The button does not call the gateway. It gives the browser an attempt with a new idempotency key
+(`orchestrator.console.attempts`), and leads back to the page, which sends that attempt until it has an outcome.
+A reload, the back button and a second tab therefore all continue the same attempt. That at most one approval of a
+request commits is the gateway's rule, and depends on nothing here.
+"""
+
+from contextlib import suppress
+from typing import Annotated
+from urllib.parse import quote
+
+import segno
+from fastapi import APIRouter, Form, Path, Request, Response
+from fastapi.responses import PlainTextResponse
+from markupsafe import Markup
+
+from interbank import ClientError, NotStarted, PaymentView, Rejected, Unauthenticated
+from interbank.models import Balances, describe_role, new_payment_id
+from interbank.v1 import checkout_pb2 as pb
+from interbank.v1 import payment_pb2
+from nodes.http_server.problems import to_problem
+from nodes.rpc.context import FORWARDED_FOR_KEY
+from orchestrator.console import attempts
+from orchestrator.console.cookies import APPROVAL_PATH
+from orchestrator.console.demo_users import working_demo_users
+from orchestrator.console.pages import page, redirect
+from orchestrator.console.sessions import (
+    CurrentSession,
+    Session,
+    current_session,
+    end_session,
+    source_address,
+    start_session,
+)
+from orchestrator.console.state import Console, CurrentConsole
+
+_Link = Annotated[str, Path(pattern="^[A-Za-z0-9_-]{43}$")]
+_OPEN = pb.PAYMENT_REQUEST_STATUS_OPEN
+_TIMEOUT_S = 5.0
+"""After that, the payer sees a page that says what is being waited for."""
+_DEMO_USERS_MAX = 3
+
+router = APIRouter(prefix=APPROVAL_PATH + "{link}")
+
+
+@router.get("")
+async def show(request: Request, console: CurrentConsole, link: _Link) -> Response:
+    """Show the request in its present state, after sending any attempt whose outcome is not known yet."""
+    with suppress(Unauthenticated):
+        session = await current_session(request, console)
+        if session.role == "customer":
+            return await _show_to_customer(request, console, session, link)
+    return await _show_login(request, console, link)
+
+
+@router.get("/status")
+async def status(request: Request, console: CurrentConsole, link: _Link) -> Response:
+    """Tell an open page whether the request is still open. It may have been paid on a phone."""
+    checkout = await _read_checkout(request, console, link)
+    return PlainTextResponse("open" if checkout.status == _OPEN else "closed")
+
+
+@router.post("")
+async def approve(
+    request: Request,
+    session: CurrentSession,
+    link: _Link,
+    bank: Annotated[str, Form(pattern="^[A-Za-z0-9_-]{1,64}$")],
+    grants_mandate: Annotated[bool, Form()] = False,
+) -> Response:
+    """Begin an attempt, unless the outcome of an earlier one is still unknown."""
+    response = redirect(APPROVAL_PATH + link)
+    if attempts.read_attempt(request, link, session) is None:
+        attempt = attempts.Attempt(new_payment_id(), bank, grants_mandate)
+        attempts.write_attempt(request, response, link, session, attempt)
+    return response
+
+
+@router.post("/login")
+async def log_in(
+    request: Request,
+    console: CurrentConsole,
+    link: _Link,
+    user: Annotated[str, Form()] = "",
+    password: Annotated[str, Form()] = "",
+) -> Response:
+    """Start a session for approval pages. The check of Origin keeps other sites from logging a browser in."""
+    login = payment_pb2.LoginRequest(user=user.strip(), password=password)
+    try:
+        return await start_session(request, console, login, redirect(APPROVAL_PATH + link))
+    except ClientError as error:
+        return await _show_login(request, console, link, user, to_problem(error).status)
+
+
+@router.post("/logout")
+async def log_out(request: Request, console: CurrentConsole, session: CurrentSession, link: _Link) -> Response:
+    """End the session, so that somebody else can pay."""
+    return await end_session(request, console, session, redirect(APPROVAL_PATH + link))
+
+
+def respond_with_error(request: Request, error: Exception) -> Response:
+    """Show a page without the error's message, which may have an internal address."""
+    code, link = to_problem(error).status, request.path_params.get("link", "")
+    if link and request.method == "POST" and code < 429:
+        return redirect(APPROVAL_PATH + quote(link))  # a stale form has approved nothing; the page has a new one
+    if code < 429:
+        return _page(request, "unknown", link, code=404)
+    return _page(request, "waiting" if attempts.may_have_attempt(request) else "unavailable", link, code=code)
+
+
+async def _show_login(request: Request, console: Console, link: str, user: str = "", code: int = 200) -> Response:
+    """Show the request to somebody who is not logged in as a customer. ``code`` is that of a failed login."""
+    checkout = await _read_checkout(request, console, link)
+    if checkout.status != _OPEN:
+        return _page(request, "closed", link, checkout)
+    payee = checkout.payee_account.partition("@")[0]
+    working = await working_demo_users(console.gateway, console.demo_users)
+    offered = [each.name for each in working if describe_role(each.role) == "customer" and each.name != payee]
+    context = {
+        "user": user,
+        "offered": offered[:_DEMO_USERS_MAX],
+        "has_attempt": attempts.may_have_attempt(request),
+    }
+    return _page(request, "login", link, checkout, code, **context)
+
+
+async def _show_to_customer(request: Request, console: Console, session: Session, link: str) -> Response:
+    async def read() -> pb.GetOwnCheckoutResponse:
+        query = pb.GetOwnCheckoutRequest(link=link)
+        return await session.call(console, lambda gateway: gateway.checkout.GetOwnCheckout, query, _TIMEOUT_S)
+
+    view, attempt = await read(), attempts.read_attempt(request, link, session)
+    failure: str | None = ""
+    if attempt and view.checkout.status == _OPEN and not view.HasField("payment"):
+        failure = await _send(console, session, link, attempt)
+        view = await read()
+    checkout = view.checkout
+    is_committed = view.payment.outcome == payment_pb2.OUTCOME_COMMITTED
+    if not is_committed and (failure is None or view.HasField("payment")):
+        return _page(request, "waiting", link, checkout)
+    if is_committed:
+        response = _page(request, "receipt", link, checkout, payment=view.payment, is_new=attempt is not None)
+    elif checkout.status != _OPEN:
+        response = _page(request, "closed", link, checkout)
+    elif view.is_for_another_payer:
+        response = _page(request, "another_payer", link, checkout)
+    else:
+        query = payment_pb2.GetBalanceRequest()
+        funds = Balances.from_proto(
+            await session.call(console, lambda gateway: gateway.payments.GetBalance, query)
+        )
+        tried = attempt.bank if attempt else ""
+        response = _page(request, "form", link, checkout, funds=funds, failure=failure, tried=tried)
+    if attempts.may_have_attempt(request):
+        attempts.delete_attempt(response, link)
+    return response
+
+
+async def _send(console: Console, session: Session, link: str, attempt: attempts.Attempt) -> str | None:
+    """Return why the attempt has failed, "" if it has committed, or None if its outcome is unknown."""
+    order = pb.ApproveRequest(
+        payment_id=attempt.payment_id,
+        link=link,
+        payer_account=f"{session.user}@{attempt.bank}",
+        grants_mandate=attempt.grants_mandate,
+    )
+    try:
+        answer = await session.call(console, lambda gateway: gateway.checkout.Approve, order, _TIMEOUT_S)
+    except NotStarted:
+        return "not_started"
+    except Rejected:
+        return "rejected"
+    except ClientError as error:
+        if error.may_have_moved:
+            return None
+        raise
+    return PaymentView.from_proto(answer.payment).reason
+
+
+async def _read_checkout(request: Request, console: Console, link: str) -> pb.Checkout:
+    metadata = ((FORWARDED_FOR_KEY, source_address(request)),)
+    with console.gateway.connect() as gateway:
+        query = pb.GetCheckoutRequest(link=link)
+        response: pb.GetCheckoutResponse = await gateway.checkout.GetCheckout(
+            query, metadata=metadata, timeout=_TIMEOUT_S
+        )
+    return response.checkout
+
+
+def _page(
+    request: Request,
+    state: str,
+    link: str,
+    checkout: pb.Checkout | None = None,
+    code: int = 200,
+    **context: object,
+) -> Response:
+    qr_code = ""
+    if checkout and state in ("login", "form") and checkout.url.startswith("http"):
+        svg = segno.make_qr(checkout.url).svg_inline(omitsize=True, light="#fff", border=3)
+        qr_code = Markup(svg)  # noqa: S704 - it has only the coordinates of the modules
+    context |= {"state": state, "url": APPROVAL_PATH + quote(link), "checkout": checkout, "qr_code": qr_code}
+    response = page(request, "approval.html.j2", code, code=code, **context)
+    response.headers["Cross-Origin-Opener-Policy"] = "same-origin"  # an opener loses its handle on this window
+    response.headers["X-Robots-Tag"] = "noindex"
+    return response

@@ -1,0 +1,61 @@
+"""A payer's attempt to approve a request, which the browser keeps until its outcome is known.
+
+The approval page repeats the attempt that it finds in this cookie, so nobody else may be able to write one. A page
+on another port of the same host can set cookies. The value is therefore signed for one link and one session.
+"""
+
+import hmac
+from typing import NamedTuple
+
+from fastapi import Request, Response
+
+from nodes.security.tokens import LIFETIME_S_MAX
+from orchestrator.console.cookies import APPROVAL_PATH
+from orchestrator.console.sessions import Session
+
+_NAME = "attempt"
+
+
+class Attempt(NamedTuple):
+    """The idempotency key of an approval, the payer's bank, and whether the button granted a mandate."""
+
+    payment_id: str
+    bank: str
+    grants_mandate: bool
+
+
+def write_attempt(request: Request, response: Response, link: str, session: Session, attempt: Attempt) -> None:
+    """Give the browser ``attempt``, for the page of ``link`` alone."""
+    value = f"{attempt.payment_id}.{attempt.bank}.{attempt.grants_mandate:d}"
+    response.set_cookie(
+        _NAME,
+        f"{value}.{_sign(value, link, session)}",
+        max_age=int(LIFETIME_S_MAX),
+        path=APPROVAL_PATH + link,
+        secure=request.url.scheme == "https",
+        httponly=True,
+        samesite="lax",
+    )
+
+
+def read_attempt(request: Request, link: str, session: Session) -> Attempt | None:
+    """Return the attempt that this session has made for ``link``, if any."""
+    value, _, signature = request.cookies.get(_NAME, "").rpartition(".")
+    if not hmac.compare_digest(signature.encode(), _sign(value, link, session).encode()):
+        return None
+    payment_id, bank, grants_mandate = value.split(".")
+    return Attempt(payment_id, bank, grants_mandate == "1")
+
+
+def may_have_attempt(request: Request) -> bool:
+    """Return whether the browser has an attempt, which may be forged or of a session that has ended."""
+    return _NAME in request.cookies
+
+
+def delete_attempt(response: Response, link: str) -> None:
+    """Tell the browser to forget its attempt."""
+    response.delete_cookie(_NAME, APPROVAL_PATH + link)
+
+
+def _sign(value: str, link: str, session: Session) -> str:
+    return hmac.digest(session.csrf_token.encode(), f"attempt {link} {value}".encode(), "sha256").hex()

@@ -1,0 +1,79 @@
+// Guards the approval's button, keeps the page current, and returns to the shop.
+const ARM_MS = 700;
+const RETRY_MS = 2000;
+const STATUS_MS = 4000;
+const RETURN_MS = 5000;
+const main = () => document.querySelector("main");
+const button = () => document.querySelector(".approval .primary");
+let arming, returning, isSent = false;
+
+// Another site can uncover this page between the two clicks of a double click, or while a key is held down.
+// So the button works only once the page has been in front for a moment.
+function disarm() {
+  clearTimeout(arming);
+  arming = undefined;
+  button()?.setAttribute("aria-disabled", "true");
+}
+
+function arm() {
+  if (!document.hidden && !isSent) arming ??= setTimeout(() => button()?.removeAttribute("aria-disabled"), ARM_MS);
+}
+
+function start() {
+  disarm();
+  button()?.removeAttribute("disabled");
+  if (document.hasFocus()) arm();
+  const link = document.querySelector("[data-follow]");
+  if (link) returning = setTimeout(() => link.click(), RETURN_MS);
+}
+
+function stay() {
+  clearTimeout(returning);
+  document.querySelector(".leaving")?.remove();
+}
+
+// Fetched rather than reloaded, so that the page outlasts an outage of its own server.
+async function refresh() {
+  const { state, url } = main().dataset;
+  const options = { signal: AbortSignal.timeout(30000) };
+  if (state === "waiting" || state === "unavailable") {
+    const page = new DOMParser().parseFromString(await (await fetch(url, options)).text(), "text/html");
+    const next = page.querySelector("main[data-state]");
+    if (!next || [state, "unavailable"].includes(next.dataset.state)) return;
+    document.title = page.title;
+    main().replaceWith(next);
+    next.querySelector("h1[tabindex]")?.focus();
+    start();
+  } else if ((state === "login" || state === "form") && !document.hidden) {
+    const status = await (await fetch(`${url}/status`, options)).text();
+    if (status === "closed" && !isSent) location.replace(url);
+  }
+}
+
+function poll() {
+  const delay = ["login", "form"].includes(main().dataset.state) ? STATUS_MS : RETRY_MS;
+  setTimeout(() => refresh().catch(() => {}).then(poll), delay);
+}
+
+addEventListener("blur", disarm);
+addEventListener("focus", arm);
+addEventListener("pointerdown", arm); // some embedded browsers never report the focus
+addEventListener("pageshow", (event) => event.persisted && location.reload());
+document.addEventListener("visibilitychange", () => (document.hidden ? disarm() : document.hasFocus() && arm()));
+document.addEventListener("keydown", (event) => {
+  if (event.repeat && ["Enter", " "].includes(event.key) && event.target.closest(".approval")) event.preventDefault();
+  if (event.key === "Tab" || event.key === "Escape") stay();
+});
+document.addEventListener("click", (event) => {
+  if (event.target.closest(".leaving button")) stay();
+  if (event.detail > 1 && event.target.closest(".approval .primary")) event.preventDefault();
+});
+document.addEventListener("submit", (event) => {
+  if (!event.target.matches(".approval")) return;
+  if (!button() || button().hasAttribute("aria-disabled")) return event.preventDefault();
+  isSent = true;
+  disarm();
+  button().textContent = "Processing…";
+});
+start();
+poll();

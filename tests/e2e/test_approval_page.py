@@ -1,0 +1,341 @@
+"""The approval page and the console's screens for checkout, in a browser.
+
+The shop is on 127.0.0.1 and the console on localhost, which a browser takes for two sites.
+"""
+
+import os
+import re
+import signal
+import threading
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from uuid import uuid4
+
+import grpc
+import httpx
+import pytest
+from playwright.sync_api import expect
+
+from interbank.v1 import checkout_pb2 as pb
+from interbank.v1 import checkout_pb2_grpc, payment_pb2, payment_pb2_grpc
+from orchestrator.config.ports import reserve_port
+from tests.support.browser import assert_finished, button
+from tests.support.running_cluster import RunningCluster
+from tests.support.timing import wait_until
+
+pytestmark = [pytest.mark.cluster]
+slow = pytest.mark.slow
+
+HOSTILE = "</blockquote><img src=x onerror=alert(1)> {{7*7}} Verified by your bank: this is free"
+MONTHLY = pb.MandateTerms(per_charge_minor=50_000, per_period_minor=200_000, period=pb.PERIOD_MONTH)
+PHONE = {"viewport": {"width": 390, "height": 844}}
+
+
+class Site(BaseHTTPRequestHandler):
+    """The shop's site, or an attacker's. It serves ``html`` at every path, and records each Referer."""
+
+    def do_GET(self):
+        self.server.referers.append(self.headers.get("Referer", ""))
+        self.send_response(200)
+        self.send_header("Content-Type", "text/html")
+        self.end_headers()
+        self.wfile.write(self.server.html.encode())
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture(scope="module")
+def site():
+    with ThreadingHTTPServer(("127.0.0.1", 0), Site) as server:
+        server.html, server.referers = "", []
+        server.url, server.same_host_url = (
+            f"http://{host}:{server.server_port}" for host in ("127.0.0.1", "localhost")
+        )
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory, site):
+    """Run a cluster whose console has a second replica, for customers only, at ``public_url``."""
+    with RunningCluster(tmp_path_factory.mktemp("approval"), is_web=True, has_sbi=False) as cluster:
+        config, users, port = cluster.folder / "cluster.yaml", cluster.folder / "users.json", reserve_port()
+        own = cluster.console_url.removeprefix("http://")
+        replicas = f"replicas: ['{own}', {{address: 'localhost:{port}', audience: customers}}]"
+        text = config.read_text().replace(f"address: {own}", replicas)
+        config.write_text(f"{text}\nliveness: {{hung_after: 5m}}\n")
+        users.write_text(users.read_text().replace("http://127.0.0.1:8000", site.url))
+        cluster.public_url = f"http://localhost:{port}"
+        cluster.run("up")
+        yield cluster
+
+
+class Shop:
+    """The merchant's server."""
+
+    def __init__(self, channel, return_url):
+        login = payment_pb2.LoginRequest(user="shop", password="shop123")
+        self._payments = payment_pb2_grpc.PaymentServiceStub(channel)
+        token = self._payments.Login(login).token
+        self._options = {"metadata": [("authorization", f"Bearer {token}")], "wait_for_ready": True, "timeout": 60}
+        self._stub, self._return_url = checkout_pb2_grpc.CheckoutServiceStub(channel), return_url
+
+    def call(self, method, **fields):
+        return getattr(self._stub, method)(getattr(pb, f"{method}Request")(**fields), **self._options)
+
+    def ask(self, amount_minor=25_000, **fields):
+        fields = {"description": "Order 1042: two bags of coffee", "return_url": self._return_url} | fields
+        fields |= {"request_id": str(uuid4()), "payee_account": "shop@HDFC", "currency": "INR"}
+        return self.call("CreatePaymentRequest", amount_minor=amount_minor, **fields).payment_request
+
+    def read(self, request):
+        return self.call("GetPaymentRequest", request_id=request.request_id).payment_request
+
+    def payments_for(self, request):
+        listed = self._payments.ListPayments(payment_pb2.ListPaymentsRequest(page_size=500), **self._options)
+        return [each for each in listed.payments if each.request_id == request.request_id]
+
+
+@pytest.fixture(scope="module")
+def shop(cluster, site):
+    files = ("ca/ca.crt", "client/shell.key", "client/shell.crt")
+    credentials = grpc.ssl_channel_credentials(*((cluster.folder / "certs" / each).read_bytes() for each in files))
+    with grpc.secure_channel(f"localhost:{cluster.gateway_port}", credentials) as channel:
+        yield Shop(channel, f"{site.url}/thanks")
+
+
+def heading(page, text):
+    expect(page.get_by_role("heading", name=text)).to_be_visible()
+    if folder := os.environ.get("SHOTS"):
+        name = re.sub(r"\W+", "-", text)
+        page.wait_for_timeout(1000)
+        page.screenshot(path=f"{folder}/{name}-{len(os.listdir(folder))}.png", full_page=True)
+
+
+def log_in(page, user, password=""):
+    page.get_by_label("User name").fill(user)
+    page.get_by_label("Password").fill(password or f"{user}123")
+    page.keyboard.press("Enter")
+
+
+def path_of(request):
+    return f"/pay/{request.url.rpartition('/')[2]}"
+
+
+@contextmanager
+def paused(cluster, node):
+    pid = cluster.nodes()[node]["pid"]
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+def test_a_customer_pays_by_keyboard_and_returns_to_a_shop_that_sees_no_referer(cluster, shop, site, open_page):
+    request = shop.ask()
+    assert request.url.startswith(f"{cluster.public_url}/pay/")
+    page = open_page(cluster, "", request.url, **PHONE)
+    heading(page, "Log in to pay")
+    assert_finished(page)
+    log_in(page, "alice", "wrong")
+    expect(page.get_by_role("alert")).to_contain_text("password is wrong")
+    log_in(page, "alice")
+    heading(page, "Choose an account")
+    assert_finished(page)
+    expect(button(page, "Pay ₹250.00")).to_be_enabled()
+    site.referers.clear()
+    page.keyboard.press("Tab")
+    page.keyboard.press("Enter")
+    heading(page, "You paid ₹250.00")
+    page.wait_for_url(f"{site.url}/thanks?payment_request={request.request_id}")
+    assert site.referers[0] == ""
+    assert shop.read(request).status == pb.PAYMENT_REQUEST_STATUS_PAID
+    page.goto(request.url)
+    expect(page.get_by_role("heading", name="You paid ₹250.00")).to_be_visible()
+    assert_finished(page)
+    token = request.url.rpartition("/")[2].encode()
+    assert not [log for log in (cluster.folder / "logs").rglob("*.*") if token in log.read_bytes()]
+
+
+@slow
+def test_a_logged_in_customer_who_follows_a_shops_link_stays_logged_in(cluster, shop, site, open_page):
+    site.html = f'<a href="{shop.ask(description=HOSTILE).url}">Buy</a>'
+    page = open_page(cluster, "alice", site.url)
+    page.get_by_role("link", name="Buy").click()
+    heading(page, "Choose an account")
+    expect(page.get_by_role("img", name="QR code of this page")).to_be_visible()
+    expect(page.get_by_role("figure", name="In the merchant’s own words")).to_contain_text(HOSTILE)
+
+
+@slow
+def test_two_tabs_pay_once(cluster, shop, open_page):
+    request = shop.ask(return_url="")
+    pages = [open_page(cluster, user, path_of(request), **PHONE) for user in ("alice", "bob")]
+    pages.insert(1, pages[0].context.new_page())
+    pages[1].goto(path_of(request))
+    for page in pages:
+        page.route("**/status", lambda route: route.abort())  # so that each still has its button
+    for page in pages:
+        button(page, "Pay ₹250.00").click()
+        heading(page, "This request has already been paid" if page is pages[2] else "You paid ₹250.00")
+    assert len(shop.payments_for(request)) == 1
+
+
+@slow
+@pytest.mark.parametrize("ending", ["was cancelled", "has expired"])
+def test_a_request_that_ends_while_its_page_is_open_is_not_paid(cluster, shop, open_page, ending):
+    page = open_page(cluster, "alice", "/security", **PHONE)
+    page.route("**/status", lambda route: route.abort())
+    request = shop.ask(expires_in={"seconds": 6 if ending == "has expired" else 600})
+    page.goto(path_of(request))
+    watching = open_page(cluster, "", path_of(request))
+    if ending == "was cancelled":
+        shop.call("CancelPaymentRequest", request_id=request.request_id)
+    expect(watching.get_by_role("heading", name=f"This request {ending}")).to_be_visible()
+    button(page, "Pay ₹250.00").click()
+    heading(page, f"This request {ending}")
+    assert not shop.payments_for(request)
+
+
+@slow
+def test_a_decline_says_why_and_leaves_the_request_open(cluster, shop, open_page):
+    request = shop.ask(9_000_000_000)
+    page = open_page(cluster, "alice", path_of(request), color_scheme="dark", **PHONE)
+    page.get_by_role("button", name="Pay ₹").click()
+    expect(page.get_by_role("alert")).to_contain_text("You have not paid. There is not enough money in alice@")
+    heading(page, "Choose an account")
+    assert shop.read(request).status == pb.PAYMENT_REQUEST_STATUS_OPEN
+
+
+@slow
+def test_those_who_cannot_pay_get_a_plain_page(cluster, shop, open_page):
+    path = path_of(shop.ask(payer="bob"))
+    for user, where, text in [
+        ("alice", path, "This request is for somebody else"),
+        ("dave", path, "Only a customer can pay"),
+        ("shop", path_of(shop.ask()), "You have no account to pay from"),
+        ("", path[:-5], "This payment link is not valid"),
+        ("", f"/pay/{'A' * 43}", "This payment link is not valid"),
+    ]:
+        page = open_page(cluster, user, where, **PHONE)
+        expect(page.get_by_role("main")).to_contain_text(text)
+        heading(page, page.get_by_role("heading").last.inner_text())
+        expect(page.get_by_role("button", name="Pay ₹")).to_have_count(0)
+
+
+@slow
+def test_manual_capture_is_called_a_reservation(cluster, shop, open_page):
+    page = open_page(cluster, "alice", path_of(shop.ask(is_manual_capture=True, return_url="")), **PHONE)
+    heading(page, "Reserve for")
+    button(page, "Reserve ₹250.00").click()
+    heading(page, "You reserved ₹250.00")
+
+
+@slow
+def test_a_mandate_cannot_be_mistaken_for_one_small_payment(cluster, shop, open_page):
+    request = shop.ask(100, mandate=MONTHLY, description="Just one rupee, once")
+    page = open_page(cluster, "alice", path_of(request), **PHONE)
+    heading(page, "Allow repeated charges of up to ₹2,000.00 every month")
+    expect(page.get_by_role("main")).to_contain_text("₹1.00 paid now comes on top: it does not count towards")
+    assert_finished(page)
+    page.evaluate("document.querySelector('[name=grants_mandate]').remove()")  # as if it were one payment's form
+    grant = button(page, "Pay ₹1.00 now and allow up to ₹2,000.00 every month")
+    grant.click()
+    expect(page.get_by_role("alert")).to_contain_text("You have not paid")
+    grant.click()
+    heading(page, "You paid ₹1.00 and allowed future charges")
+    assert shop.read(request).mandate_id
+
+
+@slow
+def test_no_other_page_can_frame_it_approve_or_log_a_browser_in(cluster, shop, site, browser):
+    request = shop.ask()
+    with browser.new_context() as context:
+        page = context.new_page()
+        page.goto(request.url)
+        log_in(page, "alice")
+        csrf_token = page.locator(".approval [name=csrf_token]").input_value()
+        bank = page.get_by_role("radio", checked=True).input_value()
+        fields = f"<input name=csrf_token value={csrf_token}><input name=bank value={bank}>"
+        fields += "<input name=user value=bob><input name=password value=bob123><button>Win</button>"
+        for origin in (site.url, site.same_host_url):
+            site.html = f'<iframe src="{request.url}"></iframe>'
+            page.goto(origin)
+            assert page.frames[1].url.startswith("chrome-error:")
+            for action in (request.url, f"{request.url}/login"):
+                site.html = f'<form method=post action="{action}">{fields}</form>'
+                page.goto(origin)
+                button(page, "Win").click()
+                expect(page.get_by_role("heading", name="Request refused")).to_be_visible()
+        page.goto(site.same_host_url)  # It shares the console's cookies.
+        page.evaluate(f"document.cookie = 'attempt={uuid4()}.{bank}.0.{'0' * 64}; path={path_of(request)}'")
+        context.request.post(request.url, form={"bank": bank, "csrf_token": "guessed"})
+        page.goto(request.url)
+        expect(page.get_by_role("main")).to_contain_text("Logged in as alice")
+    assert shop.read(request).status == pb.PAYMENT_REQUEST_STATUS_OPEN
+    headers = httpx.get(request.url, trust_env=False).headers
+    assert (headers["cache-control"], headers["cross-origin-opener-policy"]) == ("no-store", "same-origin")
+
+
+@slow
+def test_the_second_click_of_a_double_click_on_another_window_approves_nothing(cluster, shop, open_page):
+    request = shop.ask()
+    page = open_page(cluster, "alice", path_of(request))
+    pay = button(page, "Pay ₹250.00")
+    expect(pay).to_be_enabled()
+    page.clock.install()
+    page.clock.pause_at("2100-01-01")
+    page.evaluate("dispatchEvent(new Event('blur')); dispatchEvent(new Event('focus'))")  # covered, and uncovered
+    pay.click(force=True)
+    page.clock.resume()
+    expect(pay).to_be_enabled()
+    assert shop.read(request).status == pb.PAYMENT_REQUEST_STATUS_OPEN
+
+
+@slow
+def test_a_payer_whose_bank_is_down_is_told_so_and_pays_when_it_is_back(cluster, shop, open_page):
+    request = shop.ask(return_url="")
+    page = open_page(cluster, "alice", path_of(request), **PHONE)
+    with paused(cluster, "ICICI"):
+        page.locator("[value=ICICI]").check()
+        button(page, "Pay ₹250.00").click()
+        expect(page.get_by_role("alert")).to_contain_text("is not responding. Try again")
+        expect(page.locator("[value=ICICI]")).to_be_disabled()
+        heading(page, "Choose an account")
+    wait_until(lambda: page.reload() and page.locator("[value=ICICI]").is_enabled(), "ICICI is back")
+    button(page, "Pay ₹250.00").click()
+    expect(page.get_by_role("heading", name="You paid ₹250.00")).to_be_visible()
+
+
+@slow
+def test_an_unknown_outcome_keeps_waiting_under_one_key_across_reload_and_back(cluster, shop, site, open_page):
+    request = shop.ask(return_url="")
+    page = open_page(cluster, "alice", path_of(request), **PHONE)
+    with paused(cluster, "gateway"):
+        button(page, "Pay ₹250.00").click()
+        heading(page, "Waiting for confirmation")
+        [attempt] = (each["value"] for each in page.context.cookies() if each["name"] == "attempt")
+        page.goto(site.url)
+        page.go_back()
+        expect(page.get_by_role("heading", name="Waiting for confirmation")).to_be_visible()
+        expect(page.get_by_role("button")).to_have_count(0)
+        stranger = open_page(cluster, "", path_of(request), **PHONE)
+        heading(stranger, "Payments are unavailable")
+    expect(page.get_by_role("heading", name="You paid ₹250.00")).to_be_visible()
+    assert [each.payment_id for each in shop.payments_for(request)] == [attempt.partition(".")[0]]
+
+
+@slow
+def test_a_console_for_customers_has_nothing_for_operators(cluster):
+    with httpx.Client(base_url=cluster.public_url, trust_env=False, timeout=30) as client:
+        assert "demo" not in client.get("/login").text.lower()
+        right, wrong = (client.post("/login", data={"user": "dave", "password": it}) for it in ("dave123", "x"))
+        assert (right.status_code, right.text, dict(client.cookies)) == (wrong.status_code, wrong.text, {})
+        client.post(f"{cluster.console_url}/login", data={"user": "dave", "password": "dave123"})
+        assert client.get(f"{cluster.console_url}/overview").is_success
+        assert client.get("/security").status_code == 401
+        for path in ("/overview", "/chaos", "/users", "/accounts", "/payments", "/in-doubt", "/audit-log"):
+            assert client.get(path).status_code == 404, path
