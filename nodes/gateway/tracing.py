@@ -29,7 +29,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.common.tasks import cancel_all
-from nodes.core.coordinator import Answer, Decided, Reply, Request
+from nodes.core.coordinator import Answer, Decided, Reply, Request, Superseded
 from nodes.core.models import AttemptKey, Decision, Reason
 from nodes.core.validation import format_payment_id
 from nodes.gateway.banks.connection import BankConnection
@@ -143,6 +143,9 @@ def _reply_and_note(
 
 
 def _describe(span: Span, answer: Answer) -> None:
+    if isinstance(answer, Superseded):  # not an error: the request or the mandate had ended already
+        span.set_attribute("interbank.reason", answer.reason.name.lower())
+        return
     if not isinstance(answer, Decided):
         span.set_status(StatusCode.ERROR, rejection_error(answer).code.name)
         return
