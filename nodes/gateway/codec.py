@@ -81,6 +81,7 @@ def payment_to_proto(record: Decision | PendingAttempt, user: str) -> payment_pb
         Kind.DEPOSIT,
         Kind.WITHDRAWAL,
     )
+    kind = transaction.kind if user == BY_OPERATOR else public_kind(transaction)
     message = payment_pb2.Payment(
         payment_id=format_payment_id(transaction.payment_id),
         payer_account=f"{transaction.payer}@{transaction.payer_bank}",
@@ -93,7 +94,7 @@ def payment_to_proto(record: Decision | PendingAttempt, user: str) -> payment_pb
         outcome=payment_pb2.OUTCOME_PENDING,
         direction=_direction(transaction, user),
         created_at=timestamp_to_proto(record.created_at_us),
-        kind=payment_pb2.TransactionKind.ValueType(public_kind(transaction)),
+        kind=payment_pb2.TransactionKind.ValueType(kind),
         expires_at=timestamp_to_proto(transaction.expires_at_us) if transaction.expires_at_us else None,
         released_minor=transaction.released_minor,
     )

@@ -134,7 +134,7 @@ def payment_ls(*, count: int, user: str, output: str, folder: ClusterFolder) -> 
       cluster payment ls --of alice -n 1000
     """
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.ops.payments import fetch_latest, read_latest
+    from orchestrator.ops.payments import WITHOUT_PAYER, fetch_latest, read_latest
 
     is_deployed = folder.read_deployment()
     payments = (
@@ -148,7 +148,7 @@ def payment_ls(*, count: int, user: str, output: str, folder: ClusterFolder) -> 
             format_local(datetime.fromisoformat(each["decided_at"])),
             each["payment_id"],
             each.get("kind", "payment"),  # An upgrade keeps the older lines, which have no kind.
-            each.get("debtor", each["payer"]),
+            "-" if each.get("kind") in WITHOUT_PAYER else each.get("debtor", each["payer"]),
             each.get("creditor", each["payee"]),
             format_money(each["amount_minor"], each["currency"]),
             f"{each['outcome']}: {each['reason'].replace('_', ' ')}" if each["reason"] else each["outcome"],

@@ -21,7 +21,16 @@ from interbank.money import format_money
 from interbank.sanitize import escape_unprintable
 from interbank.v1 import bank_pb2, payment_pb2
 from interbank.v1.operator_pb2 import BankTrace, PaymentTrace
-from nodes.core.models import BY_OPERATOR, ORDERED_BY_PAYER, STATUS_CHANGES, TRANSFERS, Kind, Outcome, Reason
+from nodes.core.models import (
+    BY_OPERATOR,
+    GATEWAY_ONLY,
+    ORDERED_BY_PAYER,
+    STATUS_CHANGES,
+    TRANSFERS,
+    Kind,
+    Outcome,
+    Reason,
+)
 from nodes.core.records import GATEWAY
 from nodes.core.validation import format_payment_id
 from nodes.telemetry.archives import list_logs, read_log
@@ -46,6 +55,14 @@ _GATEWAY_RULES: dict[int, str] = {
     Reason.API_KEY_LIMIT_EXCEEDED: "it would have exceeded the daily limit of the API key that ordered it",
     Reason.BANK_LIMIT_EXCEEDED: "it would have exceeded the net debit cap of the payer's bank",
     Reason.ALREADY_SETTLED: "the debt had already been settled",
+    Reason.REQUEST_ALREADY_PAID: "its payment request had already been paid",
+    Reason.REQUEST_CANCELLED: "its payment request had been cancelled",
+    Reason.REQUEST_EXPIRED: "its payment request had expired",
+    Reason.MANDATE_CHARGE_LIMIT_EXCEEDED: "the amount exceeds the mandate's limit for one charge",
+    Reason.MANDATE_PERIOD_LIMIT_EXCEEDED: "it would have exceeded the mandate's limit for the period",
+    Reason.MANDATE_REVOKED: "the mandate had been revoked",
+    Reason.MANDATE_EXPIRED: "the mandate had expired",
+    Reason.PAYER_DISABLED: "the payer was disabled, and so could not have revoked the mandate",
 }
 """The reasons for which the gateway declines without asking a bank."""
 _NODE_EVENTS_MAX = 10_000
@@ -257,7 +274,7 @@ def record_events(evidence: Evidence) -> Iterator[TimelineEvent]:
         yield TimelineEvent(int(item.saved_at * 1_000_000), "client", text)
     if trace := evidence.trace:
         payment = trace.payment
-        asked = [] if _is_unasked(trace) else _banks_of(payment)
+        asked = [] if _is_unasked(trace, evidence.banks) else _banks_of(payment)
         sent = f"sent prepare to {' and '.join(asked)}" if asked else "asked no bank"
         text = f"started in epoch {trace.epoch}: {sent}"
         yield TimelineEvent(payment.created_at.ToMicroseconds(), GATEWAY, text, Step.BEGUN, asked)
@@ -290,8 +307,11 @@ def record_events(evidence: Evidence) -> Iterator[TimelineEvent]:
             yield TimelineEvent(each.at_us, bank.bank, text, step)
 
 
-def _is_unasked(trace: PaymentTrace) -> bool:
-    return trace.payment.reason in _GATEWAY_RULES and not (trace.payer_voted_at_us or trace.payee_voted_at_us)
+def _is_unasked(trace: PaymentTrace, banks: Sequence[BankTrace]) -> bool:
+    # A revocation also declines a charge whose votes are on their way, which only the banks' records show.
+    has_record = any(each.key.epoch == trace.epoch for bank in banks for each in bank.transactions)
+    has_vote = trace.payer_voted_at_us or trace.payee_voted_at_us
+    return trace.payment.reason in _GATEWAY_RULES and not (has_vote or has_record)
 
 
 def describe_transaction(trace: PaymentTrace) -> list[str]:
@@ -308,13 +328,24 @@ def describe_transaction(trace: PaymentTrace) -> list[str]:
         text = f"window {window}, for which {payee[1:]} paid {payer[1:]} {amount} outside the cluster"
     elif kind is Kind.OPEN:
         text = f"{payee} with {amount}"
-    lines = [
-        text if kind is Kind.PAYMENT else f"{kind.name.lower()} of {payer if kind in STATUS_CHANGES else text}"
-    ]
+    mandate = f"mandate of {payer} for {payee}"
+    headings = {
+        Kind.PAYMENT: text,
+        Kind.MANDATE: f"{mandate}, without a first payment",
+        Kind.REVOCATION: f"revocation of the {mandate}, by {trace.initiator}",
+        Kind.TERMINATION: f"termination of the {mandate}, which tells the banks of its revocation",
+        Kind.REQUEST: f"request of {payee} for {amount if payment.amount_minor else 'a mandate'}",
+        Kind.CANCELLATION: f"cancellation of a request of {payee}",
+        Kind.REQUEST_EXPIRY: f"expiry of a request of {payee}",
+    }
+    lines = [headings.get(kind, f"{kind.name.lower()} of {payer if kind in STATUS_CHANGES else text}")]
     if trace.initiator.startswith("@"):
         lines.append(f"ordered by {trace.actor or trace.initiator}{f': {payment.memo}' if payment.memo else ''}")
-    if original.payer and kind is not Kind.SETTLEMENT:
-        lines.append(f"original: {format_payment_id(original.payment_id)} of {original.payer}")
+    if payment.request_id or (original.payer and not payment.mandate_id and kind is not Kind.SETTLEMENT):
+        label = "request" if payment.request_id or kind in GATEWAY_ONLY else "original"
+        lines.append(f"{label}: {format_payment_id(original.payment_id)} of {original.payer}")
+    if payment.mandate_id:
+        lines.append(f"mandate: {payment.mandate_id}")
     if payment.HasField("expires_at"):
         lines.append(f"deadline: {payment.expires_at.ToDatetime(UTC):%Y-%m-%dT%H:%M:%SZ}")
     if payment.released_minor:
@@ -334,7 +365,9 @@ def describe_outcome(payment: payment_pb2.Payment) -> str:
 
 
 def _banks_of(payment: payment_pb2.Payment) -> list[str]:
-    """Return the payer's bank and, if it differs, the payee's."""
+    """Return the banks that take part, if any: the payer's and, if it differs, the payee's."""
+    if Kind(payment.kind) in GATEWAY_ONLY:
+        return []
     return list(dict.fromkeys(each.rpartition("@")[2] for each in (payment.payer_account, payment.payee_account)))
 
 
@@ -344,6 +377,9 @@ def _banks_of(payment: payment_pb2.Payment) -> list[str]:
 def conclude(evidence: Evidence) -> str:
     """State why the payment ended as it did, or what it is waiting for, and whose records are missing."""
     trace = evidence.trace
+    if trace and Kind(trace.payment.kind) in GATEWAY_ONLY:
+        is_pending = trace.payment.outcome == payment_pb2.OUTCOME_PENDING
+        return f"The gateway {'is recording' if is_pending else 'recorded'} it alone: no bank takes part in it."
     sentence = _conclude_from_trace(evidence, trace) if trace else _conclude_without_trace(evidence)
     if banks := [node for node in evidence.errors if node != GATEWAY]:
         sentence += f". The records of {' and '.join(banks)} could not be read"

@@ -13,6 +13,9 @@ from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.admin_client import connect_gateway
 
+WITHOUT_PAYER = frozenset(kind.name.lower() for kind in (Kind.REQUEST, Kind.CANCELLATION, Kind.REQUEST_EXPIRY))
+"""The kinds of a payment request, whose records have the merchant in place of a payer."""
+
 
 def read_latest(folder: ClusterFolder, count: int, user: str = "") -> list[dict[str, Any]]:
     """Return at most ``count`` payments from the transaction log, only those from or to ``user`` if given."""
