@@ -6,8 +6,9 @@ Sending a form again therefore never pays twice.
 
 import asyncio
 import shlex
-from datetime import datetime
+from datetime import datetime, time, timedelta
 from typing import Annotated, Any, Literal
+from urllib.parse import urlencode
 from zoneinfo import ZoneInfo
 
 from fastapi import APIRouter, Form, Query, Request, Response
@@ -23,6 +24,7 @@ from interbank.models import (
     PaymentRequest,
     PaymentResult,
     PaymentView,
+    filter_to_proto,
     followup_request,
     new_payment_id,
     parse_key,
@@ -31,45 +33,76 @@ from interbank.v1 import feed_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.http_server.problems import to_problem
 from orchestrator.console.pages import live, page, receipt, redirect, render
+from orchestrator.console.payments import Day
 from orchestrator.console.sessions import CurrentSession, Session
 from orchestrator.console.state import Console, CurrentConsole
 
 router = APIRouter(prefix="/account")
 
 
+class _History(BaseModel):
+    """A page of the history of ``user``, by default one's own. The days are inclusive, in the cluster's zone."""
+
+    user: str = ""
+    after: str = ""
+    kind: str = ""
+    outcome: Literal["", "committed", "declined"] = ""
+    counterparty: str = ""
+    end_to_end_id: str = ""
+    first: Day = None
+    last: Day = None
+
+    def query(self, **changes: object) -> str:
+        """Return the query string of this page with some fields changed."""
+        return urlencode({name: value for name, value in (self.model_dump() | changes).items() if value})
+
+    def to_filter(self, zone: ZoneInfo) -> pb.PaymentFilter:
+        """Return the gateway's filter. Raises `InvalidArgument`."""
+        return filter_to_proto({
+            "kind": self.kind or None,
+            "outcome": self.outcome or None,
+            "counterparty": self.counterparty.strip() or None,
+            "end_to_end_id": self.end_to_end_id.strip() or None,
+            "decided_from": datetime.combine(self.first, time(), zone) if self.first else None,
+            "decided_before": datetime.combine(self.last + timedelta(days=1), time(), zone) if self.last else None,
+        })  # fmt: skip
+
+
 @router.get("")
 async def account(
-    request: Request, console: CurrentConsole, session: CurrentSession, user: str = "", after: str = ""
+    request: Request, console: CurrentConsole, session: CurrentSession, search: Annotated[_History, Query()]
 ) -> Response:
-    """Show balances, the form to pay, and the page of the history that follows the token ``after``."""
-    if session.role == "auditor" and not user:
+    """Show balances, the form to pay, and a page of the history."""
+    if session.role == "auditor" and not search.user:
         return redirect("/accounts")
-    activity = await _read_activity(console, session, user, after)
+    activity = await _read_activity(console, session, search)
     return page(request, "account.html.j2", payment_id=new_payment_id(), **activity)
 
 
 @router.get("/live")
 async def account_live(
-    request: Request, console: CurrentConsole, session: CurrentSession, after: str = ""
+    request: Request, console: CurrentConsole, session: CurrentSession, search: Annotated[_History, Query()]
 ) -> Response:
     """Keep the user's own balances and history current. Each read of an auditor would go into the audit log."""
+    own = search.model_copy(update={"user": ""})
 
     async def fragment() -> str:
-        return render(request, "account_activity.html.j2", **await _read_activity(console, session, "", after))
+        return render(request, "account_activity.html.j2", **await _read_activity(console, session, own))
 
     return await live(request, fragment)
 
 
-async def _read_activity(console: Console, session: Session, user: str, after: str) -> dict[str, Any]:
+async def _read_activity(console: Console, session: Session, search: _History) -> dict[str, Any]:
     options: dict[str, Any] = {"metadata": session.metadata, "timeout": CALL_TIMEOUT_S}
+    where = search.to_filter(ZoneInfo(console.config.time_zone))
     with console.gateway.connect() as gateway:
-        balances = await gateway.payments.GetBalance(pb.GetBalanceRequest(user=user), **options)
+        balances = await gateway.payments.GetBalance(pb.GetBalanceRequest(user=search.user), **options)
         history = await gateway.payments.ListPayments(
-            pb.ListPaymentsRequest(page_token=after, user=user), **options
+            pb.ListPaymentsRequest(page_token=search.after, user=search.user, filter=where), **options
         )
     return {
-        "user": user,
-        "after": after,
+        "user": search.user,
+        "search": search,
         "funds": Balances.from_proto(balances),
         "history": Page.from_proto(history),
     }

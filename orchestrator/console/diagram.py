@@ -10,7 +10,7 @@ from math import inf
 from operator import attrgetter
 
 from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, Payment
-from nodes.core.models import Kind, Reason
+from nodes.core.models import GATEWAY_ONLY, Kind, Reason
 from nodes.core.records import GATEWAY
 from orchestrator.ops.explain import CONTEXT_US, REPLICA_SUFFIX, Evidence, Step, TimelineEvent, record_events
 
@@ -52,7 +52,12 @@ def make_diagram(evidence: Evidence) -> Diagram:
     """Return the diagram of evidence that has a record of the gateway or of a bank."""
     records = sorted(record_events(evidence), key=attrgetter("at_us"))
     payment = evidence.trace.payment if evidence.trace else Payment()
-    parties = (each.rpartition("@")[2] for each in (payment.payer_account, payment.payee_account) if each)
+    accounts = (
+        ()
+        if payment.kind and Kind(payment.kind) in GATEWAY_ONLY
+        else (payment.payer_account, payment.payee_account)
+    )
+    parties = (each.rpartition("@")[2] for each in accounts if each)
     lifelines = list(dict.fromkeys([_CLIENT, GATEWAY, *parties, *(each.node for each in records)]))
     events = sorted([*records, *_faults(evidence, records, lifelines)], key=attrgetter("at_us"))
     rows = [row for event in events for row in _rows(event, payment, records, lifelines)]
@@ -111,7 +116,7 @@ def _rows(  # noqa: PLR0911 - one case for each step
     node = _lifeline(event.node, lifelines)
     match event.step:
         case Step.BEGUN:
-            request = Row(_CLIENT, Kind(payment.kind).name.lower(), "blue", GATEWAY, event)
+            request = Row(_CLIENT, Kind(payment.kind).name.lower().replace("_", " "), "blue", GATEWAY, event)
             return [request, *(Row(GATEWAY, "prepare", "blue", bank) for bank in event.peers)]
         case Step.HELD:
             return [Row(node, "prepared", "amber", event=event)]
@@ -125,6 +130,8 @@ def _rows(  # noqa: PLR0911 - one case for each step
             # Of a declined payment, only the bank's own record has its vote.
             is_yes = steps or not payment.reason
             return [Row(bank, "vote yes" if is_yes else "vote", "green" if is_yes else "gray", GATEWAY, event)]
+        case Step.DECIDED if Kind(payment.kind) in GATEWAY_ONLY:
+            return [Row(node, "recorded", "green", event=event), Row(node, "done", "green", _CLIENT)]
         case Step.DECIDED if payment.outcome == OUTCOME_COMMITTED:
             return [Row(node, "decision: commit", "green", event=event), Row(node, "committed", "green", _CLIENT)]
         case Step.DECIDED:

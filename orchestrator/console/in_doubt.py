@@ -40,6 +40,14 @@ class _Row(NamedTuple):
     status: str
 
     @property
+    def title(self) -> str:
+        """What it is, and between whom."""
+        if self.kind in ("mandate", "termination"):
+            subject = "Mandate" if self.kind == "mandate" else "Termination of the mandate"
+            return f"{subject} of {self.debit} for {self.credit}"
+        return f"{self.kind.capitalize()} from {self.debit} to {self.credit}"
+
+    @property
     def url(self) -> str:
         """Its page."""
         key = self.listed.hold.key

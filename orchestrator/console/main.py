@@ -26,6 +26,7 @@ from orchestrator.console import (
     approval,
     audit_log,
     chaos,
+    checkout,
     in_doubt,
     overview,
     payments,
@@ -43,7 +44,7 @@ from orchestrator.console.pages import respond_with_error
 from orchestrator.console.state import Console
 from orchestrator.proxy.addresses import GATEWAY
 
-_CUSTOMER_SCREENS = (sessions, security, account, webhooks, api_keys, approval)
+_CUSTOMER_SCREENS = (sessions, security, account, webhooks, api_keys, checkout, approval)
 _OPERATOR_SCREENS = (overview, chaos, accounts, users, settlement, payments, in_doubt, audit_log)
 
 
@@ -113,6 +114,7 @@ def create_app(console: Console, *, is_customers_only: bool = False) -> FastAPI:
     app.state.console = console
     for screen in _CUSTOMER_SCREENS + (() if is_customers_only else _OPERATOR_SCREENS):
         app.include_router(screen.router)
+    app.include_router(payments.payment_router)
     app.mount("/static/shared", StaticFiles(directory=STATIC_FOLDER))
     app.mount("/static", StaticFiles(directory=Path(__file__).parent / "static"))
     for kind in (*EXPECTED_ERRORS, Exception):

@@ -18,13 +18,14 @@ from interbank.money import format_amount, parse_amount
 from interbank.names import fold_bank, fold_user, is_payment_id, is_user_name, payment_id_from_key, split_account
 from interbank.sanitize import escape_formula
 from interbank.v1 import operator_pb2
-from nodes.core.models import Kind, Outcome, Reason
+from nodes.core.models import GATEWAY_ONLY, WITHOUT_POSTING, Kind, Outcome, Reason
 from nodes.http_server.problems import invalid_request
 from orchestrator.console.diagram import make_diagram
 from orchestrator.console.pages import live, page, redirect, render
 from orchestrator.console.sessions import CurrentSession, Session
 from orchestrator.console.state import Console, CurrentConsole
 from orchestrator.ops.explain import Evidence, conclude, make_timeline, read_node_events
+from orchestrator.ops.payments import WITHOUT_PAYER
 
 _PAGE_SIZE = 25
 _EXPORT_PAGE_SIZE, _EXPORT_PAGES_MAX = 500, 20
@@ -32,15 +33,17 @@ _CSV_HEADER = "time payment_id initiator kind outcome reason payer payee amount 
 _KINDS, _OUTCOMES, _REASONS = (
     {each.value: each.name.lower() for each in kind} for kind in (Kind, Outcome, Reason)
 )
-_NAMES = {"kinds": _KINDS, "outcomes": _OUTCOMES, "reasons": _REASONS}
+_NAMES = {"kinds": _KINDS, "outcomes": _OUTCOMES, "reasons": _REASONS, "without_payer": WITHOUT_PAYER}
 _Number = Annotated[int, BeforeValidator(lambda text: text or 0), Field(ge=0, lt=2**63)]
 _Text = Annotated[str, BeforeValidator(str.strip)]
-_Day = Annotated[
+Day = Annotated[
     Annotated[date, Field(ge=date(1970, 1, 1), lt=date(9999, 1, 1))] | None,
     BeforeValidator(lambda text: text or None),
 ]
 
 router = APIRouter(prefix="/payments")
+payment_router = APIRouter(prefix="/payments")
+"""The page of one payment, which customers see too. Include it after `router`."""
 
 
 # -- the list -------------------------------------------------------------------
@@ -57,8 +60,8 @@ class Search(BaseModel):
     kind: Annotated[str, Field(pattern=f"^({'|'.join(_KINDS.values())})?$")] = ""
     bank: Annotated[str, BeforeValidator(fold_bank)] = ""
     window: _Number = 0
-    first: _Day = None
-    last: _Day = None
+    first: Day = None
+    last: Day = None
     amount: _Text = ""
     end_to_end_id: _Text = ""
     before: _Number = 0
@@ -121,7 +124,8 @@ def _to_csv(rows: Iterable[operator_pb2.FoundPayment], zone: ZoneInfo, rest: str
         at = it.decided_at.ToDatetime(UTC).astimezone(zone).isoformat(timespec="seconds")
         state = _KINDS[it.kind], _OUTCOMES[it.outcome], _REASONS[it.reason] if it.reason else ""
         amount = format_amount(it.amount_minor, it.currency).replace(",", ""), it.currency
-        cells = at, it.payment_id, row.initiator, *state, it.payer_account, it.payee_account, *amount
+        payer = "" if _KINDS[it.kind] in WITHOUT_PAYER else it.payer_account
+        cells = at, it.payment_id, row.initiator, *state, payer, it.payee_account, *amount
         writer.writerow(map(escape_formula, (*cells, it.end_to_end_id, it.memo)))
     if rest:
         writer.writerow([f"Truncated: older payments may match. Continue at {rest}"])
@@ -191,7 +195,7 @@ async def _valid_id(payment_id: str) -> str:
 PaymentId = Annotated[str, Depends(_valid_id)]
 
 
-@router.get("/{payment_id}")
+@payment_router.get("/{payment_id}")
 async def show_payment(
     request: Request, console: CurrentConsole, session: CurrentSession, payment_id: PaymentId, of: str = ""
 ) -> Response:
@@ -199,7 +203,7 @@ async def show_payment(
     return page(request, "payment.html.j2", **await _describe(console, session, payment_id, of))
 
 
-@router.get("/{payment_id}/live")
+@payment_router.get("/{payment_id}/live")
 async def watch_payment(
     request: Request, console: CurrentConsole, session: CurrentSession, payment_id: PaymentId, of: str = ""
 ) -> Response:
@@ -233,6 +237,8 @@ async def _describe(console: Console, session: Session, payment_id: str, of: str
         "payment_id": payment_id,
         "evidence": evidence,
         "payment": trace.payment,
+        "has_banks": Kind(trace.kind) not in GATEWAY_ONLY,
+        "has_posting": Kind(trace.kind) not in WITHOUT_POSTING,
         "settled_window": Kind(trace.kind) is Kind.SETTLEMENT and int.from_bytes(trace.reference.payment_id[:8]),
         "others": sorted({each.initiator for each in traces} - {trace.initiator}),
         "conclusion": conclude(evidence),

@@ -106,12 +106,8 @@ def shop(cluster, site):
         yield Shop(channel, f"{site.url}/thanks")
 
 
-def heading(page, text):
+def expect_heading(page, text):
     expect(page.get_by_role("heading", name=text)).to_be_visible()
-    if folder := os.environ.get("SHOTS"):
-        name = re.sub(r"\W+", "-", text)
-        page.wait_for_timeout(1000)
-        page.screenshot(path=f"{folder}/{name}-{len(os.listdir(folder))}.png", full_page=True)
 
 
 def log_in(page, user, password=""):
@@ -138,23 +134,23 @@ def test_a_customer_pays_by_keyboard_and_returns_to_a_shop_that_sees_no_referer(
     request = shop.ask()
     assert request.url.startswith(f"{cluster.public_url}/pay/")
     page = open_page(cluster, "", request.url, **PHONE)
-    heading(page, "Log in to pay")
+    expect_heading(page, "Log in to pay")
     assert_finished(page)
     log_in(page, "alice", "wrong")
     expect(page.get_by_role("alert")).to_contain_text("password is wrong")
     log_in(page, "alice")
-    heading(page, "Choose an account")
+    expect_heading(page, "Choose an account")
     assert_finished(page)
     expect(button(page, "Pay ₹250.00")).to_be_enabled()
     site.referers.clear()
     page.keyboard.press("Tab")
     page.keyboard.press("Enter")
-    heading(page, "You paid ₹250.00")
+    expect_heading(page, "You paid ₹250.00")
     page.wait_for_url(f"{site.url}/thanks?payment_request={request.request_id}")
     assert site.referers[0] == ""
     assert shop.read(request).status == pb.PAYMENT_REQUEST_STATUS_PAID
     page.goto(request.url)
-    expect(page.get_by_role("heading", name="You paid ₹250.00")).to_be_visible()
+    expect_heading(page, "You paid ₹250.00")
     assert_finished(page)
     token = request.url.rpartition("/")[2].encode()
     assert not [log for log in (cluster.folder / "logs").rglob("*.*") if token in log.read_bytes()]
@@ -165,7 +161,7 @@ def test_a_logged_in_customer_who_follows_a_shops_link_stays_logged_in(cluster, 
     site.html = f'<a href="{shop.ask(description=HOSTILE).url}">Buy</a>'
     page = open_page(cluster, "alice", site.url)
     page.get_by_role("link", name="Buy").click()
-    heading(page, "Choose an account")
+    expect_heading(page, "Choose an account")
     expect(page.get_by_role("img", name="QR code of this page")).to_be_visible()
     expect(page.get_by_role("figure", name="In the merchant’s own words")).to_contain_text(HOSTILE)
 
@@ -180,7 +176,7 @@ def test_two_tabs_pay_once(cluster, shop, open_page):
         page.route("**/status", lambda route: route.abort())  # so that each still has its button
     for page in pages:
         button(page, "Pay ₹250.00").click()
-        heading(page, "This request has already been paid" if page is pages[2] else "You paid ₹250.00")
+        expect_heading(page, "This request has already been paid" if page is pages[2] else "You paid ₹250.00")
     assert len(shop.payments_for(request)) == 1
 
 
@@ -194,9 +190,9 @@ def test_a_request_that_ends_while_its_page_is_open_is_not_paid(cluster, shop, o
     watching = open_page(cluster, "", path_of(request))
     if ending == "was cancelled":
         shop.call("CancelPaymentRequest", request_id=request.request_id)
-    expect(watching.get_by_role("heading", name=f"This request {ending}")).to_be_visible()
+    expect_heading(watching, f"This request {ending}")
     button(page, "Pay ₹250.00").click()
-    heading(page, f"This request {ending}")
+    expect_heading(page, f"This request {ending}")
     assert not shop.payments_for(request)
 
 
@@ -206,7 +202,7 @@ def test_a_decline_says_why_and_leaves_the_request_open(cluster, shop, open_page
     page = open_page(cluster, "alice", path_of(request), color_scheme="dark", **PHONE)
     page.get_by_role("button", name="Pay ₹").click()
     expect(page.get_by_role("alert")).to_contain_text("You have not paid. There is not enough money in alice@")
-    heading(page, "Choose an account")
+    expect_heading(page, "Choose an account")
     assert shop.read(request).status == pb.PAYMENT_REQUEST_STATUS_OPEN
 
 
@@ -222,23 +218,24 @@ def test_those_who_cannot_pay_get_a_plain_page(cluster, shop, open_page):
     ]:
         page = open_page(cluster, user, where, **PHONE)
         expect(page.get_by_role("main")).to_contain_text(text)
-        heading(page, page.get_by_role("heading").last.inner_text())
         expect(page.get_by_role("button", name="Pay ₹")).to_have_count(0)
 
 
 @slow
 def test_manual_capture_is_called_a_reservation(cluster, shop, open_page):
     page = open_page(cluster, "alice", path_of(shop.ask(is_manual_capture=True, return_url="")), **PHONE)
-    heading(page, "Reserve for")
+    expect_heading(page, "Reserve for")
     button(page, "Reserve ₹250.00").click()
-    heading(page, "You reserved ₹250.00")
+    expect_heading(page, "You reserved ₹250.00")
 
 
 @slow
 def test_a_mandate_cannot_be_mistaken_for_one_small_payment(cluster, shop, open_page):
+    large = open_page(cluster, "", path_of(shop.ask(900_000, mandate=MONTHLY)), **PHONE)
+    expect_heading(large, "Pay now ₹9,000.00 and allow")  # nor can a small mandate hide a large payment
     request = shop.ask(100, mandate=MONTHLY, description="Just one rupee, once")
     page = open_page(cluster, "alice", path_of(request), **PHONE)
-    heading(page, "Allow repeated charges of up to ₹2,000.00 every month")
+    expect_heading(page, "Pay ₹1.00 now, and allow repeated charges of up to ₹2,000.00 every month")
     expect(page.get_by_role("main")).to_contain_text("₹1.00 paid now comes on top: it does not count towards")
     assert_finished(page)
     page.evaluate("document.querySelector('[name=grants_mandate]').remove()")  # as if it were one payment's form
@@ -246,7 +243,7 @@ def test_a_mandate_cannot_be_mistaken_for_one_small_payment(cluster, shop, open_
     grant.click()
     expect(page.get_by_role("alert")).to_contain_text("You have not paid")
     grant.click()
-    heading(page, "You paid ₹1.00 and allowed future charges")
+    expect_heading(page, "You paid ₹1.00 and allowed future charges")
     assert shop.read(request).mandate_id
 
 
@@ -269,7 +266,7 @@ def test_no_other_page_can_frame_it_approve_or_log_a_browser_in(cluster, shop, s
                 site.html = f'<form method=post action="{action}">{fields}</form>'
                 page.goto(origin)
                 button(page, "Win").click()
-                expect(page.get_by_role("heading", name="Request refused")).to_be_visible()
+                expect_heading(page, "Request refused")
         page.goto(site.same_host_url)  # It shares the console's cookies.
         page.evaluate(f"document.cookie = 'attempt={uuid4()}.{bank}.0.{'0' * 64}; path={path_of(request)}'")
         context.request.post(request.url, form={"bank": bank, "csrf_token": "guessed"})
@@ -304,10 +301,10 @@ def test_a_payer_whose_bank_is_down_is_told_so_and_pays_when_it_is_back(cluster,
         button(page, "Pay ₹250.00").click()
         expect(page.get_by_role("alert")).to_contain_text("is not responding. Try again")
         expect(page.locator("[value=ICICI]")).to_be_disabled()
-        heading(page, "Choose an account")
+        expect_heading(page, "Choose an account")
     wait_until(lambda: page.reload() and page.locator("[value=ICICI]").is_enabled(), "ICICI is back")
     button(page, "Pay ₹250.00").click()
-    expect(page.get_by_role("heading", name="You paid ₹250.00")).to_be_visible()
+    expect_heading(page, "You paid ₹250.00")
 
 
 @slow
@@ -316,15 +313,15 @@ def test_an_unknown_outcome_keeps_waiting_under_one_key_across_reload_and_back(c
     page = open_page(cluster, "alice", path_of(request), **PHONE)
     with paused(cluster, "gateway"):
         button(page, "Pay ₹250.00").click()
-        heading(page, "Waiting for confirmation")
+        expect_heading(page, "Waiting for confirmation")
         [attempt] = (each["value"] for each in page.context.cookies() if each["name"] == "attempt")
         page.goto(site.url)
         page.go_back()
-        expect(page.get_by_role("heading", name="Waiting for confirmation")).to_be_visible()
+        expect_heading(page, "Waiting for confirmation")
         expect(page.get_by_role("button")).to_have_count(0)
         stranger = open_page(cluster, "", path_of(request), **PHONE)
-        heading(stranger, "Payments are unavailable")
-    expect(page.get_by_role("heading", name="You paid ₹250.00")).to_be_visible()
+        expect_heading(stranger, "Payments are unavailable")
+    expect_heading(page, "You paid ₹250.00")
     assert [each.payment_id for each in shop.payments_for(request)] == [attempt.partition(".")[0]]
 
 
@@ -339,3 +336,88 @@ def test_a_console_for_customers_has_nothing_for_operators(cluster):
         assert client.get("/security").status_code == 401
         for path in ("/overview", "/chaos", "/users", "/accounts", "/payments", "/in-doubt", "/audit-log"):
             assert client.get(path).status_code == 404, path
+
+
+# -- the console ----------------------------------------------------------------
+
+
+@slow
+def test_a_merchant_asks_and_charges_until_the_payer_revokes(cluster, shop, open_page):  # noqa: PLR0915 - a story
+    merchant = open_page(cluster, "shop", f"{cluster.public_url}/account/requests")
+    merchant.on("dialog", lambda dialog: dialog.accept())
+    merchant.get_by_label("Description").fill("Coffee club")
+    merchant.get_by_text("Payer, capture and mandate").click()
+    merchant.locator("[name=period]").select_option("week")
+    merchant.get_by_label("Most per charge").fill("5")
+    merchant.get_by_label("Most per period").fill("8")
+    expect_heading(merchant, "Payment requests")
+    button(merchant, "Create link").click()
+    payer = open_page(cluster, "bob", merchant.locator(".receipt .mono").inner_text())
+    payer.on("dialog", lambda dialog: dialog.accept())
+    button(payer, "Allow up to ₹8.00 every week").click()
+    expect_heading(payer, "You allowed future charges")
+
+    def charge():
+        merchant.get_by_label("Amount in INR").fill("5")
+        button(merchant, "Charge").click()
+
+    merchant.reload()
+    assert_finished(merchant)
+    merchant.get_by_role("listitem").filter(has_text="Coffee club").get_by_role("link", name="Mandate").click()
+    mandate_url = merchant.url
+    charge()
+    expect_heading(merchant, "Charged ₹5.00")
+    merchant.get_by_role("link", name="Details").click()
+    expect(merchant.get_by_role("link", name="mdt_")).to_be_visible()
+    merchant.goto(mandate_url)
+    charge()
+    expect(merchant.locator(".answer")).to_contain_text("mandate period limit exceeded")
+
+    payer.goto("/account")
+    button(payer, "Filter").click()
+    payer.get_by_label("Other party").fill("shop")
+    expect_heading(payer, "Filter the history")
+    button(payer, "Apply").click()
+    payer.get_by_role("link", name="Payment to shop@HDFC").first.click()
+    expect(payer.locator("#summary")).to_contain_text("₹5.00 went from bob@")
+    payer.goto("/account?counterparty=shop&outcome=declined&first=2020-01-01")
+    expect(payer.get_by_text("No payment matches")).to_be_visible()
+    payer.get_by_role("link", name="Mandates").click()
+    expect_heading(payer, "Mandates")
+    assert_finished(payer)
+    button(payer, "Revoke").click()
+    expect(payer.get_by_text("revoked", exact=True).first).to_be_visible()
+    button(merchant, "Charge").click()
+    expect(merchant.locator(".answer")).to_contain_text("mandate revoked")
+
+    request = shop.ask(description="Unwanted", metadata={"order": "1042"})
+    merchant.goto("/account/requests")
+    row = merchant.get_by_role("listitem").filter(has_text="Unwanted")
+    expect(row).to_contain_text("order: 1042")
+    row.get_by_role("button", name="Cancel").click()
+    expect(row).to_contain_text("cancelled")
+    assert shop.read(request).status == pb.PAYMENT_REQUEST_STATUS_CANCELLED
+
+    shop.ask(expires_in={"seconds": 1})
+    assert_each_kind_is_explained(cluster, open_page(cluster, "dave", "/payments"))
+
+
+def assert_each_kind_is_explained(cluster, operator):
+    for kind, text in {
+        "request": "request of shop@HDFC for ₹250.00",
+        "cancellation": "cancellation of a request of shop@HDFC",
+        "revocation": "revocation of the mandate of bob@",
+        "mandate": "without a first payment",
+        "charge": "charge of ₹5.00 from bob@",
+        "termination": "termination of the mandate of bob@",
+        "request_expiry": "expiry of a request of shop@HDFC",
+    }.items():
+        operator.goto(f"/payments?kind={kind}&outcome=committed")
+        operator.locator(".payments a").first.click()
+        expect(operator.get_by_role("heading", level=1)).to_contain_text(kind.replace("_", " "))
+        has_banks = kind in ("mandate", "charge", "termination")
+        expect_heading(operator, "Two-phase commit" if has_banks else "Decision")
+        expect(operator.locator("#conclusion")).to_contain_text("voted yes" if has_banks else "no bank takes part")
+        assert ("prepare" in operator.locator(".commit").inner_text()) == has_banks
+        assert text in cluster.run("payment", "explain", re.search(r"payments/([\w-]+)", operator.url)[1]).stdout
+    assert re.search(r"request +- +shop@HDFC", cluster.run("payment", "ls").stdout)

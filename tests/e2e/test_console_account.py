@@ -296,7 +296,7 @@ def test_an_auditor_pages_through_a_history_and_downloads_a_statement(cluster, o
     assert page.locator("main form").count() == 0
     page.get_by_role("link", name="History and statements").click()
     expect(page.locator("td.memo")).to_have_text([f"=tea {number}" for number in range(20, 0, -1)])
-    assert page.locator("main form").count() == 0
+    assert page.locator("main form[method=post]").count() == 0
     page.get_by_role("link", name="Older").click()
     expect(page.locator("td.memo").first).to_have_text("=tea 0")
 

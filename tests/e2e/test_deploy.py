@@ -474,6 +474,13 @@ def files_by_node(exported, target):
     }
 
 
+@pytest.mark.parametrize("file", ["systemd/gateway*/*.service", "compose/compose.yaml", "kubernetes/nodes.yaml"])
+@pytest.mark.slow
+def test_the_gateway_gets_the_url_at_which_payers_reach_the_console(exported, file):
+    address = yaml.safe_load((exported / "cluster.yaml").read_text())["console"]["address"]
+    assert re.search(rf"--checkout-url\W+https://{address}\b", next(exported.glob(file)).read_text())
+
+
 @pytest.mark.parametrize("target", TARGETS)
 @pytest.mark.slow
 def test_a_node_gets_its_own_secrets_and_no_others(exported, target):

@@ -59,3 +59,27 @@ def test_only_the_gateway_awaits_the_apply_of_this_start(config):
     plan = make_plan(config()).awaiting_apply("7")
     assert [node.name for node in plan.nodes if node.command[-2:] == ["--await-apply", "7"]] == ["gateway"]
     assert plan.apply_command[-2:] == ["--start-id", "7"]
+
+
+@pytest.mark.parametrize(
+    ("console", "url"),
+    [
+        ("{address: 'localhost:1080'}", "http://localhost:1080"),
+        ("{address: 'pay.example:1080', listen: 0.0.0.0}", "https://pay.example:1080"),
+        ("{public_url: 'https://pay.example'}", "https://pay.example"),
+        ("{address: 'pay.example:443', replicas: ['localhost:1080']}", "https://pay.example:443"),
+        (
+            "{replicas: ['localhost:1080', {address: 'localhost:1081', audience: customers}]}",
+            "http://localhost:1081",
+        ),
+    ],
+)
+def test_payment_links_lead_to_where_customers_reach_the_console(config, console, url):
+    command = make_plan(config(f"console: {console}")).nodes[0].command
+    assert command[command.index("--checkout-url") + 1] == url
+
+
+def test_a_replica_of_the_console_can_have_an_audience_of_its_own(config):
+    replicas = "['localhost:1080', {address: 'localhost:1081', audience: everyone}]"
+    plan = make_plan(config(f"console: {{audience: customers, replicas: {replicas}}}"))
+    assert [node.name for node in plan.nodes if "--customers-only" in node.command] == ["console-1"]

@@ -1,0 +1,178 @@
+"""A customer's mandates, and a merchant's payment requests and charges.
+
+As in `orchestrator.console.account`, a form contains its idempotency key, so sending it again does nothing twice.
+"""
+
+from typing import Annotated, Literal
+from urllib.parse import quote
+
+from fastapi import APIRouter, Form, Request, Response
+from pydantic import BaseModel, Field
+
+from interbank import ClientError, PaymentView, PermissionDenied, Unauthenticated
+from interbank.errors import invalid_field
+from interbank.models import Balances, new_payment_id
+from interbank.money import parse_amount
+from interbank.v1 import checkout_pb2 as pb
+from interbank.v1 import payment_pb2
+from nodes.core.payment_requests import REQUEST_DEFAULT_S, REQUEST_MAX_S
+from nodes.http_server.problems import to_problem
+from orchestrator.console.pages import load_page, page, receipt, redirect
+from orchestrator.console.sessions import CurrentSession
+from orchestrator.console.state import CurrentConsole
+
+router = APIRouter(prefix="/account")
+
+
+def _minor(field: str, text: str, currency: str) -> int:
+    """Return the amount in a field, or 0 if it is empty. Raises `InvalidArgument`."""
+    try:
+        return parse_amount(text, currency) if text.strip() else 0
+    except ValueError as error:
+        raise invalid_field(field, str(error)) from error
+
+
+def _answer(request: Request, error: ClientError, payment_id: str) -> Response:
+    """Replace only the message of a form, which keeps its key."""
+    if isinstance(error, Unauthenticated | PermissionDenied):
+        raise error
+    problem = to_problem(error)
+    context = {"problem": problem, "is_unknown": error.may_have_moved, "payment_id": payment_id}
+    return page(request, "account_answer.html.j2", problem.status, **context)
+
+
+# -- mandates -------------------------------------------------------------------
+
+
+@router.get("/mandates")
+async def list_mandates(
+    request: Request, console: CurrentConsole, session: CurrentSession, user: str = "", after: str = ""
+) -> Response:
+    """Show the mandates that the user has granted or received."""
+    if session.role == "auditor" and not user:
+        return redirect("/accounts")
+    query = pb.ListMandatesRequest(page_token=after, user=user)
+    listed = await session.call(console, lambda gateway: gateway.checkout.ListMandates, query)
+    return page(request, "account_mandates.html.j2", user=user, after=after, listed=listed)
+
+
+@router.get("/mandates/{mandate_id}")
+async def show_mandate(
+    request: Request, console: CurrentConsole, session: CurrentSession, mandate_id: str, user: str = ""
+) -> Response:
+    """Show one mandate and, to its merchant, the form to charge it."""
+    query = pb.GetMandateRequest(mandate_id=mandate_id, user=user)
+    found = await session.call(console, lambda gateway: gateway.checkout.GetMandate, query)
+    return page(request, "account_mandate.html.j2", user=user, mandate=found.mandate, payment_id=new_payment_id())
+
+
+@router.post("/mandates/{mandate_id}/revoke")
+async def revoke_mandate(console: CurrentConsole, session: CurrentSession, mandate_id: str) -> Response:
+    """Revoke a mandate, as its payer or its merchant."""
+    order = pb.RevokeMandateRequest(mandate_id=mandate_id)
+    await session.call(console, lambda gateway: gateway.checkout.RevokeMandate, order)
+    return load_page(f"/account/mandates/{quote(mandate_id)}")
+
+
+class _Charge(BaseModel):
+    """The fields of the form."""
+
+    payment_id: str
+    amount: str = ""
+    memo: str = ""
+
+
+@router.post("/mandates/{mandate_id}/charges")
+async def charge(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    mandate_id: str,
+    form: Annotated[_Charge, Form()],
+) -> Response:
+    """Make one attempt to charge a mandate."""
+    try:
+        amount_minor = _minor("amount", form.amount, console.config.currency)
+        order = pb.ChargeRequest(
+            payment_id=form.payment_id, mandate_id=mandate_id, amount_minor=amount_minor, memo=form.memo
+        )
+        answer = await session.call(console, lambda gateway: gateway.checkout.Charge, order)
+    except ClientError as error:
+        return _answer(request, error, form.payment_id)
+    if (result := PaymentView.from_proto(answer.payment)).outcome == "declined":
+        return page(request, "account_answer.html.j2", 402, declined=result, payment_id=new_payment_id())
+    return receipt(request, "account_charged.html.j2", result=result)
+
+
+# -- payment requests -----------------------------------------------------------
+
+
+@router.get("/requests")
+async def list_requests(
+    request: Request, console: CurrentConsole, session: CurrentSession, user: str = "", after: str = ""
+) -> Response:
+    """Show the user's requests, and the form for a new one."""
+    if session.role == "auditor" and not user:
+        return redirect("/accounts")
+    query, own = (
+        pb.ListPaymentRequestsRequest(page_token=after, user=user),
+        payment_pb2.GetBalanceRequest(user=user),
+    )
+    listed = await session.call(console, lambda gateway: gateway.checkout.ListPaymentRequests, query)
+    funds = Balances.from_proto(await session.call(console, lambda gateway: gateway.payments.GetBalance, own))
+    context = {"user": user, "after": after, "listed": listed, "funds": funds, "payment_id": new_payment_id()}
+    return page(request, "account_requests.html.j2", 200, **context)
+
+
+class _NewRequest(BaseModel):
+    """The fields of the form. With a ``period``, the request asks for a mandate."""
+
+    payment_id: str
+    bank: str = ""
+    amount: str = ""
+    description: str = ""
+    payer: str = ""
+    expires_in_s: int = Field(REQUEST_DEFAULT_S, gt=0, le=REQUEST_MAX_S)
+    capture: Literal["automatic", "manual"] = "automatic"
+    period: Literal["", "day", "week", "month"] = ""
+    per_charge: str = ""
+    per_period: str = ""
+
+    def to_proto(self, user: str, currency: str) -> pb.CreatePaymentRequestRequest:
+        """Return the gateway's request. Raises `InvalidArgument`."""
+        message = pb.CreatePaymentRequestRequest(
+            request_id=self.payment_id,
+            payee_account=f"{user}@{self.bank}",
+            amount_minor=_minor("amount", self.amount, currency),
+            currency=currency,
+            description=self.description,
+            payer=self.payer.strip(),
+            is_manual_capture=self.capture == "manual",
+        )
+        message.expires_in.FromSeconds(self.expires_in_s)
+        if self.period or self.per_charge or self.per_period:
+            message.mandate.period = pb.Period.Value(f"PERIOD_{self.period.upper() or 'UNSPECIFIED'}")
+            message.mandate.per_charge_minor = _minor("most_per_charge", self.per_charge, currency)
+            message.mandate.per_period_minor = _minor("most_per_period", self.per_period, currency)
+        return message
+
+
+@router.post("/requests")
+async def create_request(
+    request: Request, console: CurrentConsole, session: CurrentSession, form: Annotated[_NewRequest, Form()]
+) -> Response:
+    """Create a request, and replace the form with its link."""
+    try:
+        order = form.to_proto(session.user, console.config.currency)
+        created = await session.call(console, lambda gateway: gateway.checkout.CreatePaymentRequest, order)
+    except ClientError as error:
+        return _answer(request, error, form.payment_id)
+    return receipt(request, "account_requested.html.j2", created=created.payment_request)
+
+
+@router.post("/requests/{request_id}/cancel")
+async def cancel_request(console: CurrentConsole, session: CurrentSession, request_id: str) -> Response:
+    """Cancel a request. The list then says whether that or a payment has won."""
+    order = pb.CancelPaymentRequestRequest(request_id=request_id)
+    await session.call(console, lambda gateway: gateway.checkout.CancelPaymentRequest, order)
+    return load_page("/account/requests")
