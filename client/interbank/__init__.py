@@ -36,6 +36,14 @@ Outages. An `Outbox` keeps payments on disk, and `OutboxSender` sends them in or
 
 Refunds and authorizations. `Client.refund`, `authorize`, `capture` and `void` have keys and errors like `pay`.
 
+Checkout. A merchant asks for money and gets a link, which the payer approves on the cluster's page. Such a
+request is a `PaymentRequestView`; a `PaymentRequest`, as above, is a payment that a payer sends.
+
+    link = shop.create_payment_request("shop@HDFC", "499.00", "INR", idempotency_key="order-1042").url
+    is_paid = shop.payment_request("order-1042").status == "paid"
+
+A request may also ask for a mandate (`MandateTerms`), under which the merchant can `Client.charge` the payer.
+
 Receiving. A payee logs in as itself. It must check more than the outcome: anyone can pay any amount under any key,
 or only authorize it, which moves no money.
 
@@ -50,6 +58,7 @@ if TYPE_CHECKING:
     from interbank.api_keys import ApiKey, NewApiKey
     from interbank.async_client import AsyncClient
     from interbank.camt053 import statements_to_camt053
+    from interbank.checkout import Checkout, Mandate, MandateTerms, PaymentRequestView
     from interbank.client import Client
     from interbank.errors import (
         Cancelled,
@@ -95,6 +104,7 @@ _MODULES = (
     "errors",
     "models",
     "api_keys",
+    "checkout",
     "feed",
     "camt053",
     "payment_files",
@@ -113,6 +123,7 @@ __all__ = [
     "Cancelled",
     "CannotCancel",
     "CertificateError",
+    "Checkout",
     "Client",
     "ClientClosed",
     "ClientError",
@@ -128,6 +139,8 @@ __all__ = [
     "Internal",
     "InvalidArgument",
     "InvalidFile",
+    "Mandate",
+    "MandateTerms",
     "Movement",
     "NewApiKey",
     "NotFound",
@@ -141,6 +154,7 @@ __all__ = [
     "Page",
     "PaymentFile",
     "PaymentRequest",
+    "PaymentRequestView",
     "PaymentResult",
     "PaymentView",
     "PermissionDenied",

@@ -3,10 +3,11 @@
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, aclosing, suppress
 from datetime import date, timedelta
 from decimal import Decimal
+from functools import partial
 from traceback import clear_frames
 from typing import Any, Self, Unpack
 from uuid import UUID
@@ -18,6 +19,19 @@ from tenacity import AsyncRetrying
 from interbank.api_keys import ApiKey, NewApiKey, creation_request
 from interbank.async_connection import AsyncConnection
 from interbank.batcher import Batcher
+from interbank.checkout import (
+    Capture,
+    Checkout,
+    Mandate,
+    MandateTerms,
+    PaymentRequestView,
+    RequestStatus,
+    approval_request,
+    charge_request,
+    list_payment_requests,
+    new_payment_request,
+    require_text,
+)
 from interbank.connection import (
     ATTEMPT_TIMEOUT_S,
     CALL_TIMEOUT_S,
@@ -48,10 +62,21 @@ from interbank.models import (
     parse_key,
 )
 from interbank.payment_files import FileResult
-from interbank.retry import Answer, Attempts, Request, Result, login_errors, policy, seconds, split_batches, unwrap
+from interbank.retry import (
+    Answer,
+    Attempts,
+    Request,
+    Result,
+    attempt_timeout,
+    login_errors,
+    policy,
+    seconds,
+    split_batches,
+    unwrap,
+)
 from interbank.session import SessionState
 from interbank.tls import PathLike, Pem, Tls, load_client_tls
-from interbank.v1 import api_key_pb2, api_key_pb2_grpc, feed_pb2, file_pb2_grpc
+from interbank.v1 import api_key_pb2, api_key_pb2_grpc, checkout_pb2, checkout_pb2_grpc, feed_pb2, file_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
 
 
@@ -182,12 +207,13 @@ class AsyncClient:
         memo: str = "",
         end_to_end_id: str = "",
         creditor_reference: str = "",
+        metadata: Mapping[str, str] | None = None,
         timeout: float | None = PAY_TIMEOUT_S,
     ) -> PaymentResult:
         """Make a payment and return its outcome, like `Client.pay`."""
         request = PaymentRequest.create(
             payer, payee, amount, currency, amount_minor=amount_minor, idempotency_key=idempotency_key, memo=memo,
-            end_to_end_id=end_to_end_id, creditor_reference=creditor_reference,
+            end_to_end_id=end_to_end_id, creditor_reference=creditor_reference, metadata=metadata,
         )  # fmt: skip
         is_sampled = any(traceparent.endswith("1") for _, traceparent in trace_metadata())
         send = self._send_alone if is_sampled else self.send
@@ -258,11 +284,12 @@ class AsyncClient:
         payer: str = "",
         idempotency_key: UUID | str | None = None,
         memo: str = "",
+        metadata: Mapping[str, str] | None = None,
         timeout: float | None = PAY_TIMEOUT_S,
     ) -> TransactionResult:
         """Return all or a part of a payment, like `Client.refund`."""
         part = amount, amount_minor, currency
-        request = followup_request("Refund", (payment, payer), idempotency_key, memo, part)
+        request = followup_request("Refund", (payment, payer), idempotency_key, memo, part, metadata)
         return await self._transact(request, timeout)
 
     async def authorize(  # noqa: PLR0913 - keyword arguments
@@ -276,12 +303,14 @@ class AsyncClient:
         duration: timedelta | None = None,
         idempotency_key: UUID | str | None = None,
         memo: str = "",
+        metadata: Mapping[str, str] | None = None,
         timeout: float | None = PAY_TIMEOUT_S,
     ) -> TransactionResult:
         """Reserve an amount for a payee, like `Client.authorize`."""
         request = PaymentRequest.create(
-            payer, payee, amount, currency, amount_minor=amount_minor, idempotency_key=idempotency_key, memo=memo
-        )
+            payer, payee, amount, currency, amount_minor=amount_minor, idempotency_key=idempotency_key, memo=memo,
+            metadata=metadata,
+        )  # fmt: skip
         return await self._transact(authorization_request(request, duration), timeout)
 
     async def capture(  # noqa: PLR0913 - keyword arguments
@@ -294,11 +323,12 @@ class AsyncClient:
         payer: str = "",
         idempotency_key: UUID | str | None = None,
         memo: str = "",
+        metadata: Mapping[str, str] | None = None,
         timeout: float | None = PAY_TIMEOUT_S,
     ) -> TransactionResult:
         """Take all or a part of an authorization, like `Client.capture`."""
         part = amount, amount_minor, currency
-        request = followup_request("Capture", (authorization, payer), idempotency_key, memo, part)
+        request = followup_request("Capture", (authorization, payer), idempotency_key, memo, part, metadata)
         return await self._transact(request, timeout)
 
     async def void(
@@ -308,10 +338,11 @@ class AsyncClient:
         payer: str = "",
         idempotency_key: UUID | str | None = None,
         memo: str = "",
+        metadata: Mapping[str, str] | None = None,
         timeout: float | None = PAY_TIMEOUT_S,
     ) -> TransactionResult:
         """Release an authorization, like `Client.void`."""
-        request = followup_request("Void", (authorization, payer), idempotency_key, memo)
+        request = followup_request("Void", (authorization, payer), idempotency_key, memo, metadata=metadata)
         return await self._transact(request, timeout)
 
     async def payment(self, key: UUID | str, user: str = "", payer: str = "") -> PaymentView:
@@ -343,6 +374,131 @@ class AsyncClient:
         """Return balances, like `Client.balances`."""
         request = pb.GetBalanceRequest(bank=bank, user=user)
         return Balances.from_proto(await self._query(lambda: self._connection.stub.GetBalance, request))
+
+    # Payment requests and mandates
+
+    async def create_payment_request(  # noqa: PLR0913 - keyword arguments
+        self,
+        payee: str,
+        amount: Decimal | str | None = None,
+        currency: str = "",
+        *,
+        amount_minor: int | None = None,
+        idempotency_key: UUID | str | None = None,
+        description: str = "",
+        end_to_end_id: str = "",
+        metadata: Mapping[str, str] | None = None,
+        expires_in: timedelta | None = None,
+        capture: Capture = "automatic",
+        return_url: str = "",
+        payer: str = "",
+        mandate: MandateTerms | None = None,
+        timeout: float | None = PAY_TIMEOUT_S,
+    ) -> PaymentRequestView:
+        """Ask for money as a merchant, like `Client.create_payment_request`."""
+        request = new_payment_request(
+            payee, (amount, amount_minor, currency), idempotency_key, metadata=metadata, expires_in=expires_in,
+            capture=capture, mandate=mandate, description=description, end_to_end_id=end_to_end_id,
+            return_url=return_url, payer=payer,
+        )  # fmt: skip
+        response = await self._change(lambda: self._checkout.CreatePaymentRequest, request, timeout)
+        return PaymentRequestView.from_proto(response.payment_request)
+
+    async def payment_request(self, key: UUID | str, user: str = "") -> PaymentRequestView:
+        """Return one of the merchant's requests, like `Client.payment_request`."""
+        request = checkout_pb2.GetPaymentRequestRequest(request_id=parse_key(key), user=user)
+        response = await self._query(lambda: self._checkout.GetPaymentRequest, request)
+        return PaymentRequestView.from_proto(response.payment_request)
+
+    async def payment_requests(
+        self, user: str = "", *, status: RequestStatus | None = None, end_to_end_id: str | None = None
+    ) -> AsyncIterator[PaymentRequestView]:
+        """Iterate over the merchant's requests with ``async for``, like `Client.payment_requests`."""
+        request = list_payment_requests(user, status, end_to_end_id)
+        while True:
+            page = await self._query(lambda: self._checkout.ListPaymentRequests, request)
+            for each in page.payment_requests:
+                yield PaymentRequestView.from_proto(each)
+            if not page.next_page_token:
+                return
+            request.page_token = page.next_page_token
+
+    async def cancel_payment_request(
+        self, key: UUID | str, *, timeout: float | None = PAY_TIMEOUT_S
+    ) -> PaymentRequestView:
+        """End a request, and return it, like `Client.cancel_payment_request`."""
+        request = checkout_pb2.CancelPaymentRequestRequest(request_id=parse_key(key))
+        response = await self._change(lambda: self._checkout.CancelPaymentRequest, request, timeout)
+        return PaymentRequestView.from_proto(response.payment_request)
+
+    async def checkout(self, link: str, *, as_payer: bool = False) -> Checkout:
+        """Return what a request's link asks for, like `Client.checkout`."""
+        link = require_text("link", link)
+        if as_payer:
+            own = checkout_pb2.GetOwnCheckoutRequest(link=link)
+            return Checkout.from_proto(await self._query(lambda: self._checkout.GetOwnCheckout, own))
+        request = checkout_pb2.GetCheckoutRequest(link=link)
+        return Checkout.from_proto(await self._query(lambda: self._checkout.GetCheckout, request))
+
+    async def approve(
+        self,
+        link: str,
+        payer_account: str,
+        *,
+        grants_mandate: bool = False,
+        idempotency_key: UUID | str | None = None,
+        timeout: float | None = PAY_TIMEOUT_S,
+    ) -> TransactionResult:
+        """Pay the request with this link, like `Client.approve`."""
+        request = approval_request(link, payer_account, idempotency_key, grants_mandate=grants_mandate)
+        return await self._transact(request, timeout)
+
+    async def charge(  # noqa: PLR0913 - keyword arguments
+        self,
+        mandate_id: str,
+        amount: Decimal | str | None = None,
+        currency: str = "",
+        *,
+        amount_minor: int | None = None,
+        idempotency_key: UUID | str | None = None,
+        memo: str = "",
+        end_to_end_id: str = "",
+        metadata: Mapping[str, str] | None = None,
+        timeout: float | None = PAY_TIMEOUT_S,
+    ) -> TransactionResult:
+        """Take a payment under a mandate, like `Client.charge`."""
+        part = amount, amount_minor, currency
+        request = charge_request(
+            mandate_id, part, idempotency_key, metadata, memo=memo, end_to_end_id=end_to_end_id
+        )
+        return await self._transact(request, timeout)
+
+    async def mandate(self, mandate_id: str, user: str = "") -> Mandate:
+        """Return one of the user's mandates, like `Client.mandate`."""
+        request = checkout_pb2.GetMandateRequest(mandate_id=require_text("mandate_id", mandate_id), user=user)
+        response = await self._query(lambda: self._checkout.GetMandate, request)
+        return Mandate.from_proto(response.mandate)
+
+    async def mandates(self, user: str = "") -> AsyncIterator[Mandate]:
+        """Iterate over the user's mandates with ``async for``, like `Client.mandates`."""
+        request = checkout_pb2.ListMandatesRequest(page_size=HISTORY_PAGE_SIZE, user=user)
+        while True:
+            page = await self._query(lambda: self._checkout.ListMandates, request)
+            for each in page.mandates:
+                yield Mandate.from_proto(each)
+            if not page.next_page_token:
+                return
+            request.page_token = page.next_page_token
+
+    async def revoke_mandate(self, mandate_id: str, *, timeout: float | None = PAY_TIMEOUT_S) -> Mandate:
+        """End a mandate for good, like `Client.revoke_mandate`."""
+        request = checkout_pb2.RevokeMandateRequest(mandate_id=require_text("mandate_id", mandate_id))
+        response = await self._change(lambda: self._checkout.RevokeMandate, request, timeout)
+        return Mandate.from_proto(response.mandate)
+
+    @property
+    def _checkout(self) -> "checkout_pb2_grpc.CheckoutServiceAsyncStub":
+        return checkout_pb2_grpc.CheckoutServiceStub(self._connection.channel)
 
     # Events and statements
 
@@ -423,11 +579,12 @@ class AsyncClient:
         return AsyncRetrying(**policy(timeout if self._retry else 0, only))
 
     async def _transact(self, request: TransactionRequest, timeout: float | None) -> TransactionResult:
+        def get_method() -> Any:
+            stub = self._checkout if request.is_checkout else self._connection.stub
+            return getattr(stub, request.method)
+
         async def send(_: object, timeout: float, as_user: str) -> TransactionResult:
-            method, message = request.method, request.message
-            reply = await self._authorized(
-                lambda: getattr(self._connection.stub, method), message, as_user, timeout
-            )
+            reply = await self._authorized(get_method, request.message, as_user, timeout)
             return TransactionResult.from_proto(reply.payment, replayed=reply.replayed)
 
         return unwrap(await self._settle(send, request, seconds(timeout), self._session.current.user))
@@ -471,8 +628,22 @@ class AsyncClient:
     async def _query(
         self, get_method: Callable[[], Callable[..., Awaitable[Response]]], request: Message
     ) -> Response:
+        return await self._repeat(partial(self._authorized, get_method, request, self._session.current.user))
+
+    async def _change(
+        self, get_method: Callable[[], Callable[..., Awaitable[Response]]], request: Message, timeout: float | None
+    ) -> Response:
+        """Make an idempotent call that moves no money. Unlike a query, it outlasts a failover."""
+        user, deadline = self._session.current.user, time.monotonic() + seconds(timeout)
+
+        async def attempt() -> Response:
+            return await self._authorized(get_method, request, user, attempt_timeout(deadline))
+
+        return await self._repeat(attempt, seconds(timeout))
+
+    async def _repeat(self, call: Callable[[], Awaitable[Response]], timeout: float = CALL_TIMEOUT_S) -> Response:
         try:
-            return await self._retrying()(self._authorized, get_method, request, self._session.current.user)
+            return await self._retrying(timeout=timeout)(call)
         except asyncio.CancelledError as error:
             clear_frames(error.__traceback__)  # tenacity's refer to the error: the cycle would keep the connection
             raise

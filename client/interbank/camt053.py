@@ -23,6 +23,7 @@ _CODES = {
     "payment": ("ICDT DMCT", "RCDT DMCT"),
     "refund": ("RCDT RRTN", "ICDT RRTN"),  # a return has the family of the transfer that it returns
     "capture": ("RDDT PMDD", "IDDT PMDD"),  # the payee collects it, like a direct debit
+    "charge": ("RDDT PMDD", "IDDT PMDD"),
     "deposit": ("CNTR CDPT", "CNTR CDPT"),
     "withdrawal": ("CNTR CWDL", "CNTR CWDL"),
 }
@@ -100,7 +101,9 @@ def _entry(movement: Movement, statement: Statement, version: Version) -> str:
     amount, sign = _amount(movement.change_minor, statement.currency), _sign(movement.change_minor)
     day, uetr = str(statement.local_time(payment.decided_at).date()), _uetr(payment)
     reference = _text("AcctSvcrRef", uetr.hex + ("C" if is_credit else "D"))  # a user may own both accounts
-    family, subfamily = _CODES.get(payment.kind, _OTHER_CODES)[is_credit].split()
+    family, subfamily = _CODES.get("charge" if payment.is_charge else payment.kind, _OTHER_CODES)[
+        is_credit
+    ].split()
     code = _text("Cd", "PMNT") + _group("Fmly", _text("Cd", family), _text("SubFmlyCd", subfamily))
     ids = _text("TxId", UUID(payment.payment_id).hex)
     if version == "02":  # which has no element for a UETR
@@ -154,7 +157,8 @@ def _account_id(account: str, statement: Statement) -> str:
 def _uetr(payment: PaymentView) -> UUID:
     """Return a version 4 UUID that is the same for both parties. An id is unique only for who ordered it."""
     initiators = {"capture": payment.payee_account, "deposit": "", "withdrawal": ""}  # the last two: the operator
-    user = initiators.get(payment.kind, payment.payer_account).partition("@")[0]
+    account = payment.payee_account if payment.is_charge else initiators.get(payment.kind, payment.payer_account)
+    user = account.partition("@")[0]
     return UUID(bytes=_digest(f"{user} {payment.payment_id}"), version=4)
 
 

@@ -1,7 +1,7 @@
 """The blocking client."""
 
 import time
-from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from datetime import date, timedelta
@@ -14,6 +14,19 @@ import grpc
 from tenacity import Retrying
 
 from interbank.api_keys import ApiKey, NewApiKey, creation_request
+from interbank.checkout import (
+    Capture,
+    Checkout,
+    Mandate,
+    MandateTerms,
+    PaymentRequestView,
+    RequestStatus,
+    approval_request,
+    charge_request,
+    list_payment_requests,
+    new_payment_request,
+    require_text,
+)
 from interbank.connection import (
     ATTEMPT_TIMEOUT_S,
     CALL_TIMEOUT_S,
@@ -47,10 +60,30 @@ from interbank.models import (
     parse_key,
 )
 from interbank.payment_files import FileResult
-from interbank.retry import Answer, Attempts, Request, Result, login_errors, policy, seconds, split_batches, unwrap
+from interbank.retry import (
+    Answer,
+    Attempts,
+    Request,
+    Result,
+    attempt_timeout,
+    login_errors,
+    policy,
+    seconds,
+    split_batches,
+    unwrap,
+)
 from interbank.session import Session, SessionState
 from interbank.tls import PathLike, Pem, Tls, load_client_tls
-from interbank.v1 import api_key_pb2, api_key_pb2_grpc, feed_pb2, feed_pb2_grpc, file_pb2_grpc, payment_pb2_grpc
+from interbank.v1 import (
+    api_key_pb2,
+    api_key_pb2_grpc,
+    checkout_pb2,
+    checkout_pb2_grpc,
+    feed_pb2,
+    feed_pb2_grpc,
+    file_pb2_grpc,
+    payment_pb2_grpc,
+)
 from interbank.v1 import payment_pb2 as pb
 
 _GetMethod = Callable[[], Callable[..., Response]]
@@ -99,6 +132,7 @@ class Client(Connection):
         self._feed = feed_pb2_grpc.FeedServiceStub(self._channel)
         self._api_keys = api_key_pb2_grpc.ApiKeyServiceStub(self._channel)
         self._files = file_pb2_grpc.FileServiceStub(self._channel)
+        self._checkout = checkout_pb2_grpc.CheckoutServiceStub(self._channel)
         # On the wire, this is a stream of one request. The stub's method needs threads, which hang under gevent.
         self._pay_many = self._channel.unary_stream(
             "/interbank.v1.PaymentService/PayMany",
@@ -189,6 +223,7 @@ class Client(Connection):
         memo: str = "",
         end_to_end_id: str = "",
         creditor_reference: str = "",
+        metadata: Mapping[str, str] | None = None,
         timeout: float | None = PAY_TIMEOUT_S,
     ) -> PaymentResult:
         """Make a payment, and return its outcome: committed, or declined with a reason.
@@ -199,7 +234,7 @@ class Client(Connection):
         """
         request = PaymentRequest.create(
             payer, payee, amount, currency, amount_minor=amount_minor, idempotency_key=idempotency_key, memo=memo,
-            end_to_end_id=end_to_end_id, creditor_reference=creditor_reference,
+            end_to_end_id=end_to_end_id, creditor_reference=creditor_reference, metadata=metadata,
         )  # fmt: skip
         return unwrap(self._settle(self._send_all, [request], timeout, self._session.current.user)[0])
 
@@ -285,17 +320,18 @@ class Client(Connection):
         payer: str = "",
         idempotency_key: UUID | str | None = None,
         memo: str = "",
+        metadata: Mapping[str, str] | None = None,
         timeout: float | None = PAY_TIMEOUT_S,
     ) -> TransactionResult:
         """Return all or a part of a payment to its payer. The outcome, retries and errors are as in `pay`.
 
-        ``payment`` is the key or id of a payment, a capture or a captured authorization, and ``payer`` the user
-        who paid, required if several have used that key. Without an amount, all that is left is refunded.
-        ``currency`` is the payment's, and is needed to read ``amount``. ``idempotency_key`` is the key of this
-        refund, not of the payment. Raises `NotFound` if the user has received no such payment.
+        ``payment`` is the key or id of a payment, a capture, a captured authorization or a paid request, and
+        ``payer`` the user who paid, required if several have used that key. Without an amount, all is refunded
+        that is left. ``currency`` is the payment's, and is needed to read ``amount``. ``idempotency_key`` is the
+        key of this refund, not of the payment. Raises `NotFound` if the user has received no such payment.
         """
         part = amount, amount_minor, currency
-        request = followup_request("Refund", (payment, payer), idempotency_key, memo, part)
+        request = followup_request("Refund", (payment, payer), idempotency_key, memo, part, metadata)
         return self._transact(request, timeout)
 
     def authorize(  # noqa: PLR0913 - keyword arguments
@@ -309,6 +345,7 @@ class Client(Connection):
         duration: timedelta | None = None,
         idempotency_key: UUID | str | None = None,
         memo: str = "",
+        metadata: Mapping[str, str] | None = None,
         timeout: float | None = PAY_TIMEOUT_S,
     ) -> TransactionResult:
         """Reserve an amount that the payee can `capture` until ``expires_at``. No money moves yet.
@@ -316,8 +353,9 @@ class Client(Connection):
         ``duration`` is whole seconds up to 30 days, by default 7 days. Everything else is as in `pay`.
         """
         request = PaymentRequest.create(
-            payer, payee, amount, currency, amount_minor=amount_minor, idempotency_key=idempotency_key, memo=memo
-        )
+            payer, payee, amount, currency, amount_minor=amount_minor, idempotency_key=idempotency_key, memo=memo,
+            metadata=metadata,
+        )  # fmt: skip
         return self._transact(authorization_request(request, duration), timeout)
 
     def capture(  # noqa: PLR0913 - keyword arguments
@@ -330,11 +368,12 @@ class Client(Connection):
         payer: str = "",
         idempotency_key: UUID | str | None = None,
         memo: str = "",
+        metadata: Mapping[str, str] | None = None,
         timeout: float | None = PAY_TIMEOUT_S,
     ) -> TransactionResult:
         """Take all or a part of an authorization, once, and release the rest. Arguments are as in `refund`."""
         part = amount, amount_minor, currency
-        request = followup_request("Capture", (authorization, payer), idempotency_key, memo, part)
+        request = followup_request("Capture", (authorization, payer), idempotency_key, memo, part, metadata)
         return self._transact(request, timeout)
 
     def void(
@@ -344,11 +383,157 @@ class Client(Connection):
         payer: str = "",
         idempotency_key: UUID | str | None = None,
         memo: str = "",
+        metadata: Mapping[str, str] | None = None,
         timeout: float | None = PAY_TIMEOUT_S,
     ) -> TransactionResult:
         """Release an authorization whose payee is the user. The arguments are as in `refund`."""
-        request = followup_request("Void", (authorization, payer), idempotency_key, memo)
+        request = followup_request("Void", (authorization, payer), idempotency_key, memo, metadata=metadata)
         return self._transact(request, timeout)
+
+    # Payment requests and mandates
+
+    def create_payment_request(  # noqa: PLR0913 - keyword arguments
+        self,
+        payee: str,
+        amount: Decimal | str | None = None,
+        currency: str = "",
+        *,
+        amount_minor: int | None = None,
+        idempotency_key: UUID | str | None = None,
+        description: str = "",
+        end_to_end_id: str = "",
+        metadata: Mapping[str, str] | None = None,
+        expires_in: timedelta | None = None,
+        capture: Capture = "automatic",
+        return_url: str = "",
+        payer: str = "",
+        mandate: MandateTerms | None = None,
+        timeout: float | None = PAY_TIMEOUT_S,
+    ) -> PaymentRequestView:
+        """Ask for money into the account ``payee``, as a merchant. Give the result's ``url`` to the payer.
+
+        The amount, the key and ``metadata`` are as in `pay`. A key that exists returns its request as it is now.
+        The payer reads ``description``. ``expires_in`` is whole seconds up to 30 days, by default an hour. With
+        ``capture="manual"`` the approval is an authorization. ``return_url`` must be at a registered origin, and
+        ``payer`` is the only user who may approve. With a ``mandate``, the amount may be left out.
+
+        It moves no money, and is retried for ``timeout`` seconds. After an error, call it again with the same key.
+        Raises `PermissionDenied` if the user is not a merchant.
+        """
+        request = new_payment_request(
+            payee, (amount, amount_minor, currency), idempotency_key, metadata=metadata, expires_in=expires_in,
+            capture=capture, mandate=mandate, description=description, end_to_end_id=end_to_end_id,
+            return_url=return_url, payer=payer,
+        )  # fmt: skip
+        response = self._change(lambda: self._checkout.CreatePaymentRequest, request, timeout)
+        return PaymentRequestView.from_proto(response.payment_request)
+
+    def payment_request(self, key: UUID | str, user: str = "") -> PaymentRequestView:
+        """Return the merchant's request with this key or id. Raises `NotFound`. An auditor names the ``user``."""
+        request = checkout_pb2.GetPaymentRequestRequest(request_id=parse_key(key), user=user)
+        response = self._query(lambda: self._checkout.GetPaymentRequest, request)
+        return PaymentRequestView.from_proto(response.payment_request)
+
+    def payment_requests(
+        self, user: str = "", *, status: RequestStatus | None = None, end_to_end_id: str | None = None
+    ) -> Iterator[PaymentRequestView]:
+        """Iterate over the merchant's requests, newest first. An auditor names the ``user``."""
+        request = list_payment_requests(user, status, end_to_end_id)
+        while True:
+            page = self._query(lambda: self._checkout.ListPaymentRequests, request)
+            yield from map(PaymentRequestView.from_proto, page.payment_requests)
+            if not page.next_page_token:
+                return
+            request.page_token = page.next_page_token
+
+    def cancel_payment_request(
+        self, key: UUID | str, *, timeout: float | None = PAY_TIMEOUT_S
+    ) -> PaymentRequestView:
+        """End a request, and return it. Check its ``status``: it is paid or expired if that came first.
+
+        It is retried for ``timeout`` seconds. After an error, call it again. Raises `NotFound`.
+        """
+        request = checkout_pb2.CancelPaymentRequestRequest(request_id=parse_key(key))
+        response = self._change(lambda: self._checkout.CancelPaymentRequest, request, timeout)
+        return PaymentRequestView.from_proto(response.payment_request)
+
+    def checkout(self, link: str, *, as_payer: bool = False) -> Checkout:
+        """Return what a request's link asks for. It needs no login. Raises `NotFound` for a wrong link.
+
+        With ``as_payer``, it also says whether the logged-in user may approve the request, or already has.
+        """
+        link = require_text("link", link)
+        if as_payer:
+            own = checkout_pb2.GetOwnCheckoutRequest(link=link)
+            return Checkout.from_proto(self._query(lambda: self._checkout.GetOwnCheckout, own))
+        request = checkout_pb2.GetCheckoutRequest(link=link)
+        return Checkout.from_proto(self._query(lambda: self._checkout.GetCheckout, request))
+
+    def approve(
+        self,
+        link: str,
+        payer_account: str,
+        *,
+        grants_mandate: bool = False,
+        idempotency_key: UUID | str | None = None,
+        timeout: float | None = PAY_TIMEOUT_S,
+    ) -> TransactionResult:
+        """Pay the request with this link, whose terms `checkout` shows. The outcome and retries are as in `pay`.
+
+        At most one approval of a request commits, under whatever keys. A declined one leaves it open. Raises
+        `InvalidArgument` unless ``grants_mandate`` says whether the request asks for a mandate, and
+        `PermissionDenied` if it names another payer.
+        """
+        request = approval_request(link, payer_account, idempotency_key, grants_mandate=grants_mandate)
+        return self._transact(request, timeout)
+
+    def charge(  # noqa: PLR0913 - keyword arguments
+        self,
+        mandate_id: str,
+        amount: Decimal | str | None = None,
+        currency: str = "",
+        *,
+        amount_minor: int | None = None,
+        idempotency_key: UUID | str | None = None,
+        memo: str = "",
+        end_to_end_id: str = "",
+        metadata: Mapping[str, str] | None = None,
+        timeout: float | None = PAY_TIMEOUT_S,
+    ) -> TransactionResult:
+        """Take a payment under a mandate, as its merchant. Everything else is as in `pay`. Raises `NotFound`.
+
+        After the reasons ``mandate_revoked`` and ``mandate_expired``, every later charge is declined too.
+        """
+        part = amount, amount_minor, currency
+        request = charge_request(
+            mandate_id, part, idempotency_key, metadata, memo=memo, end_to_end_id=end_to_end_id
+        )
+        return self._transact(request, timeout)
+
+    def mandate(self, mandate_id: str, user: str = "") -> Mandate:
+        """Return a mandate that the user granted or received. Raises `NotFound`. An auditor names the ``user``."""
+        request = checkout_pb2.GetMandateRequest(mandate_id=require_text("mandate_id", mandate_id), user=user)
+        response = self._query(lambda: self._checkout.GetMandate, request)
+        return Mandate.from_proto(response.mandate)
+
+    def mandates(self, user: str = "") -> Iterator[Mandate]:
+        """Iterate over the mandates that the user granted or received, newest first, like `payment_requests`."""
+        request = checkout_pb2.ListMandatesRequest(page_size=HISTORY_PAGE_SIZE, user=user)
+        while True:
+            page = self._query(lambda: self._checkout.ListMandates, request)
+            yield from map(Mandate.from_proto, page.mandates)
+            if not page.next_page_token:
+                return
+            request.page_token = page.next_page_token
+
+    def revoke_mandate(self, mandate_id: str, *, timeout: float | None = PAY_TIMEOUT_S) -> Mandate:
+        """End a mandate for good, as its payer or its merchant. Once this returns, no charge commits.
+
+        It is retried for ``timeout`` seconds. After an error, call it again. Raises `NotFound`.
+        """
+        request = checkout_pb2.RevokeMandateRequest(mandate_id=require_text("mandate_id", mandate_id))
+        response = self._change(lambda: self._checkout.RevokeMandate, request, timeout)
+        return Mandate.from_proto(response.mandate)
 
     # Queries
 
@@ -473,6 +658,13 @@ class Client(Connection):
         user = self._session.current.user
         return self._retrying()(lambda: self._authorized(get_method, request, user))
 
+    def _change(self, get_method: _GetMethod[Response], request: Any, timeout: float | None) -> Response:
+        """Make an idempotent call that moves no money. Unlike a query, it outlasts a failover."""
+        user, deadline = self._session.current.user, time.monotonic() + seconds(timeout)
+        return self._retrying(timeout=seconds(timeout))(
+            lambda: self._authorized(get_method, request, user, timeout=attempt_timeout(deadline))
+        )
+
     def _authorized(self, get_method: _GetMethod[Response], request: Any, user: str, **options: Any) -> Response:
         """Make a call in the session of ``user``. If that has ended, renew it and call again."""
         session = self._session.require(user)
@@ -499,7 +691,10 @@ class Client(Connection):
             options: dict[str, Any] = {"at_most_once": True, "timeout": timeout}
             try:
                 reply = self._authorized(
-                    lambda: getattr(self._stub, request.method), request.message, user, **options
+                    lambda: getattr(self._checkout if request.is_checkout else self._stub, request.method),
+                    request.message,
+                    user,
+                    **options,
                 )
             except ClientError as error:
                 return [error]

@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from typing import Any, Self
 from zoneinfo import ZoneInfo
 
+from interbank.checkout import Mandate, PaymentRequestView
 from interbank.errors import ClientError, DeadlineExceeded
 from interbank.models import PaymentView
 from interbank.money import format_amount
@@ -25,18 +26,33 @@ _CSV_HEADER = ("account", "time", "kind", "payment_id", "counterparty", "amount"
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """A decision in a user's feed. ``type`` is its kind and outcome, such as ``refund.committed``."""
+    """A decision in a user's feed. ``type`` is its kind and outcome, such as ``refund.committed``.
+
+    The types ``payment_request.*`` and ``mandate.*`` move no money of their own. One approval has up to three
+    events with the same ``payment``, so select by ``type`` before you add up amounts.
+    """
 
     event_id: str
     type: str
     payment: PaymentView
     cursor: str
     """Pass it as ``after`` to continue after this event."""
+    payment_request: PaymentRequestView | None = None
+    """For the types ``payment_request.*``: the request as of this event."""
+    mandate: Mandate | None = None
+    """For ``mandate.created`` and ``mandate.revoked``: the mandate as of this event."""
 
     @classmethod
     def from_proto(cls, event: pb.Event) -> Self:
         """Convert an event of `ListEvents` or `WatchEvents`."""
-        return cls(event.event_id, event.type, PaymentView.from_proto(event.payment), event.cursor)
+        return cls(
+            event.event_id,
+            event.type,
+            PaymentView.from_proto(event.payment),
+            event.cursor,
+            PaymentRequestView.from_proto(event.payment_request) if event.HasField("payment_request") else None,
+            Mandate.from_proto(event.mandate) if event.HasField("mandate") else None,
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,8 @@
 
 import os
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass, field, fields
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -15,7 +16,7 @@ from google.protobuf.message import Message
 
 from interbank.errors import ClientError, InvalidArgument, from_pay_error, invalid_field
 from interbank.money import EXPONENTS, normalize_currency, parse_amount
-from interbank.names import normalize_account, payment_id_from_key
+from interbank.names import is_key_text, normalize_account, payment_id_from_key
 from interbank.v1 import access_pb2
 from interbank.v1 import payment_pb2 as pb
 
@@ -23,8 +24,8 @@ OutcomeName = Literal["pending", "committed", "declined"]
 _Value = TypeVar("_Value")
 
 HISTORY_PAGE_SIZE = 200
-_PAYMENT_BYTES_MAX = 2048
-"""Several times the size of a valid payment. A larger one could make its whole batch fail."""
+_PAYMENT_BYTES_MAX = 8192
+"""About twice the size of the largest valid payment. A larger one could make its whole batch fail."""
 _FIELD_HEADER_BYTES = 3
 """The tag and length that precede each payment in a batch."""
 _OUTCOMES: dict[int, OutcomeName] = {
@@ -34,12 +35,13 @@ _OUTCOMES: dict[int, OutcomeName] = {
 }
 
 
-def _names(values: Iterable[tuple[str, int]], prefix: str) -> dict[int, str]:
+def enum_names(values: Iterable[tuple[str, int]], prefix: str) -> dict[int, str]:
+    """Return the values of a protobuf enum by number, in lower case and without ``prefix``."""
     return {number: name.removeprefix(prefix).lower() if number else "" for name, number in values}
 
 
-_REASONS = _names(pb.DeclineReason.items(), "DECLINE_REASON_")
-_KINDS = _names(pb.TransactionKind.items(), "TRANSACTION_KIND_")
+_REASONS = enum_names(pb.DeclineReason.items(), "DECLINE_REASON_")
+_KINDS = enum_names(pb.TransactionKind.items(), "TRANSACTION_KIND_")
 _PAYMENT_KINDS = {number: kind for number, kind in _KINDS.items() if 0 < number <= pb.TRANSACTION_KIND_OPEN}
 """The kinds that a history can have."""
 EVENT_TYPES = frozenset(
@@ -48,9 +50,9 @@ EVENT_TYPES = frozenset(
     + [f"mandate.{change}" for change in ("created", "declined", "revoked")]
 )
 EVENT_TYPE_RULE = "must be a type of event, such as payment.committed, refund.declined or payment_request.paid"
-_STATES = _names(pb.AuthorizationState.items(), "AUTHORIZATION_STATE_")
-_STATUSES = _names(pb.AccountStatus.items(), "ACCOUNT_STATUS_")
-_TRANSFERS = frozenset({"payment", "refund", "capture", "deposit", "withdrawal", "settlement", "open"})
+_STATES = enum_names(pb.AuthorizationState.items(), "AUTHORIZATION_STATE_")
+_STATUSES = enum_names(pb.AccountStatus.items(), "ACCOUNT_STATUS_")
+_TRANSFERS = frozenset({"payment", "charge", "refund", "capture", "deposit", "withdrawal", "settlement", "open"})
 _ADVICE = {
     "not_refundable": "only a committed payment or capture can be refunded; an open authorization can be voided",
     "exceeds_refundable": "look the payment up to see how much is left to refund",
@@ -100,10 +102,40 @@ def new_payment_id() -> str:
 
 def parse_key(key: UUID | str) -> str:
     """Return the payment id for an idempotency key. Raises `InvalidArgument`."""
-    return _parse("idempotency_key", payment_id_from_key, key)
+    return parse_field("idempotency_key", payment_id_from_key, key)
 
 
-class _Amount:
+def key_text(key: UUID | str | None, payment_id: str) -> str:
+    """Return an idempotency key as it was written, or "" if it is the id itself or the gateway cannot store it."""
+    return key if isinstance(key, str) and key != payment_id and is_key_text(key) else ""
+
+
+def parse_metadata(metadata: Mapping[str, str] | None) -> dict[str, str]:
+    """Return a copy of metadata. Raises `InvalidArgument` unless it is text. The gateway checks its size."""
+    if metadata is None:
+        return {}
+    if not isinstance(metadata, Mapping) or not all(
+        isinstance(each, str) for item in metadata.items() for each in item
+    ):
+        raise invalid_field("metadata", "must be a dict whose keys and values are text, such as {'order': '17'}")
+    return dict(metadata)
+
+
+@contextmanager
+def building(key: UUID | str | None, *, is_payment: bool = True) -> Iterator[str]:
+    """Provide the id for a key, or a new one, to a block that builds a message. Raises `InvalidArgument`."""
+    payment_id = new_payment_id() if key is None else parse_key(key)
+    try:
+        yield payment_id
+    except (TypeError, ValueError) as error:
+        unencodable = InvalidArgument(f"the request cannot be encoded: {error}")
+        invalid = error if isinstance(error, InvalidArgument) else unencodable
+        raise (invalid.for_payment(payment_id) if is_payment else invalid) from None
+
+
+class Amount:
+    """The base of records that have an amount in minor units."""
+
     __slots__ = ()
     amount_minor: int
     currency: str
@@ -115,8 +147,11 @@ class _Amount:
 
 
 @dataclass(frozen=True, slots=True)
-class PaymentRequest(_Amount):
-    """A payment to make, for `Client.pay_many` and `Outbox`. Make one with `create`."""
+class PaymentRequest(Amount):
+    """A payment to make, for `Client.pay_many` and `Outbox`. Make one with `create`.
+
+    It is not a merchant's request for money, which is a `PaymentRequestView`.
+    """
 
     payment_id: str
     payer_account: str
@@ -126,9 +161,16 @@ class PaymentRequest(_Amount):
     memo: str = ""
     end_to_end_id: str = ""
     creditor_reference: str = ""
+    metadata: Mapping[str, str] = field(default_factory=dict, hash=False)
+    idempotency_key: str = field(default="", init=False, compare=False)
+    """The text from which the id derives, if the gateway can store it. Without it, the payment is the same."""
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "payment_id", parse_key(self.payment_id))
+        if (payment_id := parse_key(self.payment_id)) != self.payment_id:
+            object.__setattr__(self, "idempotency_key", key_text(self.payment_id, payment_id))
+            object.__setattr__(self, "payment_id", payment_id)
+        if self.metadata:
+            object.__setattr__(self, "metadata", parse_metadata(self.metadata))
 
     @classmethod
     def create(  # noqa: PLR0913 - keyword arguments
@@ -143,6 +185,7 @@ class PaymentRequest(_Amount):
         memo: str = "",
         end_to_end_id: str = "",
         creditor_reference: str = "",
+        metadata: Mapping[str, str] | None = None,
     ) -> Self:
         """Describe a payment between two accounts, written ``user@BANK``. Raises `InvalidArgument`.
 
@@ -151,25 +194,31 @@ class PaymentRequest(_Amount):
         pays once for each key, however often it is sent. Without one, every request is a new payment.
         ``end_to_end_id`` is a reference of up to 35 characters for the payee, which need not be unique.
         ``creditor_reference``, as long at most, is the payee's own reference from its invoice.
+        ``metadata`` is text for the caller's own use, which the other party never sees: up to 20 keys of up to 40
+        characters, and 2 KiB in all. A retry must repeat it.
         """
         payment_id = new_payment_id() if idempotency_key is None else parse_key(idempotency_key)
         try:
-            currency = _parse("currency", normalize_currency, currency)
+            currency = parse_field("currency", normalize_currency, currency)
             accounts = (
-                _parse("payer_account", normalize_account, payer),
-                _parse("payee_account", normalize_account, payee),
+                parse_field("payer_account", normalize_account, payer),
+                parse_field("payee_account", normalize_account, payee),
             )
-            amount_minor = _to_minor(amount, amount_minor, currency)
-            return cls(payment_id, *accounts, amount_minor, currency, memo, end_to_end_id, creditor_reference)
+            amount_minor = to_minor(amount, amount_minor, currency)
+            texts = memo, end_to_end_id, creditor_reference
+            request = cls(payment_id, *accounts, amount_minor, currency, *texts, metadata or {})
         except InvalidArgument as error:
             raise error.for_payment(payment_id) from None
+        if idempotency_key is not None:
+            object.__setattr__(request, "idempotency_key", key_text(idempotency_key, payment_id))
+        return request
 
     def to_proto(self) -> pb.PayRequest:
         """Build the message. Raises `InvalidArgument` if a field has the wrong type or is out of range."""
         if type(self.amount_minor) is not int:
-            _to_minor(None, self.amount_minor, self.currency)
+            to_minor(None, self.amount_minor, self.currency)
         try:
-            return pb.PayRequest(
+            message = pb.PayRequest(
                 payment_id=self.payment_id,
                 payer_account=self.payer_account,
                 payee_account=self.payee_account,
@@ -179,22 +228,29 @@ class PaymentRequest(_Amount):
                 end_to_end_id=self.end_to_end_id,
                 creditor_reference=self.creditor_reference,
             )
+            if self.metadata:
+                message.metadata.update(self.metadata)
+            if self.idempotency_key:
+                message.idempotency_key = self.idempotency_key
         except (TypeError, ValueError) as error:
             raise InvalidArgument(f"the payment cannot be encoded: {error}") from error
+        return message
 
 
 class TransactionRequest(NamedTuple):
-    """The request of a refund, an authorization, a capture or a void, and the name of its RPC."""
+    """The request of a refund, an authorization, a capture, a void, an approval or a charge, and its RPC."""
 
     payment_id: str
     method: str
     message: Message
+    is_checkout: bool = False
+    """Whether the RPC is one of CheckoutService, and not of PaymentService."""
 
 
 def authorization_request(request: PaymentRequest, duration: timedelta | None) -> TransactionRequest:
     """Return the request to authorize a payment. Raises `InvalidArgument`."""
     try:
-        message = pb.AuthorizeRequest.FromString(request.to_proto().SerializeToString())  # the same first fields
+        message = pb.AuthorizeRequest.FromString(request.to_proto().SerializeToString())  # the same field numbers
         if duration is not None:
             if not isinstance(duration, timedelta):
                 raise invalid_field("duration", f"{duration!r} does not state its unit; pass a timedelta")
@@ -210,32 +266,30 @@ def followup_request(
     key: UUID | str | None,
     memo: str,
     amount: tuple[Decimal | str | None, int | None, str] = (None, None, ""),
+    metadata: Mapping[str, str] | None = None,
 ) -> TransactionRequest:
     """Return a request about ``original``, which is a key and its payer. Raises `InvalidArgument`.
 
     ``amount`` is the amount in major units, the amount in minor units, and the currency, if known.
     """
-    payment_id = new_payment_id() if key is None else parse_key(key)
-    try:
+    with building(key) as payment_id:
         message = getattr(pb, f"{method}Request")(
             payment_id=payment_id,
-            original_id=_parse("original_id", payment_id_from_key, original[0]),
+            original_id=parse_field("original_id", payment_id_from_key, original[0]),
             original_payer=original[1],
             memo=memo,
+            metadata=parse_metadata(metadata),
+            idempotency_key=key_text(key, payment_id),
         )
         if amount[0] is not None or amount[2]:
-            message.currency = _parse("currency", normalize_currency, amount[2])
+            message.currency = parse_field("currency", normalize_currency, amount[2])
         if amount[:2] != (None, None):
-            message.amount_minor = _to_minor(*amount[:2], message.currency)
-    except InvalidArgument as error:
-        raise error.for_payment(payment_id) from None
-    except (TypeError, ValueError) as error:
-        raise InvalidArgument(f"the request cannot be encoded: {error}").for_payment(payment_id) from error
+            message.amount_minor = to_minor(*amount[:2], message.currency)
     return TransactionRequest(payment_id, method, message)
 
 
 @dataclass(frozen=True, slots=True)
-class PaymentResult(_Amount):
+class PaymentResult(Amount):
     """The outcome of a payment: ``committed``, or ``declined`` with a reason such as ``insufficient_funds``.
 
     ``replayed`` is true if this is the recorded outcome of an earlier request with the same idempotency key.
@@ -264,12 +318,14 @@ def batched_size(message: pb.PayRequest) -> int:
     """Return the bytes that a payment takes in a batch. Raises `InvalidArgument` if no valid one is that large."""
     size = message.ByteSize() + _FIELD_HEADER_BYTES
     if size > _PAYMENT_BYTES_MAX:
-        raise InvalidArgument(f"the payment has more than {_PAYMENT_BYTES_MAX} bytes: shorten its memo")
+        raise InvalidArgument(
+            f"the payment has more than {_PAYMENT_BYTES_MAX} bytes: shorten its memo or its metadata"
+        )
     return size
 
 
 @dataclass(frozen=True, slots=True)
-class PaymentView(_Amount):
+class PaymentView(Amount):
     """A transaction as one user sees it. ``direction`` is outgoing, incoming or between_own_accounts.
 
     ``committed`` does not mean that money has moved: see `moved_minor`. It has for the ``kind`` payment, refund,
@@ -355,6 +411,11 @@ class PaymentView(_Amount):
         return f"{self.memo} {self.creditor_reference}".lstrip()
 
     @property
+    def is_charge(self) -> bool:
+        """Whether the payee ordered this payment under a mandate."""
+        return bool(self.mandate_id) and not self.request_id
+
+    @property
     def moved_minor(self) -> int:
         """The amount that this has moved from payer to payee: 0 unless it is committed and its kind moves any."""
         return self.amount_minor if self.outcome == "committed" and self.kind in _TRANSFERS else 0
@@ -364,18 +425,22 @@ class PaymentView(_Amount):
 
         So by default an authorization or a refund with the key and the amount of an order does not fulfill it.
         A payment without a memo matches any memo, because a gateway recovered from the banks' ledgers has none.
-        The same holds for the end-to-end id and the creditor reference.
+        The same holds for the end-to-end id and the creditor reference, and for metadata, which is private.
         """
         if self.kind != kind:
             return False
-        lost = [name for name in ("memo", "end_to_end_id", "creditor_reference") if not getattr(self, name)]
-        names = [field.name for field in fields(request) if field.name not in lost]
+        optional = "memo", "end_to_end_id", "creditor_reference", "metadata"
+        lost = [name for name in optional if not getattr(self, name)]
+        names = [each.name for each in fields(request) if each.compare and each.name not in lost]
         return all(getattr(self, name) == getattr(request, name) for name in names)
 
 
 @dataclass(frozen=True, slots=True)
 class TransactionResult(PaymentView):
-    """The outcome of a refund, an authorization, a capture or a void. ``replayed`` is as in `PaymentResult`."""
+    """The outcome of a refund, an authorization, a capture, a void, an approval or a charge.
+
+    ``replayed`` is as in `PaymentResult`.
+    """
 
     replayed: bool = False
 
@@ -402,31 +467,32 @@ def filter_to_proto(conditions: PaymentFilter) -> pb.PaymentFilter:
         if name not in PaymentFilter.__annotations__:
             raise invalid_field(name, f"is not one of the filters {', '.join(PaymentFilter.__annotations__)}")
         if value is not None:
-            message.MergeFrom(_parse(name, partial(_condition_to_proto, name), value))
+            message.MergeFrom(parse_field(name, partial(_condition_to_proto, name), value))
     return message
 
 
 def _condition_to_proto(name: str, value: Any) -> pb.PaymentFilter:
-    field: dict[str, Any]
+    given: dict[str, Any]
     if not value:
         raise ValueError("must not be empty")
     if name == "kind":
-        field = {
-            "kinds": [_number_of(each, _PAYMENT_KINDS) for each in ([value] if isinstance(value, str) else value)]
+        given = {
+            "kinds": [number_of(each, _PAYMENT_KINDS) for each in ([value] if isinstance(value, str) else value)]
         }
     elif name == "outcome":
-        field = {name: _number_of(value, _OUTCOMES)}
+        given = {name: number_of(value, _OUTCOMES)}
     elif name.startswith("decided_"):
         if not isinstance(value, datetime) or value.utcoffset() is None:
             raise ValueError("must be a datetime with a time zone")
         since = max(value - datetime.fromtimestamp(0, UTC), timedelta())
-        field = {name: {"seconds": since // timedelta(seconds=1), "nanos": since.microseconds * 1000}}
+        given = {name: {"seconds": since // timedelta(seconds=1), "nanos": since.microseconds * 1000}}
     else:
-        field = {name: value}
-    return pb.PaymentFilter(**field)
+        given = {name: value}
+    return pb.PaymentFilter(**given)
 
 
-def _number_of(name: str, names: Mapping[int, str]) -> int:
+def number_of(name: str, names: Mapping[int, str]) -> int:
+    """Return the number of a name from `enum_names`. Raises ValueError."""
     numbers = {each: number for number, each in names.items() if each not in ("", "pending")}
     if name not in numbers:
         raise ValueError(f"must be one of {', '.join(numbers)}")
@@ -535,7 +601,8 @@ def _to_decimal(minor: int, currency: str) -> Decimal:
     return Decimal(f"{minor}e-{EXPONENTS.get(currency, 0)}")  # exact, whatever the precision of the context
 
 
-def _to_minor(amount: object, amount_minor: object, currency: str) -> int:
+def to_minor(amount: object, amount_minor: object, currency: str) -> int:
+    """Return whichever of the two amounts is given, in minor units. Raises `InvalidArgument`."""
     if (amount is None) == (amount_minor is None):
         raise invalid_field("amount", "give either amount, such as '10.50', or amount_minor, such as 1050")
     if amount is None:
@@ -545,10 +612,11 @@ def _to_minor(amount: object, amount_minor: object, currency: str) -> int:
     if type(amount) is int:
         problem = f"{amount} could be major or minor units; write '{amount}', or amount_minor={amount}"
         raise invalid_field("amount", problem)
-    return _parse("amount", parse_amount, amount, currency)
+    return parse_field("amount", parse_amount, amount, currency)
 
 
-def _parse(field: str, parse: Callable[..., _Value], value: Any, *arguments: Any) -> _Value:
+def parse_field(field: str, parse: Callable[..., _Value], value: Any, *arguments: Any) -> _Value:
+    """Return ``parse(value, *arguments)``. Raises `InvalidArgument` for this field if that fails."""
     try:
         return parse(value, *arguments)
     except (ValueError, TypeError, AttributeError) as error:

@@ -12,11 +12,12 @@ Processes can share an outbox: each operation opens the file with an exclusive l
 """
 
 import errno
+import json
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
-from dataclasses import astuple, dataclass, fields, replace
+from dataclasses import dataclass, replace
 from enum import IntEnum
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -35,7 +36,7 @@ IN_FLIGHT_MAX_S = 300.0
 
 _LOCK_TIMEOUT_S = 10.0
 _VFS_WRITE_BYTES_MAX = 64 * 1024
-_SCHEMA_VERSION = 5
+_SCHEMA_VERSION = 6
 _SCHEMA = """
 CREATE TABLE item (
     number INTEGER PRIMARY KEY,
@@ -53,6 +54,8 @@ CREATE TABLE item (
     is_acknowledged INTEGER NOT NULL DEFAULT 0,
     end_to_end_id TEXT NOT NULL DEFAULT '',
     creditor_reference TEXT NOT NULL DEFAULT '',
+    metadata TEXT NOT NULL DEFAULT '{}',
+    idempotency_key TEXT NOT NULL DEFAULT '',
     UNIQUE (user, payment_id)
 ) STRICT;
 CREATE INDEX item_waiting ON item (user, number) WHERE state <= 2;
@@ -61,9 +64,13 @@ CREATE INDEX item_unacknowledged ON item (user, saved_at) WHERE is_acknowledged 
 _UPGRADES = {
     3: "ALTER TABLE item ADD COLUMN end_to_end_id TEXT NOT NULL DEFAULT ''",
     4: "ALTER TABLE item ADD COLUMN creditor_reference TEXT NOT NULL DEFAULT ''",
+    5: "ALTER TABLE item ADD COLUMN metadata TEXT NOT NULL DEFAULT '{}';"
+    " ALTER TABLE item ADD COLUMN idempotency_key TEXT NOT NULL DEFAULT ''",
 }
 """From each version to the next."""
-_COLUMNS = ", ".join(["user, state, reason, saved_at", *(field.name for field in fields(PaymentRequest))])
+_DETAILS = "payer_account, payee_account, amount_minor, currency, memo, end_to_end_id, creditor_reference"
+"""The fields of `PaymentRequest` between its id and its metadata, in its order."""
+_COLUMNS = f"user, state, reason, saved_at, payment_id, idempotency_key, metadata, {_DETAILS}"
 _ONE = "WHERE user = ? AND payment_id = ?"
 
 
@@ -136,7 +143,9 @@ class Outbox:
         if the payment cannot be encoded.
         """
         message = request.to_proto()  # also normalizes, for example a memo of None
-        request = PaymentRequest(*(getattr(message, field.name) for field in fields(PaymentRequest)))
+        details = [getattr(message, name) for name in _DETAILS.split(", ")]
+        columns = message.payment_id, message.idempotency_key, json.dumps(dict(message.metadata)), *details
+        request = _request_from_columns(*columns)
         user = fold_user(user)
         item = OutboxItem(user, request, OutboxState.NEVER_SENT, "", self._clock())
         with self._open() as connection:
@@ -148,8 +157,8 @@ class Outbox:
                 return known
             failpoint("client.outbox.before-save")
             connection.execute(
-                f"INSERT INTO item ({_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",  # noqa: S608 - a constant
-                (user, int(item.state), item.reason, item.saved_at, *astuple(request)),
+                f"INSERT INTO item ({_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",  # noqa: S608 - a constant
+                (user, int(item.state), item.reason, item.saved_at, *columns),
             )
             failpoint("client.outbox.after-save")
         return item
@@ -310,9 +319,14 @@ class Outbox:
 def _select_items(connection: apsw.Connection, clauses: str, bindings: tuple[Any, ...]) -> list[OutboxItem]:
     rows: Any = connection.execute(f"SELECT {_COLUMNS} FROM item {clauses}", bindings)  # noqa: S608 - constants
     return [
-        OutboxItem(user, PaymentRequest(*request), OutboxState(state), reason, saved_at)
+        OutboxItem(user, _request_from_columns(*request), OutboxState(state), reason, saved_at)
         for user, state, reason, saved_at, *request in rows
     ]
+
+
+def _request_from_columns(payment_id: str, key: str, metadata: str, *details: Any) -> PaymentRequest:
+    arguments: tuple[Any, ...] = key or payment_id, *details, json.loads(metadata)
+    return PaymentRequest(*arguments)
 
 
 def _connect(path: Path) -> apsw.Connection:

@@ -46,6 +46,11 @@ def seconds(timeout: float | None) -> float:
     return math.inf if timeout is None else timeout
 
 
+def attempt_timeout(deadline: float) -> float:
+    """Return the seconds that an attempt may take, given a ``deadline`` of `time.monotonic`."""
+    return min(ATTEMPT_TIMEOUT_S, deadline - time.monotonic())
+
+
 def login_errors(address: str) -> type[ClientError]:
     """Return the errors after which a login is retried. An outage of a single gateway is reported at once."""
     return ClientError if resolve(address).is_replicated else ResourceExhausted
@@ -76,7 +81,7 @@ class Attempts(Generic[Request, Result]):
     @property
     def timeout(self) -> float:
         """The seconds that the next attempt may take."""
-        return min(ATTEMPT_TIMEOUT_S, self._deadline - time.monotonic())
+        return attempt_timeout(self._deadline)
 
     def record(self, answers: Sequence[Result | ClientError]) -> None:
         """Record an answer for each remaining payment. If any remains, raise the error with the longest delay."""

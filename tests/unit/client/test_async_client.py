@@ -649,7 +649,7 @@ async def test_a_client_rejects_a_second_event_loop_while_its_own_is_running(cli
         {"payment_id": b"01890a5d-ac96-774b-bcce-b302099a8057"},
         {"payment_id": None},
         {"amount_minor": 2**63},
-        {"memo": "x" * 5000},
+        {"memo": "x" * 9000},
     ],
     ids=[
         "an id of bytes",

@@ -19,12 +19,14 @@ from interbank import (
     retry,
 )
 from interbank.names import payment_id_from_key
+from interbank.v1 import checkout_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.core.models import TRANSFERS
 from tests.unit.client.test_retry import ACCOUNTS, ID, TLS
 
 DONE = pb.RefundResponse(payment=pb.Payment(outcome=pb.OUTCOME_COMMITTED), replayed=True)
-ORIGINAL = {"payment_id": ID, "original_id": payment_id_from_key("a")}
+KEY = {"payment_id": ID, "idempotency_key": "order-1"}
+ORIGINAL = {**KEY, "original_id": payment_id_from_key("a")}
 
 
 @pytest.fixture(params=[Client, AsyncClient])
@@ -65,7 +67,7 @@ def call(request, monkeypatch):
             ("authorize", *ACCOUNTS, "1", "INR"),
             {"duration": timedelta(0), "memo": "m"},  # not the default duration
             pb.AuthorizeRequest(
-                payment_id=ID,
+                **KEY,
                 payer_account=ACCOUNTS[0],
                 payee_account=ACCOUNTS[1],
                 amount_minor=100,
@@ -74,11 +76,28 @@ def call(request, monkeypatch):
                 duration={},
             ),
         ),
+        (
+            ("approve", "link", ACCOUNTS[0]),
+            {},
+            checkout_pb2.ApproveRequest(**KEY, link="link", payer_account=ACCOUNTS[0]),
+        ),
+        (
+            ("charge", "id"),
+            {"amount_minor": 5, "metadata": {"a": "b"}},
+            checkout_pb2.ChargeRequest(**KEY, mandate_id="id", amount_minor=5, metadata={"a": "b"}),
+        ),
     ],
 )
 async def test_the_same_request_is_repeated_until_it_has_an_outcome(call, arguments, options, message):
     result, sent = await call(*arguments, answers=(DeadlineExceeded("x"), DONE), **options)
     assert (result.outcome, result.replayed, sent) == ("committed", True, [message] * 2)
+
+
+async def test_the_creation_of_a_payment_request_is_repeated_after_an_attempt_without_a_response(call):
+    created = checkout_pb2.CreatePaymentRequestResponse(payment_request={"url": "link"})
+    answers = DeadlineExceeded("x"), created
+    result, (first, second) = await call("create_payment_request", ACCOUNTS[1], "1", "INR", answers=answers)
+    assert (result.url, first.request_id, second.request_id) == ("link", ID, ID)
 
 
 async def test_a_rejection_after_an_attempt_without_a_response_leaves_the_outcome_unknown(call):
