@@ -24,9 +24,10 @@ import pytest
 import interbank
 
 if TYPE_CHECKING:
-    from interbank import Client
+    from interbank import Checkout, Client, TransactionResult
 
 _OPTION, _VARIABLE = "--interbank-cluster", "INTERBANK_CLUSTER"
+_WEB_OPTION = "--interbank-web"
 _COMMAND_TIMEOUT_S = 300
 """The first command in a checkout installs the server's requirements."""
 
@@ -41,12 +42,18 @@ class Cluster:
     ``command`` is the path of the `cluster` command. Edit cluster.yaml and users.json if need be, then call `up`.
     The cluster stops at the end of a ``with`` block, or when this process ends, even by ``kill -9``. All methods
     raise `ClusterError`.
+
+    With ``web``, it also has the console with its approval page, and the HTTP API, whose webhooks reach loopback.
     """
 
     address: str
     """The gateway's ``host:port``, set by `up`. Network faults of ``client`` affect only this address."""
+    api_url: str
+    """Such as ``https://localhost:5443``, set by `up`, and empty without ``web``. Trust ``certs/ca/ca.crt``."""
 
-    def __init__(self, folder: str | os.PathLike[str], command: str | os.PathLike[str] | None = None) -> None:
+    def __init__(
+        self, folder: str | os.PathLike[str], command: str | os.PathLike[str] | None = None, *, web: bool = False
+    ) -> None:
         self.folder = Path(folder).absolute()
         self.certs = self.folder / "certs"
         """The ``certs`` of `interbank.Client`, with a certificate for the name ``shell``."""
@@ -54,9 +61,10 @@ class Cluster:
         self._clients = ExitStack()
         self._is_disturbed = False
         self.folder.mkdir(parents=True, exist_ok=True)
-        self.run("init", "--free-ports", "--no-web")
-        with (self.folder / "cluster.yaml").open("a", encoding="utf-8") as config:
-            config.write("\nprofile: test\n")
+        self.run("init", "--free-ports", *([] if web else ["--no-web"]))
+        config = self.folder / "cluster.yaml"
+        settings = config.read_text(encoding="utf-8").replace("  # webhooks: {", "  webhooks: {")
+        config.write_text(f"{settings}\nprofile: test\n", encoding="utf-8")
         # The supervisor stops all nodes when the only write end of this pipe is closed.
         self._lifeline = os.pipe()
 
@@ -79,12 +87,31 @@ class Cluster:
         if "nodes" not in status or not all(node["is_ready"] for node in status["nodes"]):
             raise _failure(done.args, done.returncode, done.stderr)
         self.address = status["client_address"]
+        self.api_url = next((node["url"] for node in status["nodes"] if node["node"] == "api"), "")
 
     def client(self, user: str = "alice", password: str | None = None) -> "Client":
         """Return a client that is logged in, and is closed after the test. Alice's password is ``alice123``."""
         client = self._clients.enter_context(interbank.Client(self.address, certs=self.certs, name="shell"))
         client.login(user, f"{user}123" if password is None else password)
         return client
+
+    def set_merchant(self, user: str, name: str, *origins: str) -> None:
+        """Make a customer a merchant, or change one. ``origins`` replace those to which its payers may return."""
+        self.run("user", "set", user, f"--merchant={name}", *(f"--origin={origin}" for origin in origins))
+
+    def checkout(self, link: str) -> "Checkout":
+        """Return what a customer sees at a request's link, with the ``return_url`` that the browser would open."""
+        with interbank.Client(self.address, certs=self.certs, name="shell") as client:
+            return client.checkout(link)
+
+    def approve(self, link: str, account: str = "alice@ICICI", password: str | None = None) -> "TransactionResult":
+        """Approve a request as the owner of ``account``, with any mandate that it asks for, as on its page.
+
+        The result is committed or declined, and has the ``mandate_id``. Raises `interbank.ClientError`.
+        """
+        customer = self.client(account.partition("@")[0].lower(), password)
+        with customer:
+            return customer.approve(link, account, grants_mandate=customer.checkout(link).mandate is not None)
 
     def kill(self, node: str) -> None:
         """Kill ``gateway`` or a bank with SIGKILL. The supervisor restarts it within about a second."""
@@ -174,9 +201,11 @@ def _failure(command: Any, code: int, output: str) -> ClusterError:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the option that names the `cluster` command."""
+    """Add the options of the fixture."""
     text = f"the `cluster` command for the fixture interbank_cluster (default: ${_VARIABLE}, or on the PATH)"
     parser.addoption(_OPTION, metavar="PATH", help=text)
+    text = "give interbank_cluster the HTTP API, webhooks and the approval page"
+    parser.addoption(_WEB_OPTION, action="store_true", help=text)
 
 
 @pytest.fixture(scope="session")
@@ -186,7 +215,8 @@ def interbank_session_cluster(
     """Start the one cluster of this test process. Fixtures of a wider scope than a test use it."""
     with ExitStack() as stack:
         try:
-            cluster = Cluster(tmp_path_factory.mktemp("cluster"), pytestconfig.getoption(_OPTION))
+            command, web = pytestconfig.getoption(_OPTION), pytestconfig.getoption(_WEB_OPTION)
+            cluster = Cluster(tmp_path_factory.mktemp("cluster"), command, web=web)
             stack.enter_context(cluster).up()
         except ClusterError as error:
             raise pytest.fail.Exception(str(error), pytrace=False) from None
