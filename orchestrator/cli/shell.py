@@ -70,8 +70,8 @@ def shell(
       4  the payment is queued, and the next shell will send it: do not pay again
       5  all lines are done, but a run that ended early had paid some, which were not paid again
       6  the line repeats one that was declined, whose outcome had not been shown
-      7  a refund, authorize, capture or void got no response: repeat it with the same id;
-         or pay-file stopped: run it again
+      7  a refund, authorize, capture, void or charge got no response: repeat it with the same id;
+         or approve got none, or pay-file stopped: run it again
     \b
     Examples:
       cluster shell

@@ -48,6 +48,7 @@ from orchestrator.output.errors import (
 from orchestrator.output.pipes import discard_stdout, exit_with_reader
 from orchestrator.shell import parser, rendering
 from orchestrator.shell.api_keys import run_key_command
+from orchestrator.shell.checkout import ApprovalUnknown, approve, render_event, run_checkout_command
 from orchestrator.shell.parser import Command, ParseError, Simple
 from orchestrator.shell.pay_file import pay_file
 from orchestrator.shell.rendering import Output, describe_item, relabel_fields
@@ -85,8 +86,8 @@ def execute(session: ShellSession, command: Command) -> Output:  # noqa: PLR0911
             return run_key_command(session, command)
         case parser.ShowBalance(bank, user):
             return rendering.render_balances(session.query(lambda client: client.balances(bank, user)))
-        case parser.ShowHistory(count, user):
-            page = session.history(count, user)
+        case parser.ShowHistory(count, user, conditions):
+            page = session.history(count, user, **conditions)
             return rendering.render_history(
                 user or session.user, page.payments, has_more=bool(page.next_page_token)
             )
@@ -102,6 +103,11 @@ def execute(session: ShellSession, command: Command) -> Output:  # noqa: PLR0911
         case parser.CancelPayment(key):
             with _errors_with_key(key):
                 return rendering.render_payment(session.cancel(key))
+        case parser.ShowRequest(key) | parser.CancelRequest(key):
+            with _errors_with_key(key):
+                return run_checkout_command(session, command)
+        case parser.CreateRequest() | parser.ListRequests() | parser.ListMandates() | parser.RevokeMandate():
+            return run_checkout_command(session, command)
         case Simple.LIST_OUTBOX:
             return rendering.render_outbox(session.outbox_items(), were_sent=False)
         case Simple.SEND_OUTBOX:
@@ -117,6 +123,12 @@ def _errors_with_key(key: str) -> Iterator[None]:
         yield
     except (NotFound, CannotCancel) as error:
         raise CommandError(str(error).replace(payment_id_from_key(key), quote(key))) from error
+
+
+def _require_banks(known: Collection[str], *banks: str) -> None:
+    for bank in banks:
+        if bank not in known:
+            raise CommandError(f"there is no bank {bank!r}; cluster.yaml has {', '.join(known)}")
 
 
 class Interpreter:
@@ -172,7 +184,9 @@ class Interpreter:
                         user = name
                     case Simple.LOG_OUT | Simple.LOG_OUT_EVERYWHERE:
                         user = ""
-                    case parser.Pay() | parser.Authorize() | parser.FollowUp() | parser.PayFile():
+                    case (
+                        parser.Pay() | parser.Authorize() | parser.FollowUp() | parser.PayFile() | parser.Approve()
+                    ):
                         if follows_payment:  # the first one fails by itself, before anything is paid
                             self._check_payment(command, user, banks)
                         follows_payment = True
@@ -184,20 +198,25 @@ class Interpreter:
             self._print_error(CommandError("\n".join([text for _, text in errors] + advice)), errors[0][0])
         return not errors
 
-    def _check_payment(self, command: parser.Order | parser.PayFile, user: str, banks: Collection[str]) -> None:
+    def _check_payment(
+        self, command: parser.Order | parser.PayFile | parser.Approve, user: str, banks: Collection[str]
+    ) -> None:
         if not user:
             raise CommandError("log in first: login alice")
         if isinstance(command, parser.PayFile):
             if not os.access(Path(command.path).expanduser(), os.R_OK):
                 raise CommandError(f"{quote(command.path)} does not exist, or cannot be read")
             return
+        if isinstance(command, parser.Approve):
+            if not command.is_answered:
+                raise CommandError("a script must say what it approves: add `accept AMOUNT`, `--mandate` or both")
+            _require_banks(banks, command.from_bank)
+            return
         self._session.validate(command, user)
         if isinstance(
             payment := command.payment if isinstance(command, parser.Authorize) else command, parser.Pay
         ):
-            for bank in (payment.payee_account.partition("@")[2], payment.from_bank):
-                if bank not in banks:
-                    raise CommandError(f"there is no bank {bank!r}; cluster.yaml has {', '.join(banks)}")
+            _require_banks(banks, payment.payee_account.partition("@")[2], payment.from_bank)
 
     def run_lines(self, lines: Iterable[str], *, keep_going: bool) -> None:
         """Run lines until `quit` or the first failure. With ``keep_going``, a failure does not stop them."""
@@ -216,6 +235,8 @@ class Interpreter:
             return OK if command is None else self._run(command)
         except ParseError as error:
             return self._print_error(error, USAGE)
+        except ApprovalUnknown as error:
+            return self._print_error(error, OUTCOME_UNKNOWN)
         except (CommandError, CannotCancel, ClientError, OutboxError) as error:
             return self._print_error(error, FAILED)
 
@@ -253,8 +274,13 @@ class Interpreter:
                 self._watch(seconds or math.inf)
             case parser.Pay():
                 return self._pay(command)
-            case parser.PayFile():
-                output, code = pay_file(self._session, command, self._prompt if self._is_interactive else None)
+            case parser.PayFile() | parser.Approve():
+                # In a script, the prompt would take the next line for the answer.
+                prompt = self._prompt if self._is_interactive else None
+                if isinstance(command, parser.PayFile):
+                    output, code = pay_file(self._session, command, prompt)
+                else:
+                    output, code = approve(self._session, command, prompt)
                 self._print(output, is_outcome=True)
                 self._exit_codes[len(self._exit_codes)] = code
                 return code
@@ -270,7 +296,7 @@ class Interpreter:
     def _watch(self, seconds: float) -> None:
         try:
             for event in self._session.watch(seconds):
-                self._print(rendering.render_history(self._session.user, [event.payment]))
+                self._print(render_event(self._session.user, event))
         except KeyboardInterrupt:
             click.echo("", err=True)
 

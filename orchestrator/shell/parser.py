@@ -7,13 +7,17 @@ closing quote. No other character is special, so backslashes, apostrophes and # 
 import re
 from calendar import monthrange
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
-from datetime import date, timedelta
+from dataclasses import dataclass, field
+from datetime import date, datetime, timedelta
 from enum import Enum, auto
 from functools import partial
 from itertools import takewhile
+from typing import Any, cast, get_args
 
 from interbank.api_keys import SCOPES, SCOPES_RULE
+from interbank.checkout import RequestStatus
+from interbank.errors import InvalidArgument
+from interbank.models import PaymentFilter, filter_to_proto
 from interbank.names import (
     fold_bank,
     fold_user,
@@ -25,6 +29,7 @@ from interbank.names import (
     payment_id_from_key,
 )
 from interbank.sanitize import quote
+from orchestrator.output.local_time import from_local
 
 HELP = """\
 login [USER]                                 log in; asks for the password
@@ -42,7 +47,22 @@ void ID                                      release what was authorized for you
 refund, capture, void ... of PAYER           if several payers have used the ID
 refund, authorize, ... [memo "..."] id KEY   once, however often it is run
 refund, authorize, ... --force               even if it looks like a repeat
+approve URL from BANK                        show a merchant's request, and ask
+approve ... [accept AMOUNT] [--mandate]      in a script: approve exactly this
+mandate ls | revoke ID                       who may charge whom; end one
+charge MANDATE AMOUNT [memo "..."] [id KEY]  merchants: take money under one
+request create AMOUNT to BANK [memo "..."]   merchants: get a link for a payer
+request create ... [for 3d] [from PAYER]     how long it is open, and to whom
+request create ... [ref TEXT] [id KEY]       an end-to-end id; create it once
+request create ... --manual                  authorize now, and capture later
+request create ... mandate AMOUNT per month  also a mandate; or per day or week
+request create ... [each AMOUNT] [until DAY] its most per charge; its last day
+request ls [STATUS] [-n COUNT]               open, paid, cancelled or expired
+request show ID | cancel ID                  one request, by its ID or KEY
 history [-n COUNT]                           your payments, newest first
+history ... [kind refund,capture]            only these kinds
+history ... [outcome declined] [with USER]   ... one outcome; one other party
+history ... [ref TEXT] [during 2026-12]      ... an end-to-end id; some days
 payment ID                                   one payment, by its ID or KEY
 statement [2026-12 | 2026-12-31]             your accounts in a month or a day
 statement 2026-04-01..2027-03-31             ... or in a range of days or months
@@ -89,7 +109,13 @@ _DURATION = re.compile(r"([0-9]{1,7})([smhd])")
 _UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 _OPTIONS = {"memo": 'memo "..."', "id": "id KEY", "--force": "--force", "for": "for 3d", "of": "of PAYER"}
 _OPTIONS |= {"--dry-run": "--dry-run", "--report": "--report PATH", "limit": "limit AMOUNT"}
-_FLAGS = ("--force", "--dry-run")
+_OPTIONS |= {"accept": "accept AMOUNT", "--mandate": "--mandate", "--manual": "--manual", "from": "from PAYER"}
+_OPTIONS |= {"mandate": "mandate AMOUNT", "per": "per month", "each": "each AMOUNT", "until": "until 2027-12-31"}
+_OPTIONS |= {"-n": "-n COUNT", "kind": "kind refund", "outcome": "outcome declined", "with": "with USER"}
+_OPTIONS |= {"ref": "ref TEXT", "during": "during 2026-12"}
+_FLAGS = ("--force", "--dry-run", "--mandate", "--manual")
+_REQUEST_OPTIONS = ("memo", "for", "from", "ref", "id", "--manual", "mandate", "per", "each", "until")
+_HISTORY_FILTERS = {"kind": "kind", "outcome": "outcome", "with": "counterparty", "ref": "end_to_end_id"}
 _WORD = re.compile(r"\S+")
 
 
@@ -161,7 +187,10 @@ class Authorize:
 
 @dataclass(frozen=True)
 class FollowUp:
-    """Refund, capture or void the transaction with the id or key ``original``. No ``amount`` means all of it."""
+    """Refund, capture or void the transaction with the id or key ``original``. No ``amount`` means all of it.
+
+    For the verb charge, ``original`` is the id of a mandate.
+    """
 
     verb: str
     original: str
@@ -170,6 +199,84 @@ class FollowUp:
     memo: str = ""
     key: str = ""
     is_forced: bool = False
+
+
+@dataclass(frozen=True)
+class Approve:
+    """Pay a merchant's request. ``accepted`` is the amount that the line agrees to, as typed."""
+
+    link: str
+    from_bank: str
+    accepted: str | None = None
+    grants_mandate: bool = False
+
+    @property
+    def is_answered(self) -> bool:
+        """Whether the line itself says what it approves, so that nobody is asked."""
+        return self.accepted is not None or self.grants_mandate
+
+
+@dataclass(frozen=True)
+class AskedMandate:
+    """The terms of the mandate that a request asks for. The amounts are as typed."""
+
+    per_period: str
+    period: str
+    per_charge: str
+    ends_at: datetime | None = None
+
+
+@dataclass(frozen=True)
+class CreateRequest:
+    """Ask for money into the account at ``bank``. Only a request with a ``mandate`` may have no ``amount``."""
+
+    amount: str | None
+    bank: str
+    description: str = ""
+    duration: timedelta | None = None
+    payer: str = ""
+    end_to_end_id: str = ""
+    key: str = ""
+    is_manual_capture: bool = False
+    mandate: AskedMandate | None = None
+
+
+@dataclass(frozen=True)
+class ShowRequest:
+    """Show one of a merchant's requests."""
+
+    key: str
+    user: str = ""
+
+
+@dataclass(frozen=True)
+class CancelRequest:
+    """Cancel one of the merchant's requests."""
+
+    key: str
+
+
+@dataclass(frozen=True)
+class ListRequests:
+    """Show a merchant's newest requests."""
+
+    status: RequestStatus | None = None
+    count: int = 20
+    user: str = ""
+
+
+@dataclass(frozen=True)
+class ListMandates:
+    """Show the mandates that a user has granted or received."""
+
+    user: str = ""
+
+
+@dataclass(frozen=True)
+class RevokeMandate:
+    """Revoke a mandate."""
+
+    mandate_id: str
 
 
 @dataclass(frozen=True)
@@ -193,6 +300,7 @@ class ShowHistory:
 
     count: int = 20
     user: str = ""
+    conditions: PaymentFilter = field(default_factory=PaymentFilter)
 
 
 @dataclass(frozen=True)
@@ -253,6 +361,7 @@ class MenuChoice:
 
 Order = Pay | Authorize | FollowUp
 """The commands that order one transaction."""
+CheckoutCommand = CreateRequest | ShowRequest | CancelRequest | ListRequests | ListMandates | RevokeMandate
 Command = (
     Simple
     | LogIn
@@ -260,6 +369,8 @@ Command = (
     | PayFile
     | Authorize
     | FollowUp
+    | Approve
+    | CheckoutCommand
     | CancelPayment
     | ShowBalance
     | ShowHistory
@@ -438,6 +549,89 @@ def _parse_followup(verb: str, words: list[str]) -> Command:
     return FollowUp(verb, _parse_key(words[0]), part, payer, options.get("memo", ""), key, "--force" in options)
 
 
+def _parse_charge(words: list[str]) -> Command:
+    names = ("memo", "id", "--force")
+    amount = list(takewhile(lambda word: word.lower() not in names, words[1:]))
+    if not amount or not words[0].strip():
+        raise ParseError('write: charge MANDATE AMOUNT [memo "..."] [id KEY]')
+    options = _parse_options(words[1 + len(amount) :], names, "the mandate and the amount")
+    memo, key = options.get("memo", ""), _parse_id_option(options)
+    return FollowUp("charge", _parse_key(words[0]), _join_amount(amount), "", memo, key, "--force" in options)
+
+
+def _parse_approve(words: list[str]) -> Command:
+    if len(words) < 3 or words[1].lower() != "from":
+        raise ParseError("write: approve URL from ICICI")
+    options = _parse_options(words[3:], ("accept", "--mandate"), "the bank")
+    return Approve(words[0], parse_bank(words[2]), options.get("accept"), "--mandate" in options)
+
+
+def _parse_request(words: list[str]) -> Command:
+    if words[:1] == ["create"]:
+        return _parse_new_request(words[1:])
+    if words[:1] == ["cancel"] and len(words) == 2:
+        return CancelRequest(_parse_key(words[1]))
+    words, user = _split_user(words)
+    count = 20
+    if words[-2:-1] == ["-n"]:
+        words, count = words[:-2], _parse_count("request ls", words[-1])
+    match words:
+        case [] | ["ls"]:
+            return ListRequests(None, count, user)
+        case ["ls", status] if status in get_args(RequestStatus):
+            return ListRequests(cast("RequestStatus", status), count, user)
+        case ["show", key]:
+            return ShowRequest(_parse_key(key), user)
+        case _:
+            raise ParseError(
+                "write: request create 499 to HDFC, request ls [open | paid | cancelled | expired],"
+                " request show ID, or request cancel ID"
+            )
+
+
+def _parse_new_request(words: list[str]) -> Command:
+    usage = 'write: request create 499 to HDFC memo "Order 17"'
+    keywords = [word.lower() for word in words]
+    if "to" not in keywords[:-1]:
+        raise ParseError(f"a request needs an amount, and `to` with your bank; {usage}")
+    end = keywords.index("to")
+    options = _parse_options(words[end + 2 :], _REQUEST_OPTIONS, "the bank")
+    mandate = _parse_asked_mandate(options)
+    if not end and not mandate:
+        raise ParseError(f"a request needs an amount, or a mandate; {usage}")
+    return CreateRequest(
+        _join_amount(words[:end]) if end else None,
+        parse_bank(words[end + 1]),
+        options.get("memo", ""),
+        _parse_duration(options["for"]) if "for" in options else None,
+        parse_user(options["from"]) if "from" in options else "",
+        options.get("ref", ""),
+        _parse_id_option(options),
+        "--manual" in options,
+        mandate,
+    )
+
+
+def _parse_asked_mandate(options: dict[str, str]) -> AskedMandate | None:
+    if not options.keys() & {"mandate", "per", "each", "until"}:
+        return None
+    if "mandate" not in options or options.get("per") not in ("day", "week", "month"):
+        raise ParseError("write: mandate 1000 per month, or per week or day; then perhaps each 500 until 2027-12")
+    usage = "write: until 2027-12-31, or until 2027-12"
+    ends_at = _midnight(_parse_days(options["until"], usage)[1], days_later=1) if "until" in options else None
+    return AskedMandate(options["mandate"], options["per"], options.get("each", options["mandate"]), ends_at)
+
+
+def _parse_mandate(words: list[str]) -> Command:
+    match _split_user(words):
+        case [] | ["ls"], user:
+            return ListMandates(user)
+        case ["revoke", mandate_id], "":
+            return RevokeMandate(mandate_id)
+        case _:
+            raise ParseError("write: mandate ls, or mandate revoke ID")
+
+
 def _join_amount(words: list[str]) -> str:
     amount = " ".join(words)  # a symbol or a code may stand apart
     if sum(any(map(str.isdigit, word)) for word in words) > 1:
@@ -472,12 +666,26 @@ def _parse_options(words: list[str], names: tuple[str, ...], after: str) -> dict
 
 def _parse_history(words: list[str]) -> Command:
     words, user = _split_user(words)
-    if not words:
-        return ShowHistory(user=user)
-    count = _parse_number(words[1]) if len(words) == 2 and words[0] == "-n" else 0
-    if not 1 <= count <= _HISTORY_MAX:
-        raise ParseError(f"write: history, or history -n 50 (at most {_HISTORY_MAX})")
-    return ShowHistory(count, user)
+    options = _parse_options(words, ("-n", *_HISTORY_FILTERS, "during"), "history")
+    given: dict[str, Any] = {name: options[word] for word, name in _HISTORY_FILTERS.items() if word in options}
+    if "kind" in given:
+        given["kind"] = given["kind"].lower().split(",")
+    if "during" in options:
+        usage = "write: during 2026-12, during 2026-12-31, or during 2026-04-01..2027-03-31"
+        first, last = _parse_range(options["during"], usage)
+        given |= {"decided_from": _midnight(first), "decided_before": _midnight(last, days_later=1)}
+    conditions = cast("PaymentFilter", given)
+    try:
+        filter_to_proto(conditions)
+    except InvalidArgument as error:
+        raise ParseError(str(error)) from error
+    return ShowHistory(_parse_count("history", options.get("-n", "20")), user, conditions)
+
+
+def _parse_count(command: str, text: str) -> int:
+    if not 1 <= (count := _parse_number(text)) <= _HISTORY_MAX:
+        raise ParseError(f"write: {command}, or {command} -n 50 (at most {_HISTORY_MAX})")
+    return count
 
 
 def _parse_payment(words: list[str]) -> Command:
@@ -498,28 +706,37 @@ def _parse_statement(words: list[str]) -> Command:
     options: dict[str, str] = {}
     while len(words) >= 2 and words[-2].lower() in {"at", "in"} - options.keys():
         options[words[-2].lower()], words = words[-1], words[:-2]
-    first = last = ""
-    if words:
-        start, dots, end = " ".join(words).partition("..")
-        first, last = _parse_days(start)[0], _parse_days(end if dots else start)[1]
-    if last < first:
-        raise ParseError(f"{last} is before {first}; {_STATEMENT_USAGE}")
+    first, last = _parse_range(" ".join(words), _STATEMENT_USAGE) if words else ("", "")
     bank = parse_bank(options["at"]) if "at" in options else ""
     return ShowStatement(first, last, options.get("in", ""), bank, user, file_format)
 
 
-def _parse_days(text: str) -> tuple[str, str]:
+def _midnight(day: str, days_later: int = 0) -> datetime:
+    """Return the start of a day in the machine's time zone, in which the shell also shows times."""
+    return from_local(datetime.fromisoformat(day) + timedelta(days_later))
+
+
+def _parse_range(text: str, usage: str) -> tuple[str, str]:
+    """Return the first and the last date of a month, a day, or a range of them."""
+    start, dots, end = text.partition("..")
+    first, last = _parse_days(start, usage)[0], _parse_days(end if dots else start, usage)[1]
+    if last < first:
+        raise ParseError(f"{last} is before {first}; {usage}")
+    return first, last
+
+
+def _parse_days(text: str, usage: str) -> tuple[str, str]:
     """Return the first and the last date of a month or a day."""
     match = _PERIOD.fullmatch(text)
     if match is None:
-        raise ParseError(f"{text[:40]!r} is not a month or a day; {_STATEMENT_USAGE}")
+        raise ParseError(f"{text[:40]!r} is not a month or a day; {usage}")
     year, month = int(match[1]), int(match[2])
     if year not in _YEARS:
-        raise ParseError(f"{text} is not in the years {_YEARS[0]} to {_YEARS[-1]}; {_STATEMENT_USAGE}")
+        raise ParseError(f"{text} is not in the years {_YEARS[0]} to {_YEARS[-1]}; {usage}")
     try:
         first = date(year, month, int(match[3] or 1))
     except ValueError as error:
-        raise ParseError(f"the calendar has no {text}; {_STATEMENT_USAGE}") from error
+        raise ParseError(f"the calendar has no {text}; {usage}") from error
     return str(first), str(first if match[3] else first.replace(day=monthrange(year, month)[1]))
 
 
@@ -572,6 +789,10 @@ _PARSERS: dict[str, Callable[[list[str]], Command]] = {
     **{verb: partial(_parse_pay, verb) for verb in ("pay", "authorize")},
     **{verb: partial(_parse_followup, verb) for verb in ("refund", "capture", "void")},
     "pay-file": _parse_pay_file,
+    "approve": _parse_approve,
+    "request": _parse_request,
+    "mandate": _parse_mandate,
+    "charge": _parse_charge,
     "history": _parse_history,
     "payment": _parse_payment,
     "statement": _parse_statement,
@@ -590,8 +811,12 @@ _SIMPLE = {
 }
 COMMAND_WORDS = tuple(name for name in (*_PARSERS, *_SIMPLE) if name != "?")
 _KEYWORDS = {
+    "approve": ("from", "accept", "--mandate"),
+    "request": ("create", "ls", "show", "cancel", "to", *_REQUEST_OPTIONS, *get_args(RequestStatus)),
+    "mandate": ("ls", "revoke"),
+    "charge": ("memo", "id", "--force"),
     "balance": ("of",),
-    "history": ("-n", "of"),
+    "history": ("-n", *_HISTORY_FILTERS, "during", "of"),
     "key": ("create", "ls", "revoke", "limit", "for", *SCOPES),
     "logout": ("everywhere",),
     "outbox": ("ls", "send", "cancel"),
@@ -612,6 +837,7 @@ def complete(line: str, banks: Iterable[str]) -> list[str]:
     if before:
         command = before.split()[0].lower()
         user, at, _ = word.rpartition("@")
-        accounts = [f"{user}{at}{bank}" for bank in banks] if command in ("balance", "pay", "authorize") else []
+        has_bank = command in ("balance", "pay", "authorize", "approve", "request")
+        accounts = [f"{user}{at}{bank}" for bank in banks] if has_bank else []
         candidates = (*_KEYWORDS.get(command, ()), *accounts)
     return [each for each in candidates if each.lower().startswith(word.lower())]

@@ -14,13 +14,15 @@ from interbank import (
     ActiveSession,
     Balance,
     Balances,
+    Mandate,
+    MandateTerms,
     OutboxItem,
     OutboxState,
     PaymentRequest,
+    PaymentRequestView,
     PaymentView,
     SessionInfo,
     Statement,
-    TransactionResult,
     describe_reason,
 )
 from interbank.errors import GATEWAY
@@ -29,6 +31,7 @@ from interbank.sanitize import quote
 from orchestrator.output.console import render_table
 from orchestrator.output.local_time import format_local, to_local
 
+_Record = ActiveSession | Mandate | MandateTerms | PaymentRequest | PaymentRequestView | PaymentView | SessionInfo
 _STATES = {
     OutboxState.NEVER_SENT: "never sent",
     OutboxState.UNKNOWN: "sent, outcome unknown",
@@ -50,9 +53,12 @@ _DONE = {
     "freeze": "account frozen",
     "unfreeze": "account unfrozen",
     "close": "account closed",
+    "mandate": "granted",
 }
 _FIELD_LABELS = {
     "amount_minor": "amount",
+    "expires_in": "`for`",
+    "mandate_id": "mandate",
     "new_password": "new password",
     "original_id": "ID",
     "original_payer": "`of PAYER`",
@@ -90,7 +96,7 @@ def render_login(user: str, info: SessionInfo | None, pending: Sequence[OutboxIt
         ]
         return Output(lines, {"user": user, "gateway": "unavailable"})
     greeting = f"Logged in as {info.user} ({info.role}) until {to_local(info.expires_at):%H:%M}."
-    fields = {**_json_fields(info), "waiting": [*map(_item_fields, pending)]}
+    fields = {**json_fields(info), "waiting": [*map(_item_fields, pending)]}
     return Output([greeting, *describe_pending(pending, "will be sent")], fields)
 
 
@@ -118,7 +124,7 @@ def render_sessions(sessions: Sequence[ActiveSession]) -> Output:
         for each in sessions
     ]
     lines = render_table([("SINCE", "UNTIL", "CERTIFICATE", ""), *rows])
-    return Output(lines, {"sessions": [*map(_json_fields, sessions)]})
+    return Output(lines, {"sessions": [*map(json_fields, sessions)]})
 
 
 def render_balances(found: Balances) -> Output:
@@ -138,7 +144,7 @@ def render_history(user: str, payments: Sequence[PaymentView], *, has_more: bool
     lines = render_table([header, *rows]) if rows else ["No payments."]
     if has_more:
         lines.append("There are older ones: `history -n COUNT` and `statement` show them.")
-    return Output(lines, {"payments": [*map(_json_fields, payments)]})
+    return Output(lines, {"payments": [*map(json_fields, payments)]})
 
 
 def render_lookup(user: str, view: PaymentView) -> Output:
@@ -148,25 +154,31 @@ def render_lookup(user: str, view: PaymentView) -> Output:
         (f"{view.kind.capitalize()} of", view.original_id),
         (f"{view.authorization_state.capitalize()} by", view.ended_by_id),
         *(("Refunded by", refund_id) for refund_id in view.refund_ids),
+        ("Request", view.request_id),
+        ("Mandate", view.mandate_id),
     ]
     return output._replace(lines=output.lines + [f"{label} {linked}" for label, linked in links if linked])
 
 
-def render_transaction(result: TransactionResult, *, is_repeat: bool = False) -> Output:
-    """Render `refund`, `authorize`, `capture` and `void`."""
-    done, amount = _DONE[result.kind], format_money(result.amount_minor, result.currency)
+def render_transaction(result: PaymentView, *, is_repeat: bool = False) -> Output:
+    """Render `refund`, `authorize`, `capture`, `void`, `approve` and `charge`."""
+    done, amount = _describe_done(result), format_money(result.amount_minor, result.currency)
     what = f"{amount} {'to' if result.moved_minor else 'for'} {result.payee_account} from {result.payer_account}"
     if result.outcome != "committed":
         line = f"Not {done}: {describe_reason(result.reason)}"
+    elif result.kind == "mandate":
+        line = f"Granted {result.payee_account} a mandate on {result.payer_account}"
     elif result.expires_at:
         line = f"Authorized {what} until {format_local(result.expires_at)}"
     else:
         released = f"; {format_money(result.released_minor, result.currency)} released"
         line = f"{done.capitalize()} {what}{released if result.released_minor else ''}"
     lines = [f"{line}.  {result.payment_id}"]
+    if result.mandate_id and not result.is_charge:
+        lines.append(f"To end the mandate: mandate revoke {result.mandate_id}")
     if is_repeat:
         lines.append(_describe_repeat(result.kind, result.created_at))
-    return Output(lines, {"payment": {**_json_fields(result), "state": result.outcome}, "is_repeat": is_repeat})
+    return Output(lines, {"payment": {**json_fields(result), "state": result.outcome}, "is_repeat": is_repeat})
 
 
 def _describe_repeat(kind: str, requested_at: datetime) -> str:
@@ -259,11 +271,15 @@ def _balance_notes(balance: Balance) -> str:
     return f"({', '.join(notes)})" if notes else ""
 
 
+def _describe_done(view: PaymentView) -> str:
+    return "charged" if view.is_charge else _DONE.get(view.kind, view.kind)
+
+
 def _describe_outcome(view: PaymentView) -> str:
     if view.outcome != "committed":
         outcome = f"failed: {view.reason.replace('_', ' ')}" if view.outcome == "declined" else view.outcome
         return outcome if view.kind == "payment" else f"{view.kind} {outcome}"
-    parts = [_DONE.get(view.kind, view.kind)]
+    parts = [_describe_done(view)]
     if view.amount_minor and not view.moved_minor:
         parts[0] += f" {format_money(view.amount_minor, view.currency)}"
     if view.authorization_state == "authorized" and view.expires_at:
@@ -336,13 +352,19 @@ def _outbox_table(items: Sequence[OutboxItem]) -> list[str]:
     return render_table(rows)
 
 
-def _json_fields(record: ActiveSession | PaymentRequest | PaymentView | SessionInfo) -> dict[str, Any]:
-    values = {field.name: getattr(record, field.name) for field in dataclass_fields(record)}
-    return {name: _utc(value) if isinstance(value, datetime) else value for name, value in values.items()}
+def json_fields(record: _Record) -> dict[str, Any]:
+    """Return a record of the client library as a JSON object."""
+    return {field.name: _json_value(getattr(record, field.name)) for field in dataclass_fields(record)}
+
+
+def _json_value(value: object) -> object:
+    if isinstance(value, MandateTerms):
+        return json_fields(value)
+    return _utc(value) if isinstance(value, datetime) else value
 
 
 def _item_fields(item: OutboxItem) -> dict[str, Any]:
-    return {**_json_fields(item.request), "state": item.state.name.lower(), "reason": item.reason}
+    return {**json_fields(item.request), "state": item.state.name.lower(), "reason": item.reason}
 
 
 def _utc(at: datetime) -> str:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, Unpack
 
 from tenacity import Retrying
 
@@ -35,6 +35,7 @@ from interbank import (
     new_payment_id,
 )
 from interbank.failpoints import failpoint
+from interbank.models import PaymentFilter
 from interbank.money import parse_amount
 from interbank.names import Identity, PeerKind, payment_id_from_key
 from interbank.retry import policy
@@ -297,9 +298,21 @@ class ShellSession:
             worker.wake()  # it detects when the gateway is back
             raise
 
-    def history(self, page_size: int, user: str = "", page_token: str = "") -> Page:
-        """Return a page of payments, newest first."""
-        return self.query(lambda client: client.history_page(page_size, page_token, user))
+    def retry(self, call: Callable[[Client], T]) -> T:
+        """Make an idempotent call like `query`, and repeat it after transient errors for ``patience_s``."""
+        return Retrying(**policy(self._patience_s))(lambda: self.query(call))
+
+    def history(self, count: int, user: str = "", **conditions: Unpack[PaymentFilter]) -> Page:
+        """Return the newest ``count`` payments that meet the conditions. The gateway's pages may be short."""
+
+        def extend(read: Page, client: Client) -> Page:
+            page = client.history_page(count - len(read.payments), read.next_page_token, user, **conditions)
+            return Page(read.payments + page.payments, page.next_page_token)
+
+        found = self.query(partial(extend, Page((), "")))
+        while found.next_page_token and len(found.payments) < count:
+            found = self.query(partial(extend, found))
+        return found
 
     def watch(self, seconds: float) -> Iterator[Event]:
         """Yield new events for ``seconds``, which may be infinite. It waits out an outage, and misses nothing."""
@@ -343,18 +356,20 @@ class ShellSession:
         return self.query(lambda client: client.pay_file(file, timeout=timeout, **options))
 
     def transact(self, command: Authorize | FollowUp, key: str) -> TransactionResult:
-        """Send a refund, an authorization, a capture or a void under ``key``. The outbox holds only payments."""
+        """Send a refund, an authorization, a capture, a void or a charge under ``key``, without the outbox."""
         call: Callable[..., TransactionResult]
         if isinstance(command, Authorize):
             request = self._build_request(command.payment)
             accounts = request.payer_account, request.payee_account
             call = partial(self._client.authorize, *accounts, request.amount, request.currency)
             call = partial(call, duration=command.duration, memo=request.memo)
+        elif command.verb == "charge":
+            call = partial(self._client.charge, command.original, command.amount, self.currency, memo=command.memo)
         else:
             amount = () if command.amount is None else (command.amount, self.currency)
             call = getattr(self._client, command.verb)
             call = partial(call, command.original, *amount, payer=command.payer, memo=command.memo)
-        return Retrying(**policy(self._patience_s))(lambda: self.query(lambda _: call(idempotency_key=key)))
+        return self.retry(lambda _: call(idempotency_key=key))
 
     def validate(self, command: Order, user: str) -> None:
         """Raise `CommandError` for whatever is wrong with an order of ``user`` and needs no gateway to tell."""
@@ -457,10 +472,10 @@ class ShellSession:
 
     def _build_request(self, command: Pay, user: str = "") -> PaymentRequest:
         accounts = f"{user or self._require_worker().user}@{command.from_bank}", command.payee_account
-        payment_id = payment_id_from_key(command.key) if command.key else new_payment_id()
+        key = command.key or new_payment_id()
         try:
             amount_minor = parse_amount(command.amount, self.currency)
-            request = PaymentRequest(payment_id, *accounts, amount_minor, self.currency, command.memo)
+            request = PaymentRequest(key, *accounts, amount_minor, self.currency, command.memo)
             parse_payment(request.payment_id, accounts, amount_minor, self.currency, command.memo)
         except (ValueError, ValidationError) as error:
             raise CommandError(str(error)) from error

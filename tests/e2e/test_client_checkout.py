@@ -1,0 +1,161 @@
+"""Payment requests, mandates and metadata through both clients and the shell."""
+
+import asyncio
+import inspect
+import re
+import ssl
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import httpx
+import pytest
+
+import interbank
+from interbank.testing import Cluster
+from orchestrator.shell.checkout import render_event
+from tests.e2e.test_refunds import run_lines
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+
+TERMS = interbank.MandateTerms(per_charge_minor=300, per_period_minor=100_000, period="month")
+
+
+class Awaited:
+    """Either client, with methods that are all awaited and return lists in place of iterators."""
+
+    def __init__(self, client):
+        self._client = client
+
+    def __getattr__(self, name):
+        async def call(*arguments, **options):
+            result = getattr(self._client, name)(*arguments, **options)
+            if inspect.isasyncgen(result):
+                return [each async for each in result]
+            if inspect.isawaitable(result):
+                return await result
+            return list(result) if inspect.isgenerator(result) else result
+
+        return call
+
+
+@pytest.fixture(params=["Client", "AsyncClient"])
+async def clients(request, cluster):
+    """Provide the clients of the shop, of alice, and of nobody."""
+    options = f"localhost:{cluster.gateway_port}", cluster.folder / "certs", "shell"
+    shop, alice, nobody = opened = [Awaited(getattr(interbank, request.param)(*options)) for _ in range(3)]
+    await shop.login("shop", "shop123")
+    await alice.login("alice", "alice123")
+    yield shop, alice, nobody
+    for each in opened:
+        await each.close()
+
+
+@pytest.fixture
+def key(request):
+    return request.node.name
+
+
+async def test_a_request_is_paid_once_and_its_mandate_is_charged_until_it_is_revoked(clients, key):
+    shop, alice, nobody = clients
+    cursor = (await shop.events_page("now")).cursor
+    options = {"idempotency_key": key, "metadata": {"order": "17"}, "mandate": TERMS, "description": "Tea"}
+    request = await shop.create_payment_request("shop@HDFC", "5", "INR", **options)
+    assert await shop.create_payment_request("shop@HDFC", "5", "INR", **options) == request
+    assert (request.status, request.idempotency_key, request.metadata) == ("open", key, {"order": "17"})
+    assert (await nobody.checkout(request.url)).mandate == TERMS
+    with pytest.raises(interbank.InvalidArgument, match="grants_mandate"):
+        await alice.approve(request.url, "alice@ICICI")
+    first, second = [await alice.approve(request.url, "alice@ICICI", grants_mandate=True) for _ in range(2)]
+    assert (first.moved_minor, first.request_id, second.reason) == (
+        500,
+        request.request_id,
+        "request_already_paid",
+    )
+    assert (await alice.checkout(request.url, as_payer=True)).payment.payment_id == first.payment_id
+    assert (await shop.cancel_payment_request(key)).status == "paid"
+
+    mandate_id, options = first.mandate_id, {"idempotency_key": f"{key}/1", "metadata": {"month": "1"}}
+    charge, again = [await shop.charge(mandate_id, "3", "INR", **options) for _ in range(2)]
+    assert (charge.moved_minor, charge.metadata, again.replayed) == (300, {"month": "1"}, True)
+    assert (await shop.charge(mandate_id, amount_minor=301)).reason == "mandate_charge_limit_exceeded"
+    assert (await alice.mandates())[0] == (mandate := await alice.mandate(mandate_id))
+    assert (mandate.period_charged_minor, mandate.metadata) == (300, {})
+    assert (await alice.revoke_mandate(mandate_id)).revoked_by == "alice"
+    assert (await shop.charge(mandate_id, amount_minor=1)).reason == "mandate_revoked"
+
+    events = await shop.events(cursor)
+    assert [each.payment_request.status for each in events if each.payment_request] == ["open", "paid"]
+    assert [each.mandate.status for each in events if each.mandate] == ["active", "revoked"]
+    watched = [payment for each in events for payment in render_event("shop", each).fields["payments"]]
+    assert [each["amount_minor"] for each in watched if each["outcome"] == "committed"] == [500, 300]
+
+
+async def test_metadata_and_the_key_come_back_only_to_whoever_set_them(clients, key):
+    shop, alice, _ = clients
+
+    def marked(name):
+        return {"idempotency_key": f"{key} {name}", "metadata": {"step": name}}
+
+    order = "alice@ICICI", "shop@HDFC", "2", "INR"
+    await alice.pay(*order, **marked("pay"))
+    await alice.pay_many([interbank.PaymentRequest.create(*order, **marked(name)) for name in ("one", "two")])
+    await asyncio.gather(*(alice.authorize(*order, **marked(name)) for name in ("kept", "dropped")))
+    await shop.refund(f"{key} pay", **marked("refund"))
+    await shop.capture(f"{key} kept", **marked("capture"))
+    await shop.void(f"{key} dropped", **marked("void"))
+    for client, names in ((alice, "pay one two kept dropped"), (shop, "refund capture void")):
+        views = [each for each in await client.history() if each.idempotency_key.startswith(key)]
+        seen = {each.idempotency_key: each.metadata for each in views}
+        assert seen == {f"{key} {name}": {"step": name} for name in names.split()}
+
+
+async def test_requests_are_listed_across_pages_and_by_status(clients, key, monkeypatch):
+    shop, *_ = clients
+    monkeypatch.setattr("interbank.checkout.HISTORY_PAGE_SIZE", 1)
+    options = {"end_to_end_id": key[-20:], "expires_in": timedelta(days=1), "capture": "manual"}
+    made = [await shop.create_payment_request("shop@HDFC", "1", "INR", **options) for _ in range(3)]
+    await shop.cancel_payment_request(made[1].request_id)
+    assert await shop.payment_requests(status="open", end_to_end_id=key[-20:]) == [made[2], made[0]]
+
+
+def test_the_shell_takes_a_subscription_from_its_request_to_its_revocation(cluster):
+    create = "request create to HDFC memo Club mandate 9 per day each 5 until 2999-12 id club"
+    _, (club, order) = run_lines(cluster, "shop", create, "request create 4 to HDFC --manual from bob id order")
+    club_link, order_link = (f"approve {each['payment_request']['url']} from HDFC" for each in (club, order))
+    lines = order_link, "yes", f"{order_link} accept 4", order_link, f"{club_link} --mandate", "mandate ls"
+    _, (unasked, _, approved, repeated, granted, listed) = run_lines(cluster, "bob", *lines)
+    assert "nobody to ask; to approve it, end the line with `accept 4.00`" in unasked["error"]
+    assert (approved["payment"]["kind"], repeated["is_repeat"]) == ("authorization", True)
+    mandate_id = granted["payment"]["mandate_id"]
+    assert listed["mandates"][0]["mandate_id"] == mandate_id
+
+    charge = f"charge {mandate_id} 5 id club-1"
+    shown = cluster.shell("shop", charge, charge, "capture order", "request ls paid", "request show club")
+    assert shown.count("Charged ₹5.00 to shop@HDFC from bob@HDFC") == 2
+    assert re.search(r"₹4.00 +authorized by bob@HDFC", shown)
+    _, (cancelled, unknown) = run_lines(cluster, "shop", "request cancel order", "request show nothing")
+    assert cancelled["error"] == "'order' was not cancelled: bob@HDFC has approved it"
+    assert "'nothing'" in unknown["error"]
+
+    days = f"{datetime.now(UTC).year - 1}-01..2999-01"
+    lines = f"history kind payment with shop during {days}", f"mandate revoke {mandate_id}", "mandate ls"
+    shown = cluster.shell("bob", *lines, "history during 2020-01")
+    assert (shown.count("charged"), shown.count("captured")) == (1, 0)
+    assert re.search("revoked by bob.*No payments", shown, re.DOTALL)
+    assert "Not charged: mandate revoked" in cluster.shell("shop", f"charge {mandate_id} 1", expect=3)
+    assert cluster.shell("bob", "statement --format camt053").count("<Cd>RDDT</Cd>") == 2  # with the capture
+
+
+def test_the_fixture_can_give_a_shop_the_http_api_and_webhooks_to_loopback(tmp_path):
+    with Cluster(tmp_path, Path(__file__).parents[2] / "cluster", web=True) as cluster:
+        cluster.up()
+        secret = cluster.client("shop").create_api_key("test", "webhooks", password="shop123").secret
+        response = httpx.post(
+            f"{cluster.api_url}/v1/webhook_endpoints",
+            json={"url": "http://127.0.0.1:8000/webhooks"},
+            headers={"authorization": f"Bearer {secret}"},
+            verify=ssl.create_default_context(cafile=cluster.certs / "ca/ca.crt"),
+            trust_env=False,
+            timeout=60,
+        )
+        assert response.is_success, response.text

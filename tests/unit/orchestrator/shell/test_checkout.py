@@ -1,0 +1,123 @@
+"""`approve` approves only what was confirmed. tests/e2e/test_client_checkout.py has the other commands."""
+
+import re
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from interbank import Checkout, MandateTerms, OutcomeUnknown, Page
+from orchestrator.shell.parser import AskedMandate, CreateRequest, ListRequests, ParseError, parse
+from tests.unit.orchestrator.shell.test_commands import PAY, Shell
+from tests.unit.orchestrator.shell.test_refunds import view
+
+TERMS = MandateTerms(per_charge_minor=20_000, per_period_minor=90_000, period="month")
+APPROVE = "approve https://pay.example/pay/secret from ICICI"
+
+
+@pytest.fixture
+def open_shell(tmp_path, closed_at_end):
+    """Return a function that opens alice's shell, whose gateway has one request and counts its approvals."""
+
+    def open_with(*, amount_minor=500, mandate=None, description="Tea", failure=None, **options):
+        shell = closed_at_end(Shell(tmp_path, **options))
+        shell.approvals = []
+        fields = "shop@HDFC", amount_minor, "INR", description, "automatic", "", mandate, datetime.now(UTC)
+
+        def approve(_link, _account, *, grants_mandate, **_):
+            shell.approvals.append(grants_mandate)
+            if failure:
+                raise failure
+            return view("payment")
+
+        shell.gateway.checkout = lambda *_, **__: Checkout("id", "open", "", "Tea Shop", *fields)
+        shell.gateway.approve = approve
+        shell.run("login alice")
+        return shell
+
+    return open_with
+
+
+@pytest.mark.parametrize(
+    ("asked", "ending", "approvals"),
+    [
+        ({}, "", []),
+        ({}, "accept 5", [False]),
+        ({}, "accept 4", []),
+        ({}, 'accept ""', []),
+        ({}, "accept 5 --mandate", []),
+        ({"mandate": TERMS}, "accept 5", []),
+        ({"mandate": TERMS}, "--mandate", []),
+        ({"mandate": TERMS}, "accept 5 --mandate", [True]),
+        ({"mandate": TERMS, "amount_minor": 0}, "", []),
+        ({"mandate": TERMS, "amount_minor": 0}, "--mandate", [True]),
+    ],
+)
+def test_a_script_approves_only_what_its_line_states_and_is_never_asked(open_shell, asked, ending, approvals):
+    shell = open_shell(**asked, answers=["yes"])
+    assert (shell.run(f"{APPROVE} {ending}"), shell.approvals) == (0 if approvals else 1, approvals)
+
+
+def test_a_script_that_could_not_approve_pays_nothing_before_it(open_shell):
+    assert not open_shell().interpreter.check_script([PAY, APPROVE], ["HDFC", "ICICI"])
+
+
+@pytest.mark.parametrize(("answer", "approvals"), [("yes", [True]), ("", []), ("y", []), ("no", [])])
+def test_a_person_sees_the_mandate_and_the_escaped_description_and_must_type_yes(
+    open_shell, capsys, answer, approvals
+):
+    shell = open_shell(mandate=TERMS, description="Tea\x1b[8m\u2067", is_interactive=True, answers=[answer])
+    shell.run(APPROVE)
+    shown = capsys.readouterr().err
+    assert shell.approvals == approvals
+    assert r'"Tea\x1b[8m\u2067"' in shown
+    assert "Tea Shop (shop@HDFC)" in shown
+    assert "without asking you again: up to ₹200.00 at a time and ₹900.00 each calendar month" in shown
+
+
+def test_an_approval_without_a_response_has_an_unknown_outcome(open_shell, capsys):
+    assert open_shell(failure=OutcomeUnknown("lost")).run(f"{APPROVE} accept 5") == 7
+    assert "Run the same line again" in capsys.readouterr().err
+
+
+def test_the_history_reads_past_pages_that_a_filter_has_left_short(open_shell, capsys):
+    pages = {"": Page((), "a"), "a": Page((view("refund"),), "b"), "b": Page((view("refund"),), "c")}
+    shell = open_shell()
+    shell.gateway.history_page = lambda _size, token, _user, **_: pages[token]
+    assert shell.run("history kind refund -n 2") == 0
+    assert capsys.readouterr().out.count("refunded") == 2
+
+
+@pytest.mark.parametrize(
+    ("line", "command"),
+    [
+        ("request ls paid -n 5 of shop", ListRequests("paid", 5, "shop")),
+        (
+            "request create ₹ 5 to hdfc --manual for 1d from Alice memo to",
+            CreateRequest("₹ 5", "HDFC", "to", timedelta(1), "alice", is_manual_capture=True),
+        ),
+        (
+            "request create to HDFC mandate 9 per week until 2027-02",
+            CreateRequest(None, "HDFC", mandate=AskedMandate("9", "week", "9", datetime(2027, 3, 1).astimezone())),
+        ),
+    ],
+)
+def test_a_line_is_parsed(line, command):
+    assert parse(line) == command
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("approve link", "write: approve URL from"),
+        ("request create to HDFC", "needs an amount, or a mandate"),
+        ("request create 5 to HDFC each 5", "write: mandate 1000 per month"),
+        ("request ls unpaid", "request ls [open"),
+        ("charge mandate", "write: charge MANDATE AMOUNT"),
+        ("history kind gift", "kind: must be one of payment"),
+        ('history ref ""', "must not be empty"),
+        ("history during May", "write: during 2026-12"),
+    ],
+)
+def test_a_wrong_line_is_told_its_form(line, message):
+    with pytest.raises(ParseError, match=re.escape(message)):
+        parse(line)
