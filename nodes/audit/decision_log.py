@@ -107,6 +107,8 @@ class DecisionLogChecker:
                         yield Finding("follow-up", GATEWAY, f"committed, although {error}", transaction.key)
                     else:
                         followups[reference] = add_followup(earlier, transaction.kind, transaction.amount_minor)
+                if transaction.kind is Kind.AUTHORIZATION and transaction.key in followups:
+                    yield Finding("follow-up", GATEWAY, "an earlier transaction refers to it", transaction.key)
                 if transaction.key in self._references:
                     originals[transaction.key] = transaction
 
@@ -131,11 +133,9 @@ def _check_followup(
     if is_revoked and transaction.kind is Kind.CHARGE and not is_recovered:
         return "its mandate had been revoked"
     if transaction.request_key:
-        return (
-            None
-            if is_recovered or is_approval_of(transaction, original)
-            else "its request asks for something else"
-        )
+        _, merchant = transaction.request_key
+        is_lost = is_recovered and original is None and transaction.payee == merchant
+        return None if is_lost or is_approval_of(transaction, original) else "its request asks for something else"
     accounts = [(transaction.payer, transaction.payer_bank), (transaction.payee, transaction.payee_bank)]
     if transaction.kind is Kind.REFUND:
         accounts.reverse()

@@ -335,7 +335,8 @@ class Coordinator:
         """Handle a client's request: replay its outcome, join it in flight, reject it, or start it.
 
         ``recorded`` holds the stored decisions under the transaction's idempotency key, its reference and its
-        mandate, and ``followups`` the stored follow-ups of that reference and of that mandate's end.
+        mandate, and ``followups`` the stored follow-ups of that reference, of that mandate's end, and of an
+        authorization's own key.
         """
         transaction = request.transaction
         key = transaction.key
@@ -354,7 +355,12 @@ class Coordinator:
                 self._answer(request, conflict)
             return
         rejection = self._check_admission(transaction, key)
-        if rejection is not None:
+        if followups and key in followups and transaction.kind is Kind.AUTHORIZATION:
+            # The key is that of a paid request which a recovery has lost. Its approval would pass for an ending.
+            rejection = IdempotencyConflict("kind")
+        is_revoked = transaction.mandate is not None and self._is_revoked_charge(transaction, recorded, followups)
+        # That decline needs no bank, and tells the merchant to stop where a rejection would invite retries.
+        if rejection is not None and not (is_revoked and isinstance(rejection, BankUnavailable)):
             self._answer(request, rejection)
             return
         deadline_ms = self._now_ms + self._timeout_ms
@@ -366,11 +372,9 @@ class Coordinator:
         if transaction.reference is None:
             self._start(pending)
             return
-        mandate = transaction.mandate
-        source = recorded.get(mandate or transaction.reference)
+        source = recorded.get(transaction.mandate or transaction.reference)
         original = self._original(transaction.reference, source, followups)
-        is_charge = transaction.kind is Kind.CHARGE
-        if is_charge and mandate and self._original(end_key(mandate), source, followups).committed:
+        if is_revoked:
             self._decide(pending, Outcome.DECLINED, Reason.MANDATE_REVOKED)
         else:
             original.waiting[key] = pending
@@ -574,6 +578,17 @@ class Coordinator:
         for bank in pending.banks:
             self._awaited[bank][pending.key] = pending
             self._effects.prepares[bank].append(pending.prepare)
+
+    def _is_revoked_charge(
+        self,
+        transaction: Transaction,
+        recorded: Mapping[IdempotencyKey, Decision],
+        followups: Mapping[IdempotencyKey, Followups],
+    ) -> bool:
+        mandate = transaction.mandate
+        if mandate is None or transaction.kind is not Kind.CHARGE:
+            return False
+        return self._original(end_key(mandate), recorded.get(mandate), followups).committed is not None
 
     def _decline_charges(self, mandate: IdempotencyKey | None) -> None:
         """Decline the charges in flight of a revoked mandate. The newest go first, so that none is started."""

@@ -95,7 +95,7 @@ def _check_ending(ending: Transaction, original: Transaction | Entry | None, ear
     if original is None or original.kind is not Kind.AUTHORIZATION:
         return Reason.NOT_AN_AUTHORIZATION
     if earlier:
-        return _ALREADY[earlier.kind]
+        return _ALREADY.get(earlier.kind, Reason.NOT_AUTHORIZED)
     is_whole = ending.amount_minor + ending.released_minor == original.amount_minor
     return Reason.NONE if is_whole else Reason.EXCEEDS_AUTHORIZED
 

@@ -45,7 +45,7 @@ class Limiter:
         self.users: Mapping[str, UserLimits] = {}
         self.caps: Mapping[str, int] = {}
         self.disabled: set[str] = set()
-        """The users who cannot log in, and so could not revoke a mandate. They are not charged."""
+        """The users who cannot log in as customers, and so could not revoke a mandate. They are not charged."""
         self.api_keys: Mapping[str, Mapping[str, int]] = {}
         """The daily limits, by user and by the id of the key. A key that is missing may pay nothing."""
         self._totals = totals

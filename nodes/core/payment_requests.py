@@ -30,14 +30,14 @@ def closed_reason(ended_by: Kind) -> Reason:
 
 def is_approval_of(approval: Transaction, request: Transaction | None) -> bool:
     """Return whether ``approval`` gives exactly what ``request`` asks for, from a payer who may approve it."""
-    if request is None or request.request_terms is None:
+    if request is None or request.kind is not Kind.REQUEST:
         return False
+    terms = request.request_terms  # A request that a recovery has restored has none, and no link either.
     return (
-        approval.kind is _approval_kind(request)
+        (terms is None or (approval.kind is _approval_kind(request) and terms.payer in ("", approval.payer)))
         and (approval.payee, approval.payee_bank) == (request.payee, request.payee_bank)
         and (approval.amount_minor, approval.currency) == (request.amount_minor, request.currency)
         and approval.mandate_terms == request.mandate_terms
-        and request.request_terms.payer in ("", approval.payer)
     )
 
 

@@ -20,7 +20,7 @@ from nodes.core.followups import Followups
 from nodes.core.hash_chain import HashChain
 from nodes.core.heuristic import AttemptState, Resolution, ResolutionError
 from nodes.core.mandates import end_key
-from nodes.core.models import AttemptKey, Contradiction, Decision, DecisionMessage, IdempotencyKey, Vote
+from nodes.core.models import AttemptKey, Contradiction, Decision, DecisionMessage, IdempotencyKey, Kind, Vote
 from nodes.core.records import RECORDS_LOST, RECORDS_PAGE
 from nodes.core.settlement import Debt, Window, Windows
 from nodes.storage.copy import pages
@@ -213,7 +213,13 @@ async def _load(
     for event in events:
         if isinstance(event, Begin):
             keys += [request.transaction.key for request in event.requests]
-            for followup in [each.transaction for each in event.requests if each.transaction.reference]:
+            others = [
+                each.transaction
+                for each in event.requests
+                if each.transaction.reference or each.transaction.expires_at_us
+            ]
+            references.update([each.key for each in others if each.kind is Kind.AUTHORIZATION])
+            for followup in others:
                 references.update(
                     filter(None, [followup.reference, followup.mandate and end_key(followup.mandate)])
                 )

@@ -11,6 +11,7 @@ from interbank.money import format_amount
 from interbank.v1 import operator_pb2 as pb
 from nodes.core.limits import CAP_WARNING, Limiter, UserLimits
 from nodes.core.registry import Bank, User
+from nodes.core.roles import Role
 
 _USERS_SHOWN = 5
 _USERS_RANKED_PER_S = 10_000
@@ -32,7 +33,8 @@ class ConfiguredLimits:
 
     def use_user(self, user: User) -> None:
         """Set the limits of a user who has a session or an API key, may get one, or is being charged."""
-        (self._limiter.disabled.discard if user.is_enabled else self._limiter.disabled.add)(user.name)
+        may_revoke = user.is_enabled and user.role is Role.CUSTOMER
+        (self._limiter.disabled.discard if may_revoke else self._limiter.disabled.add)(user.name)
         if user.api_keys:
             self._api_keys[user.name] = {key.id: key.daily_limit_minor for key in user.api_keys}
         if user.limits:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from nodes.core.hash_chain import HashChain
 from nodes.core.models import GATEWAY_ONLY, Decision, Kind, Transaction
+from nodes.core.payment_requests import is_approval_of
 from nodes.recovery.logs import GatewayLogs
 from nodes.storage.copy import pages
 from nodes.storage.interface import GatewayChanges, GatewayStore
@@ -45,7 +46,9 @@ async def _select(store: GatewayStore, page: Sequence[Decision], with_requests: 
         if transaction.key in known or transaction.kind not in GATEWAY_ONLY or not decision.is_committed:
             continue
         if reference is None:
-            if not with_requests:
+            # A bank may have forged the approval, and a restore may have freed the key for another request.
+            approvals = await store.read_followups(transaction.key, 1) if transaction.key in ended else []
+            if not with_requests or not all(is_approval_of(each.transaction, transaction) for each in approvals):
                 continue
             deadline_us = 0 if transaction.key in ended else decision.created_at_us
             transaction = replace(transaction, expires_at_us=deadline_us)

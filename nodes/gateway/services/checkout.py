@@ -16,9 +16,9 @@ from interbank.names import split_account
 from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import checkout_pb2_grpc
 from nodes.core import mandates
-from nodes.core.coordinator import Decided, Superseded
+from nodes.core.coordinator import Decided, IdempotencyConflict, Superseded
 from nodes.core.models import Decision, IdempotencyKey, Kind, Transaction
-from nodes.core.payment_requests import approval_of, cancellation_of, request_expiry_of
+from nodes.core.payment_requests import approval_of, cancellation_of, is_approval_of, request_expiry_of
 from nodes.core.registry import Merchant, User
 from nodes.core.validation import ValidationError, format_payment_id, validate_followup
 from nodes.gateway import checkout_codec as codec
@@ -96,7 +96,11 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         if request.mandate_terms and mandates.has_expired(request.mandate_terms, request.expires_at_us):
             raise invalid_fields(("mandate.ends_at", "must be later than the time at which the request expires"))
         # A recovery can lose a request and keep its payment. Created again, it is paid, and never expires.
-        return replace(request, expires_at_us=0) if await state.store.load_followups([request.key]) else request
+        for approved in await state.store.read_followups(request.key, 1):
+            if not is_approval_of(approved.transaction, request):
+                raise rejection_error(IdempotencyConflict("amount_minor"))
+            return replace(request, expires_at_us=0)
+        return request
 
     async def GetPaymentRequest(
         self, request: pb.GetPaymentRequestRequest, context: Context

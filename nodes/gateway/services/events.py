@@ -10,8 +10,6 @@ from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Mapping, Sequence, Set
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
 from interbank.v1 import feed_pb2 as pb
 from nodes.core.models import LOST_MEMO, PAYMENT_ID_BYTES, Decision, IdempotencyKey, Kind
 from nodes.gateway.batch import GatewayState
@@ -57,6 +55,8 @@ async def read_events(
     read = rest + [position for decision in decisions for position in _positions(decision, user)]
     found, used = select(read, limit, size, lambda each: each.type in types if types else bool(each.type))
     related = await _load_related(store, found)
+    # If a recovery has lost a request, nothing shows that its approval gave what it had asked for.
+    found = [each for each in found if each.type != _PAID or each.decision.transaction.reference in related]
     return pb.ListEventsResponse(
         events=[_event_of(position, user, related, base_url) for position in found],
         cursor=_cursor_of(read[used - 1], user) if used else after or _BEGINNING,
@@ -117,19 +117,13 @@ def _event_of(
         event.payment.ClearField("metadata")  # The request has it, and a page must fit in a message.
         event.payment_request.CopyFrom(request_to_proto(decision, None, base_url))
     elif position.type.startswith("payment_request.") and transaction.reference:
-        created = related.get(transaction.reference) or _lost_request(decision)
+        created = related[transaction.reference]
         event.payment_request.CopyFrom(request_to_proto(created, decision, base_url))
     elif position.type in (_GRANTED, _REVOKED):
         granted, ending = (related[transaction.mandate], decision) if transaction.mandate else (decision, None)
         request = related.get(granted.transaction.reference) if granted.transaction.reference else None
         event.mandate.CopyFrom(mandate_to_proto(granted, ending, request, user))
     return event
-
-
-def _lost_request(approved: Decision) -> Decision:
-    """Return what an approval shows of a request that no recovery could restore."""
-    request = replace(approved.transaction, payment_id=approved.transaction.original_id, expires_at_us=0)
-    return replace(approved, transaction=replace(request, key_text=""))
 
 
 def _cursor_of(position: _Position, user: str) -> str:

@@ -257,8 +257,8 @@ def test_a_revocation_is_in_force_while_the_bank_is_down_and_reaches_it_afterwar
     cluster.process_batch([Disconnected("ICICI")])
     revocations = [mandates.revocation_of(granted, user, 1) for user in ("alice", "bob")]
     assert (reasons(cluster, *revocations), follow_up(cluster)) == ([OK, Reason.MANDATE_REVOKED], [])
-    cluster.gateway.coordinator.connect("ICICI", [], {})
     assert reasons(cluster, charge(cluster, granted, 1)) == [Reason.MANDATE_REVOKED]
+    cluster.gateway.coordinator.connect("ICICI", [], {})
     cluster.submit(replace(order(Kind.FREEZE, "alice"), payer_bank="ICICI", payee_bank="ICICI"))
     assert (follow_up(cluster), follow_up(cluster)) == ([Kind.TERMINATION], [])
     assert vote_of(cluster, "ICICI", charge(cluster, granted, 1)) is Reason.MANDATE_REVOKED

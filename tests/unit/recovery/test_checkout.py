@@ -6,10 +6,13 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.core import mandates
-from nodes.core.models import Kind, Reason
+from nodes.core.coordinator import IdempotencyConflict
+from nodes.core.models import DecisionMessage, Kind, Prepare, Reason
 from nodes.core.payment_requests import cancellation_of
+from nodes.gateway.services.events import read_events
 from nodes.recovery.checkout import restore_checkout
 from nodes.recovery.logs import GatewayLogs
+from nodes.recovery.rules import RecoveryError
 from tests.support.checkout import (
     approval,
     assert_checkout_behaves_like,
@@ -22,6 +25,7 @@ from tests.support.checkout import (
     write_log,
 )
 from tests.support.databases import alter
+from tests.support.every_kind import authorization
 from tests.support.in_process_cluster import OPENING_MINOR, InProcessCluster, complete
 from tests.support.recovery import open_store, rebuild_bank, rebuild_gateway
 
@@ -56,6 +60,8 @@ def test_without_any_log_the_banks_still_know_what_was_paid_charged_and_terminat
     cluster.paths["gateway"].unlink()
     rebuild_gateway(cluster.paths)
     cluster = restart(cluster)
+    reserving = replace(authorization(5), payment_id=history.paid.payment_id, payer="bob", payee="alice")
+    assert cluster.submit(reserving) == IdempotencyConflict("kind")
     cluster.submit(replace(history.paid, expires_at_us=0))
     attempts = approval(history.paid), charge(cluster, history.terminated, 1), charge(cluster, history.active, 41)
     expected = [Reason.REQUEST_ALREADY_PAID, Reason.MANDATE_REVOKED, Reason.MANDATE_PERIOD_LIMIT_EXCEEDED]
@@ -81,6 +87,30 @@ def test_a_request_that_is_open_in_an_old_copy_is_not_paid_again_even_if_that_co
     assert reason_of(cluster.submit(approval(asked))) is Reason.REQUEST_ALREADY_PAID
     cluster.stop()
     assert cluster.audit().findings == []
+
+
+@pytest.mark.parametrize("change", [{"payee_bank": "SBI"}, {"payee": "alice"}], ids=str)
+def test_a_bank_cannot_forge_the_payment_of_a_request_before_a_recovery(tmp_path, change):
+    cluster = InProcessCluster(tmp_path)
+    cluster.submit(asked := request(900))
+    cluster.pay()
+    forged = replace(
+        approval(asked, "SBI", "bob" if "payee" in change else "alice"), **{"payee_bank": "SBI"} | change
+    )
+    cluster.send("SBI", [Prepare(forged, 1)], [])
+    cluster.send("SBI", [], [DecisionMessage(*forged.key, 1, commit=True)])
+    write_log(cluster, tmp_path), cluster.stop()
+    cluster.paths["gateway"].unlink()
+    if "payee" in change:
+        with pytest.raises(RecoveryError, match="its request asks for something else"):
+            rebuild_gateway(cluster.paths, log_folders=[tmp_path])
+        return
+    rebuild_gateway(cluster.paths, log_folders=[tmp_path])
+    cluster = restart(cluster)
+    assert complete(cluster.gateway.store.load_decisions([asked.key])) == {}
+    events = complete(read_events("bob", "", 99, cluster.gateway)).events
+    assert {each.type for each in events} == {"payment.committed"}
+    cluster.stop()
 
 
 def test_a_restore_repeats_later_revocations_and_cancellations_once_and_adds_no_request(tmp_path):
