@@ -276,7 +276,7 @@ class AsyncClient:
 
     async def refund(  # noqa: PLR0913 - keyword arguments
         self,
-        payment: UUID | str,
+        payment: UUID | str | PaymentRequestView,
         amount: Decimal | str | None = None,
         currency: str = "",
         *,
@@ -315,7 +315,7 @@ class AsyncClient:
 
     async def capture(  # noqa: PLR0913 - keyword arguments
         self,
-        authorization: UUID | str,
+        authorization: UUID | str | PaymentRequestView,
         amount: Decimal | str | None = None,
         currency: str = "",
         *,
@@ -333,7 +333,7 @@ class AsyncClient:
 
     async def void(
         self,
-        authorization: UUID | str,
+        authorization: UUID | str | PaymentRequestView,
         *,
         payer: str = "",
         idempotency_key: UUID | str | None = None,

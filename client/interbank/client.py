@@ -312,7 +312,7 @@ class Client(Connection):
 
     def refund(  # noqa: PLR0913 - keyword arguments
         self,
-        payment: UUID | str,
+        payment: UUID | str | PaymentRequestView,
         amount: Decimal | str | None = None,
         currency: str = "",
         *,
@@ -325,10 +325,11 @@ class Client(Connection):
     ) -> TransactionResult:
         """Return all or a part of a payment to its payer. The outcome, retries and errors are as in `pay`.
 
-        ``payment`` is the key or id of a payment, a capture, a captured authorization or a paid request, and
-        ``payer`` the user who paid, required if several have used that key. Without an amount, all is refunded
-        that is left. ``currency`` is the payment's, and is needed to read ``amount``. ``idempotency_key`` is the
-        key of this refund, not of the payment. Raises `NotFound` if the user has received no such payment.
+        ``payment`` is the key or id of a payment, a capture or a captured authorization, and ``payer`` the user
+        who paid, required if several have used that key. Instead of both, a merchant passes a paid
+        `PaymentRequestView`. Without an amount, all that is left is refunded. ``currency`` is the payment's, and
+        is needed to read ``amount``. ``idempotency_key`` is the key of this refund, not of the payment. Raises
+        `NotFound` if the user has received no such payment.
         """
         part = amount, amount_minor, currency
         request = followup_request("Refund", (payment, payer), idempotency_key, memo, part, metadata)
@@ -360,7 +361,7 @@ class Client(Connection):
 
     def capture(  # noqa: PLR0913 - keyword arguments
         self,
-        authorization: UUID | str,
+        authorization: UUID | str | PaymentRequestView,
         amount: Decimal | str | None = None,
         currency: str = "",
         *,
@@ -378,7 +379,7 @@ class Client(Connection):
 
     def void(
         self,
-        authorization: UUID | str,
+        authorization: UUID | str | PaymentRequestView,
         *,
         payer: str = "",
         idempotency_key: UUID | str | None = None,

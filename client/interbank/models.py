@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from functools import partial
 from numbers import Integral
-from typing import Any, Literal, NamedTuple, Self, TypedDict, TypeVar
+from typing import Any, Literal, NamedTuple, Protocol, Self, TypedDict, TypeVar, runtime_checkable
 from uuid import UUID
 
 from google.protobuf.message import Message
@@ -260,27 +260,40 @@ def authorization_request(request: PaymentRequest, duration: timedelta | None) -
     return TransactionRequest(request.payment_id, "Authorize", message)
 
 
+@runtime_checkable
+class _PaidRequest(Protocol):
+    """An `interbank.checkout.PaymentRequestView`, whose module depends on this one."""
+
+    @property
+    def request_id(self) -> str: ...
+    @property
+    def url(self) -> str: ...
+
+
 def followup_request(
     method: Literal["Refund", "Capture", "Void"],
-    original: tuple[UUID | str, str],
+    original: tuple[UUID | str | _PaidRequest, str],
     key: UUID | str | None,
     memo: str,
     amount: tuple[Decimal | str | None, int | None, str] = (None, None, ""),
     metadata: Mapping[str, str] | None = None,
 ) -> TransactionRequest:
-    """Return a request about ``original``, which is a key and its payer. Raises `InvalidArgument`.
+    """Return a request about ``original``: a key or a payment request, and its payer. Raises `InvalidArgument`.
 
     ``amount`` is the amount in major units, the amount in minor units, and the currency, if known.
     """
     with building(key) as payment_id:
         message = getattr(pb, f"{method}Request")(
             payment_id=payment_id,
-            original_id=parse_field("original_id", payment_id_from_key, original[0]),
             original_payer=original[1],
             memo=memo,
             metadata=parse_metadata(metadata),
             idempotency_key=key_text(key, payment_id),
         )
+        if isinstance(original[0], _PaidRequest):
+            message.request_id = original[0].request_id
+        else:
+            message.original_id = parse_field("original_id", payment_id_from_key, original[0])
         if amount[0] is not None or amount[2]:
             message.currency = parse_field("currency", normalize_currency, amount[2])
         if amount[:2] != (None, None):

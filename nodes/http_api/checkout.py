@@ -9,9 +9,17 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from interbank.connection import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S
 from interbank.v1 import checkout_pb2 as pb
+from interbank.v1 import payment_pb2
 from nodes.http_api import schemas
 from nodes.http_api.caller import CurrentCaller
-from nodes.http_api.openapi import APPROVAL, CANCELLATION, IDEMPOTENT_REQUEST, REPLAYED_HEADER, SESSION_ONLY
+from nodes.http_api.openapi import (
+    APPROVAL,
+    CANCELLATION,
+    IDEMPOTENT,
+    IDEMPOTENT_REQUEST,
+    REPLAYED_HEADER,
+    SESSION_ONLY,
+)
 from nodes.http_api.payments import IdOrKey, order_fields, submit, to_id
 from nodes.http_server.problems import Problem
 
@@ -83,6 +91,28 @@ async def cancel_payment_request(caller: CurrentCaller, key: IdOrKey) -> schemas
         detail = "this request is paid, and cannot be cancelled; refund or void its payment, or revoke its mandate"
         raise Problem(409, "request_already_paid", detail, payment_request=ended.model_dump(mode="json"))
     return ended
+
+
+@router.post("/payment_requests/{id:path}/capture", tags=["Payment requests"], **IDEMPOTENT)
+async def capture_payment_request(
+    request: Request,
+    key: IdOrKey,
+    body: schemas.CaptureRequest = schemas.CaptureRequest(),  # noqa: B008
+) -> Response:
+    """Take all or a part of what the payer has reserved for a request with `manual` capture."""
+    message = payment_pb2.CaptureRequest(**order_fields(request, body), request_id=to_id(key, "id"))
+    return await submit(request, lambda gateway: gateway.payments.Capture, message)
+
+
+@router.post("/payment_requests/{id:path}/void", tags=["Payment requests"], **IDEMPOTENT)
+async def void_payment_request(
+    request: Request,
+    key: IdOrKey,
+    body: schemas.VoidRequest = schemas.VoidRequest(),  # noqa: B008
+) -> Response:
+    """Release what the payer has reserved for a request with `manual` capture."""
+    message = payment_pb2.VoidRequest(**order_fields(request, body), request_id=to_id(key, "id"))
+    return await submit(request, lambda gateway: gateway.payments.Void, message)
 
 
 @router.post("/checkout/lookup", tags=["Checkout"], openapi_extra=SESSION_ONLY)

@@ -89,7 +89,10 @@ async def get_payment(
 async def create_refund(request: Request, body: schemas.RefundRequest) -> Response:
     """Return all or a part of a payment or a capture to its payer. Only its payee may do this."""
     fields = order_fields(request, body)
-    fields["original_id"] = to_id(body.original_id, "original_id")
+    if bool(body.original_id) == bool(body.request_id):
+        raise invalid_request(("original_id", "is required, unless you send request_id instead"))
+    field = "request_id" if body.request_id else "original_id"
+    fields[field] = to_id(fields[field], field)
     return await submit(request, lambda gateway: gateway.payments.Refund, pb.RefundRequest(**fields))
 
 

@@ -640,8 +640,10 @@ class CaptureRequest(VoidRequest):
 class RefundRequest(CaptureRequest):
     """Without `amount_minor`, all that has not been refunded. `currency`, if given, must be the original's."""
 
-    original_id: str = Field(examples=["order-1042"])
-    """The id or the key of a payment, capture, captured authorization or paid request whose payee you are."""
+    original_id: str = Field("", examples=["order-1042"])
+    """The id or the key of a payment, capture or captured authorization whose payee you are."""
+    request_id: str = ""
+    """Instead of `original_id`: the id or the key of your payment request that was paid."""
 
 
 class NewMandateTerms(StrictModel):
@@ -669,7 +671,7 @@ class NewPaymentRequest(_Annotated):
     expires_in: int = Field(REQUEST_DEFAULT_S, ge=1, le=REQUEST_MAX_S)
     """In seconds: up to 30 days."""
     capture: Literal["automatic", "manual"] = "automatic"
-    """With `manual`, the approval is an authorization for 7 days. Capture or void it by the request's id."""
+    """With `manual`, the approval is an authorization for 7 days. Then capture or void the request."""
     return_url: str = ""
     """Where the payer goes afterwards, at one of your registered origins. A visit to it proves nothing."""
     payer: str = ""

@@ -130,7 +130,14 @@ def test_the_shell_takes_a_subscription_from_its_request_to_its_revocation(clust
     assert listed["mandates"][0]["mandate_id"] == mandate_id
 
     charge = f"charge {mandate_id} 5 id club-1"
-    shown = cluster.shell("shop", charge, charge, "capture order", "request ls paid", "request show club")
+    shown = cluster.shell(
+        "shop",
+        charge,
+        charge,
+        f"capture {approved['payment']['payment_id']}",
+        "request ls paid",
+        "request show club",
+    )
     assert shown.count("Charged ₹5.00 to shop@HDFC from bob@HDFC") == 2
     assert re.search(r"₹4.00 +authorized by bob@HDFC", shown)
     _, (cancelled, unknown) = run_lines(cluster, "shop", "request cancel order", "request show nothing")

@@ -321,7 +321,7 @@ def test_a_request_with_manual_capture_is_captured_or_voided_by_its_own_id(alice
     request = ask(shop, capture="manual").json()
     held = approve(alice, request).json()
     assert (request["capture"], held["kind"]) == ("manual", "authorization")
-    ended = post(shop, f"authorizations/{request['id']}/{action}", metadata={"a": "b"}).json()
+    ended = post(shop, f"payment_requests/{request['id']}/{action}", metadata={"a": "b"}).json()
     assert (ended["original_id"], ended["metadata"]) == (held["id"], {"a": "b"})
     assert (ended["idempotency_key"], alice.get(f"/v1/payments/{ended['id']}").json()["idempotency_key"]) == (
         ended["id"],

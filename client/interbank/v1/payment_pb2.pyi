@@ -775,12 +775,11 @@ class RefundRequest(google.protobuf.message.Message):
     CURRENCY_FIELD_NUMBER: builtins.int
     METADATA_FIELD_NUMBER: builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
+    REQUEST_ID_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     """The idempotency key of this refund, as in PayRequest."""
     original_id: builtins.str
-    """The payment_id of the payment, capture or captured authorization, whose payee is the caller,
-    or the request_id of the caller's payment request that it paid.
-    """
+    """The payment_id of the payment, capture or captured authorization, whose payee is the caller."""
     original_payer: builtins.str
     """Its payer. Required if several payers have used that id with the caller."""
     amount_minor: builtins.int
@@ -789,6 +788,10 @@ class RefundRequest(google.protobuf.message.Message):
     currency: builtins.str
     """The currency that the caller expects. If set, the request is invalid unless the original has the same."""
     idempotency_key: builtins.str
+    request_id: builtins.str
+    """Instead of original_id and original_payer: the caller's payment request whose approval is the
+    original. Prefer it, because payers choose the ids of their payments, and may reuse other ids.
+    """
     @property
     def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
         """As in PayRequest."""
@@ -804,9 +807,10 @@ class RefundRequest(google.protobuf.message.Message):
         currency: builtins.str = ...,
         metadata: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
         idempotency_key: builtins.str = ...,
+        request_id: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "currency", b"currency", "idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_payer", b"original_payer", "payment_id", b"payment_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "currency", b"currency", "idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_payer", b"original_payer", "payment_id", b"payment_id", "request_id", b"request_id"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_amount_minor", b"_amount_minor"]) -> typing.Literal["amount_minor"] | None: ...
 
 Global___RefundRequest: typing_extensions.TypeAlias = RefundRequest
@@ -949,10 +953,11 @@ class CaptureRequest(google.protobuf.message.Message):
     CURRENCY_FIELD_NUMBER: builtins.int
     METADATA_FIELD_NUMBER: builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
+    REQUEST_ID_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     """The idempotency key of this capture, as in PayRequest."""
     original_id: builtins.str
-    """The payment_id of the authorization, whose payee is the caller, or the request_id of its request."""
+    """The payment_id of the authorization, whose payee is the caller."""
     original_payer: builtins.str
     """Its payer. Required if several payers have used that id with the caller."""
     amount_minor: builtins.int
@@ -961,6 +966,8 @@ class CaptureRequest(google.protobuf.message.Message):
     currency: builtins.str
     """The currency that the caller expects. If set, the request is invalid unless the original has the same."""
     idempotency_key: builtins.str
+    request_id: builtins.str
+    """As in RefundRequest."""
     @property
     def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
         """As in PayRequest."""
@@ -976,9 +983,10 @@ class CaptureRequest(google.protobuf.message.Message):
         currency: builtins.str = ...,
         metadata: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
         idempotency_key: builtins.str = ...,
+        request_id: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "currency", b"currency", "idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_payer", b"original_payer", "payment_id", b"payment_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "currency", b"currency", "idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_payer", b"original_payer", "payment_id", b"payment_id", "request_id", b"request_id"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_amount_minor", b"_amount_minor"]) -> typing.Literal["amount_minor"] | None: ...
 
 Global___CaptureRequest: typing_extensions.TypeAlias = CaptureRequest
@@ -1032,14 +1040,17 @@ class VoidRequest(google.protobuf.message.Message):
     MEMO_FIELD_NUMBER: builtins.int
     METADATA_FIELD_NUMBER: builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
+    REQUEST_ID_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     """The idempotency key of this void, as in PayRequest."""
     original_id: builtins.str
-    """The payment_id of the authorization, whose payee is the caller, or the request_id of its request."""
+    """The payment_id of the authorization, whose payee is the caller."""
     original_payer: builtins.str
     """Its payer. Required if several payers have used that id with the caller."""
     memo: builtins.str
     idempotency_key: builtins.str
+    request_id: builtins.str
+    """As in RefundRequest."""
     @property
     def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
         """As in PayRequest."""
@@ -1053,8 +1064,9 @@ class VoidRequest(google.protobuf.message.Message):
         memo: builtins.str = ...,
         metadata: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
         idempotency_key: builtins.str = ...,
+        request_id: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_payer", b"original_payer", "payment_id", b"payment_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_payer", b"original_payer", "payment_id", b"payment_id", "request_id", b"request_id"]) -> None: ...
 
 Global___VoidRequest: typing_extensions.TypeAlias = VoidRequest
 

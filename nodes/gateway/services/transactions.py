@@ -85,12 +85,30 @@ class Submitter:
         """Return what a follow-up of ``kind`` under ``key`` refers to. Raises `RpcError`.
 
         The initiator in ``key`` must be the original's payee or `BY_OPERATOR`. ``payer`` may be empty if only one
-        payer has used the id. The id of the initiator's own payment request stands for its approval.
+        payer has used the id.
         """
         payment_id, payer = payment_id_from_request(original_id, "original_id"), fold_user(payer)
         if payer and not is_user_name(payer):
             raise invalid_fields(("original_payer", "must be a user name, without a bank"))
         return await self._engine.query(lambda state: _find_original(state, kind, key, payment_id, payer))
+
+    async def find_approval(self, kind: Kind, request: IdempotencyKey) -> Transaction:
+        """Return what a follow-up of ``kind`` refers to if it names a payment request. Raises `RpcError`."""
+        return await self._engine.query(lambda state: _find_approval(state, kind, request))
+
+
+async def _find_approval(state: GatewayState, kind: Kind, request: IdempotencyKey) -> Transaction:
+    request_id, user = request
+    endings = [each.transaction for each in await state.store.read_followups(request, 2)]
+    approval = next((each for each in endings if each.request_key and each.amount_minor), None)
+    if approval is None:
+        raise not_found(
+            state, "request_id", f"{user} has no paid request {format_payment_id(request_id)} with an amount"
+        )
+    if kind is Kind.REFUND and approval.kind is Kind.AUTHORIZATION:
+        ended = [each.transaction for each in await state.store.read_followups(approval.key, 1)]
+        return next((each for each in ended if each.kind is Kind.CAPTURE), approval)
+    return approval
 
 
 async def _find_original(
@@ -98,21 +116,9 @@ async def _find_original(
 ) -> Transaction:
     _, user = key
     store, shown = state.store, format_payment_id(original_id)
-    decisions = await store.decisions_of(original_id)
-    # A retry means the same original, even if another payer has used its id since.
-    earlier = state.coordinator.in_flight.get(key) or (await store.load_decisions([key])).get(key)
-    reference = earlier.transaction.reference if earlier else None
-    is_request = any(
-        each.transaction.key == (original_id, user) and each.transaction.kind is Kind.REQUEST for each in decisions
-    )
-    # Whoever pays under the key of an order cannot take the place of its approval.
-    if is_request and all(each.transaction.key != reference for each in decisions):
-        approvals = await store.read_followups((original_id, user), 2)
-        if not payer or any(each.transaction.payer == payer for each in approvals):
-            decisions = approvals
     visible = [
         each
-        for each in decisions
+        for each in await store.decisions_of(original_id)
         if (each.is_committed if user == BY_OPERATOR else each.is_visible_to(user))
         and each.transaction.kind not in WITHOUT_POSTING
         and payer in ("", each.transaction.payer)
@@ -129,7 +135,9 @@ async def _find_original(
     if kind is Kind.REFUND:
         for authorization in [each.transaction for each in found if each.transaction.kind is Kind.AUTHORIZATION]:
             found += await store.read_followups(authorization.key, 1)
-    found = [each for each in found if each.transaction.key == reference] or found
+    # A retry means the same original, even if another payer has used its id since.
+    earlier = state.coordinator.in_flight.get(key) or (await store.load_decisions([key])).get(key)
+    found = [each for each in found if earlier and each.transaction.key == earlier.transaction.reference] or found
     if len(payers := sorted({each.transaction.payer for each in found})) > 1:
         raise invalid_fields(
             ("original_payer", f"is required, because {shown} was used by {', '.join(payers[:5])}")

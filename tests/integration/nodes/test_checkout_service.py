@@ -10,6 +10,7 @@ import pytest
 from interbank.names import PeerKind, payment_id_from_key
 from interbank.v1 import checkout_pb2, checkout_pb2_grpc, feed_pb2, feed_pb2_grpc, payment_pb2, payment_pb2_grpc
 from nodes.core.models import Kind, Reason
+from nodes.core.roles import Role
 from tests.support.running_nodes import DEADLINE_S, UserClient
 from tests.support.timing import wait_until
 
@@ -130,17 +131,22 @@ def test_a_purchase_is_told_to_each_party_without_the_others_private_fields(part
     assert bob("CancelPaymentRequest", request_id=created.request_id).payment_request == now
 
 
-def test_a_payment_under_the_key_of_an_order_neither_pays_it_nor_gets_its_refund(parties):
-    bob, alice, charlie, _ = parties
-    created = bob.create(amount_minor=500)
-    cheap = {"payer_account": "charlie@ICICI", "payee_account": "bob@HDFC", "amount_minor": 1, "currency": "INR"}
-    charlie("Pay", payment_id=created.request_id, **cheap)
-    assert bob("GetPaymentRequest", request_id=created.request_id).payment_request.status == OPEN
-    assert refusal(bob, "Refund", payment_id=new_id(), original_id=created.request_id).startswith("NOT_FOUND")
-    alice.approve(created)
-    for payer, expected in (("", ("alice@ICICI", 500)), ("charlie", ("charlie@ICICI", 1))):
-        refund = bob("Refund", payment_id=new_id(), original_id=created.request_id, original_payer=payer).payment
-        assert (refund.payee_account, refund.amount_minor, refund.reason) == (*expected, Reason.NONE)
+def test_a_payers_choice_of_ids_neither_pays_an_order_nor_redirects_a_refund(parties):
+    bob, alice, *_ = parties
+    dear, cheap = bob.create(amount_minor=500), bob.create(amount_minor=20)
+    stray = {"payer_account": "alice@ICICI", "payee_account": "bob@HDFC", "amount_minor": 1, "currency": "INR"}
+    alice("Pay", payment_id=dear.request_id, **stray)
+    assert bob("GetPaymentRequest", request_id=dear.request_id).payment_request.status == OPEN
+    assert refusal(bob, "Refund", payment_id=new_id(), request_id=dear.request_id).startswith("NOT_FOUND")
+    alice.approve(dear, payment_id=cheap.request_id), alice.approve(cheap)
+    originals = [
+        {"original_id": dear.request_id},
+        {"request_id": cheap.request_id},
+        {"request_id": dear.request_id},
+    ]
+    refunds = [bob("Refund", payment_id=new_id(), **each).payment for each in originals]
+    assert [(each.amount_minor, each.reason) for each in refunds] == [(each, Reason.NONE) for each in (1, 20, 500)]
+    assert refusal(alice, "Refund", payment_id=new_id(), request_id=dear.request_id).startswith("NOT_FOUND")
 
 
 def test_a_manual_request_is_captured_and_refunded_by_its_own_id(parties):
@@ -151,7 +157,7 @@ def test_a_manual_request_is_captured_and_refunded_by_its_own_id(parties):
         done = bob(
             method,
             payment_id=new_id(),
-            original_id=created.request_id,
+            request_id=created.request_id,
             amount_minor=amount_minor,
             metadata={"a": "b"},
         )
@@ -328,5 +334,6 @@ def test_after_a_restart_the_limits_and_the_status_of_a_payer_without_a_session_
             Reason.USER_LIMIT_EXCEEDED,
             Reason.NONE,
         ]
-        nodes.change_user("charlie", is_disabled=True)
-        assert bob.charge(mandate_id, 1).reason == Reason.PAYER_DISABLED
+        for change in ({"is_disabled": True}, {"is_disabled": False, "role": Role.AUDITOR}):
+            nodes.change_user("charlie", **change)
+            assert bob.charge(mandate_id, 1).reason == Reason.PAYER_DISABLED
