@@ -23,7 +23,7 @@ from pathlib import Path
 from random import Random
 
 from interbank import PaymentRequest
-from orchestrator.chaos.harness import checker, kinds
+from orchestrator.chaos.harness import checker, checkout, kinds
 from orchestrator.chaos.harness.checker import Verdict
 from orchestrator.chaos.harness.cluster import ClusterHandle, ClusterSpec, poll
 from orchestrator.chaos.harness.outbox_client import OutboxClients
@@ -59,6 +59,7 @@ _READER_USERS = ("reader-0", "reader-1")
 OUTBOX_USERS = ("outbox-0", "outbox-1")
 HOT_USER, _HOT_WORKERS = "hot", 3
 _DUPLICATE_USER, _DUPLICATE_WORKERS = "duplicate", 4
+_CHECKOUT_WORKERS = 2
 _OPENING_MINOR = 1_000_000_000
 _HOT_OPENING_MINOR = 10_000
 """So little that payments often lack funds, which gives concurrent workers a chance to spend it twice."""
@@ -254,7 +255,10 @@ def cluster_spec(banks: Sequence[str], *, is_replicated: bool = False) -> Cluste
     settings = "profile: test\nliveness: {hung_after: 30s}"
     opening = {user: f"{minor / 100:.2f}" for user, minor in balances.items()}
     replicas = 2 if is_replicated else 0
-    return ClusterSpec(banks, opening | kinds.BALANCES, settings, "chaos.local", replicas, limits=kinds.LIMITS)
+    opening |= kinds.BALANCES | checkout.BALANCES
+    return ClusterSpec(
+        banks, opening, settings, "chaos.local", replicas, limits=kinds.LIMITS, merchants=[checkout.MERCHANT]
+    )
 
 
 def validate_existing(cluster: ClusterHandle, user: str) -> None:
@@ -361,4 +365,5 @@ def make_workers(
     for name in _READER_USERS:
         generate = partial(pay_anybody, name, banks[:1], Random(f"{seed}/{name}"))
         workers.append(ReadYourWritesWorker(name, connect, history, generate, _OPENING_MINOR))
+    workers += (checkout.CheckoutWorker(f"checkout-{n}", cluster, history, seed) for n in range(_CHECKOUT_WORKERS))
     return workers + kinds.make_kind_workers(cluster, history, seed)

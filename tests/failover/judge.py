@@ -18,7 +18,7 @@ def judge(
 ) -> list[Verdict]:
     """Check a cluster whose nodes are stopped.
 
-    ``attempts`` has every payment that was ever requested; ``history`` the reads and the other transactions.
+    ``attempts`` has every payment that was ever requested; ``history`` the reads and all other calls.
     """
     banks = {bank: config.database(bank) for bank in config.banks}
     logs = [config.folder.transaction_log(member.name) for member in config.members_of(GATEWAY)]

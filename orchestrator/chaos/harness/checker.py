@@ -19,12 +19,13 @@ from interbank import Balance, ClientError, OutboxItem, OutboxState, PaymentView
 from nodes.audit.checks import AuditReport, audit
 from nodes.common.location import Location
 from nodes.core.ledger import Account, post_to
-from nodes.core.models import Kind, Outcome
+from nodes.core.models import IdempotencyKey, Kind, Outcome
 from nodes.core.records import BankRecords, GatewayRecords
 from nodes.core.settlement import Positions, check_positions, sum_paid_in
 from nodes.telemetry.archives import read_log
 from nodes.wire.codec import positions_from_proto
 from orchestrator.chaos.harness import kinds
+from orchestrator.chaos.harness.checkout_model import CheckoutModel
 from orchestrator.chaos.harness.cluster import ClusterHandle, poll
 from orchestrator.chaos.harness.workload import (
     COMMITTED,
@@ -48,7 +49,7 @@ _SNAPSHOT_TIMEOUT_S = 15.0
 _EXPIRY_TIMEOUT_S = 20.0
 _EXIT_EVENTS = ("backoff", "fatal", "proxy-exited")
 """The supervisor's events about a process that ended without a request to."""
-_GATEWAYS_KINDS = Kind.EXPIRY, Kind.SETTLEMENT, Kind.OPEN
+_GATEWAYS_KINDS = Kind.EXPIRY, Kind.SETTLEMENT, Kind.OPEN, Kind.REQUEST_EXPIRY, Kind.TERMINATION
 """No client requests these."""
 _INJECTED_EXIT = re.compile("killed by chaos|killed by signal (9|15)|exit code 75|.*disk I/O error")
 
@@ -114,7 +115,7 @@ def check_databases(
 
     ``is_complete`` states that ``attempts`` has every payment that was ever requested in this cluster.
     Each of the ``transaction_logs`` must list exactly the gateway's decisions.
-    ``history`` has the transactions and windows of the workers in `kinds`, if they have run.
+    ``history`` has what the workers in `kinds` and `checkout` were told, if they have run.
     Raises `nodes.storage.interface.DatabaseError`.
     """
     acknowledged = {a.request.payment_id: a for a in attempts if a.outcome in OUTCOMES and not a.is_conflict}
@@ -124,7 +125,9 @@ def check_databases(
         report = audit(gateway, banks, receipts)
         overdrafts = [line for bank in banks for line in _overdrafts(bank)]
         holds = [f"still held: {h.amount_minor} of {h.debit_account} at {b.name}" for b in banks for h in b.holds]
-        unrequested = list(_unrequested(gateway, attempts, told)) if is_complete else []
+        checkout = CheckoutModel(history.checkout, chain.from_iterable(gateway.decisions())) if history else None
+        requested = checkout.requested_keys() if checkout else set()
+        unrequested = list(_unrequested(gateway, attempts, told, requested)) if is_complete else []
         differences = [line for path in transaction_logs for line in _log_differences(gateway, path)]
         of_kinds = _check_kinds(gateway, history) if history else []
     logged = len(transaction_logs) * report.decisions
@@ -136,6 +139,31 @@ def check_databases(
         verdict("requested", "every recorded payment was requested by a client", traced, unrequested),
         *[verdict("logs", "every replica's transactions.json is complete", logged, differences)] * bool(logged),
         *of_kinds,
+        *(check_checkout(checkout) if checkout else []),
+    ]
+
+
+def check_checkout(model: CheckoutModel) -> list[Verdict]:
+    """Return a verdict for each rule of payment requests and mandates."""
+    checks = {
+        "requests": ("a request ends at most once, and is paid as asked", ["create"], model.check_requests),
+        "checkout": (
+            "what merchants and payers were told is on record",
+            ["create", "read", "approve", "charge"],
+            model.check_responses,
+        ),
+        "cancellations": ("a cancellation is told which ending won", ["cancel"], model.check_cancellations),
+        "mandates": ("charges stay within their limits, each and by period", ["charge"], model.check_limits),
+        "revocations": ("no charge follows a revocation, and banks learn it", ["revoke"], model.check_revocations),
+        "checkout reasons": (
+            "approvals and charges fail for true reasons",
+            ["approve", "charge"],
+            model.check_declines,
+        ),
+    }
+    return [
+        verdict(name, claim, len(model.calls(*actions)), check())
+        for name, (claim, actions, check) in checks.items()
     ]
 
 
@@ -169,10 +197,10 @@ def _overdrafts(bank: BankRecords) -> list[str]:
 
 
 def _unrequested(
-    gateway: GatewayRecords, attempts: Iterable[Attempt], told: Iterable[Transaction]
+    gateway: GatewayRecords, attempts: Iterable[Attempt], told: Iterable[Transaction], others: set[IdempotencyKey]
 ) -> Iterator[str]:
     """Yield the recorded payments that no client requested, such as one that was retried under a new key."""
-    requested = {(UUID(each.request.payment_id).bytes, each.payer) for each in attempts}
+    requested = others | {(UUID(each.request.payment_id).bytes, each.payer) for each in attempts}
     requested |= {(UUID(each.payment_id).bytes, each.initiator) for each in told}
     for transaction in (each.transaction for page in gateway.decisions() for each in page):
         if transaction.key not in requested and transaction.kind not in _GATEWAYS_KINDS:

@@ -79,6 +79,8 @@ class ClusterSpec:
     payment_timeout: str = "2s"
     limits: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     """The limits of those customers who have any, as written in users.json."""
+    merchants: Sequence[str] = ()
+    """The customers who may ask for money."""
 
 
 class ClusterHandle:
@@ -297,6 +299,7 @@ def _format_users(spec: ClusterSpec, password: str) -> str:
     users = [
         {"name": user, **customer, "accounts": dict.fromkeys(spec.banks, balance)}
         | ({"limits": spec.limits[user]} if user in spec.limits else {})
+        | ({"merchant": {"name": user}} if user in spec.merchants else {})
         for user, balance in spec.opening_balances.items()
     ]
     return json.dumps({"users": users})

@@ -110,6 +110,30 @@ class Transaction:
         return Transaction(kind, new_payment_id(), initiator, payer, payee, amount_minor, self.payment_id)
 
 
+@dataclass(frozen=True, slots=True)
+class CheckoutCall:
+    """A call of `orchestrator.chaos.harness.checkout` about a request or its mandate, and the response."""
+
+    action: str
+    """One of create, read, cancel, approve, charge and revoke."""
+    user: str
+    request_id: str
+    payee_account: str
+    amount_minor: int
+    limits_minor: tuple[int, int] = (0, 0)
+    """The most for a charge and for a period, if the request asks for a mandate."""
+    link: str = ""
+    payer_account: str = ""
+    payment_id: str = ""
+    mandate_id: str = ""
+    sent_s: float = 0.0
+    """When it was first sent."""
+    ended_s: float = 0.0
+    outcome: str = UNKNOWN
+    """That of an approval or a charge. For the other actions, the status of the request or the mandate."""
+    reason: str = ""
+
+
 class History:
     """What all workers were told, in the order of their responses. It only grows."""
 
@@ -118,6 +142,7 @@ class History:
         self.reads: list[ReadOp] = []
         self.transactions: list[Transaction] = []
         self.windows: list[Window] = []
+        self.checkout: list[CheckoutCall] = []
         self._origin_s = time.monotonic()
 
     def now_s(self) -> float:
@@ -125,8 +150,9 @@ class History:
         return time.monotonic() - self._origin_s
 
     def save(self, path: Path) -> None:
-        """Write all attempts, then all reads, then all other transactions as JSON lines."""
-        operations: list[Attempt | ReadOp | Transaction] = [*self.attempts, *self.reads, *self.transactions]
+        """Write all attempts, then all reads, then all other transactions and calls as JSON lines."""
+        operations: list[Attempt | ReadOp | Transaction | CheckoutCall]
+        operations = [*self.attempts, *self.reads, *self.transactions, *self.checkout]
         with path.open("w") as file:
             file.writelines(json.dumps(asdict(each)) + "\n" for each in operations)
 
