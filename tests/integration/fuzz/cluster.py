@@ -36,6 +36,7 @@ from interbank.v1 import (
     bank_pb2,
     bank_pb2_grpc,
     certificate_pb2_grpc,
+    checkout_pb2_grpc,
     feed_pb2_grpc,
     file_pb2_grpc,
     operator_pb2_grpc,
@@ -54,7 +55,7 @@ from nodes.core.consent import fingerprint
 from nodes.core.coordinator import Coordinator, Request
 from nodes.core.hash_chain import HashChain, genesis_head
 from nodes.core.models import Consent, Prepare, Transaction
-from nodes.core.registry import Bank, DeclaredUser, RegistryChange
+from nodes.core.registry import Bank, DeclaredUser, Merchant, RegistryChange
 from nodes.core.roles import Role, Scope
 from nodes.gateway.access import Access
 from nodes.gateway.audit_log import PaymentAuditLog
@@ -70,6 +71,7 @@ from nodes.gateway.registry import Registry
 from nodes.gateway.services.accounts import AccountService
 from nodes.gateway.services.admin import AdminService
 from nodes.gateway.services.api_keys import ApiKeyService
+from nodes.gateway.services.checkout import CheckoutService
 from nodes.gateway.services.feed import FeedService
 from nodes.gateway.services.files import FileService
 from nodes.gateway.services.operator import OperatorService
@@ -117,10 +119,11 @@ BANKS = ("HDFC", "ICICI")
 AUDITOR, OPERATOR_USER = "eve", "dave"
 _ROLES = {**dict.fromkeys(OPENING_BALANCES, Role.CUSTOMER), AUDITOR: Role.AUDITOR, OPERATOR_USER: Role.OPERATOR}
 PASSWORD_HASH = hash_password("alice123")
+_MERCHANT = Merchant("Shop", ("https://shop.example",))
 USERS = [
-    DeclaredUser(
-        name, role, PASSWORD_HASH, dict.fromkeys(BANKS, OPENING_BALANCES[name]) if role is Role.CUSTOMER else {}
-    )
+    DeclaredUser(name, role, PASSWORD_HASH, dict.fromkeys(BANKS, OPENING_BALANCES[name]), merchant=_MERCHANT)
+    if role is Role.CUSTOMER
+    else DeclaredUser(name, role, PASSWORD_HASH)
     for name, role in _ROLES.items()
 ]
 ADMITTED = {"HDFC": Bank("HDFC", bic="HDFCINBB"), "ICICI": Bank("ICICI")}
@@ -139,6 +142,7 @@ SERVICES = {
         "interbank.v1.AdminService",
         "interbank.v1.ApiKeyService",
         "interbank.v1.ApiKeyAdminService",
+        "interbank.v1.CheckoutService",
         "interbank.v1.FeedService",
         "interbank.v1.FileService",
         "interbank.v1.WebhookService",
@@ -385,9 +389,10 @@ class FuzzCluster:
         """Wire the services, replay `tests.integration.fuzz.history`, and take snapshot 1 for auditors."""
         self._methods |= await self._intercept("gateway", self._gateway_services())
         self._methods |= await self._intercept("bank", self._bank_services())
-        for payment in [*history.DECIDED, history.SECRET]:
-            self.begin(payment)
-        await self.wait_until_idle()
+        for batch in [*history.DECIDED, history.SECRET, *history.REQUESTS], history.GRANTS:
+            for payment in batch:
+                self.begin(payment)
+            await self.wait_until_idle()
         for bank in self.banks.values():
             bank.send(Batch([*map(self.with_consent, history.IN_DOUBT)], [], await self.store.chain_head()))
         await self.issue_token("alice", "another certificate")
@@ -468,7 +473,7 @@ class FuzzCluster:
         self.gateway.begin([Request(payment, lambda _: None, self._authorization(payment))])
 
     def with_consent(self, prepare: Prepare) -> Prepare:
-        """Add the payer's authorization to a prepare."""
+        """Add the initiator's authorization to a prepare."""
         return replace(prepare, consent=self._authorization(prepare.transaction))
 
     async def _admit(self, _: Any, banks: Any) -> None:
@@ -479,7 +484,7 @@ class FuzzCluster:
         return Principal(claims.user, claims.role, claims.token_id, self._issuer.bank_token(claims))
 
     def _authorization(self, payment: Transaction) -> Consent:
-        return Consent(self._tokens[payment.payer], fingerprint(payment), time.time_ns() // 1000)
+        return Consent(self._tokens.get(payment.initiator, ""), fingerprint(payment), time.time_ns() // 1000)
 
     async def issue_token(self, user: str, thumbprint: str) -> str:
         """Create a session of ``user`` for that certificate, and return its token."""
@@ -505,6 +510,8 @@ class FuzzCluster:
         submitter = Submitter(self.gateway, audit_log, self._issuer)
         payments = PaymentService(manager, self.gateway, audit_log, submitter)
         payment_pb2_grpc.add_PaymentServiceServicer_to_server(payments, services)
+        checkout = CheckoutService(self.gateway, audit_log, submitter, self._access, time_zone=UTC, base_url="")
+        checkout_pb2_grpc.add_CheckoutServiceServicer_to_server(checkout, services)
         accounts = AccountService(self.gateway, submitter)
         account_pb2_grpc.add_AccountServiceServicer_to_server(accounts, services)
         admin_pb2_grpc.add_AdminServiceServicer_to_server(

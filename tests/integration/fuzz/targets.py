@@ -48,7 +48,7 @@ from nodes.wire.codec import decisions_to_proto, key_to_proto, prepares_to_proto
 from orchestrator.config import cluster_yaml as cluster_config
 from orchestrator.config.users_json import parse_users
 from orchestrator.shell import parser as shell_parser
-from tests.integration.fuzz import history
+from tests.integration.fuzz import checkout, history
 from tests.integration.fuzz.cluster import (
     ADMITTED,
     API,
@@ -77,6 +77,10 @@ NEVER = frozenset({CODE.UNKNOWN, CODE.UNIMPLEMENTED, CODE.DEADLINE_EXCEEDED, COD
 _REQUESTS_PER_CLUSTER = 2_000
 _RESULT_TIMEOUT_S = 60
 _FOR_AUDITORS = frozenset(f"PaymentService/{method}" for method in ("GetPayment", "ListPayments", "GetBalance"))
+_FOR_AUDITORS |= {
+    f"CheckoutService/{each}"
+    for each in ("GetPaymentRequest", "ListPaymentRequests", "GetMandate", "ListMandates")
+}
 _STATEMENTS = feed_pb2.GetStatementsRequest(
     first_date="2026-04-01", last_date="2027-03-31", time_zone="Asia/Dubai"
 )
@@ -231,6 +235,8 @@ class Transactions(RpcTarget):
         prepare = make_prepare(
             payment_id=rng.randbytes(16), epoch=epoch, amount_minor=rng.randint(1, 100), **terms
         )
+        if rng.random() < 0.4:
+            prepare = Prepare(checkout.random_transaction(rng), epoch)
         if self._cluster is not None and rng.random() < 0.9:
             prepare = self._cluster.with_consent(prepare)
         keys = self._cluster.token_keys if self._cluster is not None else []
@@ -385,6 +391,7 @@ def all_targets() -> list[Target]:
         RpcTarget("PaymentService/GetPayment", SHELL, _get_payment),
         RpcTarget("PaymentService/ListPayments", SHELL, _list_payments),
         RpcTarget("PaymentService/GetBalance", SHELL, lambda _: payment_pb2.GetBalanceRequest(user="alice")),
+        *(RpcTarget(f"CheckoutService/{method}", SHELL, valid) for method, valid in checkout.VALID.items()),
         RpcTarget("AccountService/ChangeAccount", OPERATOR, _change_account),
         RpcTarget("AccountService/VoidAuthorization", OPERATOR, _void_authorization),
         RpcTarget("AccountService/ListAccounts", OPERATOR, lambda _: account_pb2.ListAccountsRequest(page_size=3)),
@@ -511,7 +518,7 @@ _SHELL_LINES = [
 def _pay(rng: random.Random) -> payment_pb2.PayRequest:
     is_repeated = rng.random() < 0.3
     return payment_pb2.PayRequest(
-        payment_id=_known_id(rng) if is_repeated else format_payment_id(rng.randbytes(16)),
+        **({"payment_id": _known_id(rng)} if is_repeated else checkout.new_order(rng)),
         payer_account="alice@ICICI",
         payee_account="bob@HDFC",
         amount_minor=100 if is_repeated else rng.randint(1, 100),
@@ -528,7 +535,8 @@ def _authorize(rng: random.Random) -> payment_pb2.AuthorizeRequest:
 
 
 def _followup(rng: random.Random, amount_minor: int = 0) -> dict[str, object]:
-    fields = {"payment_id": format_payment_id(rng.randbytes(16)), "original_id": _known_id(rng), "memo": "why"}
+    original_id = rng.choice([_known_id(rng), checkout.request_id(rng), checkout.PAID_REQUEST_ID])
+    fields = {**checkout.new_order(rng), "original_id": original_id, "memo": "why"}
     return (
         fields
         | rng.choice([{}, {"original_payer": "bob"}])

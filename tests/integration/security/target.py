@@ -23,6 +23,7 @@ from interbank.tls import TlsFiles
 from interbank.v1 import bank_pb2, operator_pb2, payment_pb2
 from nodes.core.consent import fingerprint
 from nodes.core.models import Consent, DecisionMessage, Prepare
+from nodes.core.registry import Merchant
 from nodes.security.signing_keys import public_key_to_pem
 from nodes.wire.codec import decisions_to_proto, prepares_to_proto
 from tests.support.running_nodes import RunningNodes
@@ -202,8 +203,9 @@ class AttackTarget:
 
 @contextmanager
 def run_target(folder: Path, *names: str) -> Iterator[AttackTarget]:
-    """Run a cluster, with all nodes or only those named."""
+    """Run a cluster, with all nodes or only those named. charlie is a merchant."""
     with RunningNodes(folder) as nodes:
+        nodes.declare("charlie", merchant=Merchant("Charlie's", ("https://shop.example",)))
         nodes.start(*names)
         target = AttackTarget(nodes)
         yield target

@@ -25,7 +25,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
 
 from interbank.names import PeerKind
-from interbank.v1 import bank_pb2, payment_pb2, registry_pb2
+from interbank.v1 import bank_pb2, checkout_pb2, payment_pb2, registry_pb2
 from nodes.core.models import DecisionMessage
 from tests.integration.security.target import (
     CODE,
@@ -54,6 +54,9 @@ pytestmark = pytest.mark.cluster
 LOGIN = "PaymentService/Login"
 PAY = "PaymentService/Pay"
 BALANCE = "PaymentService/GetBalance"
+CHECKOUT = [
+    f"CheckoutService/{each.name}" for each in checkout_pb2.DESCRIPTOR.services_by_name["CheckoutService"].methods
+]
 
 
 # -- failed TLS handshakes -----------------------------------------------------
@@ -262,6 +265,27 @@ ATTACKS: list[tuple[str, Callable[[AttackTarget], CallResult], Any]] = [
             (f"{rpc} without a session", call(rpc, CLIENT, "shell"), CODE.UNAUTHENTICATED),
             (f"an auditor calls {rpc}", call_as(rpc, "eve"), CODE.PERMISSION_DENIED),
             (f"an operator calls {rpc}", call_as(rpc, "dave"), CODE.PERMISSION_DENIED),
+        )
+    ),
+    *((f"a bank calls {rpc}", call(rpc, BANK, "HDFC"), CODE.PERMISSION_DENIED) for rpc in CHECKOUT),
+    *(
+        row
+        for rpc in CHECKOUT
+        if rpc != "CheckoutService/GetCheckout"  # Its link is all that it needs.
+        for row in (
+            (f"{rpc} without a session", call(rpc, CLIENT, "shell"), CODE.UNAUTHENTICATED),
+            (f"an operator calls {rpc}", call_as(rpc, "dave"), CODE.PERMISSION_DENIED),
+        )
+    ),
+    *(
+        (f"an auditor calls {rpc}", call_as(f"CheckoutService/{rpc}", "eve"), CODE.PERMISSION_DENIED)
+        for rpc in (
+            "CreatePaymentRequest",
+            "CancelPaymentRequest",
+            "GetOwnCheckout",
+            "Approve",
+            "Charge",
+            "RevokeMandate",
         )
     ),
     ("a client searches", call("OperatorService/SearchPayments", CLIENT, "shell"), CODE.PERMISSION_DENIED),

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from interbank.names import PeerKind
 from interbank.v1 import bank_pb2, feed_pb2, file_pb2, operator_pb2, payment_pb2, registry_pb2, settlement_pb2
-from nodes.core.models import DecisionMessage
+from nodes.core.models import DecisionMessage, Kind, MandateTerms, Period
 from tests.integration.security.target import CODE, AttackTarget, CallResult, transact_request
 from tests.support.prepares import make_prepare
 
@@ -87,6 +87,11 @@ def prepare(**fields: Any) -> Attack:
     return transact(transact_request([make_prepare(**fields)]))
 
 
+def grant(**wrong: Any) -> Attack:
+    terms = replace(MandateTerms(100, 100, Period.DAY, "UTC"), **wrong)
+    return prepare(reference=(bytes(range(16)), "bob"), mandate_terms=terms)
+
+
 def decide(**fields: Any) -> Attack:
     return transact(
         transact_request(decisions=[replace(DecisionMessage(uuid4().bytes, "alice", 1, commit=False), **fields)])
@@ -148,6 +153,11 @@ PAYMENTS: list[tuple[str, Attack, Any]] = [
     ("from an unknown bank", pay(payer_account="alice@NOWHERE"), NOT_FOUND),
     ("a line break in the memo", pay(memo="a\nb"), INVALID),
     ("a memo of 60 KiB", pay(memo="x" * 60_000), INVALID),
+    ("21 keys of metadata", pay(metadata={str(number): "x" for number in range(21)}), INVALID),
+    ("3 KiB of metadata", pay(metadata={"a": "x" * 3072}), INVALID),
+    ("metadata with NUL", pay(metadata={"a": "\0"}), INVALID),
+    ("a long idempotency key", pay(idempotency_key="x" * 256), INVALID),
+    ("an idempotency key of another id", pay(idempotency_key="order 17"), INVALID),
 ]
 
 READS: list[tuple[str, Attack, Any]] = [
@@ -197,6 +207,10 @@ BANKS: list[tuple[str, Attack, Any]] = [
     ("Prepare for other banks", prepare(payer_bank="SBI", payee_bank="HDFC"), INVALID),
     ("Prepare for the bank's own account", prepare(payer="@paid-in/INR"), INVALID),
     ("Prepare of an unknown kind", prepare(kind=99), INVALID),
+    ("Prepare of a payment request", prepare(kind=Kind.REQUEST), INVALID),
+    ("Prepare of a mandate in no time zone", grant(time_zone="../../etc/passwd"), INVALID),
+    ("Prepare of a mandate without a period", grant(period=0), INVALID),
+    ("Prepare of a mandate with a negative limit", grant(per_charge_minor=-1), INVALID),
     ("Prepare of an epoch beyond int64", prepare(epoch=OUT_OF_INT64), INVALID),
     ("Decide of an epoch beyond int64", decide(epoch=OUT_OF_INT64), INVALID),
     ("columns that are not equally long", unequal_columns(), INVALID),

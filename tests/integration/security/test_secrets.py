@@ -9,20 +9,28 @@ import json
 import re
 import stat
 from pathlib import Path
+from uuid import uuid4
 
 import grpc
 import psutil
 import pytest
 
-from interbank.names import Identity, PeerKind
+from interbank.names import Identity, PeerKind, payment_id_from_key
 from interbank.tls import TlsFiles, dial_blocking, load_tls
-from interbank.v1 import payment_pb2, payment_pb2_grpc
+from interbank.v1 import checkout_pb2, checkout_pb2_grpc, payment_pb2, payment_pb2_grpc
 from tests.support.running_cluster import RunningCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 WRONG_PASSWORD = "hunter2-hunter2"
 MISPLACED = "hunter3hunter3"
 MEMO = "between us alone"
+DEMO_USERS = "alice", "bob", "charlie", "dave", "eve", "shop"
+ORDER = {
+    "description": "a private purchase",
+    "idempotency_key": "a private key of an order",
+    "return_url": "http://localhost:8000/a-private-page",
+}
+METADATA = {"a-private-name": "a private value"}
 
 
 class Scenario:
@@ -37,6 +45,7 @@ class Scenario:
             "a wrong password": WRONG_PASSWORD.encode(),
             "a password typed as the user": MISPLACED.encode(),
             "a memo": MEMO.encode(),
+            **{f"an order's {text}": text.encode() for text in (*ORDER.values(), *METADATA, *METADATA.values())},
         }
 
     def run(self, *words: str, **options: object) -> str:
@@ -96,6 +105,49 @@ def use(scenario: Scenario) -> None:
             scenario.secrets[f"the token's signature of {user}"] = token.rpartition(".")[2].encode()
         with pytest.raises(grpc.RpcError, match="UNAUTHENTICATED"):
             stub.Login(payment_pb2.LoginRequest(user=MISPLACED, password="alice"), timeout=10)
+        use_checkout(scenario, channel)
+
+
+def use_checkout(scenario: Scenario, channel: grpc.Channel) -> None:
+    """Make every call of CheckoutService, and some that fail."""
+    stub, log_in = (
+        checkout_pb2_grpc.CheckoutServiceStub(channel),
+        payment_pb2_grpc.PaymentServiceStub(channel).Login,
+    )
+    tokens = {
+        user: log_in(payment_pb2.LoginRequest(user=user, password=f"{user}123")).token
+        for user in ("shop", "alice")
+    }
+
+    def call(user: str, method: str, **fields: object):
+        request = getattr(checkout_pb2, f"{method}Request")(**fields)
+        return getattr(stub, method)(request, metadata=[("authorization", f"Bearer {tokens[user]}")], timeout=30)
+
+    order = {"request_id": payment_id_from_key(ORDER["idempotency_key"])}
+    terms = {"per_charge_minor": 5, "per_period_minor": 5, "period": checkout_pb2.PERIOD_DAY}
+    asked = {"payee_account": "shop@HDFC", "amount_minor": 5, "currency": "INR", "mandate": terms}
+    link = call("shop", "CreatePaymentRequest", **order, **asked, **ORDER, metadata=METADATA).payment_request.url
+    scenario.secrets["the secret of a link"] = link[-20:].encode()
+    call("alice", "GetCheckout", link=link)
+    call("alice", "GetOwnCheckout", link=link)
+    approval = {"payment_id": str(uuid4()), "payer_account": "alice@ICICI", "grants_mandate": True}
+    mandate = {"mandate_id": call("alice", "Approve", link=link, **approval).payment.mandate_id}
+    key = f"{ORDER['idempotency_key']}, March"
+    charge = {"payment_id": payment_id_from_key(key), "idempotency_key": key, "metadata": METADATA}
+    call("shop", "Charge", amount_minor=5, memo=MEMO, **mandate, **charge)
+    for method in ("GetPaymentRequest", "CancelPaymentRequest"):
+        call("shop", method, **order)
+    for method in ("GetMandate", "RevokeMandate"):
+        call("shop", method, **mandate)
+    for method in ("ListPaymentRequests", "ListMandates"):
+        call("shop", method)
+    for method, fields in (
+        ("Approve", {**approval, "link": f"{link}x"}),
+        ("CreatePaymentRequest", {**order, **asked, **ORDER, "metadata": METADATA, "payee_account": "alice@HDFC"}),
+    ):
+        with pytest.raises(grpc.RpcError) as failed:
+            call("alice", method, **fields)
+        scenario.printed.append(failed.value.details())
 
 
 def collect_keys(scenario: Scenario) -> None:
@@ -121,9 +173,11 @@ def test_no_file_contains_a_secret_except_the_one_where_it_belongs(scenario):
             continue
         content = path.read_bytes()
         for name, secret in scenario.secrets.items():
-            # Memos and password hashes belong in the gateway's database, and a memo also in its outbox.
+            # Memos, orders and password hashes belong in the gateway's database, and a memo also in its outbox.
             is_kept = name == "a memo" and path.name.partition(".db")[0] in ("gateway", "outbox")
-            is_kept |= name.startswith("the hash of") and path.name.partition(".db")[0] == "gateway"
+            is_kept |= (
+                name.startswith(("the hash of", "an order's")) and path.name.partition(".db")[0] == "gateway"
+            )
             if secret in content and not is_kept:
                 found.append(f"{name} in {path.relative_to(scenario.cluster.folder)}")
     assert not found
@@ -132,7 +186,7 @@ def test_no_file_contains_a_secret_except_the_one_where_it_belongs(scenario):
 def test_nothing_printed_contains_a_secret_except_a_memo_that_its_owner_asked_for(scenario):
     printed = "\n".join(scenario.printed).encode()
     # `up` and `doctor` name the well-known passwords once, because they should be changed.
-    expected = {"a memo", *(f"the password of {user}" for user in ("alice", "bob", "charlie", "dave", "eve"))}
+    expected = {"a memo", *(f"the password of {user}" for user in DEMO_USERS)}
     assert not [name for name, secret in scenario.secrets.items() if secret in printed and name not in expected]
 
 
