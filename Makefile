@@ -94,6 +94,10 @@ bench-history: setup ## rate and memory with 10,000,000 payments on record; OPTI
 bench-users: setup ## changes of users, starts and memory with 1,000,000 users; OPTIONS="--users 20000 --replicas 2"
 	$(PY) -m tests.benchmarks.users $(OPTIONS)
 
+.PHONY: bench-requests
+bench-requests: setup ## start, memory and expiry with 1,000,000 open payment requests; OPTIONS="--requests 20000"
+	$(PY) -m tests.benchmarks.open_requests $(OPTIONS)
+
 .PHONY: bench-disk
 bench-disk: setup ## the disk space of a payment, once the logs are compressed; OPTIONS="--seconds 10"
 	$(PY) -m tests.benchmarks.disk $(OPTIONS)

@@ -57,6 +57,12 @@ def test_changes_of_users_are_timed_until_they_are_in_force():
     assert "money OK" in messages
 
 
+def test_open_requests_are_measured_at_a_start_and_while_they_expire():
+    titles, messages = run(sys.executable, "open_requests", "--requests 1000")
+    assert {"start of the gateway, s", "expiry: requests/s", "expiry: failed payments"} <= set(titles)
+    assert "money OK" in messages
+
+
 def test_postgresql_is_compared_with_sqlite_with_and_without_replicas():
     if not HAS_POSTGRES:
         skip_for_lack_of("PostgreSQL")

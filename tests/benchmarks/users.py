@@ -19,7 +19,7 @@ from orchestrator.config.files import atomic_write
 from orchestrator.ops.admin_client import connect_gateway
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY
-from tests.benchmarks.slices import audit, errors_as_messages, peak_rss_mb
+from tests.benchmarks.slices import audit, errors_as_messages, peak_rss_mb, restart_gateway
 from tests.benchmarks.table import format_table, judge
 
 _BANKS = "BANK01", "BANK02"
@@ -77,15 +77,6 @@ def _add_and_disable(cluster: ClusterHandle, name: str) -> tuple[float, float]:
     raise CommandError(f"{name} is disabled, but still has a session")
 
 
-def _restart_gateway(cluster: ClusterHandle) -> None:
-    """Kill the gateway, or its leader, and return once the new process is ready."""
-    name = cluster.leader(GATEWAY)
-    pid = cluster.nodes()[name]["pid"]
-    cluster.control("kill", name)
-    if not poll(lambda: (node := cluster.nodes()[name])["pid"] != pid and node["is_ready"], _TIMEOUT_S):
-        raise CommandError(f"{name} has not started again")
-
-
 def _edit_one_line(cluster: ClusterHandle) -> None:
     """Disable a user in users.json, and return once the supervisor has applied that."""
     path, entry = cluster.config.users, b'"name": "user-0",'
@@ -104,7 +95,7 @@ def _measure(cluster: ClusterHandle, rounds: int) -> Iterator[list[str]]:
     adds, disables = zip(*(_add_and_disable(cluster, f"new-{number}") for number in range(rounds)), strict=True)
     yield _line("`user add`, s", median(adds), _CHANGE_TARGET_S)
     yield _line("`user disable`, s", median(disables), _CHANGE_TARGET_S)
-    starts = [_time(partial(_restart_gateway, cluster)) for _ in range(rounds)]
+    starts = [_time(partial(restart_gateway, cluster)) for _ in range(rounds)]
     yield _line("start of the gateway, s", median(starts), _START_TARGET_S)
     cluster.restore_service()
     yield _line("apply of a one-line edit, s", _time(partial(_edit_one_line, cluster)))
