@@ -34,13 +34,18 @@ async def follow_up_due(engine: PaymentEngine) -> None:
     """Order what is due, until cancelled."""
     totals = engine.coordinator.totals
     while True:
-        if not ((totals.reserved or totals.has_checkout) and await _expire_some(engine)):
+        started_s = time.monotonic()
+        committed = await _expire_some(engine) if totals.reserved or totals.has_checkout else []
+        if not committed:
             await asyncio.sleep(_INTERVAL_S)
+        elif not any(each.banks for each in committed):
+            # Nothing waited for a bank, and gRPC accepts about one call between two batches that follow each
+            # other at once. Leave as much time for calls as this batch took.
+            await asyncio.sleep(min(time.monotonic() - started_s, _INTERVAL_S))
 
 
-async def _expire_some(engine: PaymentEngine) -> bool:
-    """Submit one batch, and return whether any of it committed."""
+async def _expire_some(engine: PaymentEngine) -> list[Transaction]:
+    """Submit one batch, and return those of its transactions that committed."""
     due = await engine.query(lambda state: due_expiries(state, time.time_ns() // 1000))
-    return any(
-        isinstance(answer, Decided) and answer.decision.is_committed for _, answer in await engine.pay_all(due)
-    )
+    decisions = (answer.decision for _, answer in await engine.pay_all(due) if isinstance(answer, Decided))
+    return [each.transaction for each in decisions if each.is_committed]
