@@ -25,6 +25,7 @@ COMMANDS = {
     "metrics": ("monitoring:metrics", "Print or serve metrics for Prometheus."),
     "shell": ("shell:shell", "Log in, pay, and see balances and history."),
     "demo": ("bench:demo", "Kill a bank during a payment, and watch the payment complete."),
+    "shop": ("shop:shop", "Run an example web shop that takes payments."),
     "logs": ("monitoring:logs", "Show the logs of the nodes, merged by time."),
     "events": ("monitoring:events", "Show when nodes started, exited, hung and were restarted."),
     "ps": ("monitoring:ps", "Show the processes of the cluster."),

@@ -189,6 +189,11 @@ class ClusterFolder:
         return self.state / "outbox.db"
 
     @property
+    def shop_database(self) -> Path:
+        """The orders of the example shop."""
+        return self.state / "shop.sqlite"
+
+    @property
     def restoring(self) -> Path:
         """Exists while a restore replaces the databases."""
         return self.state / "restoring"

@@ -1,194 +1,318 @@
-"""The shop of docs/shop.md takes each payment once, under every kind of gunicorn worker."""
+"""The example shop, as `cluster shop` runs it. docs/shop.md has a test that runs a copy of its file."""
 
 import json
 import re
+import secrets
 import socket
 import sqlite3
-import ssl
 import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager, suppress
-from http.client import HTTPConnection
-from urllib.parse import urlencode
+from contextlib import closing, contextmanager, suppress
+from datetime import UTC, datetime
 
 import httpx
-import psutil
 import pytest
+from playwright.sync_api import expect
+from standardwebhooks import Webhook
 
 import interbank
-from interbank.testing import Cluster, ClusterError
-from orchestrator.config.ports import reserve_port
-from tests.support.running_cluster import ROOT, environment
+from tests.support.browser import assert_finished, button
+from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.cluster]
+slow = pytest.mark.slow
 
-SERVERS = {"sync": "", "preload": "--preload", "gevent": "-k gevent", "gevent-preload": "-k gevent --preload"}
-COMMITTED = 200, "committed"
+TEA_MINOR, CLUB_MINOR = 49_900, 19_900
 
 
 class Shop:
-    def __init__(self, folder, port, pid):
-        self.folder, self.port, self.server = folder, port, psutil.Process(pid)
+    """The shop's process, and a visitor who keeps no cookies."""
 
-    def call(self, path, **form):
-        with closing(HTTPConnection("127.0.0.1", self.port, timeout=60)) as connection:
-            headers = {"Content-Type": "application/x-www-form-urlencoded"}
-            connection.request("POST" if form else "GET", path, urlencode(form), headers)
-            response = connection.getresponse()
-            return response.status, json.load(response)
+    def __init__(self, cluster):
+        self.cluster, self.port = cluster, cluster.ports["8000"]
+        self.url, self.log = f"http://127.0.0.1:{self.port}", cluster.folder / "shop.log"
 
-    def order(self):
-        return self.call("/orders", account="alice@ICICI")[1]["id"]
+    def start(self, password=""):
+        with self.log.open("w") as log:
+            options = {"stdout": log, "stderr": subprocess.STDOUT, "password": password}
+            self.process = self.cluster.begin("shop", "--port", self.port, **options)
 
-    def pay(self, order):
-        code, body = self.call(f"/orders/{order}/pay", password="alice123")
-        return code, body["status"]
+        def responds():
+            assert self.process.poll() is None, self.log.read_text()
+            with suppress(httpx.ConnectError):
+                return self.call("GET", "/")
 
-    def show(self, order):
-        code, body = self.call(f"/orders/{order}")
-        return code, body["status"]
+        wait_until(responds, "the shop responds")
+        self.staff = re.search(r"/staff/\S+", self.log.read_text())[0]
 
+    def kill(self):
+        self.process.kill()
+        self.process.communicate()
 
-@contextmanager
-def serve(folder, cluster, options, api):
-    program = re.search(r"```python\n(.*?)```", (ROOT / "docs/shop.md").read_text(), re.DOTALL)[1]
-    (folder / "shop.py").write_text(program)
-    env = environment(GATEWAY=cluster.address, CERTS=str(cluster.certs), SHOP_PASSWORD="bob123", HOME=str(folder))
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        url = f"http://127.0.0.1:{listener.getsockname()[1]}/webhooks"
-        env["WEBHOOK_SECRET"] = api.post("/v1/webhook_endpoints", json={"url": url}).json()["secret"]
-        fd = listener.fileno()
-        command = [sys.executable, "-m", "gunicorn", "-w2", f"--bind=fd://{fd}", *options.split(), "shop:app"]
-        with subprocess.Popen(command, cwd=folder, env=env, pass_fds=[fd]) as server:
-            shop = Shop(folder, listener.getsockname()[1], server.pid)
-            listener.close()
-            try:
-                yield shop
-            finally:
-                for process in [shop.server, *shop.server.children()]:
-                    process.kill()
+    @contextmanager
+    def killed(self):
+        self.kill()
+        try:
+            yield
+        finally:
+            self.start()
+
+    def call(self, method, path, **options):
+        return httpx.request(method, self.url + path, trust_env=False, timeout=60, **options)
+
+    def order(self, product="tea", order=""):
+        """Return the path of an order, and where its customer is sent."""
+        order = order or f"/orders/{secrets.token_hex(16)}"
+        return order, self.call("POST", f"{order}?product={product}").headers["location"]
+
+    def status(self, url):
+        return re.search(r"Status: (\w+)", self.call("GET", url.removeprefix(self.url)).text)[1]
+
+    def stored_status(self, order):
+        """Return the status without making the shop ask for it."""
+        with closing(sqlite3.connect(self.cluster.folder / "state/shop.sqlite")) as database:
+            query = "SELECT status FROM orders WHERE id = ?"
+            return database.execute(query, [order.removeprefix("/orders/")]).fetchone()[0]
+
+    def refund(self, order):
+        return self.call("POST", order.replace("/orders", f"{self.staff}/refund")).status_code
+
+    def charge(self):
+        return self.call("POST", f"{self.staff}/charge").status_code
 
 
 @pytest.fixture(scope="module")
-def api_address():
-    return f"localhost:{reserve_port()}"
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory, api_address):
-    with Cluster(tmp_path_factory.mktemp("cluster"), ROOT / "cluster") as cluster:
-        with (cluster.folder / "cluster.yaml").open("a") as config:
-            config.write(f"api:\n  address: {api_address}\n  webhooks: {{allow: [127.0.0.0/8]}}\n")
-        cluster.up()
+def cluster(tmp_path_factory):
+    with RunningCluster(tmp_path_factory.mktemp("shop"), is_web=True, has_sbi=False) as cluster:
+        users = cluster.folder / "users.json"
+        users.write_text(users.read_text().replace(":8000", f":{cluster.ports['8000']}"))
+        cluster.run("up")
         yield cluster
 
 
 @pytest.fixture(scope="module")
-def shops(cluster, api_address, tmp_path_factory):
-    tls = ssl.create_default_context(cafile=cluster.certs / "ca/ca.crt")
-    tls.load_cert_chain(cluster.certs / "client/shell.crt", cluster.certs / "client/shell.key")
-    with ExitStack() as stack, httpx.Client(base_url=f"https://{api_address}", verify=tls, trust_env=False) as api:
-        api.timeout = 60
-        token = api.post("/v1/sessions", json={"user": "bob", "password": "bob123"}).json()["token"]
-        api.headers["authorization"] = f"Bearer {token}"
-        yield {
-            name: stack.enter_context(serve(tmp_path_factory.mktemp(name), cluster, options, api))
-            for name, options in SERVERS.items()
-        }
+def shop(cluster):
+    shop = Shop(cluster)
+    shop.start()
+    yield shop
+    shop.kill()
 
 
-@pytest.fixture(params=SERVERS)
-def shop(shops, request):
-    return shops[request.param]
+@contextmanager
+def logged_in(cluster, user):
+    with interbank.Client(f"localhost:{cluster.gateway_port}", cluster.folder / "certs", "shell") as client:
+        client.login(user, f"{user}123")
+        yield client
 
 
 @pytest.fixture
-def orders_paid(cluster):
-    """Return a function that counts the prices that have left alice's account during this test."""
-    alice = cluster.client("alice")
+def alice(cluster):
+    with logged_in(cluster, "alice") as client:
+        yield client
+
+
+@pytest.fixture
+def spent(alice):
+    """Return a function that tells how much has left alice@ICICI during this test, in minor units."""
 
     def available():
-        (balance,) = alice.balances("ICICI").balances
-        return balance.available_minor
+        return alice.balances("ICICI").balances[0].available_minor
 
     before = available()
-    return lambda: (before - available()) / 49_900
+    return lambda: before - available()
 
 
-def test_a_double_click_pays_once(shop, orders_paid):
-    order = shop.order()
-    assert shop.show(order) == (200, "open")
+def approve(alice, link):
+    approval = alice.approve(link, "alice@ICICI", grants_mandate=alice.checkout(link).mandate is not None)
+    assert approval.outcome == "committed"
+    return approval
+
+
+def test_a_customer_buys_on_a_phone_and_the_staff_refunds(cluster, shop, open_page):
+    page = open_page(cluster, "", shop.url, viewport={"width": 390, "height": 844})
+    button(page, "Buy").first.click()
+    page.get_by_label("User name").fill("alice")
+    page.get_by_label("Password").fill("alice123")
+    assert page.url.startswith(f"{cluster.console_url}/pay/")
+    button(page, "Log in").click()
+    button(page, "Pay ₹499.00").click()
+    page.get_by_role("link", name="Return to Example Shop").click()
+    expect(page.get_by_role("heading", name="Thank you for your order")).to_be_visible()
+    assert_finished(page)
+    page.goto(shop.url + shop.staff)
+    button(page, "Refund").first.click()
+    expect(page.get_by_text("Refund: committed").first).to_be_visible()
+    assert_finished(page)
+    page.goto(shop.url)
+    assert_finished(page)
+
+
+@slow
+def test_a_double_click_makes_one_request(shop):
+    order = f"/orders/{secrets.token_hex(16)}"
     with ThreadPoolExecutor() as pool:
-        assert list(pool.map(shop.pay, [order] * 3)) == [COMMITTED] * 3
-    assert orders_paid() == 1
+        (link,) = {link for _, link in pool.map(shop.order, ["tea"] * 4, [order] * 4)}
+    assert "/pay/" in link
 
 
-def test_a_webhook_completes_an_order_at_which_nobody_looks(shop, cluster):
-    order = shop.order()
-    cluster.client("alice").pay("alice@ICICI", "bob@HDFC", "499", "INR", idempotency_key=order)
-    with closing(sqlite3.connect(shop.folder / "shop.db")) as database:
-        query = "SELECT 1 FROM orders WHERE id = ? AND status = 'committed'"
-        wait_until(lambda: database.execute(query, [order]).fetchall(), "the webhook has arrived")
-    assert httpx.post(f"http://127.0.0.1:{shop.port}/webhooks", json={}, trust_env=False).status_code == 400
+@slow
+def test_an_order_is_not_paid_because_its_return_url_was_visited(shop, alice):
+    _, link = shop.order()
+    assert shop.status(alice.checkout(link).return_url) == "open"
 
 
-def test_an_order_is_paid_once_if_its_worker_is_killed_before_it_records_the_outcome(shop, cluster, orders_paid):
-    order, alice = shop.order(), cluster.client("alice")
-
-    def is_committed():
-        with suppress(interbank.NotFound):
-            return alice.payment(order).outcome == "committed"
-
-    with ThreadPoolExecutor() as pool, closing(sqlite3.connect(shop.folder / "shop.db")) as database:
-        database.execute("BEGIN IMMEDIATE")  # the worker waits for this lock
-        click = pool.submit(shop.pay, order)
-        wait_until(is_committed, "the payment is committed")
-        for worker in shop.server.children():
-            worker.kill()
-        assert isinstance(click.exception(), ConnectionError)
-    assert (shop.show(order), shop.pay(order), orders_paid()) == (COMMITTED, COMMITTED, 1)
+@slow
+def test_a_dear_order_is_not_paid_by_replaying_the_return_url_of_a_cheap_one(shop, alice):
+    (cheap, link), (dear, _) = shop.order("tea"), shop.order("pot")
+    approve(alice, link)
+    return_url = alice.checkout(link).return_url
+    assert (shop.status(return_url), shop.status(return_url.replace(cheap, dear))) == ("paid", "open")
+    shop.order("pot", cheap)
+    assert "₹499.00" in shop.call("GET", cheap).text
 
 
-def test_orders_stay_open_while_the_gateway_is_down_and_are_then_paid_once(shops, cluster, orders_paid):
-    orders = {shop: shop.order() for shop in shops.values()}
+@slow
+def test_a_payer_who_returns_without_the_shops_session_sees_the_paid_order(shop, alice):
+    _, link = shop.order()
+    approve(alice, link)
+    assert shop.status(alice.checkout(link).return_url) == "paid"
+
+
+@slow
+def test_a_webhook_completes_an_order_whose_customer_never_returns(shop, alice):
+    order, link = shop.order()
+    approve(alice, link)
+    wait_until(lambda: shop.stored_status(order) == "paid", "the webhook has arrived")
+
+
+@slow
+def test_a_webhook_completes_an_order_that_was_paid_while_the_shop_was_killed(shop, alice):
+    order, link = shop.order()
+    with shop.killed():
+        approve(alice, link)
+    wait_until(lambda: shop.stored_status(order) == "paid", "the webhook was sent again")
+
+
+@slow
+def test_a_forged_webhook_is_refused(shop):
+    order, _ = shop.order()
+    data = {"status": "paid", "metadata": {"order": order.removeprefix("/orders/")}}
+    body, now = json.dumps({"type": "payment_request.paid", "data": data}), datetime.now(UTC)
+    for signature in (Webhook("whsec_Zm9yZ2Vk").sign("evt_1", now, body), "v1,?", "nonsense"):
+        headers = {"webhook-id": "evt_1", "webhook-timestamp": str(int(now.timestamp()))}
+        response = shop.call("POST", "/webhooks", content=body, headers=headers | {"webhook-signature": signature})
+        assert (response.status_code, shop.stored_status(order)) == (400, "open")
+
+
+@slow
+def test_only_the_staff_refunds_and_only_once(shop, alice, spent):
+    order, link = shop.order()
+    assert shop.refund(order) == 409
+    approve(alice, link)
+    assert shop.status(order) == "paid"
+    for method, path in ("GET", ""), ("POST", "/charge"), ("POST", order.replace("orders", "refund")):
+        assert shop.call(method, f"/staff/guessé{path}").status_code == 404
+    assert spent() == TEA_MINOR
+    with ThreadPoolExecutor() as pool:
+        assert set(pool.map(shop.refund, [order] * 3)) == {303}
+    assert (spent(), shop.call("GET", order).text.count("Refund: ")) == (0, 1)
+
+
+@slow
+def test_a_subscription_is_charged_once_a_month_until_its_customer_revokes_it(shop, alice, spent):
+    order, link = shop.order("club")
+    mandate_id = approve(alice, link).mandate_id
+    assert [shop.charge(), shop.charge()] == [303, 303]
+    assert re.findall(r"Charge for \d{4}-\d\d: (\w+)", shop.call("GET", order).text) == ["committed"]
+    alice.revoke_mandate(mandate_id)
+    wait_until(lambda: shop.stored_status(order) == "revoked", "the webhook has arrived")
+    assert spent() == CLUB_MINOR
+
+
+@slow
+def test_a_subscription_that_is_cancelled_at_the_shop_is_not_charged(shop, alice, spent):
+    order, link = shop.order("club")
+    mandate_id = approve(alice, link).mandate_id
+    assert shop.status(order) == "active"
+    shop.call("POST", f"{order}/cancel")
+    assert (alice.mandate(mandate_id).status, shop.charge(), spent()) == ("revoked", 303, 0)
+
+
+@slow
+def test_a_declined_charge_is_tried_again_under_a_new_key(shop, alice, spent):
+    order, link = shop.order("club")
+    approve(alice, link)
+    savings = {"amount_minor": alice.balances("ICICI").balances[0].available_minor, "currency": "INR"}
+    alice.pay("alice@ICICI", "alice@HDFC", **savings)
+    shop.charge()
+    alice.pay("alice@HDFC", "alice@ICICI", **savings)
+    shop.charge()
+    outcomes = re.findall(r"Charge for \S+: ([^<]+)", shop.call("GET", order).text)
+    assert (outcomes, spent()) == (["declined (insufficient funds)", "committed"], CLUB_MINOR)
+
+
+@slow
+def test_an_error_is_not_a_decline(cluster, shop, alice, spent):
+    paid, link = shop.order()
+    approve(alice, link)
+    assert shop.status(paid) == "paid"
     cluster.run("down")
-    assert {shop.pay(order) for shop, order in orders.items()} == {(503, "open")}
-    cluster.up()
-    for shop, order in orders.items():
-        wait_until(lambda shop=shop, order=order: shop.show(order) == (200, "open"), "the shop has reconnected")
-        assert shop.pay(order) == COMMITTED
-    assert orders_paid() == len(orders)
+    try:
+        order, location = shop.order()
+        assert (location, shop.call("GET", order).status_code, shop.status(order)) == (order, 503, "open")
+        assert shop.refund(paid) == 503
+        assert "Refund: unknown" in shop.call("GET", paid).text
+        assert "run `cluster up` first" in cluster.run("shop", expect=1).stderr
+    finally:
+        cluster.run("up")
+    wait_until(lambda: shop.charge() == 303, "the daily job has finished what was left")
+    assert ("/pay/" in shop.call("GET", order).text, spent()) == (True, 0)
 
 
-def test_a_smaller_payment_under_the_key_of_an_order_does_not_pay_for_it(shops, cluster):
-    shop = shops["sync"]
-    order = shop.order()
-    cluster.client("alice").pay("alice@ICICI", "bob@HDFC", "0.01", "INR", idempotency_key=order)
-    assert (shop.show(order), shop.pay(order)) == ((200, "open"), (400, "open"))
+@slow
+def test_restarts_leave_one_key_with_the_least_scopes_and_one_endpoint(cluster, shop):
+    with shop.killed(), logged_in(cluster, "shop") as merchant:
+        key = merchant.create_api_key("another", "webhooks", password="shop123")
+    with logged_in(cluster, "shop") as merchant:
+        scopes = [sorted(each.scopes) for each in merchant.api_keys() if each.status == "active"]
+    assert scopes == [["charge", "refunds", "requests"], ["webhooks"]]
+    curl = "curl", "-s", "--cacert", cluster.folder / "certs/ca/ca.crt", "--oauth2-bearer", key.secret
+    endpoints = json.loads(subprocess.check_output([*curl, f"{cluster.api_url}/v1/webhook_endpoints"]))["data"]
+    assert [(each["url"], each["enabled"]) for each in endpoints] == [(f"{shop.url}/webhooks", True)]
 
 
-def test_an_authorization_under_the_key_of_an_order_does_not_pay_for_it(shops, cluster):
-    shop = shops["sync"]
-    order = shop.order()
-    reserved = cluster.client("alice").authorize("alice@ICICI", "bob@HDFC", "499", "INR", idempotency_key=order)
-    assert (reserved.outcome, shop.show(order), shop.pay(order)) == ("committed", (200, "open"), (400, "open"))
+@slow
+def test_the_command_says_what_keeps_the_shop_from_starting(cluster, shop):
+    def error(port=shop.port, **options):
+        return cluster.run("shop", "--port", str(port), expect=1, **options).stderr
+
+    assert f"port {shop.port} is in use" in error()
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        free_port = listener.getsockname()[1]
+    assert f"--origin {shop.url} --origin http://localhost:{shop.port} --origin http://127" in error(free_port)
+    with shop.killed():
+        assert "set CLUSTER_PASSWORD" in error(password="not the password")
+        cluster.run("user", "set", "shop", "--no-merchant")
+        remedy = re.search(
+            r"shop is not a merchant: run `cluster user set shop --merchant '(.*)' --origin (.*)`", error()
+        )
+        cluster.run("user", "set", "shop", "--merchant", remedy[1], "--origin", remedy[2])
 
 
-def test_a_return_is_refunded_once(shops, cluster, orders_paid):
-    shop = shops["sync"]
-    order = shop.order()
-    assert shop.pay(order) == COMMITTED
-    command, env = [sys.executable, "-m", "flask", "--app=shop", "refund", order, "1"], shop.server.environ()
-    outputs = [subprocess.check_output(command, cwd=shop.folder, env=env).strip() for _ in range(2)]
-    assert (outputs, orders_paid()) == ([b"committed"] * 2, 0)
-
-
-def test_the_faults_of_the_fixture_last_as_long_as_their_block(cluster):
-    with cluster.pause("SBI"), cluster.delay("HDFC->gateway", 0.25):
-        active = json.loads(cluster.run("chaos", "ls", "-o", "json").stdout)
-    assert (active["paused"], [fault["delay_s"] for fault in active["faults"]]) == (["SBI"], [0.25])
-    assert json.loads(cluster.run("chaos", "ls", "-o", "json").stdout) == {"faults": [], "paused": []}
-    with pytest.raises(ClusterError, match="no connection AXIS->gateway"), cluster.cut("AXIS->gateway"):
-        pass
+@slow
+def test_the_shop_works_where_webhooks_may_not_reach_it_as_after_cluster_init(tmp_path):
+    with RunningCluster(tmp_path, is_web=True, has_sbi=False) as cluster:
+        config, users, shop = tmp_path / "cluster.yaml", tmp_path / "users.json", Shop(cluster)
+        config.write_text(re.sub(r"(?m)^ *(webhooks|demo): .*", "", config.read_text()))
+        users.write_text(users.read_text().replace(":8000", f":{shop.port}"))
+        cluster.run("up")
+        shop.start()
+        try:
+            assert "webhooks: {allow: [127.0.0.0/8]}" in shop.log.read_text()
+            order, link = shop.order()
+            with logged_in(cluster, "alice") as alice:
+                approve(alice, link)
+            assert shop.status(order) == "paid"
+        finally:
+            shop.kill()

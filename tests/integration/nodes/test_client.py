@@ -126,3 +126,9 @@ def test_a_fork_that_grpc_cannot_survive_is_an_error_with_a_remedy(nodes):
 @pytest.mark.skipif(find_spec("gevent") is None, reason="needs gevent")
 def test_greenlets_share_a_client_without_blocking_each_other(nodes):
     assert run(nodes, PATCH + PROGRAM + GREENLETS) == ["{'committed'} True"]
+
+
+@pytest.mark.skipif(find_spec("gevent") is None, reason="needs gevent")
+def test_a_worker_may_patch_with_gevent_after_the_fork_as_under_gunicorn_preload(nodes):
+    worker = "if os.fork():\n    sys.exit(os.wait()[1] != 0)\n"
+    assert run(nodes, PROGRAM + worker + PATCH + GREENLETS) == ["{'committed'} True"]

@@ -1,0 +1,78 @@
+"""`cluster shop`: run the example shop beside the cluster."""
+
+import os
+import secrets
+import sys
+from pathlib import Path
+
+import click
+
+from orchestrator.cli.options import folder_option, output_option
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.output.console import print_result
+
+_PROGRAM = Path(__file__).parents[1] / "example" / "shop.py"
+_NO_WEBHOOKS = (
+    "note: webhooks may not go to this machine, so the shop learns of a payment only when the order is opened."
+    " To allow them, write `webhooks: {allow: [127.0.0.0/8]}` under `api` in cluster.yaml; then `down` and `up`."
+)
+
+
+def _print_source(ctx: click.Context, _: click.Parameter, is_wanted: bool) -> None:
+    if is_wanted:
+        click.echo(_PROGRAM.read_bytes(), nl=False)
+        ctx.exit()
+
+
+@click.command()
+@click.option("--port", type=click.IntRange(1024, 65535), default=8000, show_default=True, help="Of 127.0.0.1.")
+@click.option(
+    "--source",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_print_source,
+    help="Print the shop's one file, to begin your own from it, and exit.",
+)
+@output_option
+@folder_option
+def shop(*, port: int, output: str, folder: ClusterFolder) -> None:
+    """Run the example shop, with a purchase, a refund and a subscription, until Ctrl-C.
+
+    The cluster must be up. The command logs in as the demo merchant `shop`, and gives the shop an API key and a
+    webhook endpoint. If that user does not have the demo password, set CLUSTER_PASSWORD; the shop does not get it.
+    Orders are kept in state/shop.sqlite.
+
+    \b
+    Examples:
+      cluster shop
+      cluster shop --source > shop.py
+    """
+    import asyncio
+    import base64
+
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.example.launcher import MERCHANT, check_cluster, create_secrets
+
+    config, origin, staff_token = load_config(folder.config), f"http://127.0.0.1:{port}", secrets.token_urlsafe()
+    account = check_cluster(config, origin)
+    password = os.environ.pop("CLUSTER_PASSWORD", "") or f"{MERCHANT}123"
+    api_key, webhook_secret = asyncio.run(create_secrets(config, origin, password))
+    if webhook_secret is None:
+        click.echo(_NO_WEBHOOKS, err=True)
+    assert config.api
+    environment = {
+        "API_URL": config.api.url,
+        "API_CA": str(folder.ca_certificate),
+        "API_KEY": api_key,
+        "WEBHOOK_SECRET": webhook_secret or base64.b64encode(secrets.token_bytes()).decode(),
+        "SHOP_URL": origin,
+        "SHOP_ACCOUNT": account,
+        "STAFF_TOKEN": staff_token,
+        "SHOP_DATABASE": str(folder.shop_database),
+        "no_proxy": "*",
+    }
+    staff_url = f"{origin}/staff/{staff_token}"
+    print_result(output, f"The shop:  {origin}\nIts staff: {staff_url}", url=origin, staff_url=staff_url)
+    os.umask(0o077)
+    os.execve(sys.executable, [sys.executable, "-P", str(_PROGRAM)], os.environ | environment)  # noqa: S606
