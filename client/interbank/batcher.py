@@ -33,7 +33,7 @@ from interbank.v1 import payment_pb2 as pb
 
 _EXPIRY_INTERVAL_S = 0.1
 _IDLE_S = 0.2
-"""An idle stream is closed after this time: the gateway allows few, and a shop has a client for each shopper."""
+"""An idle stream is closed after this time: the gateway allows few, and a program may have many clients."""
 _CANCEL_GRACE_S = 0.01
 """gRPC delivers events of a cancelled call for a moment. If its loop has ended, the next prints a traceback."""
 

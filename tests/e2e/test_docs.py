@@ -64,6 +64,7 @@ class Reader:
 
     def __init__(self, cluster):
         self.cluster = cluster
+        self.functions = ""  # of the shell, for later blocks too
         launcher = cluster.folder / "cluster"
         launcher.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -m orchestrator "$@"\n')
         launcher.chmod(0o700)
@@ -81,12 +82,14 @@ class Reader:
         return text
 
     def console(self, block):
-        definitions = ""  # of functions and variables, for the later commands of the block
+        definitions = self.functions  # of functions and variables, for the later commands of the block
         for command, expected in re.findall(r"^\$ (.*(?:\n    .*)*)\n((?:(?!\$ ).*\n)*)", block, re.MULTILINE):
             status = re.search(r"# exits (\d+)", command)
             script = definitions + self.cluster.with_own_ports(command)
             if re.match(r"\w+(\(\) |=\$\()", command):
                 definitions = f"{script}\n"
+            if re.match(r"\w+\(\) ", command):
+                self.functions += f"{self.cluster.with_own_ports(command)}\n"
             output = self.run("bash", "-o", "pipefail", "-c", script, expect=int(status[1]) if status else 0)
             assert_shows(expected, output)
 
@@ -100,6 +103,7 @@ class Reader:
         program = self.cluster.folder / "test_example.py"
         program.write_text(self.cluster.with_own_ports(block))
         runner = ["-m", "pytest", "-q", "-p", "interbank.testing", "--interbank-cluster=./cluster"]
+        runner += ["--interbank-web"] if "api_url" in block else []
         self.run(sys.executable, *(runner if "def test_" in block else []), program)
 
     def yaml(self, block):
@@ -110,8 +114,8 @@ class Reader:
 
 @pytest.mark.cluster
 @pytest.mark.timeout(300)
-# The two pages that are left out have tests of their own.
-@pages_with("console", "session", "python", but=("shop.md", "postgresql.md"), guide_marks=pytest.mark.slow)
+# The page that is left out has tests of its own.
+@pages_with("console", "session", "python", but=("postgresql.md",), guide_marks=pytest.mark.slow)
 def test_the_examples_of_a_page_work_as_shown(page, tmp_path):
     commands = "".join(block for language, block in code_blocks(page) if language == "console")
     require_programs(*(name for name in ("grpcurl", "jq") if re.search(rf"\b{name} ", commands)))
