@@ -120,7 +120,7 @@ def move_money(order: sqlite3.Row, purpose: str) -> None:
     key = f"order/{order['id']}/{purpose}/{len(sql(query, order['id'], purpose))}"
     sql("INSERT OR IGNORE INTO attempts (key, order_id, purpose) VALUES (?, ?, ?)", key, order["id"], purpose)
     if purpose == "refund":
-        path, body = "/refunds", {"original_id": order["request_id"]}
+        path, body = "/refunds", {"request_id": order["request_id"]}
     else:
         memo = f"{order['name']}, {purpose}"
         path, body = (

@@ -535,8 +535,9 @@ def _authorize(rng: random.Random) -> payment_pb2.AuthorizeRequest:
 
 
 def _followup(rng: random.Random, amount_minor: int = 0) -> dict[str, object]:
-    original_id = rng.choice([_known_id(rng), checkout.request_id(rng), checkout.PAID_REQUEST_ID])
-    fields = {**checkout.new_order(rng), "original_id": original_id, "memo": "why"}
+    request_id = rng.choice([checkout.request_id(rng), checkout.PAID_REQUEST_ID])
+    original = rng.choice([{"original_id": _known_id(rng)}, {"request_id": request_id}])
+    fields = {**checkout.new_order(rng), **original, "memo": "why"}
     return (
         fields
         | rng.choice([{}, {"original_payer": "bob"}])
