@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 _OPTION, _VARIABLE = "--interbank-cluster", "INTERBANK_CLUSTER"
 _WEB_OPTION = "--interbank-web"
+_RESTART_S = 30
 _COMMAND_TIMEOUT_S = 300
 """The first command in a checkout installs the server's requirements."""
 
@@ -109,7 +110,13 @@ class Cluster:
 
         The result is committed or declined, and has the ``mandate_id``. Raises `interbank.ClientError`.
         """
-        customer = self.client(account.partition("@")[0].lower(), password)
+        from tenacity import Retrying  # noqa: PLC0415 - slow to import
+
+        from interbank.retry import policy  # noqa: PLC0415
+
+        # A payment waits for a gateway that a test has just killed, but a login does not.
+        waiting = Retrying(**policy(_RESTART_S, interbank.Unavailable))
+        customer = waiting(self.client, account.partition("@")[0].lower(), password)
         with customer:
             return customer.approve(link, account, grants_mandate=customer.checkout(link).mandate is not None)
 

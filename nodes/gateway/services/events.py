@@ -56,7 +56,8 @@ async def read_events(
     found, used = select(read, limit, size, lambda each: each.type in types if types else bool(each.type))
     related = await _load_related(store, found)
     # If a recovery has lost a request, nothing shows that its approval gave what it had asked for.
-    found = [each for each in found if each.type != _PAID or each.decision.transaction.reference in related]
+    requests = {key for key, each in related.items() if each.transaction.kind is Kind.REQUEST}
+    found = [each for each in found if each.type != _PAID or each.decision.transaction.reference in requests]
     return pb.ListEventsResponse(
         events=[_event_of(position, user, related, base_url) for position in found],
         cursor=_cursor_of(read[used - 1], user) if used else after or _BEGINNING,

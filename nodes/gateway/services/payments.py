@@ -188,12 +188,18 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
         except ValidationError as error:
             raise invalid_fields(*error.violations) from error
         if not request.request_id:
-            original = await self._submitter.find_original(kind, key, request.original_id, request.original_payer)
+            original = await self._submitter.find_original(
+                kind,
+                key,
+                request.original_id,
+                request.original_payer,
+                is_remainder=kind is Kind.REFUND and amount_minor is None,
+            )
         elif request.original_id or request.original_payer:
             raise invalid_fields(("request_id", "takes the place of original_id and original_payer: send only it"))
         else:
-            request_key = payment_id_from_request(request.request_id, "request_id"), current_principal().user
-            original = await self._submitter.find_approval(kind, request_key)
+            request_id = payment_id_from_request(request.request_id, "request_id")
+            original = await self._submitter.find_approval(kind, key, request_id)
         if not isinstance(request, pb.VoidRequest) and request.currency not in ("", original.currency):
             raise invalid_fields(("currency", f"must be {original.currency}, the currency of the original"))
         return original, payment_id

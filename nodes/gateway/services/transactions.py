@@ -81,40 +81,46 @@ class Submitter:
         token = self._issuer.operator_bank_token(now_us / 1e6) if is_operator else current_principal().bank_token
         return await self._engine.pay(transaction, Consent(token, fingerprint(transaction), now_us))
 
-    async def find_original(self, kind: Kind, key: IdempotencyKey, original_id: str, payer: str) -> Transaction:
+    async def find_original(
+        self, kind: Kind, key: IdempotencyKey, original_id: str, payer: str, *, is_remainder: bool = False
+    ) -> Transaction:
         """Return what a follow-up of ``kind`` under ``key`` refers to. Raises `RpcError`.
 
         The initiator in ``key`` must be the original's payee or `BY_OPERATOR`. ``payer`` may be empty if only one
-        payer has used the id.
+        payer has used the id. ``is_remainder`` means that the original would determine the amount.
         """
         payment_id, payer = payment_id_from_request(original_id, "original_id"), fold_user(payer)
         if payer and not is_user_name(payer):
             raise invalid_fields(("original_payer", "must be a user name, without a bank"))
-        return await self._engine.query(lambda state: _find_original(state, kind, key, payment_id, payer))
+        return await self._engine.query(
+            lambda state: _find_original(state, kind, key, (payment_id, payer), is_remainder)
+        )
 
-    async def find_approval(self, kind: Kind, request: IdempotencyKey) -> Transaction:
-        """Return what a follow-up of ``kind`` refers to if it names a payment request. Raises `RpcError`."""
-        return await self._engine.query(lambda state: _find_approval(state, kind, request))
+    async def find_approval(self, kind: Kind, key: IdempotencyKey, request_id: bytes) -> Transaction:
+        """Like `find_original`, for a follow-up that names a payment request of its initiator."""
+        return await self._engine.query(lambda state: _find_approval(state, kind, key, request_id))
 
 
-async def _find_approval(state: GatewayState, kind: Kind, request: IdempotencyKey) -> Transaction:
-    request_id, user = request
-    endings = [each.transaction for each in await state.store.read_followups(request, 2)]
+async def _find_approval(state: GatewayState, kind: Kind, key: IdempotencyKey, request_id: bytes) -> Transaction:
+    _, user = key
+    endings = [each.transaction for each in await state.store.read_followups((request_id, user), 2)]
     approval = next((each for each in endings if each.request_key and each.amount_minor), None)
     if approval is None:
         raise not_found(
             state, "request_id", f"{user} has no paid request {format_payment_id(request_id)} with an amount"
         )
-    if kind is Kind.REFUND and approval.kind is Kind.AUTHORIZATION:
+    # A retry of a refund that came before the capture still means the authorization.
+    is_of_capture = kind is Kind.REFUND and await _earlier_reference(state, key) != approval.key
+    if is_of_capture and approval.kind is Kind.AUTHORIZATION:
         ended = [each.transaction for each in await state.store.read_followups(approval.key, 1)]
         return next((each for each in ended if each.kind is Kind.CAPTURE), approval)
     return approval
 
 
 async def _find_original(
-    state: GatewayState, kind: Kind, key: IdempotencyKey, original_id: bytes, payer: str
+    state: GatewayState, kind: Kind, key: IdempotencyKey, named: tuple[bytes, str], is_remainder: bool
 ) -> Transaction:
-    _, user = key
+    (_, user), (original_id, payer) = key, named
     store, shown = state.store, format_payment_id(original_id)
     visible = [
         each
@@ -136,12 +142,19 @@ async def _find_original(
         for authorization in [each.transaction for each in found if each.transaction.kind is Kind.AUTHORIZATION]:
             found += await store.read_followups(authorization.key, 1)
     # A retry means the same original, even if another payer has used its id since.
-    earlier = state.coordinator.in_flight.get(key) or (await store.load_decisions([key])).get(key)
-    found = [each for each in found if earlier and each.transaction.key == earlier.transaction.reference] or found
+    reference = await _earlier_reference(state, key)
+    found = [each for each in found if each.transaction.key == reference] or found
     if len(payers := sorted({each.transaction.payer for each in found})) > 1:
         raise invalid_fields(
             ("original_payer", f"is required, because {shown} was used by {', '.join(payers[:5])}")
         )
+    candidates = {
+        each.transaction.key for each in found if each.is_committed and each.transaction.kind in suitable
+    }
+    is_checkout = any(each.transaction.request_key or each.transaction.mandate for each in found)
+    if is_remainder and is_checkout and len(candidates) > 1:
+        problem = f"is required, because {shown} is the id of two payments from this payer"
+        raise invalid_fields(("amount_minor", problem))
     # The user's own capture first, as in GetPayment: the payer may have used the same id for a larger amount.
     return max(
         found,
@@ -152,6 +165,12 @@ async def _find_original(
             -each.sequence,
         ),
     ).transaction
+
+
+async def _earlier_reference(state: GatewayState, key: IdempotencyKey) -> IdempotencyKey | None:
+    """Return what the transaction under ``key`` refers to, if there already is one."""
+    earlier = state.coordinator.in_flight.get(key) or (await state.store.load_decisions([key])).get(key)
+    return earlier.transaction.reference if earlier else None
 
 
 async def describe_payments(store: GatewayStore, decisions: Sequence[Decision], user: str) -> list[pb.Payment]:

@@ -2,6 +2,7 @@
 
 import time
 from contextlib import ExitStack
+from functools import partial
 from uuid import uuid4
 
 import grpc
@@ -149,10 +150,21 @@ def test_a_payers_choice_of_ids_neither_pays_an_order_nor_redirects_a_refund(par
     assert refusal(alice, "Refund", payment_id=new_id(), request_id=dear.request_id).startswith("NOT_FOUND")
 
 
+def test_a_payer_who_reuses_the_id_of_a_charge_does_not_get_the_charge_refunded(parties):
+    bob, alice, *_ = parties
+    charged = bob.charge(alice.approve(bob.create(amount_minor=0, mandate=MANDATE)).mandate_id, 60)
+    alice.approve(bob.create(amount_minor=1), payment_id=charged.payment_id)
+    refund = {"payment_id": new_id(), "original_id": charged.payment_id, "original_payer": "alice"}
+    assert refusal(bob, "Refund", **refund).startswith("INVALID_ARGUMENT amount_minor: is required")
+    assert bob("Refund", **refund, amount_minor=1).payment.amount_minor == 1
+
+
 def test_a_manual_request_is_captured_and_refunded_by_its_own_id(parties):
     bob, alice, *_ = parties
     created = bob.create(is_manual_capture=True)
     assert alice.approve(created).kind == Kind.AUTHORIZATION
+    too_early = partial(bob, "Refund", payment_id=new_id(), request_id=created.request_id)
+    assert too_early().payment.reason == Reason.NOT_REFUNDABLE
     for method, amount_minor in (("Capture", 7), ("Refund", 3)):
         done = bob(
             method,
@@ -162,6 +174,7 @@ def test_a_manual_request_is_captured_and_refunded_by_its_own_id(parties):
             metadata={"a": "b"},
         )
         assert (done.payment.outcome, done.payment.metadata) == (payment_pb2.OUTCOME_COMMITTED, {"a": "b"})
+    assert too_early().replayed
 
 
 def test_a_request_that_is_cancelled_or_has_expired_declines_with_its_own_reason(parties):
