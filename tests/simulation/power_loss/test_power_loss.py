@@ -40,7 +40,8 @@ def test_with_fewer_syncs_acknowledged_data_is_lost(tmp_path, synchronous, loser
 
 def test_without_rewriting_the_log_after_a_failed_sync_data_is_lost(tmp_path, monkeypatch):
     monkeypatch.setattr(database, "_rewrite_wal", lambda _: None)
-    assert any(check_images(tmp_path, _IMAGES))
+    # About one image in a hundred shows it, depending on the size of the schema. The search ends at the first.
+    assert any(check_images(tmp_path, 3 * _IMAGES))
 
 
 @pytest.mark.parametrize("kind", SUBJECTS)
