@@ -7,7 +7,10 @@ run is a *schedule*: a safety phase full of faults, then a liveness phase in whi
 
 One schedule in three is *plain*: it has only payments. The others are *mixed*: they add refunds, authorizations
 with their captures, voids and expiries, deposits, withdrawals, freezes, closures, limits, caps and settlements.
-In some of those, one of the accounts does not exist until an OPEN commits.
+In some of those, one of the accounts does not exist until an OPEN commits. One mixed schedule in five is
+mostly about *checkout*: payment requests, whose approvals race each other, a cancellation and the deadline, and
+mandates, whose charges race each other, a revocation, and the end of a period or of the mandate. These
+schedules also have payments by API keys.
 
 WHAT FAILS. Each schedule picks its own rate for each of these faults:
 
@@ -16,7 +19,7 @@ WHAT FAILS. Each schedule picks its own rate for each of these faults:
 - messages are lost, duplicated, reordered or replayed; streams break; a bank is partitioned; days pass
 - shells are killed during a call; users cancel payments, reuse ids and are suspended
 - the gateway sends a prepare that nobody authorized, or a follow-up that breaks a rule
-- limits and caps change at any time; the clock reaches midnight, or the deadline of an authorization
+- limits and caps change at any time; the clock reaches midnight, or any deadline; a mandate's payer is disabled
 - a limit in the real code is tiny (`World._vary`)
 
 Half of the schedules run the *real streams*, from the gateway's `BankConnection` to the bank's `Transact`, over a
@@ -31,9 +34,9 @@ In one out of four, each node has two replicas over a shared database, with thes
 - a write is lost, arrives late, or is visible without being acknowledged; that includes taking the lease
 - a failover takes back unacknowledged writes, and the old primary may keep answering reads
 
-WHAT IS CHECKED. Invariants I1 to I14 and I17 to I24, listed in invariants.py. Each batch of a node is checked
+WHAT IS CHECKED. Invariants I1 to I14 and I17 to I27, listed in invariants.py. Each batch of a node is checked
 before its messages are sent, each reader against the disk, and the disks after each phase. At the end no client
-may be waiting, and no money may be held.
+may be waiting, no money may be held, no request may be open, and the banks must know of every revocation.
 
 HOW TO RUN IT. The same seed gives exactly the same events. The simulator must catch every mutant (a deliberate
 bug), and reach every row of the protocol's state tables, every kind of commit and every reason for a decline.
@@ -51,7 +54,7 @@ WHERE TO READ. nodes/core/__init__.py explains the protocol. Then, in this order
     node_faults.py, shell_faults.py     the faults, with a table of weights at the top of each
     replica_faults.py                   the same for schedules with replicas
     stream_faults.py                    the same for schedules with real streams
-    kinds.py                            the events of mixed schedules
+    kinds.py, checkout.py               the events of mixed schedules, and of those with checkout
     world.py, network.py, disk.py       the state of a schedule: processes, messages in transit, disks
     process.py                          a node's queue, its step in progress, and the store that suspends
     replicas.py, database.py            the competition for a lease, and the shared database with its failovers
@@ -62,6 +65,7 @@ WHERE TO READ. nodes/core/__init__.py explains the protocol. Then, in this order
     observer.py                         watches each batch and message, and keeps the evidence
     gateway_checks.py, bank_checks.py   what a node may do in a batch, and what it must not omit
     rules.py, rule_checks.py            the rules of each kind stated again, and each batch checked against them
+    checkout_rules.py                   the rules of payment requests and mandates stated again
     stream_checks.py                    what the gateway's engine must send, and what it must withhold
     snapshot_checks.py                  what a consistent snapshot must contain
     told_checks.py                      what a deposed leader or a follower may still say
@@ -79,7 +83,8 @@ The rest has a stand-in, and is tested in tests/unit and tests/integration:
     dialing, stream timeouts    the schedule opens and breaks streams, and does not wait for the handshake
     authentication              `Gateway.pay` builds the consent that the payment service would
     payment lookup              `Gateway._find` replaces GetPayment
-    requests of other kinds     kinds.py builds them with `nodes.core.followups`; validation does not run
+    requests of other kinds     kinds.py and checkout.py build them with `nodes.core`; validation does not run
+    the checkout service        `Gateway.pay` adds deadlines and periods; there are no links and no registry
     expiry and settlement       `Gateway.expire` and `Gateway.settle` replace their loops; the rules are real
     token verification          `bank._has_consent` replaces `nodes.bank.consent`; the rule is real
     taking a snapshot           `Gateway.start_snapshot` replaces `SnapshotManager`; the barrier is real
@@ -109,8 +114,9 @@ HOW TO READ THE LOG. Each line of ``--log`` has the time in ms, the event and it
     cancel, reuse id PAYMENT       a user cancels a payment in the outbox; another program uses its id
     suspend or readmit USER        USER loses the right to pay, or regains it
     forge PAYMENT TOKEN            a faulty gateway sends a prepare without its own checks
+    disable or enable USER         USER can no longer be charged, or can be again
     limits USERS CAPS              the limits change; `reload limits` applies them
-    expire, close window, settle   the gateway releases what is due, closes a window, or settles the oldest
+    expire, close window, settle   the gateway orders what is due, closes a window, or settles the oldest
     scenario: NAME                 the next events belong together; NAME is that of their method
     request snapshot, snapshot     a snapshot is requested; its outcome
     take, renew, resign REPLICA    a replica takes the lease, renews it, or gives it up

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from nodes.core.coordinator import BankUnknown, Decided, IdempotencyConflict
+from nodes.core.coordinator import BankUnknown, Decided, IdempotencyConflict, Superseded
 from nodes.core.models import IdempotencyKey, Kind, Transaction
 from tests.simulation.simulator.gateway import Call
 from tests.simulation.simulator.network import BANKS, CALLERS, CURRENCIES, DOLLAR_USER, GATEWAY, USERS, Message
@@ -104,7 +104,7 @@ class Callers:
         call, answer = message.body
         key = call.transaction.key
         if self._requested.get(key) == call.transaction and isinstance(
-            answer, Decided | IdempotencyConflict | BankUnknown
+            answer, Decided | Superseded | IdempotencyConflict | BankUnknown
         ):
             self._answered.add(key)
 
@@ -119,6 +119,8 @@ class Callers:
             return replace(
                 transaction, amount_minor=transaction.is_remainder * 50, is_remainder=not transaction.is_remainder
             )
+        if transaction.reference and not transaction.banks:
+            return transaction  # The gateway chooses all of its fields.
         if transaction.kind is not Kind.PAYMENT:
             return replace(transaction, memo="rent")
         banks = [bank for bank in BANKS if bank not in (transaction.payer_bank, transaction.payee_bank)]

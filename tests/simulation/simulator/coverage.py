@@ -31,6 +31,7 @@ COORDINATOR_ROWS = (
     "begin: nothing known, bank unavailable",
     "begin: nothing known, no such bank",
     "begin: nothing known, at capacity",
+    "begin: nothing known, needs no bank",
     "begin: in flight, the same again -> joins",
     "begin: in flight, different fields -> conflict",
     "begin: committed, the same again -> replayed",
@@ -73,7 +74,16 @@ OUTCOME_ROWS = (
     *(f"committed: {kind.name.lower()}" for kind in Kind),
     *(f"declined: {reason.name.lower()}" for reason in Reason if reason),
 )
-ROWS = (*COORDINATOR_ROWS, *PARTICIPANT_ROWS, *OUTCOME_ROWS)
+CHECKOUT_ROWS = (
+    *(f"waits: {kind}" for kind in ("payment", "authorization", "mandate", "charge")),
+    *(f"waits: {kind}" for kind in ("cancellation", "request_expiry")),
+    *(f"superseded: request_{reason}" for reason in ("already_paid", "cancelled", "expired")),
+    "superseded: mandate_revoked",
+    "superseded: not_authorized",
+    "revocation: a started charge is declined",
+    "revocation: a bank is unavailable",
+)
+ROWS = (*COORDINATOR_ROWS, *PARTICIPANT_ROWS, *OUTCOME_ROWS, *CHECKOUT_ROWS)
 """All reachable rows. The others are contradictions, which only a lost disk could cause."""
 
 
@@ -81,6 +91,11 @@ class Coverage(Counter[str]):
     """How often each row was reached. Counts only while ``is_on``."""
 
     is_on = False
+
+    def count(self, row: str) -> None:
+        """Count a row that a check has seen."""
+        if self.is_on:
+            self[row.lower()] += 1
 
     def count_outcomes(self, decisions: Iterable[Decision]) -> None:
         """Count the commits by kind, and the declines by reason."""
@@ -137,6 +152,12 @@ def _describe_begin(rules: Coordinator, store: GatewayStore, transaction: Transa
             if as_requested(pending.transaction) == as_requested(transaction)
             else "in flight, different fields -> conflict"
         )
+    return _describe_new(rules, transaction)
+
+
+def _describe_new(rules: Coordinator, transaction: Transaction) -> str:
+    if not transaction.banks:
+        return "nothing known, needs no bank"
     connected = [rules.connected.get(bank) for bank in transaction.banks]
     if None in connected:
         return "nothing known, no such bank"

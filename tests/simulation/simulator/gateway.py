@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from interbank.errors import ClientError, NotFound, PermissionDenied
 from interbank.models import OutcomeName, PaymentView
 from interbank.v1 import bank_pb2 as pb
-from nodes.core import consent
+from nodes.core import consent, mandates
 from nodes.core.coordinator import Answer, Reply, Request
 from nodes.core.models import (
     AttemptKey,
@@ -37,7 +37,7 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from nodes.wire.codec import head_from_proto
 from tests.simulation.simulator.bank import compare
-from tests.simulation.simulator.network import BANKS, CALLERS, GATEWAY, Message
+from tests.simulation.simulator.network import API_KEY_LIMITS_MINOR, BANKS, CALLERS, CUSTOMERS, GATEWAY, Message
 from tests.simulation.simulator.oracle import require
 from tests.simulation.simulator.process import Process
 from tests.simulation.simulator.rule_checks import GatewayRuleChecks
@@ -154,6 +154,8 @@ class Gateway(Process):
         self.coordinator = self.state.coordinator
         self.coordinator.connected.update(dict.fromkeys(BANKS, False))
         self.coordinator.limiter.users, self.coordinator.limiter.caps = world.limits
+        self.coordinator.limiter.disabled = {*world.disabled}
+        self.coordinator.limiter.api_keys = dict.fromkeys(CUSTOMERS, API_KEY_LIMITS_MINOR)
         self.rule_checks = GatewayRuleChecks(self.coordinator, world)
         self._stream_checks = StreamChecks(self, world.disks[GATEWAY])
         self.engine = engine = Engine(self, world)
@@ -181,8 +183,15 @@ class Gateway(Process):
         if transaction.initiator in self._world.suspended:
             self._world.network.send(GATEWAY, message.sender, "answer", (call, PermissionDenied("suspended")))
             return
-        if transaction.kind is Kind.AUTHORIZATION:
+        if transaction.duration_s:
             transaction = replace(transaction, expires_at_us=now_us + transaction.duration_s * 1_000_000)
+        if terms := transaction.request_terms:
+            transaction = replace(transaction, request_terms=replace(terms, secret=self._world.rng.randbytes(16)))
+        if transaction.kind is Kind.CHARGE:
+            assert transaction.mandate is not None
+            grant = self._world.observer.decided[transaction.mandate].transaction
+            charge = mandates.charge_of(grant, transaction.payment_id, transaction.amount_minor, now_us)
+            transaction = replace(transaction, reference=charge.reference)
         self._begin(call, transaction, Consent(transaction.initiator, consent.fingerprint(transaction), now_us))
 
     def _begin(self, call: Call, transaction: Transaction, token: Consent) -> None:
@@ -280,14 +289,15 @@ class Gateway(Process):
     # -- its own tasks, and the operator's --------------------------------------
 
     def expire(self) -> None:
-        """Release the authorizations that are due, as one round of `follow_up_due` does."""
+        """Order the expiries and terminations that are due, as one round of `follow_up_due` does."""
 
         def begin(due: list[tuple[Transaction, Consent]]) -> None:
             for transaction, token in due:
                 assert transaction.reference is not None
-                original = self._world.observer.decided[transaction.reference].transaction
-                is_due = original.expires_at_us <= token.accepted_at_us
-                require(is_due, "I19 the gateway requests no expiry before the deadline", transaction)
+                if transaction.kind is not Kind.TERMINATION:
+                    original = self._world.observer.decided[transaction.reference].transaction
+                    is_due = original.expires_at_us <= token.accepted_at_us
+                    require(is_due, "I19 the gateway requests no expiry before the deadline", transaction)
                 self._world.observer.requested[transaction] = None
                 self._begin(Call(CALLERS, 0, transaction), transaction, token)
 
@@ -298,6 +308,7 @@ class Gateway(Process):
 
         async def reload(state: GatewayState) -> None:
             state.coordinator.limiter.users, state.coordinator.limiter.caps = self._world.limits
+            state.coordinator.limiter.disabled = {*self._world.disabled}
 
         self.query(reload, lambda _: None)
 

@@ -8,16 +8,38 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from nodes.core import heuristic
-from nodes.core.coordinator import Answer, BankUnavailable, BankUnknown, Decided, IdempotencyConflict, Overloaded
-from nodes.core.models import AttemptKey, Decision, DecisionMessage, IdempotencyKey, Reason, Transaction, VoteKind
+from nodes.core.coordinator import (
+    Answer,
+    BankUnavailable,
+    BankUnknown,
+    Decided,
+    IdempotencyConflict,
+    Overloaded,
+    Superseded,
+)
+from nodes.core.models import (
+    AttemptKey,
+    Decision,
+    DecisionMessage,
+    IdempotencyKey,
+    Kind,
+    Reason,
+    Transaction,
+    VoteKind,
+)
 from nodes.gateway import batch as gateway_batch
+from tests.simulation.simulator.checkout_rules import GATEWAY_ONLY
 from tests.simulation.simulator.gateway import BOOTED_MS, TIMEOUT_MS, Call, Gateway, StateBefore, list_answers
 from tests.simulation.simulator.network import BANKS, GATEWAY
 from tests.simulation.simulator.oracle import read_head, require
-from tests.simulation.simulator.rules import as_requested
+from tests.simulation.simulator.rules import as_requested, find_objections
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
+
+
+_OWN_REASONS = Reason.BANK_LIMIT_EXCEEDED, Reason.MANDATE_REVOKED
+"""The gateway may give these for a transaction that it has started. rule_checks.py checks that they are true."""
 
 
 class GatewayBatchChecks(NamedTuple):
@@ -123,11 +145,12 @@ class GatewayBatchChecks(NamedTuple):
             # A follow-up that has waited is started even if its bank has become full since.
             keys = [pending.key for pending in in_flight if not pending.transaction.reference]
             fullest = max(sum(coordinator.awaits(bank, key) for key in keys) for bank in BANKS)
-            is_within_capacity = len(in_flight) <= world.capacity and fullest <= world.bank_capacity
+            count = sum(pending.transaction.kind not in GATEWAY_ONLY for pending in in_flight)
+            is_within_capacity = count <= world.capacity and fullest <= world.bank_capacity
             require(
                 is_within_capacity,
                 "I10 the payments in flight do not exceed the capacity",
-                (len(in_flight), fullest),
+                (count, fullest),
             )
 
     # -- what must not be omitted -----------------------------------------------
@@ -140,6 +163,11 @@ class GatewayBatchChecks(NamedTuple):
         for transaction in [each.transaction for each in decisions] + [each.transaction for each in in_flight]:
             is_possible = transaction.key in self.before.in_flight or unavailable.isdisjoint(transaction.banks)
             require(is_possible, "I10 no payment starts with an unavailable bank", transaction)
+            if transaction.kind is Kind.REVOCATION and unavailable & {
+                transaction.payer_bank,
+                transaction.payee_bank,
+            }:
+                self.world.coverage.count("revocation: a bank is unavailable")
 
     def _check_decisions_sent(self) -> None:
         effects = self.result.effects
@@ -216,7 +244,7 @@ class GatewayBatchChecks(NamedTuple):
             require(waited_us >= TIMEOUT_MS * 1000, "I10 the gateway waits for votes until the deadline", decision)
             is_late = decision.created_at_us / 1000 + TIMEOUT_MS > self.world.faults_end_ms
             require(not is_late, "I10 no payment times out once the faults have stopped", decision)
-        elif self._was_prepared(key) and decision.reason is not Reason.BANK_LIMIT_EXCEEDED:  # see rule_checks.py
+        elif self._was_prepared(key) and decision.reason not in _OWN_REASONS:
             is_rejected = decision.reason in [observer.no.get((bank, attempt)) for bank in banks]
             require(is_rejected, "I10 a decline has the reason of a bank's no vote", decision)
         transaction, times = decision.transaction, (decision.payer_voted_at_us, decision.payee_voted_at_us)
@@ -224,6 +252,8 @@ class GatewayBatchChecks(NamedTuple):
             observer.voted_at_us.get((bank, attempt), 0)
             for bank in (transaction.payer_bank, transaction.payee_bank)
         )
+        if decision.reason is Reason.MANDATE_REVOKED:  # A vote may follow the revocation in its batch.
+            arrived = tuple(at_us if recorded else 0 for at_us, recorded in zip(arrived, times, strict=True))
         require(times == arrived, "I9 each decision records when its votes arrived", (decision, arrived))
 
     def _check_decision_messages(self, bank: str, decisions: list[DecisionMessage]) -> None:
@@ -260,6 +290,8 @@ class GatewayBatchChecks(NamedTuple):
                 as_requested(used.transaction), asked
             )
             require(is_other, "I7 an idempotency conflict names a field that differs", evidence)
+        elif asked.kind in GATEWAY_ONLY or isinstance(answer, Superseded):
+            self._check_superseded(asked, answer)
         else:
             # A later request of this batch may have been declined at once.
             is_new = (
@@ -276,10 +308,19 @@ class GatewayBatchChecks(NamedTuple):
             named = getattr(asked, answer.field.replace("account", "bank"))
             require(named == answer.bank, "I10 the error names the account whose bank is unknown", evidence)
 
+    def _check_superseded(self, asked: Transaction, answer: Answer) -> None:
+        is_right = asked.kind in GATEWAY_ONLY and isinstance(answer, Superseded)
+        require(is_right, "I27 only what came first stops a transaction that needs no bank", (asked, answer))
+        assert isinstance(answer, Superseded)
+        found = find_objections(asked, self.world.observer.list_committed(), self.before.now_ms * 1000)
+        require(answer.reason in found, "I27 a transaction is superseded only with a true reason", (asked, answer))
+        self.world.coverage.count(f"superseded: {answer.reason.name}")
+
     def _may_be_full(self, asked: Transaction) -> bool:
         """Return whether the gateway, or a bank of this payment, may have been at capacity during this batch."""
         in_flight = [pending.transaction for pending in self.gateway.coordinator.in_flight.values()]
         in_flight += [decision.transaction for decision in self.result.effects.decisions.values()]
+        in_flight += [call.transaction for call, each in list_answers(self.result) if isinstance(each, Superseded)]
         fullest = max(sum(bank in transaction.banks for transaction in in_flight) for bank in asked.banks)
         return len(in_flight) >= self.world.capacity or fullest >= self.world.bank_capacity
 
@@ -288,4 +329,6 @@ def _differing_fields(known: Transaction, asked: Transaction) -> set[str]:
     """Return the names of the fields that differ, as clients know them."""
     names = [name for name in Transaction.__struct_fields__ if getattr(known, name) != getattr(asked, name)]
     differing = {name.removesuffix("_bank") for name in names}
+    if known.kind is Kind.REQUEST:
+        return {"description" if name == "memo" else name for name in differing}
     return {f"{name}_account" if name in ("payer", "payee") else name for name in differing}

@@ -26,12 +26,20 @@ checks of I4.
     I19  refunds never exceed what was paid; an authorization ends once, and on the right side of its deadline
     I20  reservations equal the open authorizations; a frozen or closed account takes part in nothing new but a
          release; a closed account is empty
-    I21  nothing starts that exceeds a user's limit or a bank's cap, counting what is in flight; no order of
-         closing, settling and capturing takes a bank over its cap
+    I21  nothing starts that exceeds the limit of a user or an API key, or a bank's cap, counting what is in
+         flight; no order of closing, settling and capturing takes a bank over its cap
     I22  totals and windows follow from the log; a closed window never changes, and each debt is settled once
     I23  a stream starts with the decisions that its bank lacks, and loses no decision or barrier unless it breaks;
          a query of a bank sees every earlier commit; a bank refuses a gateway whose successor is connected
     I24  an account exists exactly if its opening is posted, and is opened once
+    I25  a payment request ends exactly once: by an approval that gives what it asks for, or a cancellation, before
+         its deadline, or else by its expiry; a cancellation and an expiry wait for the approval in flight
+    I26  only the merchant charges a mandate, within its limits for a charge and for a calendar period, whatever
+         is refunded, and neither after its end nor after its revocation; both banks learn of each revocation
+    I27  a request, a cancellation, an expiry of a request and a revocation need no bank and reach none, and are
+         recorded only if they commit
+
+Approvals and charges are follow-ups, so the checks of I19 on each start and each vote apply I25 and I26 too.
 
 The checks in `SAFETY` hold at every moment, and those in `LIVENESS` once faults have stopped and everything is
 delivered. test_invariants.py shows that each of them can fail.
@@ -47,7 +55,7 @@ from nodes.core.ledger import counterparty_bank
 from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Transaction
 from nodes.core.settlement import Window
 from nodes.core.validation import format_payment_id
-from tests.simulation.simulator import rules
+from tests.simulation.simulator import checkout_rules, rules
 from tests.simulation.simulator.network import BANKS, CURRENCIES, GATEWAY, NEW_USER
 from tests.simulation.simulator.observer import Observer
 from tests.simulation.simulator.oracle import (
@@ -69,7 +77,7 @@ from tests.simulation.simulator.process import finish, open_store
 from tests.simulation.simulator.shell import OUTBOX
 from tests.simulation.simulator.world import OPENING_MINOR, World
 
-_TERMS = attrgetter("kind", "reference", "expires_at_us", "released_minor")
+_TERMS = attrgetter("kind", "reference", "expires_at_us", "released_minor", "mandate", "mandate_terms")
 
 
 class Evidence(NamedTuple):
@@ -285,16 +293,29 @@ def i12_the_outbox_matches_the_gateway(evidence: Evidence) -> None:
 
 def i19_followups_fit_their_originals(evidence: Evidence) -> None:
     """Each follow-up was allowed when it committed, and a remainder took exactly what was left."""
+    kinds = Kind.REFUND, Kind.SETTLEMENT, *rules.ENDED
+    for transaction, earlier in _check_followups(evidence, kinds, "I19 a committed follow-up fits its original"):
+        is_rest = not transaction.is_remainder or rules.find_objections(
+            rules.as_requested(transaction), [*earlier, transaction]
+        )
+        require(is_rest, "I19 a refund of the remainder leaves nothing", transaction)
+
+
+def _check_followups(
+    evidence: Evidence, kinds: Sequence[Kind], claim: str
+) -> list[tuple[Transaction, list[Transaction]]]:
+    """Check the committed follow-ups of these kinds, and return each with what had committed before it."""
+    checked = []
     for decision in evidence.decisions.values():
         transaction = decision.transaction
-        if decision.is_committed and transaction.reference:
+        if decision.is_committed and transaction.reference and transaction.kind in kinds:
             earlier = evidence.list_committed(until=decision.sequence - 1)
-            found = rules.find_objections(transaction, earlier, decision.created_at_us)
-            require(not found, "I19 a committed follow-up fits its original", (decision, found))
-            is_rest = not transaction.is_remainder or rules.find_objections(
-                rules.as_requested(transaction), [*earlier, transaction]
-            )
-            require(is_rest, "I19 a refund of the remainder leaves nothing", decision)
+            # What needs no bank is decided when it starts. Anything else may be decided after its deadline.
+            at_us = decision.created_at_us if transaction.banks else decision.decided_at_us
+            found = rules.find_objections(transaction, earlier, at_us)
+            require(not found, claim, (decision, found))
+            checked.append((transaction, earlier))
+    return checked
 
 
 def i20_accounts_follow_their_entries(evidence: Evidence) -> None:
@@ -356,6 +377,20 @@ def i24_accounts_exist_once_opened(evidence: Evidence) -> None:
         require(stored == opened, f"I24 {name} has exactly the accounts that it has opened", (stored, opened))
 
 
+def i25_requests_end_at_most_once(evidence: Evidence) -> None:
+    """Each approval, cancellation and expiry was the first to end its request, and was allowed to."""
+    _check_followups(evidence, checkout_rules.REQUEST_ENDINGS, "I25 a request ends once, as its terms allow")
+
+
+def i26_charges_fit_their_mandates(evidence: Evidence) -> None:
+    """Each charge and revocation was allowed when it committed, and each termination follows a revocation."""
+    claim = "I26 a mandate is used as its terms allow, until it is revoked"
+    for transaction, earlier in _check_followups(evidence, checkout_rules.MANDATE_USES, claim):
+        revoked = [each.mandate for each in earlier if each.kind is Kind.REVOCATION]
+        is_due = transaction.kind is not Kind.TERMINATION or transaction.mandate in revoked
+        require(is_due, "I26 only a revoked mandate is terminated", transaction)
+
+
 # -- at the end -----------------------------------------------------------------
 
 
@@ -386,6 +421,20 @@ def i12_every_item_ends(evidence: Evidence) -> None:
     require(not waiting, "I12 every payment in an outbox reaches a final state", waiting)
 
 
+def i25_every_request_ends(evidence: Evidence) -> None:
+    """No request is open, since the liveness phase has passed every deadline."""
+    requests = checkout_rules.list_open_requests(evidence.list_committed())
+    require(not requests, "I25 every request ends", requests)
+
+
+def i26_every_revocation_reaches_its_banks(evidence: Evidence) -> None:
+    """The payer's bank and the merchant's have each posted a termination of every revoked mandate."""
+    for revocation in [each for each in evidence.list_committed() if each.kind is Kind.REVOCATION]:
+        for name in (revocation.payer_bank, revocation.payee_bank):
+            terminated = [each.mandate for each in evidence.banks[name].journal if each.kind == Kind.TERMINATION]
+            require(revocation.mandate in terminated, f"I26 {name} learns of every revocation", revocation)
+
+
 Invariant = Callable[[Evidence], Any]
 SAFETY: tuple[Invariant, ...] = (
     i1_money_is_conserved,
@@ -403,9 +452,13 @@ SAFETY: tuple[Invariant, ...] = (
     i20_accounts_follow_their_entries,
     i22_windows_add_up,
     i24_accounts_exist_once_opened,
+    i25_requests_end_at_most_once,
+    i26_charges_fit_their_mandates,
 )
 LIVENESS: tuple[Invariant, ...] = (
     i10_every_commit_is_posted,
     i11_no_hold_remains,
     i12_every_item_ends,
+    i25_every_request_ends,
+    i26_every_revocation_reaches_its_banks,
 )

@@ -19,7 +19,7 @@ from tests.simulation.simulator.world import OPENING_MINOR, World
 _AMOUNTS_MINOR = (50, 100, 100, 300)
 _PARTS_MINOR = (None, None, 1, 40, 50, 60, 100, 101)
 _LIMITS_MINOR = (None, None, 0, 100, 150, 200)
-_STAGES = "pay", "receive", "receive_response", "receive"
+STAGES = "pay", "receive", "receive_response", "receive"
 
 
 class KindEvents:
@@ -60,7 +60,7 @@ class KindEvents:
         if self._world.has_opens:
             self._rng.choice((self._open_in_doubt, partial(self._request, self._draw_open)))()
         self._world.callers.submit(self._draw_original())
-        self._base.deliver_in_order(*_STAGES)
+        self._base.deliver_in_order(*STAGES)
 
     def _request(self, draw: Callable[[], Transaction]) -> None:
         for _ in range(self._rng.choice((1, 1, 2))):
@@ -68,7 +68,7 @@ class KindEvents:
         self._advance()
 
     def _advance(self) -> None:
-        if stages := _STAGES[: self._rng.choice((0, 1, 2, 3, 4, 4))]:
+        if stages := STAGES[: self._rng.choice((0, 1, 2, 3, 4, 4))]:
             self._base.deliver_in_order(*stages)
 
     def _operate(self, *actions: Callable[[Gateway], None]) -> None:
@@ -98,10 +98,11 @@ class KindEvents:
             if is_any or (each.is_committed and each.transaction.kind in kinds)
         ]
         fitting = [each for each in fitting if {each.payer, each.payee} <= {*CUSTOMERS} and each.amount_minor]
+        fitting = [each for each in fitting if each.kind is not Kind.REQUEST]
         return self._rng.choice(fitting[-2:]) if fitting else None
 
     def _draw_refund(self) -> Transaction:
-        if original := self._choose_decided(Kind.PAYMENT, Kind.CAPTURE):
+        if original := self._choose_decided(Kind.PAYMENT, Kind.CAPTURE, Kind.CHARGE):
             return followups.refund_of(original, self._world.callers.new_id(), self._rng.choice(_PARTS_MINOR))
         return self._draw_original(Kind.PAYMENT)
 
@@ -144,7 +145,7 @@ class KindEvents:
         world, (_, bank) = self._world, self._accounts[1]
         world.trace("scenario: open in doubt")
         world.callers.submit(self._draw_open())
-        self._base.deliver_in_order(*_STAGES[:2])
+        self._base.deliver_in_order(*STAGES[:2])
         if node := self._rng.choice((bank, bank, GATEWAY, "")):
             self._base.restart(node)
         else:
@@ -158,12 +159,12 @@ class KindEvents:
         stored = read_accounts(self._world.disks[bank]).get(user)
         if available_minor := stored.available if stored else 0:
             self._world.callers.submit(self._by_operator(Kind.WITHDRAWAL, account, available_minor))
-            self._base.deliver_in_order(*_STAGES)
+            self._base.deliver_in_order(*STAGES)
         other = self._rng.choice((self._draw_original, self._draw_funding, self._draw_status_change))
         draws: list[Callable[[], Transaction]] = [other, partial(self._by_operator, Kind.CLOSE, account)]
         for draw in self._rng.sample(draws, 2):
             self._world.callers.submit(draw())
-            self._base.deliver_in_order(*_STAGES[:2])
+            self._base.deliver_in_order(*STAGES[:2])
         if other == self._draw_status_change and not self._world.has_streams:
             # The later of the two commits first.
             for vote in [each for each in self._world.network.in_transit if each.kind == "receive_response"][::-1]:
@@ -209,6 +210,10 @@ class KindEvents:
             transaction = settlements[-1]
         elif rng.random() < 0.2 and (original := self._choose_decided(Kind.AUTHORIZATION)):
             transaction = followups.expiry_of(original, now_us)
+        self._send_forgery(transaction)
+
+    def _send_forgery(self, transaction: Transaction) -> None:
+        world, rng, now_us = self._world, self._rng, self._world.now_ms * 1000
         amount_minor = transaction.amount_minor or 50 * transaction.is_remainder
         transaction = replace(
             transaction, payment_id=rng.randbytes(16), amount_minor=amount_minor, is_remainder=False
@@ -227,9 +232,10 @@ class KindEvents:
             token,
             BY_GATEWAY,
         )
-        has_consent &= not (transaction.other_initiator and transaction.kind in rules.CAPPED)
+        has_consent &= not (transaction.other_initiator and transaction.kind in rules.ORDERED_BY_PAYER)
         world.trace("forge", transaction, token)
         world.observer.forged_references.add(transaction.reference)
         order = Consent(token, consent.fingerprint(transaction), now_us)
-        send_prepare(world, rng.choice(transaction.banks), transaction, order, has_consent=has_consent)
+        bank = rng.choice(transaction.banks or BANKS)
+        send_prepare(world, bank, transaction, order, has_consent=has_consent)
         self._base.deliver_in_order("receive")

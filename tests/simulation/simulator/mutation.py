@@ -16,7 +16,7 @@ import click
 
 from tests.simulation.simulator import mutants as mutants_module
 from tests.simulation.simulator.mutants import MUTANTS, Mutant
-from tests.simulation.simulator.schedule import PLAIN_EVERY, Result, run_schedule
+from tests.simulation.simulator.schedule import PLAIN_EVERY, Result, has_checkout, run_schedule
 
 SCHEDULES_MAX = 30_000
 
@@ -42,17 +42,21 @@ def applied(mutant: Mutant) -> Iterator[None]:
 def catch(mutant: Mutant, *, search: bool = False) -> Result | None:
     """Return the result of the mutant's known schedule if that fails with the bug, and otherwise None.
 
-    With ``search``, it goes on to the seeds below `SCHEDULES_MAX`, which can take minutes. It tries only plain
-    schedules if the known seed is that of a plain one, and otherwise only mixed ones.
+    With ``search``, it goes on to the seeds below `SCHEDULES_MAX`, which can take minutes. It tries only schedules
+    of the known seed's sort: plain, mixed, or mixed with checkout.
     """
     others = range(SCHEDULES_MAX if search else 0)
-    seeds = [seed for seed in others if bool(seed % PLAIN_EVERY) == bool(mutant.seed % PLAIN_EVERY)]
+    seeds = [seed for seed in others if _sort_of(seed) == _sort_of(mutant.seed)]
     with applied(mutant):
         for seed in (mutant.seed, *seeds):
             result = run_schedule(seed)
             if result.violation:
                 return result
     return None
+
+
+def _sort_of(seed: int) -> tuple[bool, bool]:
+    return seed % PLAIN_EVERY > 0, has_checkout(seed)
 
 
 @click.command()

@@ -33,6 +33,8 @@ DOLLAR_USER = "dora"
 """Has accounts in another currency, at some banks only."""
 CURRENCIES = {"INR": (USERS, BANKS), "USD": ((DOLLAR_USER,), ("HDFC", "SBI"))}
 """The users who have accounts in each currency, and their banks."""
+API_KEY_LIMITS_MINOR = {"shop": 150}
+"""The daily limit of each API key that every customer has."""
 CALLERS = "callers"
 """All clients without a shell."""
 

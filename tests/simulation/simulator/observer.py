@@ -95,6 +95,10 @@ class Observer:
         self._sent_last: dict[str, Transaction] = {}
         self._world = world
 
+    def list_committed(self) -> list[Transaction]:
+        """Return the transactions that are known to have committed."""
+        return [each.transaction for each in self.decided.values() if each.is_committed]
+
     # -- nodes ------------------------------------------------------------------
 
     def gateway_started(self, gateway: Gateway) -> None:
@@ -181,7 +185,8 @@ class Observer:
 
     def choose_requested(self) -> Transaction | None:
         """Return one of the payments that were requested last, if there is any."""
-        return self._world.rng.choice([*self.requested][-3:]) if self.requested else None
+        payments = [each for each in self.requested if each.banks]  # No lookup shows the other kinds.
+        return self._world.rng.choice(payments[-3:]) if payments else None
 
     def gateway_read(self, gateway: Gateway, key: IdempotencyKey, found: PaymentView | None) -> None:
         """Check what a reader of the gateway sees: the chain head, and what it has ``found`` under a key."""

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from interbank.outbox import OutboxState
 from nodes.core.hash_chain import ChainHead, genesis_head
 from nodes.core.ledger import Account, AccountStatus, Entry, Hold
-from nodes.core.models import AttemptKey, Decision, Kind, Outcome, Reason, Transaction
+from nodes.core.models import AttemptKey, Decision, Kind, MandateTerms, Outcome, Reason, RequestTerms, Transaction
 from nodes.core.totals import Flows
 from tests.simulation.simulator.disk import Disk
 from tests.simulation.simulator.network import GATEWAY, USERS
@@ -29,12 +29,14 @@ def require(holds: object, claim: str, evidence: object) -> None:
 
 _ENTRY = (
     "payment_id, payer, epoch, sequence, outcome, reason, at_us, debit_account, credit_account, amount_minor,"
-    " currency, held_at_us, kind, reference_id, reference_payer, expires_at_us, released_minor"
+    " currency, held_at_us, kind, reference_id, reference_payer, expires_at_us, released_minor,"
+    " mandate_id, mandate_payer, mandate_terms"
 )
 _DECISION = (
     "sequence, epoch, outcome, reason, created_at_us, decided_at_us, payer_voted_at_us, payee_voted_at_us,"
     " payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, memo, kind, reference_id,"
-    " reference_payer, initiator, expires_at_us, released_minor, is_remainder, duration_s, actor"
+    " reference_payer, initiator, expires_at_us, released_minor, is_remainder, duration_s, actor,"
+    " end_to_end_id, creditor_reference, mandate_id, mandate_payer, mandate_terms, request_terms, api_key_id"
 )
 _decode_holds = json.Decoder(list[Hold]).decode
 _OUTCOMES = {outcome.value: outcome for outcome in Outcome}
@@ -77,7 +79,11 @@ def read_decisions(disk: Disk) -> list[Decision]:
 
 
 def _read_decision(sequence: int, epoch: int, outcome: int, reason: int, *row: Any) -> Decision:
-    transaction = Transaction(*row[4:12], *_read_terms(*row[12:]))
+    transaction = Transaction(*row[4:12], *_read_terms(*row[12:-5]), *_read_mandate(*row[-5:-2]))
+    request_terms, api_key_id = row[-2:]
+    if request_terms or api_key_id:
+        request_terms = request_terms and json.decode(request_terms, type=RequestTerms)
+        transaction = replace(transaction, request_terms=request_terms, api_key_id=api_key_id)
     return Decision(sequence, epoch, transaction, _OUTCOMES[outcome], _REASONS[reason], *row[:4])
 
 
@@ -87,10 +93,14 @@ def _read_terms(
     return _KINDS[kind], reference_id and (reference_id, reference_payer), *others
 
 
+def _read_mandate(payment_id: bytes | None, payer: str | None, terms: str | None) -> tuple[Any, ...]:
+    return payment_id and (payment_id, payer), terms and json.decode(terms, type=MandateTerms)
+
+
 def read_journal(disk: Disk, after: int = 0) -> list[Entry]:
     """Return a bank's journal after a sequence, oldest first. Opening balances have no payment id."""
     rows = disk.rows(f"SELECT {_ENTRY} FROM journal WHERE sequence > ? ORDER BY sequence", after)
-    return [Entry(*row[:12], *_read_terms(*row[12:])) for row in rows]
+    return [Entry(*row[:12], *_read_terms(*row[12:-3]), *_read_mandate(*row[-3:])) for row in rows]
 
 
 def read_holds(disk: Disk) -> list[Hold]:

@@ -9,19 +9,30 @@ from collections.abc import Collection, Mapping, Sequence
 from math import inf
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from nodes.core.coordinator import Coordinator, Effects
 from nodes.core.ledger import Entry, Hold
 from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Prepare, Reason, Transaction, Vote
 from nodes.core.settlement import window_number
 from nodes.core.validation import validate_prepares
-from tests.simulation.simulator import rules
-from tests.simulation.simulator.network import BANKS, CUSTOMERS
+from tests.simulation.simulator import checkout_rules, rules
+from tests.simulation.simulator.network import API_KEY_LIMITS_MINOR, BANKS, CUSTOMERS
 from tests.simulation.simulator.oracle import fold, list_accounts, list_flows, read_journal, require
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
 
 _DAY_US = 86_400_000_000
+_VETOES = {
+    Reason.NOT_AUTHORIZED,
+    Reason.EXCEEDS_REFUNDABLE,
+    Reason.ABORTED_BY_BANK,
+    Reason.REQUEST_ALREADY_PAID,
+    Reason.MANDATE_CHARGE_LIMIT_EXCEEDED,
+    Reason.MANDATE_PERIOD_LIMIT_EXCEEDED,
+    Reason.MANDATE_EXPIRED,
+}
 
 
 class GatewayRuleChecks:
@@ -51,7 +62,9 @@ class GatewayRuleChecks:
                 for each in prepares
                 if each.transaction.key not in self.started
             }
-        self.started |= new
+        # Approvals from different banks are in no order here. One that was started and has ended came first.
+        self.started |= {key: new[key] for key in (*effects.decisions, *new) if key in new}
+        self._check_periods(effects)
         for key, transaction in self.started.items():
             cap, closed = self._promised.get(key, (0, len(self._ends)))
             self._promised[key] = max(cap, self._coordinator.limiter.caps.get(transaction.payer_bank, inf)), closed
@@ -65,15 +78,51 @@ class GatewayRuleChecks:
                 )
                 self._check_veto(decision)
                 self._check_cap(decision)
+                self._check_revoked(decision)
+            elif decision.transaction.kind in checkout_rules.GATEWAY_ONLY:
+                self._check_without_banks(decision, effects)
             elif decision.reason is not Reason.BANK_UNAVAILABLE:
                 is_true = decision.reason in self._find_objections(decision)
                 require(is_true, "I10 the gateway declines only with a true reason", decision)
         self.started = {key: each for key, each in self.started.items() if key not in effects.decisions}
-        for key in self._coordinator.in_flight.keys() - self.started.keys():
-            waiting = self._coordinator.in_flight[key].transaction
-            is_behind = waiting.reference in [each.reference for each in self.started.values() if each.reference]
-            require(is_behind, "I10 a follow-up waits only while another is in flight", waiting)
+        self._check_in_flight()
         self._check_totals()
+
+    def _check_in_flight(self) -> None:
+        revoked = {each.mandate for each in self._list_committed(len(self._log)) if each.kind is Kind.REVOCATION}
+        for key, pending in self._coordinator.in_flight.items():
+            transaction = pending.transaction
+            is_revoked = transaction.kind is Kind.CHARGE and transaction.mandate in revoked
+            require(not is_revoked, "I26 a revocation leaves no charge in flight", transaction)
+            require(transaction.kind is not Kind.REVOCATION, "I27 a revocation waits for nothing", transaction)
+            if key not in self.started:
+                references = [each.reference for each in self.started.values() if each.reference]
+                is_behind = transaction.reference in references
+                require(is_behind, "I10 a follow-up waits only while another is in flight", transaction)
+                if transaction.kind in (*checkout_rules.REQUEST_ENDINGS, Kind.CHARGE):
+                    self._world.coverage.count(f"waits: {transaction.kind.name}")
+
+    def _check_periods(self, effects: Effects) -> None:
+        for prepare in [each for sent in effects.prepares.values() for each in sent]:
+            if prepare.transaction.kind is Kind.CHARGE and prepare.consent:
+                committed, accepted_at_us = self._list_committed(len(self._log)), prepare.consent.accepted_at_us
+                is_right = checkout_rules.is_of_its_period(prepare.transaction, committed, accepted_at_us)
+                require(is_right, "I26 a charge counts in the calendar period in which it was accepted", prepare)
+
+    def _check_revoked(self, decision: Decision) -> None:
+        if decision.reason is Reason.MANDATE_REVOKED:
+            is_true = decision.reason in self._find_objections(decision)
+            require(is_true, "I26 a revocation declines only the charges of its mandate", decision)
+            self._world.coverage.count("revocation: a started charge is declined")
+
+    def _check_without_banks(self, decision: Decision, effects: Effects) -> None:
+        transaction, moment = decision.transaction, decision.sequence - 1
+        require(decision.is_committed, "I27 what needs no bank is recorded only if it commits", decision)
+        sent = [each.key for messages in effects.decision_messages.values() for each in messages]
+        require(transaction.key not in sent, "I27 no bank is sent what needs none", decision)
+        if transaction.kind in checkout_rules.UNPAID:
+            rivals = [each for each in self._list_started(moment) if each.reference == transaction.reference]
+            require(not rivals, "I25 a cancellation or an expiry waits for the approval in flight", decision)
 
     def _list_committed(self, moment: int) -> list[Transaction]:
         return [each.transaction for each in self._log[:moment] if each.is_committed]
@@ -82,12 +131,13 @@ class GatewayRuleChecks:
         ended = {each.transaction.key for each in self._log[:moment]}
         return [transaction for key, transaction in self.started.items() if key not in ended]
 
-    def _sum_used(self, moment: int) -> Counter[str]:
+    def _list_today(self, moment: int) -> list[Transaction]:
         midnight_us = self._now_us - (self._now_us - self._world.midnight_s * 1_000_000) % _DAY_US
         today = [each for each in self._log[:moment] if each.is_committed and each.decided_at_us >= midnight_us]
-        used = rules.sum_used(
-            self._list_committed(moment), [each.transaction for each in today], self._list_started(moment)
-        )
+        return [each.transaction for each in today]
+
+    def _sum_used(self, moment: int) -> Counter[str]:
+        used = rules.sum_used(self._list_committed(moment), self._list_today(moment), self._list_started(moment))
         for closed in rules.sum_positions(self._log[:moment], self._ends)[:-1]:
             used.update(-closed)
         return used
@@ -116,6 +166,16 @@ class GatewayRuleChecks:
             transfers = [each for each in self._list_started(moment) if each.kind is not Kind.AUTHORIZATION]
             sent_minor = rules.sum_used((), (), transfers)[bank]
             used[bank] -= min(0, rules.sum_positions(self._log[:moment], self._ends)[-1][bank] + sent_minor)
+        if transaction.kind is Kind.CHARGE and transaction.payer in limiter.disabled:
+            found.add(Reason.PAYER_DISABLED)
+        if transaction.api_key_id:
+            key, ordered = (
+                (transaction.payer, transaction.api_key_id),
+                self._list_today(moment) + self._list_started(moment),
+            )
+            used_minor = sum(each.amount_minor for each in ordered if (each.payer, each.api_key_id) == key)
+            if used_minor + added_minor > API_KEY_LIMITS_MINOR.get(transaction.api_key_id, 0):
+                found.add(Reason.API_KEY_LIMIT_EXCEEDED)
         for name in rules.list_limited(transaction):
             if name in limiter.caps and used[name] + added_minor > limiter.caps[name]:
                 found.add(Reason.BANK_LIMIT_EXCEEDED)
@@ -130,7 +190,8 @@ class GatewayRuleChecks:
     def _find_objections(self, decision: Decision) -> set[Reason]:
         """Follow-ups in flight are no reason: the gateway must wait for them."""
         transaction, moment = decision.transaction, decision.sequence - 1
-        found = rules.find_objections(rules.as_requested(transaction), self._list_committed(moment), self._now_us)
+        asked = replace(rules.as_requested(transaction), reference=transaction.reference)
+        found = rules.find_objections(asked, self._list_committed(moment), self._now_us)
         return found | self._find_exceeded(transaction, moment, transaction.amount_minor)
 
     def _check_start(self, transaction: Transaction, moments: range) -> None:
@@ -152,8 +213,7 @@ class GatewayRuleChecks:
         observer, reference = self._world.observer, decision.transaction.reference
         if not self._world.has_streams or reference is None or reference in observer.forged_references:
             return
-        vetoes = {Reason.NOT_AUTHORIZED, Reason.EXCEEDS_REFUNDABLE, Reason.ABORTED_BY_BANK}
-        is_right = decision.reason not in vetoes
+        is_right = decision.reason not in _VETOES
         require(is_right, "I10 no bank rejects a follow-up that the gateway has rightly started", decision)
 
     def _check_totals(self) -> None:
@@ -165,6 +225,8 @@ class GatewayRuleChecks:
         require(not wrong, "I21 the use of each limit follows from the log and from what is in flight", wrong)
         is_right = list_flows(totals.flows) == rules.sum_flows(self._list_committed(end))
         require(is_right and totals.sequence == end, "I22 the totals follow from the log", totals)
+        has_checkout = any(each.transaction.kind in checkout_rules.GATEWAY_ONLY for each in self._log)
+        require(totals.has_checkout == has_checkout, "I22 the gateway knows whether anything may be due", totals)
 
 
 class BankRuleChecks:
@@ -182,12 +244,15 @@ class BankRuleChecks:
     def _find_objections(self, prepare: Prepare, posted: Sequence[Entry]) -> set[Reason]:
         transaction, accounts = prepare.transaction, list_accounts(prepare.transaction, self._bank)
         assert prepare.consent is not None
-        now_us = prepare.consent.accepted_at_us if transaction.kind is Kind.EXPIRY else None
+        now_us = prepare.consent.accepted_at_us if transaction.kind in (Kind.EXPIRY, Kind.CHARGE) else None
         found = rules.find_objections(transaction, posted, now_us)
-        if transaction.reference and transaction.kind is not Kind.SETTLEMENT:
-            original = [
-                (each.debit_account, each.credit_account) for each in posted if each.key == transaction.reference
-            ]
+        if transaction.kind is Kind.CHARGE and not checkout_rules.is_of_its_period(
+            transaction, posted, prepare.consent.accepted_at_us
+        ):
+            found.add(Reason.NOT_AUTHORIZED)
+        if transaction.reference and transaction.kind not in (Kind.SETTLEMENT, *checkout_rules.APPROVALS):
+            key = transaction.mandate or transaction.reference
+            original = [(each.debit_account, each.credit_account) for each in posted if each.key == key]
             if original != [accounts[:: -1 if transaction.kind is Kind.REFUND else 1]]:
                 found.add(Reason.NOT_AUTHORIZED)
         found |= rules.find_existence_objections(transaction, *accounts, posted)
@@ -217,7 +282,7 @@ class BankRuleChecks:
             account for other, _, account in others if other.kind is Kind.OPEN
         ]:
             found.add(Reason.ABORTED_BY_BANK)
-        if transaction.kind not in (Kind.VOID, Kind.EXPIRY):
+        if transaction.kind not in rules.WITHDRAW_PERMISSION:
             closing = {account for other, account, _ in others if other.kind is Kind.CLOSE}
             found |= {Reason.ACCOUNT_CLOSED for account in closing if account == debit}
             found |= {Reason.PAYEE_CANNOT_RECEIVE for account in closing if account == credit}
@@ -230,7 +295,9 @@ class BankRuleChecks:
         posted, claim = self._list_posted(len(self._journal)), f"I19 the follow-ups at {self._bank} fit together"
         for hold in holds:
             others = [each for each in holds if each is not hold]
-            require(not rules.find_objections(hold, [*posted, *others]), claim, (hold, others))
+            # The gateway has decided each charge before the revocation, so its hold may outlast the termination.
+            found = rules.find_objections(hold, [*posted, *others]) - {Reason.MANDATE_REVOKED}
+            require(not found, claim, (hold, others))
         opened = [*rules.list_opened(posted), *[each.credit_account for each in holds if each.kind == Kind.OPEN]]
         require(len({*opened}) == len(opened), f"I24 no hold at {self._bank} opens an account again", opened)
         records: list[Entry | Hold] = [*posted, *holds]

@@ -12,14 +12,18 @@ from msgspec.structs import replace
 
 from nodes.core.ledger import AccountStatus, Entry, Hold
 from nodes.core.models import Decision, Kind, Reason, Transaction
+from tests.simulation.simulator import checkout_rules
+from tests.simulation.simulator.checkout_rules import Records
 
-Records = Sequence[Transaction | Entry | Hold]
 _Record = TypeVar("_Record", bound=Transaction | Entry | Hold)
 
-BETWEEN_CUSTOMERS = Kind.PAYMENT, Kind.REFUND, Kind.CAPTURE
+BETWEEN_CUSTOMERS = Kind.PAYMENT, Kind.REFUND, Kind.CAPTURE, Kind.CHARGE
 MOVE_MONEY = *BETWEEN_CUSTOMERS, Kind.DEPOSIT, Kind.WITHDRAWAL, Kind.SETTLEMENT, Kind.OPEN
 SPENDING = Kind.PAYMENT, Kind.AUTHORIZATION
-CAPPED = *SPENDING, Kind.REFUND
+CAPPED = *SPENDING, Kind.REFUND, Kind.CHARGE
+ORDERED_BY_PAYER = *SPENDING, Kind.REFUND, Kind.MANDATE
+WITHDRAW_PERMISSION = Kind.VOID, Kind.EXPIRY, Kind.TERMINATION
+"""The kinds that no status of an account stops."""
 ENDED = {
     Kind.CAPTURE: Reason.ALREADY_CAPTURED,
     Kind.VOID: Reason.ALREADY_VOIDED,
@@ -33,7 +37,11 @@ _STATUSES = {
 
 
 def as_requested(transaction: Transaction) -> Transaction:
-    """Return a payment without what the gateway has determined: a deadline, or the amount of a remainder."""
+    """Return a payment without what the gateway has determined: a deadline, a remainder, a period or a secret."""
+    if transaction.kind is Kind.CHARGE:
+        return replace(transaction, reference=None)
+    if transaction.request_terms:
+        transaction = replace(transaction, request_terms=replace(transaction.request_terms, secret=b""))
     if transaction.is_remainder or transaction.expires_at_us:
         return replace(
             transaction, amount_minor=transaction.amount_minor * (not transaction.is_remainder), expires_at_us=0
@@ -42,13 +50,17 @@ def as_requested(transaction: Transaction) -> Transaction:
 
 
 def list_authorities(transaction: Transaction) -> tuple[str, ...]:
-    """Return who may order a transaction."""
-    if transaction.kind in CAPPED:
+    """Return who may order a transaction at a bank."""
+    if transaction.kind in checkout_rules.GATEWAY_ONLY:
+        return ()
+    if transaction.kind in ORDERED_BY_PAYER:
         return (transaction.payer,)
     others = {
         Kind.CAPTURE: (transaction.payee,),
         Kind.VOID: (transaction.payee, "@operator"),
         Kind.EXPIRY: ("@gateway",),
+        Kind.CHARGE: (transaction.payee,),
+        Kind.TERMINATION: ("@gateway",),
     }
     return others.get(transaction.kind, ("@operator",))
 
@@ -60,12 +72,20 @@ def find_objections(followup: Transaction | Hold, records: Records, now_us: int 
     """Return the true reasons why a transaction cannot follow ``records``. ``now_us`` brings in the deadline."""
     if followup.reference is None:
         return set()
+    if followup.kind in checkout_rules.REQUEST_ENDINGS:
+        return checkout_rules.find_request_objections(followup, records, now_us)
+    if followup.kind in checkout_rules.MANDATE_USES:
+        return checkout_rules.find_mandate_objections(followup, records, now_us)
+    return _find_payment_objections(followup, records, now_us)
+
+
+def _find_payment_objections(followup: Transaction | Hold, records: Records, now_us: int | None) -> set[Reason]:
     original = next((each for each in records if each.key == followup.reference), None)
     earlier = [each for each in records if each.reference == followup.reference]
     if followup.kind == Kind.SETTLEMENT:
         return {Reason.ALREADY_SETTLED for _ in earlier}
     if followup.kind == Kind.REFUND:
-        if original is None or original.kind not in (Kind.PAYMENT, Kind.CAPTURE):
+        if original is None or original.kind not in (Kind.PAYMENT, Kind.CAPTURE, Kind.CHARGE):
             return {Reason.NOT_REFUNDABLE}
         # A remainder that is still undetermined needs at least one unit.
         total_minor = max(followup.amount_minor, 1) + sum(each.amount_minor for each in earlier)
@@ -118,7 +138,7 @@ def find_status(account: str, posted: Iterable[Entry]) -> AccountStatus:
 
 def find_status_objections(kind: Kind, debit: str, credit: str, posted: Sequence[Entry]) -> set[Reason]:
     """Return the reasons that the statuses of two accounts give against a transaction."""
-    if kind in (Kind.VOID, Kind.EXPIRY):
+    if kind in WITHDRAW_PERMISSION:
         return set()
     status = find_status(debit, posted)
     reasons = {
@@ -138,7 +158,7 @@ def sum_used(
     """Return what counts towards each user's daily limit and each bank's net debit. Their names differ."""
     used = Counter[str]()
     for transaction in today:
-        if transaction.kind in (Kind.PAYMENT, Kind.CAPTURE):
+        if transaction.kind in (Kind.PAYMENT, Kind.CAPTURE, Kind.CHARGE):
             used[transaction.payer] += transaction.amount_minor
     for transaction in committed:
         if transaction.kind in MOVE_MONEY:
@@ -177,7 +197,8 @@ def find_worst_debit(bank: str, log: Sequence[Decision], ends: Sequence[int], pa
 def list_limited(transaction: Transaction) -> list[str]:
     """Return the user and the bank, if any, whose limits apply to a transaction."""
     is_outgoing = transaction.kind in CAPPED and transaction.payer_bank != transaction.payee_bank
-    return [transaction.payer] * (transaction.kind in SPENDING) + [transaction.payer_bank] * is_outgoing
+    is_spending = transaction.kind in (*SPENDING, Kind.CHARGE)
+    return [transaction.payer] * is_spending + [transaction.payer_bank] * is_outgoing
 
 
 def sum_flows(committed: Iterable[Transaction]) -> dict[tuple[str, str], tuple[int, int]]:

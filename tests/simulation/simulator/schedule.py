@@ -16,6 +16,8 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from tests.simulation.simulator.checkout import CheckoutEvents
+from tests.simulation.simulator.checkout_rules import list_open_requests, list_unterminated
 from tests.simulation.simulator.events import BaseEvents, Event
 from tests.simulation.simulator.invariants import check_liveness, check_safety
 from tests.simulation.simulator.kinds import KindEvents
@@ -33,6 +35,8 @@ PLAIN_EVERY = 3
 """One schedule in this many has only payments, which is the fastest way to a bug of two-phase commit."""
 _OPENS_EVERY = 13
 """One mixed schedule in this many opens accounts."""
+_CHECKOUT_EVERY = 5
+"""One mixed schedule in this many has payment requests and mandates."""
 _COPIED_EVERY = 8
 """One schedule in this many checks and copies the disks in the middle of the safety phase."""
 _REPLICATED_EVERY = 4
@@ -54,6 +58,11 @@ class Result(NamedTuple):
     cpu_s: float
 
 
+def has_checkout(seed: int) -> bool:
+    """Return whether the schedule of a seed has payment requests and mandates."""
+    return seed % PLAIN_EVERY > 0 and seed % _CHECKOUT_EVERY == 0
+
+
 def run_schedule(seed: int, log: list[str] | None = None, *, is_observed: bool = False) -> Result:
     """Run one schedule, and return its result. Each event is appended to ``log``.
 
@@ -66,7 +75,13 @@ def run_schedule(seed: int, log: list[str] | None = None, *, is_observed: bool =
     is_replicated = number % _REPLICATED_EVERY == 2
     has_opens = is_mixed and number % _OPENS_EVERY == 12
     world = World(
-        number, log, is_observed=is_observed, is_replicated=is_replicated, is_mixed=is_mixed, has_opens=has_opens
+        number,
+        log,
+        is_observed=is_observed,
+        is_replicated=is_replicated,
+        is_mixed=is_mixed,
+        has_opens=has_opens,
+        has_checkout=has_checkout(seed),
     )
     violation, noticed = "", 0
     world.is_copied = number % _COPIED_EVERY == 0
@@ -154,7 +169,7 @@ class SafetyPhase:
             NodeFaults(world, base),
             ShellFaults(world, base, USERS[: profile.users], self._schedule_next),
         )
-        kinds = KindEvents(world, base) if world.is_mixed else None
+        kinds = (CheckoutEvents if world.has_checkout else KindEvents)(world, base) if world.is_mixed else None
         tables = (
             (1, base.weighted_events()),
             (profile.nodes, nodes.weighted_events()),
@@ -245,15 +260,18 @@ class LivenessPhase:
             while self._is_busy():
                 self.step()
             if not is_waiting and not any(bank and bank.ledger.holds for bank in world.banks.values()):
-                self._take_last_snapshot()
-                return
+                if not (requests := list_open_requests(world.observer.list_committed())):
+                    self._take_last_snapshot()
+                    return
+                world.now_ms = max(world.now_ms, *(each.expires_at_us // 1000 for each in requests))
             self.step()
 
     def _expire(self) -> bool:
-        """Have the gateway look for expired authorizations if there are any, and return whether there are."""
+        """Have the gateway order the expiries and terminations that are due, and return whether there are any."""
         world = self._world
-        committed = [each.transaction for each in world.observer.decided.values() if each.is_committed]
-        is_due = any(each.expires_at_us <= world.now_ms * 1000 for each in list_open(committed))
+        committed = world.observer.list_committed()
+        unended = *list_open(committed), *list_open_requests(committed), *list_unterminated(committed)
+        is_due = any(each.expires_at_us <= world.now_ms * 1000 for each in unended)
         if is_due and world.gateway:
             world.gateway.expire()
         return is_due
@@ -318,10 +336,12 @@ class LivenessPhase:
 
     def _waiting(self) -> dict[str, Sequence[object]]:
         """Return what each party is still waiting for."""
-        world = self._world
+        world, committed = self._world, self._world.observer.list_committed()
         return {
             "callers": world.callers.list_waiting(),
             "shells": [user for user, shell in world.shells.items() if shell.is_delivering],
+            "requests": list_open_requests(committed),
+            "revocations": list_unterminated(committed),
             "banks": [(name, *key) for name, bank in world.banks.items() if bank for key in bank.ledger.holds],
         }
 

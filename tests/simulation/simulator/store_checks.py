@@ -34,6 +34,7 @@ from tests.simulation.simulator.oracle import (
     require,
 )
 from tests.simulation.simulator.process import finish
+from tests.simulation.simulator.rules import list_open
 from tests.simulation.simulator.world import SPARE_DISKS, World
 
 _PAGE = 2
@@ -46,6 +47,8 @@ def check_stores(world: World) -> int:
     decisions = read_decisions(world.disks[GATEWAY])
     for user in USERS if world.copies else [world.rng.choice(USERS)]:
         _check_history(world.gateway.store, decisions, user)
+    if world.is_mixed:
+        _check_due(world.gateway.store, decisions)
     if world.has_opens:
         _check_history(world.gateway.store, decisions, NEW_USER)
     if world.copies or world.has_opens:
@@ -80,6 +83,13 @@ def _check_history(store: GatewayStore, decisions: list[Decision], user: str) ->
     while len(feed) <= len(decisions) + 1 and (page := finish(store.history_after(user, feed[-1], _PAGE))):
         feed += [decision.sequence for decision in page]
     require(feed[:0:-1] == expected, f"I8 the feed of {user} neither loses nor invents", (feed, expected))
+
+
+def _check_due(store: GatewayStore, decisions: list[Decision]) -> None:
+    """Check that only open authorizations can still become due: requests and revocations have been followed up."""
+    found = {each.transaction for each in finish(store.due_decisions(2**62, ["", *BANKS], len(decisions)))}
+    expected = {*list_open([each.transaction for each in decisions if each.is_committed])}
+    require(found == expected, "I10 nothing stays due after it has ended", (found, expected))
 
 
 def _check_merges(world: World) -> None:

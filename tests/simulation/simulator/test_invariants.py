@@ -7,9 +7,10 @@ import pytest
 from msgspec.structs import replace
 
 from interbank.outbox import OutboxState
+from nodes.core import mandates, payment_requests
 from nodes.core.followups import refund_of
 from nodes.core.ledger import BALANCE_MAX, Entry, Hold
-from nodes.core.models import Decision, Kind, Outcome, Reason, Transaction
+from nodes.core.models import Decision, Kind, MandateTerms, Outcome, Period, Reason, RequestTerms, Transaction
 from nodes.core.settlement import Window
 from nodes.core.validation import format_payment_id
 from tests.simulation.simulator import invariants
@@ -72,6 +73,25 @@ def _refund(sequence, amount_minor, **changed):
     return replace(_DECISION, sequence=sequence, transaction=payment)
 
 
+def _log(*transactions, at_us=0):
+    """Return the evidence that these transactions have committed, in this order and at this time."""
+    decisions = [Decision(number, 1, each, *_COMMIT, at_us, at_us) for number, each in enumerate(transactions, 1)]
+    return {"decisions": decisions}
+
+
+def _charge(number, amount_minor):
+    return mandates.charge_of(_GRANT, bytes([number]) * 16, amount_minor, 0)
+
+
+_REQUEST = replace(
+    Transaction(_ID, "bob", "ICICI", "bob", "ICICI", 100, "INR", "", Kind.REQUEST, expires_at_us=5),
+    request_terms=RequestTerms(b""),
+    mandate_terms=MandateTerms(60, 100, Period.DAY, "UTC"),
+)
+_GRANT = payment_requests.approval_of(_REQUEST, _ID, ("alice", "HDFC"), 0)
+_REVOCATION = mandates.revocation_of(_GRANT, "alice", 0)
+_TERMINATION = mandates.termination_of(_REVOCATION, 0)
+_TERMINATED = _ledger(replace(_DEBIT, kind=Kind.TERMINATION, mandate=_GRANT.key))
 _TOO_MUCH = replace(_CREDIT, amount_minor=999)
 _BROKEN = [
     ("i1_money_is_conserved", {"ICICI": _ledger(_TOO_MUCH)}),
@@ -102,12 +122,30 @@ _BROKEN = [
     ("i22_windows_add_up", {"windows": [Window(1, 0, 1, {}, 0)]}),
     ("i24_accounts_exist_once_opened", {"SBI": _ledger(wrong={"erin": 0})}),
     ("i24_accounts_exist_once_opened", {"ICICI": _ledger(replace(_CREDIT, kind=Kind.OPEN))}),
+    ("i25_requests_end_at_most_once", _log(_REQUEST, _GRANT, payment_requests.cancellation_of(_REQUEST, 0))),
+    ("i25_requests_end_at_most_once", _log(_REQUEST, replace(_GRANT, amount_minor=99))),
+    ("i25_requests_end_at_most_once", _log(_REQUEST, _GRANT, at_us=5)),
+    ("i25_requests_end_at_most_once", _log(_REQUEST, payment_requests.request_expiry_of(_REQUEST, 4), at_us=4)),
+    ("i25_every_request_ends", _log(_REQUEST)),
+    ("i26_charges_fit_their_mandates", _log(_GRANT, _charge(2, 61))),
+    ("i26_charges_fit_their_mandates", _log(_GRANT, _charge(2, 60), _charge(3, 41))),
+    ("i26_charges_fit_their_mandates", _log(_GRANT, replace(_charge(2, 1), other_initiator="carol"))),
+    ("i26_charges_fit_their_mandates", _log(_GRANT, _REVOCATION, _charge(2, 1))),
+    ("i26_charges_fit_their_mandates", _log(_GRANT, _TERMINATION)),
+    ("i26_every_revocation_reaches_its_banks", {**_log(_GRANT, _REVOCATION), "HDFC": _TERMINATED}),
 ]
 
 
 def test_valid_evidence_passes():
     for invariant in (*SAFETY, *LIVENESS):
         invariant(_gather())
+
+
+def test_a_mandate_that_is_used_as_its_terms_allow_passes():
+    log = _log(_REQUEST, _GRANT, _charge(2, 60), _charge(3, 40), _REVOCATION, _TERMINATION)
+    for invariant in (*SAFETY, *LIVENESS):
+        if invariant.__name__.startswith(("i25", "i26")):
+            invariant(_gather(**log, HDFC=_TERMINATED, ICICI=_TERMINATED))
 
 
 @pytest.mark.parametrize(("name", "changed"), _BROKEN)

@@ -10,12 +10,13 @@ import pytest
 from nodes.bank.batch import load_state
 from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Reason
 from nodes.core.records import ClientReceipt
+from nodes.gateway import transaction_log
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.batch import Connected, begin_epoch
 from nodes.recovery.rules import RecoveryError
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
-from tests.simulation.simulator import rules
+from tests.simulation.simulator import checkout_rules, rules
 from tests.simulation.simulator.bank import compare
 from tests.simulation.simulator.disk import Disk
 from tests.simulation.simulator.network import BANKS, GATEWAY, NODES, USERS
@@ -29,17 +30,20 @@ from tests.support.recovery import rebuild_bank, rebuild_gateway
 pytestmark = pytest.mark.slow
 
 _SCHEDULES = 40
+_CHECKOUT_SCHEDULES = 10
 _LONG_PROFILE = Profile(steps=200, nodes=1, shells=0.5, users=3)
 """Much is paid after the copies of the disks are made."""
 _MIXED_PROFILE = Profile(steps=60, nodes=0.5, shells=0, users=0)
 
 
-def _run_and_crash(seed: int, folder: Path, *, is_mixed: bool = False) -> tuple[Observer, dict[str, bytes]]:
+def _run_and_crash(
+    seed: int, folder: Path, *, is_mixed: bool = False, has_checkout: bool = False
+) -> tuple[Observer, dict[str, bytes]]:
     """Run a safety phase, kill all processes, and write their disks to files.
 
     Returns the evidence, and a copy of each disk from the middle of the phase.
     """
-    world = World(seed, is_mixed=is_mixed, has_opens=is_mixed and seed % 2 == 1)
+    world = World(seed, is_mixed=is_mixed, has_opens=is_mixed and seed % 2 == 1, has_checkout=has_checkout)
     world.is_copied = True
     try:
         SafetyPhase(world, _MIXED_PROFILE if is_mixed else _LONG_PROFILE).run()
@@ -51,12 +55,15 @@ def _run_and_crash(seed: int, folder: Path, *, is_mixed: bool = False) -> tuple[
     return world.observer, world.copies
 
 
-def _recover(node: str, folder: Path) -> bool:
-    """Recover. Return False if no node can detect the loss, since checkpoints are stored every five seconds."""
+def _lose_and_recover(node: str, folder: Path, copy: bytes | None) -> bool:
+    """Return False if no node can detect the loss, since checkpoints are stored every five seconds."""
     files = {name: folder / f"{name}.db" for name in NODES}
+    files[node].unlink()
+    if copy:
+        files[node].write_bytes(copy)
     try:
         if node == GATEWAY:
-            rebuild_gateway(files)
+            rebuild_gateway(files, log_folders=[folder])
         else:
             rebuild_bank(files, node, dict.fromkeys(USERS, OPENING_MINOR))
     except RecoveryError as error:
@@ -99,11 +106,23 @@ def _receipts(observer: Observer) -> Iterator[ClientReceipt]:
     vetoed = {attempt.key for _, attempt in observer.no}
     for _, decision in observer.reported_decisions:
         payment = decision.transaction
+        if not payment.banks:
+            continue
         if decision.is_committed or (decision.reason is not Reason.BANK_UNAVAILABLE and payment.key in vetoed):
             accounts = f"{payment.payer}@{payment.payer_bank}", f"{payment.payee}@{payment.payee_bank}"
             yield ClientReceipt(
                 payment.key, *accounts, payment.amount_minor, payment.currency, Outcome(decision.outcome)
             )
+
+
+def _check_recovered(seed: int, folder: Path, observer: Observer) -> None:
+    cluster = InProcessCluster(folder)
+    _settle(cluster, observer.decided)
+    held = [hold for state in cluster.banks.values() for hold in state.participant.in_doubt()]
+    _check_rules(cluster, observer)
+    cluster.stop()
+    assert (seed, held) == (seed, [])
+    assert (seed, cluster.audit(tuple(_receipts(observer))).findings) == (seed, [])
 
 
 @pytest.mark.parametrize("comes_back", ["nothing", "an old copy"])
@@ -114,25 +133,33 @@ def test_after_a_recovery_every_reported_outcome_holds_and_nothing_is_in_doubt(t
         folder = tmp_path / str(seed)
         folder.mkdir()
         observer, copies = _run_and_crash(seed, folder, is_mixed=seed % 3 > 0)
-        database = folder / f"{node}.db"
-        database.unlink()
-        if comes_back == "an old copy":
-            database.write_bytes(copies[node])
-        if not _recover(node, folder):
+        if not _lose_and_recover(node, folder, copies[node] if comes_back == "an old copy" else None):
             continue
         recovered += 1
         opened += any(
             each.is_committed and each.transaction.kind is Kind.OPEN for each in observer.decided.values()
         )
-        cluster = InProcessCluster(folder)
-        _settle(cluster, observer.decided)
-        held = [hold for state in cluster.banks.values() for hold in state.participant.in_doubt()]
-        _check_rules(cluster, observer)
-        cluster.stop()
-        assert (seed, held) == (seed, [])
-        assert (seed, cluster.audit(tuple(_receipts(observer))).findings) == (seed, [])
+        _check_recovered(seed, folder, observer)
     assert recovered > 3
     assert opened
+
+
+@pytest.mark.parametrize(
+    ("node", "comes_back"), [(GATEWAY, "nothing"), (GATEWAY, "an old copy"), ("ICICI", "nothing")]
+)
+def test_a_recovery_keeps_every_request_charge_and_revocation(tmp_path, node, comes_back):
+    """No bank has a request or a revocation, so the gateway's transaction log has to survive."""
+    recovered = Counter[Kind]()
+    for seed in range(_CHECKOUT_SCHEDULES):
+        folder = tmp_path / str(seed)
+        folder.mkdir()
+        observer, copies = _run_and_crash(seed, folder, is_mixed=True, has_checkout=True)
+        lines = [transaction_log._to_line(each) for each in observer.decided.values()]
+        (folder / "transactions.json").write_bytes(transaction_log._encode_lines(lines))
+        if _lose_and_recover(node, folder, copies[node] if comes_back == "an old copy" else None):
+            recovered.update(each.kind for each in observer.list_committed())
+            _check_recovered(seed, folder, observer)
+    assert {*recovered} >= {*checkout_rules.REQUEST_ENDINGS, *checkout_rules.MANDATE_USES}
 
 
 def test_a_gateway_with_a_stale_database_aborts_nothing_that_a_bank_has_posted(tmp_path):

@@ -64,6 +64,12 @@ _SITUATIONS = (
     "scenario: empty and close",
     "scenario: open in doubt",
     "forge",
+    "scenario: race to end request",
+    "scenario: reach request deadline",
+    "scenario: reach end of period",
+    "scenario: reach end of mandate",
+    "scenario: refund and charge",
+    "scenario: revoke among charges",
 )
 """Each must occur in the log of some schedule."""
 

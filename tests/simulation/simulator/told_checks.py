@@ -8,7 +8,7 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from nodes.bank.batch import Response
-from nodes.core.coordinator import BankUnavailable, Decided, Overloaded
+from nodes.core.coordinator import BankUnavailable, Decided, Overloaded, Superseded
 from nodes.core.ledger import Account
 from nodes.core.models import AttemptKey, Decision, IdempotencyKey, Reason, VoteKind
 from nodes.core.settlement import clearing_of
@@ -17,6 +17,7 @@ from tests.simulation.simulator.bank import Bank, Stream
 from tests.simulation.simulator.gateway import STARTED, Gateway
 from tests.simulation.simulator.network import GATEWAY
 from tests.simulation.simulator.oracle import committed_transactions, read_accounts, require
+from tests.simulation.simulator.rules import find_objections
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
@@ -59,6 +60,10 @@ class ToldChecks:
                 self.check_durable("a client receives", [answer.decision])
                 if answer.decision.epoch <= gateway.coordinator.epoch:
                     self._world.observer.decided.setdefault(answer.decision.transaction.key, answer.decision)
+            elif isinstance(answer, Superseded) and answer.reason is not Reason.NOT_AUTHORIZED:
+                committed = [each.transaction for each in durable if each.is_committed]
+                found = find_objections(request.transaction, committed, self._world.now_ms * 1000)
+                require(answer.reason in found, "I18 only what no failover takes back supersedes", request)
             elif isinstance(answer, BankUnavailable | Overloaded):
                 require(request.label != STARTED, "I18 a started payment is never reported as not started", answer)
         answered = [(inquiry.bank, decisions) for inquiry, decisions in result.inquiries]

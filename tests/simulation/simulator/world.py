@@ -97,14 +97,17 @@ class World:
         is_replicated: bool = False,
         is_mixed: bool = False,
         has_opens: bool = False,
+        has_checkout: bool = False,
     ) -> None:
         self.rng = Random(seed)
         self.is_mixed = is_mixed
         """Whether it has every kind of transaction, limits and windows, or only payments."""
         self.has_opens = has_opens
         """Whether one of the accounts in a mixed world must be opened first."""
+        self.has_checkout = has_checkout
+        """Whether a mixed world is mostly about payment requests and mandates."""
         self.phase: Phase
-        self.now_ms = 0
+        self.now_ms = 1 if has_checkout else 0  # A bank declines a charge that was accepted at the time 0.
         self.faults_end_ms: float = inf
         self._calls_since_ms = 0
         """When calls were last lost. None in transit is older."""
@@ -129,14 +132,7 @@ class World:
         """Whether the gateway and the banks talk through their real streams."""
         self.loop = Loop()  # type: ignore[abstract]
 
-        self.digest = hashlib.blake2b(digest_size=16)
-        self.events = 0
-        self.log = log
-        self.coverage = Coverage()
-        self.coverage.is_on = is_observed
-        self._is_observed = is_observed or log is not None
-        self.observer = Observer(self)
-
+        self._observe(log, is_observed)
         self.disks = _unused.pop() if _unused else {name: Disk(image) for name, image in _IMAGES.items()}
         self.disks |= dict.fromkeys(USERS, self.disks[OUTBOX])
         self.is_copied = False
@@ -154,6 +150,15 @@ class World:
         self.callers = Callers(self)
         self._clients = {CALLERS: self.callers, **self.shells}
 
+    def _observe(self, log: list[str] | None, is_observed: bool) -> None:
+        self.digest = hashlib.blake2b(digest_size=16)
+        self.events = 0
+        self.log = log
+        self.coverage = Coverage()
+        self.coverage.is_on = is_observed
+        self._is_observed = is_observed or log is not None
+        self.observer = Observer(self)
+
     def _clear_faults(self) -> None:
         self.crash_rate = 0.0
         """The probability that a process crashes, in each batch, while it waits, and before each send."""
@@ -167,6 +172,8 @@ class World:
         """Nodes that receive messages but do nothing."""
         self.suspended: set[str] = set()
         """Users who may not pay."""
+        self.disabled: set[str] = set()
+        """Users who may not be charged."""
 
     def _vary_constants(self) -> None:
         self.midnight_s = self.rng.choice([1, 3, 40_000]) if self.is_mixed else 0
