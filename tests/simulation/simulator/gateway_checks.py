@@ -162,11 +162,11 @@ class GatewayBatchChecks(NamedTuple):
         decisions, in_flight = self.result.effects.decisions.values(), self.gateway.coordinator.in_flight.values()
         for transaction in [each.transaction for each in decisions] + [each.transaction for each in in_flight]:
             is_possible = transaction.key in self.before.in_flight or unavailable.isdisjoint(transaction.banks)
+            decision = self.result.effects.decisions.get(transaction.key)
+            is_possible |= decision is not None and decision.reason is Reason.MANDATE_REVOKED
             require(is_possible, "I10 no payment starts with an unavailable bank", transaction)
-            if transaction.kind is Kind.REVOCATION and unavailable & {
-                transaction.payer_bank,
-                transaction.payee_bank,
-            }:
+            banks = transaction.payer_bank, transaction.payee_bank
+            if transaction.kind is Kind.REVOCATION and unavailable.intersection(banks):
                 self.world.coverage.count("revocation: a bank is unavailable")
 
     def _check_decisions_sent(self) -> None:
@@ -301,12 +301,23 @@ class GatewayBatchChecks(NamedTuple):
         if isinstance(answer, BankUnavailable):
             is_unavailable = answer.bank in self._unavailable_banks().intersection(asked.banks)
             require(is_unavailable, "I10 a bank that is reported as unavailable is unavailable", evidence)
+            require(
+                not self._is_revoked_charge(asked), "I26 no bank is needed to decline a revoked charge", evidence
+            )
         elif isinstance(answer, Overloaded):
             require(self._may_be_full(asked), "I10 no payment is rejected below capacity", evidence)
         elif isinstance(answer, BankUnknown):
             require(answer.bank not in BANKS, "I10 an unavailable bank is not reported as unknown", evidence)
             named = getattr(asked, answer.field.replace("account", "bank"))
             require(named == answer.bank, "I10 the error names the account whose bank is unknown", evidence)
+
+    def _is_revoked_charge(self, asked: Transaction) -> bool:
+        """Return whether this is a charge whose mandate was revoked before this batch."""
+        return asked.kind is Kind.CHARGE and any(
+            each.kind is Kind.REVOCATION and each.mandate == asked.mandate
+            for each in self.world.observer.list_committed()
+            if each.key not in self.result.effects.decisions
+        )
 
     def _check_superseded(self, asked: Transaction, answer: Answer) -> None:
         is_right = asked.kind in GATEWAY_ONLY and isinstance(answer, Superseded)

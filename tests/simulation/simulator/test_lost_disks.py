@@ -88,7 +88,10 @@ def _check_rules(cluster: InProcessCluster, observer: Observer) -> None:
     """Check that the recovered log has every commit, and that totals and windows follow from it."""
     state, totals = cluster.gateway, cluster.gateway.coordinator.totals
     log = [each.transaction for each in complete(state.store.read_decisions(0, 2**62)) if each.is_committed]
-    assert {each.key for each in log} >= {key for key, each in observer.decided.items() if each.is_committed}
+    # A termination that the banks have posted stands for its revocation.
+    kept, terminated = {each.key for each in log}, {each.mandate for each in log if each.kind is Kind.TERMINATION}
+    lost = [each for each in observer.list_committed() if each.key not in kept]
+    assert [each for each in lost if not (each.kind is Kind.REVOCATION and each.mandate in terminated)] == []
     assert list_flows(totals.flows) == rules.sum_flows(log)
     used = rules.sum_used(log, (), ())
     assert Counter(totals.net_debit) + Counter(totals.reserved) == +used
