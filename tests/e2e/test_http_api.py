@@ -292,7 +292,7 @@ def test_a_request_is_paid_once_through_its_link_which_no_log_keeps(cluster, ali
     assert (paid["status"], paid["payment_id"], paid["payer_account"]) == ("paid", payment["id"], "alice@ICICI")
     too_late = post(shop, "payment_requests/cart/9/cancel")
     assert (problem(too_late), too_late.json()["payment_request"]) == ((409, "request_already_paid", "no"), paid)
-    refund = post(shop, "refunds", original_id="cart/9", metadata={"why": "cold"}).json()
+    refund = post(shop, "refunds", request_id="cart/9", metadata={"why": "cold"}).json()
     assert (refund["original_id"], refund["metadata"]) == (payment["id"], {"why": "cold"})
     wrong = post(alice, "checkout/lookup", url=request["url"][:-1])
     assert problem(wrong) == (404, "not_found", "no", "url")
