@@ -14,7 +14,7 @@ from orchestrator.output.console import print_result
 _PROGRAM = Path(__file__).parents[1] / "example" / "shop.py"
 _NO_WEBHOOKS = (
     "note: webhooks may not go to this machine, so the shop learns of a payment only when the order is opened."
-    " To allow them, write `webhooks: {allow: [127.0.0.0/8]}` under `api` in cluster.yaml; then `down` and `up`."
+    " To allow them, write `webhooks: {allow: [127.0.0.1/32]}` under `api` in cluster.yaml; then `down` and `up`."
 )
 
 

@@ -309,7 +309,7 @@ def test_the_shop_works_where_webhooks_may_not_reach_it_as_after_cluster_init(tm
         cluster.run("up")
         shop.start()
         try:
-            assert "webhooks: {allow: [127.0.0.0/8]}" in shop.log.read_text()
+            assert "webhooks: {allow: [127.0.0.1/32]}" in shop.log.read_text()
             order, link = shop.order()
             with logged_in(cluster, "alice") as alice:
                 approve(alice, link)
