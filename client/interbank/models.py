@@ -78,6 +78,8 @@ _ADVICE = {
     "mandate_period_limit_exceeded": "charge less, or wait for the mandate's next period",
     "mandate_revoked": "stop charging it; only the payer can grant a new one",
     "mandate_expired": "stop charging it; only the payer can grant a new one",
+    "declined_by_bank": "ask the payer's bank",
+    "managed_by_bank": "this bank has its own ledger, so do it there",
     "payer_disabled": "the payer cannot be charged until an operator enables the user",
 }
 

@@ -174,7 +174,7 @@ class _JournalChecker:
         yield from self.chain.finish()
         yield from map(self._finding, check_accounts(bank.accounts, bank.holds, self._sums))
         for account in bank.accounts:
-            if account.is_customer and account.available < 0:
+            if account.is_customer and account.available < 0 and not account.is_external:
                 available = format_money(account.available, account.currency)
                 yield self._finding(f"account {account.name} is overdrawn: {available}")
 

@@ -12,6 +12,7 @@ This module has no networking, so `nodes.bank.engine` and the simulator run the 
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank.snapshot import AccountsSnapshot
@@ -29,6 +30,8 @@ from nodes.core.models import (
     Prepare,
     Vote,
 )
+from nodes.core.outbox import Outbox
+from nodes.core.own_ledger import Call, Completion, OwnLedgerParticipant
 from nodes.core.participant import Participant
 from nodes.core.records import GATEWAY
 from nodes.core.settlement import Clearing, clearing_of
@@ -48,6 +51,13 @@ class BankState(Struct):
     chain: HashChain
     store: BankStore
     snapshots: list[AccountsSnapshot] = []
+    voters: dict[AttemptKey, StreamWriter | None] = {}
+    """For each attempt that waits for the institution's ledger, the stream on which its vote is expected."""
+
+    @property
+    def own_ledger(self) -> OwnLedgerParticipant | None:
+        """The participant, if the bank has its own ledger."""
+        return self.participant if isinstance(self.participant, OwnLedgerParticipant) else None
 
 
 class StreamOpened(Struct):
@@ -79,7 +89,7 @@ class Query(Struct):
     reply: Callable[[], None]
 
 
-Event = StreamOpened | Received | Query
+Event = StreamOpened | Received | Completion | Query
 
 
 class LedgerSnapshot(Struct):
@@ -94,7 +104,7 @@ class LedgerSnapshot(Struct):
 
 
 class Response(Struct):
-    """The durable response to one event. ``number`` is that of the message that it acknowledges."""
+    """The durable response to one event. ``number`` is that of the message that it acknowledges, or 0."""
 
     stream: StreamWriter | None
     number: int
@@ -104,24 +114,43 @@ class Response(Struct):
     snapshot: LedgerSnapshot | None = None
 
 
-async def load_state(bank: str, store: BankStore) -> BankState:
-    """Return the state in which ``bank`` starts."""
+async def load_state(bank: str, store: BankStore, generation: str = "") -> BankState:
+    """Return the state in which ``bank`` starts. With its own ledger, it needs a random ``generation``."""
     head, holds = await store.chain_head(), await store.holds()
     held = await store.load_accounts(
         {name for hold in holds for name in (hold.debit_account, hold.credit_account)}
     )
     ledger = Ledger([*await store.own_accounts(), *held], holds, head.last_sequence)
-    return BankState(Participant(bank, ledger), HashChain(head), store)
+    if not generation:
+        return BankState(Participant(bank, ledger), HashChain(head), store)
+    # A bank that has only declined has moved no money.
+    outbox = Outbox(await store.outbox(), generation, has_journal=bool(await store.read_accounts("", 1)))
+    return BankState(OwnLedgerParticipant(bank, ledger, outbox), HashChain(head), store)
 
 
 async def process_batch(
-    state: BankState, events: list[Event], now_us: int, send: Callable[[Response], None]
+    state: BankState,
+    events: list[Event],
+    now_us: int,
+    send: Callable[[Response], None],
+    call: Callable[[Call], None] = lambda _: None,
 ) -> None:
-    """Process ``events``, and ``send`` each response once durable. After an exception, discard the state."""
+    """Process ``events``, and ``send`` each response once durable. After an exception, discard the state.
+
+    ``call`` starts a call of the institution's ledger, whose `Completion` must become an event. Such a bank needs
+    a batch several times a second, even without events.
+    """
+    own_ledger = state.own_ledger
     for segment in _split_at_barriers(events):
         messages = [event for event in segment if isinstance(event, Received)]
-        await _load(state, messages, now_us)
-        responses = [_apply(state.participant, event) for event in segment if not isinstance(event, Query)]
+        if own_ledger:
+            responses, calls = await _apply_with_own_ledger(state, own_ledger, segment, now_us)
+        else:
+            await _load(state, messages, now_us)
+            responses = [
+                _apply(state.participant, each) for each in segment if isinstance(each, StreamOpened | Received)
+            ]
+            calls = []
         # Only the heads up to the barrier: a backup must not checkpoint an entry that its gateway's copy lacks.
         for message in messages:
             if message.head:
@@ -133,6 +162,8 @@ async def process_batch(
             await state.store.fence()
         for response in responses:
             send(response)
+        for each in calls:
+            call(each)
     if queries := [event for event in events if isinstance(event, Query)]:
         for query in queries:
             await query.run(state)
@@ -144,6 +175,8 @@ async def process_batch(
 async def commit(state: BankState, now_us: int) -> bool:
     """Write the changes of the ledger with one fsync. Return whether there were any."""
     changes = state.participant.ledger.take_changes()
+    if state.own_ledger:
+        changes = replace(changes, outbox=state.own_ledger.outbox.take_changes())
     if not changes:
         return False
     if changes.entries:
@@ -178,6 +211,33 @@ async def knows_committed(state: BankState, attempt: AttemptKey) -> bool:
         return hold.epoch == attempt.epoch
     entry = (await state.store.load_entries([attempt.key])).get(attempt.key)
     return entry is not None and entry.outcome is Outcome.COMMITTED
+
+
+async def _apply_with_own_ledger(
+    state: BankState, participant: OwnLedgerParticipant, events: list[Event], now_us: int
+) -> tuple[list[Response], list[Call]]:
+    """Return the late votes and then the responses, the last of which may be for a barrier, and the calls."""
+    completions = [event for event in events if isinstance(event, Completion)]
+    (prepares, attempts), overdue = participant.records_to_load(completions), participant.overdue(now_us)
+    aborts = [DecisionMessage(*each.key, each.epoch, commit=False) for each in (*attempts, *overdue)]
+    messages = [event for event in events if isinstance(event, Received)]
+    await _load(state, [*messages, Received(prepares, [], aborts, None)], now_us)
+    responses = []
+    for event in events:
+        if isinstance(event, Completion):
+            participant.complete(event)
+        elif not isinstance(event, Query):
+            responses.append(_apply(participant, event))
+    participant.shed(overdue)
+    calls = participant.take_calls()
+    for message in messages:
+        prepared = (AttemptKey(*each.transaction.key, each.epoch) for each in message.prepares)
+        state.voters |= dict.fromkeys(prepared, message.stream)
+    late: dict[StreamWriter | None, list[Vote]] = {}
+    for vote in participant.take_votes():
+        late.setdefault(state.voters[vote.attempt], []).append(vote)
+    state.voters = {attempt: stream for attempt, stream in state.voters.items() if participant.is_waiting(attempt)}
+    return [*(Response(stream, 0, votes, [], []) for stream, votes in late.items()), *responses], calls
 
 
 def _split_at_barriers(events: list[Event]) -> Iterator[list[Event]]:

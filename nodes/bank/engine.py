@@ -10,6 +10,7 @@ import time
 from collections.abc import Awaitable, Callable
 
 from interbank.v1 import bank_pb2 as pb
+from interbank.v1 import operator_pb2
 from nodes.audit.service import SnapshotCache, SnapshotState
 from nodes.bank.batch import (
     BankState,
@@ -22,11 +23,13 @@ from nodes.bank.batch import (
     StreamWriter,
     process_batch,
 )
+from nodes.bank.connector import LedgerClient
 from nodes.bank.consent import TokenVerifier
 from nodes.common.batch_queue import BatchQueue, PendingQuery, Result
 from nodes.common.failpoints import failpoint
 from nodes.core.ledger import Hold, LedgerChanges
 from nodes.core.models import Contradiction, Record
+from nodes.core.own_ledger import Call
 from nodes.core.validation import validate_prepares
 from nodes.storage import STORE_FAILURES
 from nodes.wire.codec import (
@@ -39,6 +42,9 @@ from nodes.wire.codec import (
     votes_to_proto,
 )
 
+_TICK_S = 0.05
+_CREDIT_POLL_S = 0.005
+
 
 class LedgerStatus(Record, frozen=True):
     """The ledger as of the last commit."""
@@ -50,12 +56,24 @@ class LedgerStatus(Record, frozen=True):
     """The posted balance of each clearing and paid-in account, in minor units."""
     opened: int
     """The number of accounts that OPENs have created since the engine started."""
+    own_ledger: operator_pb2.OwnLedgerStatus | None = None
 
 
 class BankEngine:
-    """Drives one bank's participant and its store. ``report`` receives each contradiction."""
+    """Drives one bank's participant and its store. ``report`` receives each contradiction.
 
-    def __init__(self, state: BankState, verifier: TokenVerifier, report: Callable[[Contradiction], None]) -> None:
+    ``ledger`` is the institution's own, if the bank has one. `tick` must then be running.
+    """
+
+    def __init__(
+        self,
+        state: BankState,
+        verifier: TokenVerifier,
+        report: Callable[[Contradiction], None],
+        ledger: LedgerClient | None = None,
+    ) -> None:
+        self.ledger = ledger
+        self._calls: set[asyncio.Task[None]] = set()
         self.status = _status_of(state)
         """It can be read at any time, also while a commit is suspended."""
         self.snapshots = SnapshotCache()
@@ -69,12 +87,16 @@ class BankEngine:
     async def run(self) -> None:
         """Process batches until `stop`, and then close the store. After an exception, discard the state."""
         state = self._state
-        async for events in self._queue.batches():
-            failpoint("bank.batch.collected")
-            await process_batch(state, events, time.time_ns() // 1000, self._send)
-            self.status = _status_of(state)
-            if self._is_stopping and not self._queue:
-                break
+        try:
+            async for events in self._queue.batches():
+                failpoint("bank.batch.collected")
+                await process_batch(state, events, time.time_ns() // 1000, self._send, self._start_call)
+                self.status = _status_of(state)
+                if self._is_stopping and not self._queue:
+                    break
+        finally:
+            for task in self._calls:
+                task.cancel()
         if state.chain.buffered:
             state.chain.flush_checkpoints()
             await state.store.commit(LedgerChanges(), state.chain.take_changes())
@@ -84,6 +106,34 @@ class BankEngine:
         """Make `run` return once it has processed the queued events."""
         self._is_stopping = True
         self._queue.put(Received([], [], [], stream=None))
+
+    async def tick(self) -> None:
+        """Keep batches running, in which a bank with its own ledger follows it and sheds load, until cancelled."""
+        while True:
+            self._queue.put(Received([], [], [], stream=None))
+            await asyncio.sleep(_TICK_S)
+
+    async def wait_for_calls(self) -> None:
+        """Return once the calls of the ledger that are now under way have ended."""
+        if self._calls:
+            await asyncio.wait(self._calls)
+
+    async def wait_for_credits(self, account: str) -> None:
+        """Return once the ledger has answered the credits to ``account`` that have been ordered so far."""
+        assert self._state.own_ledger is not None
+        outbox = self._state.own_ledger.outbox
+        up_to = outbox.last_number
+        while outbox.has_credit(account, up_to):  # noqa: ASYNC110 - for a few milliseconds, or a dead ledger
+            await asyncio.sleep(_CREDIT_POLL_S)
+
+    def _start_call(self, call: Call) -> None:
+        async def complete() -> None:
+            assert self.ledger is not None
+            self._queue.put(await self.ledger.complete(call))
+
+        if not self._is_stopping:  # The next start sends what the outbox has.
+            self._calls.add(task := asyncio.create_task(complete()))
+            task.add_done_callback(self._calls.discard)
 
     async def query(self, function: Callable[[BankState], Awaitable[Result]]) -> Result:
         """Return the result of ``function``, which runs between two batches and may await only the store."""
@@ -175,4 +225,24 @@ def _status_of(state: BankState) -> LedgerStatus:
     ledger = state.participant.ledger
     own_balances = {name: account.posted for name, account in ledger.own_accounts.items()}
     oldest_hold = next(iter(ledger.holds.values()), None)
-    return LedgerStatus(state.store.commits, len(ledger.holds), oldest_hold, own_balances, ledger.opened)
+    return LedgerStatus(
+        state.store.commits,
+        len(ledger.holds),
+        oldest_hold,
+        own_balances,
+        ledger.opened,
+        _describe_own_ledger(state),
+    )
+
+
+def _describe_own_ledger(state: BankState) -> operator_pb2.OwnLedgerStatus | None:
+    if (participant := state.own_ledger) is None:
+        return None
+    outbox = participant.outbox
+    return operator_pb2.OwnLedgerStatus(
+        outbox=len(outbox.unanswered),
+        oldest_ms=participant.backlog_age_us(time.time_ns() // 1000) // 1000,
+        error=outbox.error,
+        stopped=outbox.link.stopped,
+        redirected=outbox.link.redirected,
+    )

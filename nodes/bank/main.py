@@ -1,25 +1,33 @@
 """A bank's process: its command line, the wiring of its components, start-up and shutdown."""
 
 import asyncio
+import json
+import pkgutil
 import sys
 import time
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import click
 
+from interbank.connector import Connector
 from interbank.names import BANK_NAME_RULE, PeerKind, is_bank_name
 from interbank.v1 import audit_pb2_grpc, bank_pb2_grpc, operator_pb2
 from nodes.audit.service import BankAuditService
 from nodes.bank.batch import load_state
+from nodes.bank.connector import LedgerClient
 from nodes.bank.consent import TokenVerifier
 from nodes.bank.engine import BankEngine
 from nodes.bank.gateway_client import GatewayClient
+from nodes.bank.reconciliation import new_generation
 from nodes.bank.service import BankService
+from nodes.common.errors import ConfigError
 from nodes.common.failpoints import failpoint
 from nodes.common.process import (
+    FILE,
     NodeOptions,
     exit_with_parent,
     node_options,
@@ -45,6 +53,8 @@ class BankOptions(NodeOptions):
 
     name: str
     gateway: str
+    ledger: str
+    ledger_options: Path | None
 
 
 def _parse_name(text: str) -> str:
@@ -66,6 +76,10 @@ def _parse_addresses(text: str) -> str:
     required=True,
     help="Address of the gateway, or those of its replicas.",
 )
+@click.option(
+    "--ledger", default="", metavar="MODULE:NAME", help="What makes the connector of the bank's own ledger."
+)
+@click.option("--ledger-options", type=FILE, help="A JSON object with the connector's keyword arguments.")
 @click.option("--accounts", hidden=True, expose_value=False)  # ignored: the start scripts of release 1.0 have it
 @node_options
 def main(**values: Any) -> None:
@@ -90,6 +104,7 @@ class Bank(Node[BankStore]):
         tls = certificates.load()
         self._customers = 0
         """At the start of the term."""
+        self._ledger = LedgerClient(_load_connector(options)) if options.ledger else None
         log = open_event_log(options.log, options.name)
         self._audit = AuditLog(options.audit, options.retention_days)
         server = NodeServer(options.listen, tls, log, store=certificates, denied=self._audit.deny)
@@ -110,9 +125,11 @@ class Bank(Node[BankStore]):
         """Serve until ``stop`` is set, and then shut down."""
         log, name = self._log, self._name
         verifier = TokenVerifier(self._server.tls.identity.cluster)
-        engine = BankEngine(await load_state(name, store), verifier, partial(log_contradiction, log))
+        await self._require_same_ledger(store)
+        state = await load_state(name, store, new_generation() if self._ledger else "")
+        engine = BankEngine(state, verifier, partial(log_contradiction, log), self._ledger)
         gateway = GatewayClient(self._options.gateway, self._server, engine, log)
-        service = BankService(name, engine, gateway)
+        service = BankService(name, engine, gateway, self._audit)
         running = term.spawn(engine.run())
         term.spawn(self._disk.run(service.set_disk_full))
         failpoint("bank.start.ledger-open")
@@ -126,6 +143,7 @@ class Bank(Node[BankStore]):
                 term.spawn(gateway.run(name, self._address, service.is_connected)),
                 term.spawn(term.watch.run()),
                 term.spawn(self._report_serving(service)),
+                *([term.spawn(engine.tick())] if self._ledger else []),
             ]
             await stop.wait()
             await service.close_streams()
@@ -137,6 +155,18 @@ class Bank(Node[BankStore]):
         engine.stop()
         await running
         failpoint("bank.stop.database-closed")
+
+    async def _require_same_ledger(self, store: BankStore) -> None:
+        """Net flows would pass for balances, and balances would be spent again in the other ledger."""
+        accounts = await store.read_accounts("", len(await store.own_accounts()) + 1)
+        customer = next((each for each in accounts if each.is_customer), None)
+        if customer and customer.is_external != (self._ledger is not None):
+            had, remedy = (
+                ("its own", "put `ledger` back") if customer.is_external else ("the built-in", "remove `ledger`")
+            )
+            raise ConfigError(
+                f"{self._name} has used {had} ledger, and cannot change: {remedy}, or add a new bank"
+            )
 
     async def _report_serving(self, service: BankService) -> None:
         await service.first_connected.wait()
@@ -156,6 +186,13 @@ class Bank(Node[BankStore]):
         bank, ledger = status.bank, engine.status
         status.commits = ledger.commits
         bank.in_doubt = ledger.in_doubt
+        if outside := ledger.own_ledger:
+            bank.own_ledger.CopyFrom(outside)
+            if outside.stopped:
+                remedy = f"`cluster reconcile {self._name}` shows what differs"
+                status.warnings.append(f"has stopped voting, because {outside.stopped}; {remedy}")
+            elif outside.error:
+                status.warnings.append(f"cannot use its ledger: {outside.error}")
         if ledger.oldest_hold:
             bank.oldest_in_doubt_ms = max(0, time.time_ns() // 1_000_000 - ledger.oldest_hold.at_us // 1000)
         bank.gateway_is_connected = status.is_ready
@@ -168,3 +205,15 @@ class Bank(Node[BankStore]):
         )
         # A compromised bank can make a single position as large as the limit.
         bank.net_due_minor = max(-BALANCE_MAX, min(net_due_minor, BALANCE_MAX))
+
+
+def _load_connector(options: BankOptions) -> Connector:
+    """Raise `ConfigError` if the connector cannot be made. It should connect only when it is called."""
+    try:
+        arguments = json.loads(options.ledger_options.read_text()) if options.ledger_options else {}
+        connector: Connector = pkgutil.resolve_name(options.ledger)(**arguments)
+    except Exception as error:
+        raise ConfigError(
+            f"cannot load the connector {options.ledger}: {type(error).__name__}: {error}"
+        ) from error
+    return connector

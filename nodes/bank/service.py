@@ -1,6 +1,7 @@
 """A bank's gRPC service: the gateway's Transact stream, and queries about the ledger."""
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
 
@@ -8,18 +9,22 @@ from interbank.names import is_user_name
 from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import bank_pb2_grpc, payment_pb2
 from nodes.bank.batch import BankState, knows_committed
+from nodes.bank.connector import LedgerError
 from nodes.bank.engine import BankEngine
 from nodes.bank.gateway_client import GatewayClient
+from nodes.bank.reconciliation import reconcile
 from nodes.bank.snapshot import AccountsSnapshot
 from nodes.common.batch_queue import BatchQueue
 from nodes.common.failpoints import failpoint
-from nodes.core.ledger import Account, Entry, Hold, JournalSums, check_accounts
+from nodes.core.heuristic import is_valid_justification
+from nodes.core.ledger import BALANCE_MAX, Account, AccountStatus, Entry, Hold, JournalSums, check_accounts
 from nodes.core.models import PAYMENT_ID_BYTES
 from nodes.core.records import GATEWAY, RECORDS_PAGE
 from nodes.core.settlement import clearing_of
 from nodes.core.validation import EPOCH_MAX, ProtocolError
-from nodes.rpc.context import Context
+from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable, invalid_fields
+from nodes.telemetry.audit_log import AuditLog
 from nodes.wire.codec import EPOCH_KEY, attempt_to_proto, head_to_proto, key_from_proto, key_to_proto
 
 _BALANCES_MAX = 1000
@@ -33,7 +38,8 @@ _ResponseQueue = BatchQueue[pb.TransactResponse | None]
 class BankService(bank_pb2_grpc.BankServiceServicer):
     """The service of the bank ``name``, for the gateway and for operators."""
 
-    def __init__(self, name: str, engine: BankEngine, gateway: GatewayClient) -> None:
+    def __init__(self, name: str, engine: BankEngine, gateway: GatewayClient, audit: AuditLog) -> None:
+        self._audit = audit
         self.first_connected = asyncio.Event()
         """Set once the gateway has opened its first stream."""
         self._name = name
@@ -82,7 +88,8 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
             async for queued in responses.batches():
                 self._refuse_deposed(epoch)
                 if ready := [response for response in queued if response is not None]:
-                    sent_count += len(ready)
+                    # Late votes respond to no request.
+                    sent_count += sum(bool(each.acked_number) or not each.HasField("votes") for each in ready)
                     merged = merge_responses(ready)
                     merged.is_disk_nearly_full = is_disk_full
                     yield merged
@@ -138,6 +145,10 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
 
     async def GetBalances(self, request: pb.GetBalancesRequest, context: Context) -> pb.GetBalancesResponse:
         """Return the balance of a user's account, if the user has one."""
+        if self._engine.ledger:
+            names = [request.user] if is_user_name(request.user) else []
+            await self._engine.wait_for_credits(request.user)
+            return pb.GetBalancesResponse(balances=await self._outside_balances(names), has_own_ledger=True)
 
         async def read(state: BankState) -> pb.GetBalancesResponse:
             user, accounts = request.user, await state.store.load_accounts([request.user])
@@ -158,7 +169,52 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
             return await state.store.read_accounts(request.after, request.limit + own_count)
 
         customers = [each for each in await self._engine.query(read) if each.is_customer]
+        if self._engine.ledger:
+            names = [each.name for each in customers[: request.limit]]
+            return pb.ListBalancesResponse(balances=await self._outside_balances(names))
         return pb.ListBalancesResponse(balances=map(self._balance, customers[: request.limit]))
+
+    async def _outside_balances(self, names: list[str]) -> list[payment_pb2.Balance]:
+        """Ask the institution's ledger. What it has moved to suspense for authorizations is still the owner's."""
+        assert self._engine.ledger is not None
+        try:
+            found = await self._engine.ledger.accounts(names) if names else []
+        except LedgerError as error:
+            raise Unavailable("the bank's ledger is unavailable", retry_after_s=1.0) from error
+        flows = await self._engine.query(lambda state: state.store.load_accounts(names))
+        reserved_minor = Counter({each.name: each.reserved for each in flows})
+        return [
+            self._balance(
+                Account(
+                    each.name,
+                    each.currency,
+                    min(each.balance_minor + reserved_minor[each.name], BALANCE_MAX),
+                    min(max(0, each.balance_minor - each.available_minor), BALANCE_MAX),
+                    reserved_minor[each.name],
+                    AccountStatus[each.status.upper()],
+                )
+            )
+            for each in sorted(found, key=lambda each: each.name)
+        ]
+
+    async def Reconcile(self, request: pb.ReconcileRequest, context: Context) -> pb.ReconcileResponse:
+        """Compare the institution's ledger with the node's accounts, and on request correct it."""
+        if self._engine.ledger is None:
+            raise FailedPrecondition(f"{self._name} has no ledger of its own: `cluster audit` checks all of it")
+        if request.correct:
+            if not (is_user_name(request.actor) and is_valid_justification(request.reason)):
+                raise InvalidArgument("actor must be a user name, and reason one line of text")
+            self._audit.record(current_caller(), "reconcile", actor=request.actor, reason=request.reason)
+        try:
+            response = await reconcile(self._engine, self._engine.ledger, correct=request.correct)
+        except LedgerError as error:
+            raise Unavailable(f"the ledger of {self._name} cannot be read: {error}", retry_after_s=1.0) from error
+        if request.correct:
+            changes = {each.account: each.missing_minor for each in response.differences}
+            self._audit.record(
+                current_caller(), "correct_ledger", count=response.difference_count, changes=changes
+            )
+        return response
 
     def _balance(self, account: Account) -> payment_pb2.Balance:
         return payment_pb2.Balance(

@@ -6,6 +6,9 @@ The glossary in docs/architecture.md defines the terms. In reading order:
     coordinator     the gateway's side: idempotency, vote counting, timeouts, decisions
     participant     a bank's side: votes on prepares and applies decisions
     ledger          a bank's accounts, holds and double-entry journal
+    own_ledger      the side of a bank whose money is in the institution's own ledger
+    transfers       what each kind of transaction does in such a ledger
+    outbox          the transfers that such a bank has ordered, and how it follows the ledger
     followups       refunds, and the capture, void and expiry of an authorization
     payment_requests
                     a merchant's request for money, and its approval, cancellation and expiry

@@ -82,6 +82,8 @@ class Account(Struct, gc=False):
     held: int = 0
     reserved: int = 0
     status: AccountStatus = AccountStatus.ACTIVE
+    is_external: bool = False
+    """Whether the institution's own ledger has the balance. ``posted`` is then a net flow, and may be negative."""
 
     @property
     def is_customer(self) -> bool:
@@ -169,9 +171,11 @@ class LedgerChanges(Record, frozen=True):
     released: Collection[IdempotencyKey] = ()
     """The stored holds that have ended. A new hold of the same transaction may be among ``holds``."""
     entries: Sequence[Entry] = ()
+    outbox: Mapping[str, str | None] = {}
+    """What to store in the outbox (`nodes.core.outbox`) under each key. None deletes."""
 
     def __bool__(self) -> bool:
-        return bool(self.accounts or self.holds or self.released or self.entries)
+        return bool(self.accounts or self.holds or self.released or self.entries or self.outbox)
 
 
 class Ledger:

@@ -50,6 +50,7 @@ from nodes.core.models import (
     APPROVALS,
     ENDINGS,
     RELEASES,
+    STATUS_CHANGES,
     THE_BANK,
     AttemptKey,
     AttemptRecord,
@@ -75,10 +76,13 @@ class Participant:
 
     For each batch, cache the `missing_accounts` in the ledger and call `start_batch`. Then pass in the messages in
     order of arrival, and call ``ledger.take_changes``. Handle the result as `nodes.core` describes.
+
+    If the bank ``has_own_ledger``, this only books net flows. `nodes.core.own_ledger` asks that ledger first.
     """
 
-    def __init__(self, bank: str, ledger: Ledger) -> None:
+    def __init__(self, bank: str, ledger: Ledger, *, has_own_ledger: bool = False) -> None:
         self.bank = bank
+        self._has_own_ledger = has_own_ledger
         self.ledger = ledger
         self._recorded: dict[IdempotencyKey, Entry] = {}
         self._followups: dict[IdempotencyKey, Followups] = {}
@@ -155,25 +159,22 @@ class Participant:
             return Contradiction(*hold.key, hold.epoch, "prepare with different fields", "held")
         return _vote(prepare, VoteKind.YES)
 
-    def _vote_first(self, prepare: Prepare, has_consent: bool, is_replay: bool) -> Vote:
+    def _vote_first(self, prepare: Prepare, has_consent: bool, is_replay: bool) -> Vote | None:  # noqa: PLR0911
         # Check this first, so that a caller without consent learns nothing about the accounts.
         if not has_consent:
             return self._vote_no(prepare, Reason.NOT_AUTHORIZED)
         transaction, hold, ledger = prepare.transaction, self._hold_for(prepare), self.ledger
         debit, credit = ledger.accounts.get(hold.debit_account), ledger.accounts.get(hold.credit_account)
-        # The bank's own accounts are created by their first hold.
-        if debit is None:
-            if hold.debit_account[:1] != "@":
-                return self._vote_no(prepare, Reason.PAYER_ACCOUNT_NOT_FOUND)
-            debit = Account(hold.debit_account, hold.currency)
+        if self._has_own_ledger and (reason := _check_managed(hold)):
+            return self._vote_no(prepare, reason)
+        if (debit := debit or self._new_account(hold.debit_account, hold.currency)) is None:
+            return self._vote_no(prepare, Reason.PAYER_ACCOUNT_NOT_FOUND)
         if hold.kind is _OPEN:
             if reason := self._check_opening(hold, credit):
                 return self._vote_no(prepare, reason)
             credit = Account(hold.credit_account, hold.currency)
-        elif credit is None:
-            if hold.credit_account[:1] != "@":
-                return self._vote_no(prepare, Reason.PAYEE_ACCOUNT_NOT_FOUND)
-            credit = Account(hold.credit_account, hold.currency)
+        elif (credit := credit or self._new_account(hold.credit_account, hold.currency)) is None:
+            return self._vote_no(prepare, Reason.PAYEE_ACCOUNT_NOT_FOUND)
         is_plain = transaction.kind is _PAYMENT and transaction.reference is None
         is_plain = is_plain and debit.status is credit.status is _ACTIVE and not ledger.closing
         reason = _NO_REASON
@@ -181,7 +182,16 @@ class Participant:
             reason = self._check_reference(prepare, hold) or self._check_status(hold.kind, debit, credit)
         if reason := reason or _check_funds(hold, debit, credit, ledger.incoming.get(hold.credit_account, 0)):
             return self._vote_no(prepare, reason)
-        ledger.place_hold(hold, debit, credit)
+        return self._place(prepare, hold, debit, credit)
+
+    def _new_account(self, name: str, currency: str) -> Account | None:
+        """Return an account that its first hold creates: the bank's own, or one in the institution's ledger."""
+        if name[:1] == "@":
+            return Account(name, currency)
+        return Account(name, currency, is_external=True) if self._has_own_ledger else None
+
+    def _place(self, prepare: Prepare, hold: Hold, debit: Account, credit: Account) -> Vote | None:  # noqa: ARG002
+        self.ledger.place_hold(hold, debit, credit)
         return Vote(hold.payment_id, hold.initiator, hold.epoch, _YES, _NO_REASON)
 
     def _check_opening(self, hold: Hold, existing: Account | None) -> Reason:
@@ -343,6 +353,14 @@ class Participant:
         self.ledger.record(entry)
 
 
+def _check_managed(hold: Hold) -> Reason:
+    """Decline what an institution does in its own ledger. There, every account exists without an opening."""
+    if hold.kind is _OPEN:
+        return Reason.OPENING_BALANCE_DIFFERS if hold.amount_minor else Reason.ACCOUNT_EXISTS
+    is_managed = hold.kind in STATUS_CHANGES or hold.kind in (Kind.DEPOSIT, Kind.WITHDRAWAL)
+    return Reason.MANAGED_BY_BANK if is_managed else _NO_REASON
+
+
 def _check_funds(hold: Hold, debit: Account, credit: Account, incoming_minor: int) -> Reason:
     """Return why the hold cannot be placed, or `Reason.NONE` if it can.
 
@@ -350,7 +368,7 @@ def _check_funds(hold: Hold, debit: Account, credit: Account, incoming_minor: in
     """
     if debit.currency != hold.currency or credit.currency != hold.currency:
         return Reason.CURRENCY_MISMATCH
-    if not debit.is_customer:
+    if not debit.is_customer or (debit.is_external and hold.kind not in ENDINGS):
         if debit.available - hold.held_minor < -BALANCE_MAX:
             return Reason.BALANCE_LIMIT_EXCEEDED
     elif hold.amount_minor + hold.released_minor > (debit.reserved if hold.kind in ENDINGS else debit.available):

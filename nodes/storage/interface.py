@@ -355,6 +355,10 @@ class BankStore(Store):
         """Return all holds, oldest first."""
 
     @abstractmethod
+    async def outbox(self) -> dict[str, str]:
+        """Return all that `nodes.core.ledger.LedgerChanges.outbox` has stored."""
+
+    @abstractmethod
     async def own_accounts(self) -> list[Account]:
         """Return the clearing and paid-in accounts, without reading the customers'."""
 

@@ -390,7 +390,9 @@ class TransactResponse(google.protobuf.message.Message):
     SNAPSHOT_FIELD_NUMBER: builtins.int
     IS_DISK_NEARLY_FULL_FIELD_NUMBER: builtins.int
     acked_number: builtins.int
-    """Cumulative acknowledgement: all requests up to this number are applied and durable."""
+    """Cumulative acknowledgement: all requests up to this number are applied and durable. It is 0
+    in a message that has only votes on earlier prepares, which a bank with its own ledger sends.
+    """
     is_disk_nearly_full: builtins.bool
     """Whether the bank asks the gateway to start no new transaction with it. This holds for the
     whole stream, so the bank ends the stream when it changes.
@@ -641,8 +643,11 @@ class GetBalancesResponse(google.protobuf.message.Message):
 
     BALANCES_FIELD_NUMBER: builtins.int
     OPENING_MINOR_FIELD_NUMBER: builtins.int
+    HAS_OWN_LEDGER_FIELD_NUMBER: builtins.int
     opening_minor: builtins.int
     """The balance with which the bank itself opened the account. It is 0 if a transaction of the kind OPEN did."""
+    has_own_ledger: builtins.bool
+    """Whether the bank has its own ledger, whose balances also change by business that the gateway never sees."""
     @property
     def balances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.payment_pb2.Balance]: ...
     def __init__(
@@ -650,8 +655,9 @@ class GetBalancesResponse(google.protobuf.message.Message):
         *,
         balances: collections.abc.Iterable[interbank.v1.payment_pb2.Balance] | None = ...,
         opening_minor: builtins.int = ...,
+        has_own_ledger: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["balances", b"balances", "opening_minor", b"opening_minor"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["balances", b"balances", "has_own_ledger", b"has_own_ledger", "opening_minor", b"opening_minor"]) -> None: ...
 
 Global___GetBalancesResponse: typing_extensions.TypeAlias = GetBalancesResponse
 
@@ -933,3 +939,105 @@ class CurrencyTotals(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["currency", b"currency", "customers_minor", b"customers_minor", "due_to_minor", b"due_to_minor", "held_minor", b"held_minor", "paid_in_minor", b"paid_in_minor"]) -> None: ...
 
 Global___CurrencyTotals: typing_extensions.TypeAlias = CurrencyTotals
+
+@typing.final
+class ReconcileRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CORRECT_FIELD_NUMBER: builtins.int
+    ACTOR_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    correct: builtins.bool
+    """Order the transfers that remove the differences, and let a node that has stopped work again."""
+    actor: builtins.str
+    """With `correct`: who acts, as a user name, and why. The bank's audit log records both."""
+    reason: builtins.str
+    def __init__(
+        self,
+        *,
+        correct: builtins.bool = ...,
+        actor: builtins.str = ...,
+        reason: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "correct", b"correct", "reason", b"reason"]) -> None: ...
+
+Global___ReconcileRequest: typing_extensions.TypeAlias = ReconcileRequest
+
+@typing.final
+class ReconcileResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class OwnBalancesMinorEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.int
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.int = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
+    DIFFERENCES_FIELD_NUMBER: builtins.int
+    DIFFERENCE_COUNT_FIELD_NUMBER: builtins.int
+    FINDINGS_FIELD_NUMBER: builtins.int
+    TRANSFERS_FIELD_NUMBER: builtins.int
+    CURRENCY_FIELD_NUMBER: builtins.int
+    OWN_BALANCES_MINOR_FIELD_NUMBER: builtins.int
+    STOPPED_FIELD_NUMBER: builtins.int
+    difference_count: builtins.int
+    transfers: builtins.int
+    """How many transfers the ledger lists."""
+    currency: builtins.str
+    stopped: builtins.str
+    """Why the node had stopped before this call; empty if it had not."""
+    @property
+    def differences(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___LedgerDifference]:
+        """The first 1,000 accounts to which the node's transfers have not done what its journal says."""
+
+    @property
+    def findings(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """Other findings, such as a balance of suspense that the transfers do not explain."""
+
+    @property
+    def own_balances_minor(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
+        """The balances of @suspense, @clearing, @settlement and @unapplied in the ledger."""
+
+    def __init__(
+        self,
+        *,
+        differences: collections.abc.Iterable[Global___LedgerDifference] | None = ...,
+        difference_count: builtins.int = ...,
+        findings: collections.abc.Iterable[builtins.str] | None = ...,
+        transfers: builtins.int = ...,
+        currency: builtins.str = ...,
+        own_balances_minor: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
+        stopped: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["currency", b"currency", "difference_count", b"difference_count", "differences", b"differences", "findings", b"findings", "own_balances_minor", b"own_balances_minor", "stopped", b"stopped", "transfers", b"transfers"]) -> None: ...
+
+Global___ReconcileResponse: typing_extensions.TypeAlias = ReconcileResponse
+
+@typing.final
+class LedgerDifference(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ACCOUNT_FIELD_NUMBER: builtins.int
+    MISSING_MINOR_FIELD_NUMBER: builtins.int
+    account: builtins.str
+    missing_minor: builtins.str
+    """What the account must be credited, or debited if it is negative, as a decimal integer of any size."""
+    def __init__(
+        self,
+        *,
+        account: builtins.str = ...,
+        missing_minor: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "missing_minor", b"missing_minor"]) -> None: ...
+
+Global___LedgerDifference: typing_extensions.TypeAlias = LedgerDifference

@@ -74,6 +74,11 @@ class BankServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_bank__pb2.GetTotalsRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_bank__pb2.GetTotalsResponse.FromString,
                 _registered_method=True)
+        self.Reconcile = channel.unary_unary(
+                '/interbank.v1.BankService/Reconcile',
+                request_serializer=interbank_dot_v1_dot_bank__pb2.ReconcileRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_bank__pb2.ReconcileResponse.FromString,
+                _registered_method=True)
 
 
 class BankServiceServicer(object):
@@ -141,6 +146,14 @@ class BankServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Reconcile(self, request, context):
+        """Compares a bank's own ledger with the node's records, and on request corrects that ledger. It reads all
+        of the ledger's transfers. FAILED_PRECONDITION means that the bank has no ledger of its own.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_BankServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -183,6 +196,11 @@ def add_BankServiceServicer_to_server(servicer, server):
                     servicer.GetTotals,
                     request_deserializer=interbank_dot_v1_dot_bank__pb2.GetTotalsRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_bank__pb2.GetTotalsResponse.SerializeToString,
+            ),
+            'Reconcile': grpc.unary_unary_rpc_method_handler(
+                    servicer.Reconcile,
+                    request_deserializer=interbank_dot_v1_dot_bank__pb2.ReconcileRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_bank__pb2.ReconcileResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -401,6 +419,33 @@ class BankService(object):
             '/interbank.v1.BankService/GetTotals',
             interbank_dot_v1_dot_bank__pb2.GetTotalsRequest.SerializeToString,
             interbank_dot_v1_dot_bank__pb2.GetTotalsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Reconcile(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.BankService/Reconcile',
+            interbank_dot_v1_dot_bank__pb2.ReconcileRequest.SerializeToString,
+            interbank_dot_v1_dot_bank__pb2.ReconcileResponse.FromString,
             options,
             channel_credentials,
             insecure,

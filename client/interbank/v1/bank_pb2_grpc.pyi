@@ -153,7 +153,23 @@ _BankServiceGetTotalsType = typing_extensions.TypeVar(
     ],
 )
 
-class BankServiceStub(typing.Generic[_BankServiceTransactType, _BankServiceCompareHeadsType, _BankServiceGetBalancesType, _BankServiceListBalancesType, _BankServiceGetTransactionsType, _BankServiceListInDoubtType, _BankServiceSendInquiryType, _BankServiceGetTotalsType]):
+_BankServiceReconcileType = typing_extensions.TypeVar(
+    '_BankServiceReconcileType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.ReconcileRequest,
+        interbank.v1.bank_pb2.ReconcileResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.ReconcileRequest,
+        interbank.v1.bank_pb2.ReconcileResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.ReconcileRequest,
+        interbank.v1.bank_pb2.ReconcileResponse,
+    ],
+)
+
+class BankServiceStub(typing.Generic[_BankServiceTransactType, _BankServiceCompareHeadsType, _BankServiceGetBalancesType, _BankServiceListBalancesType, _BankServiceGetTransactionsType, _BankServiceListInDoubtType, _BankServiceSendInquiryType, _BankServiceGetTotalsType, _BankServiceReconcileType]):
     @typing.overload
     def __init__(self: BankServiceStub[
         grpc.StreamStreamMultiCallable[
@@ -187,6 +203,10 @@ class BankServiceStub(typing.Generic[_BankServiceTransactType, _BankServiceCompa
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.bank_pb2.GetTotalsRequest,
             interbank.v1.bank_pb2.GetTotalsResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.bank_pb2.ReconcileRequest,
+            interbank.v1.bank_pb2.ReconcileResponse,
         ],
     ], channel: grpc.Channel) -> None: ...
 
@@ -224,6 +244,10 @@ class BankServiceStub(typing.Generic[_BankServiceTransactType, _BankServiceCompa
             interbank.v1.bank_pb2.GetTotalsRequest,
             interbank.v1.bank_pb2.GetTotalsResponse,
         ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.bank_pb2.ReconcileRequest,
+            interbank.v1.bank_pb2.ReconcileResponse,
+        ],
     ], channel: grpc.aio.Channel) -> None: ...
 
     Transact: _BankServiceTransactType
@@ -258,6 +282,11 @@ class BankServiceStub(typing.Generic[_BankServiceTransactType, _BankServiceCompa
     GetTotals: _BankServiceGetTotalsType
     """Returns the totals of the accounts, and verifies the balances against the journal."""
 
+    Reconcile: _BankServiceReconcileType
+    """Compares a bank's own ledger with the node's records, and on request corrects that ledger. It reads all
+    of the ledger's transfers. FAILED_PRECONDITION means that the bank has no ledger of its own.
+    """
+
 BankServiceAsyncStub: typing_extensions.TypeAlias = BankServiceStub[
     grpc.aio.StreamStreamMultiCallable[
         interbank.v1.bank_pb2.TransactRequest,
@@ -290,6 +319,10 @@ BankServiceAsyncStub: typing_extensions.TypeAlias = BankServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.bank_pb2.GetTotalsRequest,
         interbank.v1.bank_pb2.GetTotalsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.ReconcileRequest,
+        interbank.v1.bank_pb2.ReconcileResponse,
     ],
 ]
 
@@ -365,5 +398,15 @@ class BankServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.bank_pb2.GetTotalsResponse, collections.abc.Awaitable[interbank.v1.bank_pb2.GetTotalsResponse]]:
         """Returns the totals of the accounts, and verifies the balances against the journal."""
+
+    @abc.abstractmethod
+    def Reconcile(
+        self,
+        request: interbank.v1.bank_pb2.ReconcileRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.bank_pb2.ReconcileResponse, collections.abc.Awaitable[interbank.v1.bank_pb2.ReconcileResponse]]:
+        """Compares a bank's own ledger with the node's records, and on request corrects that ledger. It reads all
+        of the ledger's transfers. FAILED_PRECONDITION means that the bank has no ledger of its own.
+        """
 
 def add_BankServiceServicer_to_server(servicer: BankServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

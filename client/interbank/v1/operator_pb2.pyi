@@ -505,6 +505,7 @@ class BankStatus(google.protobuf.message.Message):
     CUSTOMERS_FIELD_NUMBER: builtins.int
     NET_DUE_MINOR_FIELD_NUMBER: builtins.int
     CURRENCY_FIELD_NUMBER: builtins.int
+    OWN_LEDGER_FIELD_NUMBER: builtins.int
     in_doubt: builtins.int
     """The number of in-doubt transactions."""
     oldest_in_doubt_ms: builtins.int
@@ -514,6 +515,10 @@ class BankStatus(google.protobuf.message.Message):
     net_due_minor: builtins.int
     """What this bank owes the others, net. Negative if it is owed money."""
     currency: builtins.str
+    @property
+    def own_ledger(self) -> Global___OwnLedgerStatus:
+        """Present if the bank has its own ledger."""
+
     def __init__(
         self,
         *,
@@ -523,10 +528,43 @@ class BankStatus(google.protobuf.message.Message):
         customers: builtins.int = ...,
         net_due_minor: builtins.int = ...,
         currency: builtins.str = ...,
+        own_ledger: Global___OwnLedgerStatus | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["currency", b"currency", "customers", b"customers", "gateway_is_connected", b"gateway_is_connected", "in_doubt", b"in_doubt", "net_due_minor", b"net_due_minor", "oldest_in_doubt_ms", b"oldest_in_doubt_ms"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["own_ledger", b"own_ledger"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["currency", b"currency", "customers", b"customers", "gateway_is_connected", b"gateway_is_connected", "in_doubt", b"in_doubt", "net_due_minor", b"net_due_minor", "oldest_in_doubt_ms", b"oldest_in_doubt_ms", "own_ledger", b"own_ledger"]) -> None: ...
 
 Global___BankStatus: typing_extensions.TypeAlias = BankStatus
+
+@typing.final
+class OwnLedgerStatus(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    OUTBOX_FIELD_NUMBER: builtins.int
+    OLDEST_MS_FIELD_NUMBER: builtins.int
+    ERROR_FIELD_NUMBER: builtins.int
+    STOPPED_FIELD_NUMBER: builtins.int
+    REDIRECTED_FIELD_NUMBER: builtins.int
+    outbox: builtins.int
+    """The transfers that the ledger has not answered, and the age of the oldest."""
+    oldest_ms: builtins.int
+    error: builtins.str
+    """Why calls of the connector fail; empty if they do not."""
+    stopped: builtins.str
+    """Why the node votes no until an operator has reconciled; empty if it works."""
+    redirected: builtins.int
+    """How many transfers have ever gone to @unapplied in place of a customer's account."""
+    def __init__(
+        self,
+        *,
+        outbox: builtins.int = ...,
+        oldest_ms: builtins.int = ...,
+        error: builtins.str = ...,
+        stopped: builtins.str = ...,
+        redirected: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["error", b"error", "oldest_ms", b"oldest_ms", "outbox", b"outbox", "redirected", b"redirected", "stopped", b"stopped"]) -> None: ...
+
+Global___OwnLedgerStatus: typing_extensions.TypeAlias = OwnLedgerStatus
 
 @typing.final
 class TracePaymentRequest(google.protobuf.message.Message):

@@ -152,6 +152,10 @@ class _DeclineReasonEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._
     DECLINE_REASON_MANDATE_EXPIRED: _DeclineReason.ValueType  # 31
     DECLINE_REASON_PAYER_DISABLED: _DeclineReason.ValueType  # 32
     """The payer of a charge cannot log in, and so could not revoke the mandate."""
+    DECLINE_REASON_DECLINED_BY_BANK: _DeclineReason.ValueType  # 33
+    """The payer's bank has its own ledger, which refused the debit for a reason of its own."""
+    DECLINE_REASON_MANAGED_BY_BANK: _DeclineReason.ValueType  # 34
+    """A bank with its own ledger does deposits, withdrawals and changes of an account's status itself."""
     DECLINE_REASON_API_KEY_LIMIT_EXCEEDED: _DeclineReason.ValueType  # 40
     """The daily limit of the API key with which it was ordered."""
 
@@ -212,6 +216,10 @@ DECLINE_REASON_MANDATE_REVOKED: DeclineReason.ValueType  # 30
 DECLINE_REASON_MANDATE_EXPIRED: DeclineReason.ValueType  # 31
 DECLINE_REASON_PAYER_DISABLED: DeclineReason.ValueType  # 32
 """The payer of a charge cannot log in, and so could not revoke the mandate."""
+DECLINE_REASON_DECLINED_BY_BANK: DeclineReason.ValueType  # 33
+"""The payer's bank has its own ledger, which refused the debit for a reason of its own."""
+DECLINE_REASON_MANAGED_BY_BANK: DeclineReason.ValueType  # 34
+"""A bank with its own ledger does deposits, withdrawals and changes of an account's status itself."""
 DECLINE_REASON_API_KEY_LIMIT_EXCEEDED: DeclineReason.ValueType  # 40
 """The daily limit of the API key with which it was ordered."""
 Global___DeclineReason: typing_extensions.TypeAlias = DeclineReason

@@ -35,6 +35,8 @@ _MESSAGE_ITEMS_MAX = 8192
 """Keeps a message far below gRPC's size limit."""
 _QUEUED_ITEMS_MAX = 200_000
 """Bounds the memory used by a bank that acknowledges just often enough to avoid the timeout."""
+_LATE_VOTES_MAX = 30_000
+"""More than a bank can have outstanding (`nodes.core.coordinator.Coordinator`)."""
 _UNREADABLE = "the bank sent a message that is too large or malformed"
 
 
@@ -57,13 +59,15 @@ class Batch(Struct):
 class InFlightWindow:
     """Numbers the requests of a stream, and matches responses to those that are not yet acknowledged.
 
-    A response may not contain more items than its requests did: a message can hold a million votes, with which
-    a compromised bank could occupy the gateway. Nor may it skip a snapshot barrier, which would delay the
-    inquiries of all other banks.
+    A bank with its own ledger votes later than it acknowledges, but may not send more items than it was sent: a
+    message can hold a million votes, with which a compromised bank could occupy the gateway. Nor may it skip a
+    snapshot barrier, which would delay the inquiries of all other banks.
     """
 
     def __init__(self) -> None:
         self.acked_number = 0
+        self._unanswered = 0
+        """How many more items the acknowledged requests had than the responses, up to `_LATE_VOTES_MAX`."""
         self._requests: deque[tuple[int, int]] = deque()
         """The item count and the snapshot number (0 if none) of each request, oldest first."""
 
@@ -83,14 +87,17 @@ class InFlightWindow:
 
     def acknowledge(self, response: pb.TransactResponse) -> None:
         """Remove the requests that ``response`` acknowledges; raises `ProtocolError` if it does not match them."""
-        count = response.acked_number - self.acked_number
-        if not 0 < count <= len(self._requests):
+        count = response.acked_number - self.acked_number if response.acked_number else 0
+        if not (0 < count <= len(self._requests) or (not response.acked_number and response.votes.payment_ids)):
             raise ProtocolError("the bank acknowledged a request that is not in flight")
-        items, snapshot_numbers = zip(*[self._requests.popleft() for _ in range(count)], strict=True)
-        self.acked_number = response.acked_number
-        if len(response.votes.payment_ids) + len(response.contradictions) > sum(items):
+        acknowledged = [self._requests.popleft() for _ in range(count)]
+        self.acked_number += count
+        unanswered = self._unanswered + sum(items for items, _ in acknowledged)
+        unanswered -= len(response.votes.payment_ids) + len(response.contradictions)
+        if unanswered < 0:
             raise ProtocolError("the bank's response has more items than its requests")
-        if max(snapshot_numbers) not in (0, response.snapshot.number):
+        self._unanswered = min(unanswered, _LATE_VOTES_MAX)
+        if max((number for _, number in acknowledged), default=0) not in (0, response.snapshot.number):
             raise ProtocolError("the bank ignored a snapshot barrier")
 
 

@@ -1,6 +1,6 @@
 """A bank's ledger in PostgreSQL. migrations/bank has its tables."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from operator import attrgetter
 
 from nodes.common.failpoints import failpoint
@@ -28,6 +28,11 @@ ON CONFLICT (name) DO UPDATE
 SET posted = excluded.posted, held = excluded.held, reserved = excluded.reserved, status = excluded.status
 """
 _DELETE_HOLDS = "DELETE FROM hold_batch USING fence WHERE number = ANY (?::bigint[])"
+_DELETE_FROM_OUTBOX = "DELETE FROM outbox USING fence WHERE key = ANY (?::text[])"
+_STORE_IN_OUTBOX = """
+INSERT INTO outbox SELECT batch.* FROM fence, unnest(?::text[], ?::text[]) AS batch
+ON CONFLICT (key) DO UPDATE SET record = excluded.record
+"""
 _NEWEST_POSTED = """
 SELECT payment_id, payer, epoch FROM journal
 WHERE sequence > (SELECT max(sequence) FROM journal) - 10000 AND outcome = 2 AND length(payment_id) > 0
@@ -80,6 +85,7 @@ class PostgresBankStore(PostgresStore, BankStore):
             *self._change_holds(changes.released, changes.holds),
             JOURNAL.insert(changes.entries),
             ACCOUNT.insert(changes.accounts, _UPDATE_SUMS),
+            *(_change_outbox(changes.outbox) if changes.outbox else ()),
         )
         if changes.entries:
             self._newest_id = max(self._newest_id, *map(_PAYMENT_ID, changes.entries))
@@ -120,6 +126,9 @@ class PostgresBankStore(PostgresStore, BankStore):
     async def holds(self) -> list[Hold]:
         return oldest_first((await read_holds(self._connection))[0])
 
+    async def outbox(self) -> dict[str, str]:
+        return dict(await self._connection.execute("SELECT key, record FROM outbox"))
+
     async def own_accounts(self) -> list[Account]:
         return await ACCOUNT.select(self._connection, "WHERE name > '@' AND name < 'A'")
 
@@ -146,6 +155,12 @@ class PostgresBankStore(PostgresStore, BankStore):
     async def newest_posted(self) -> AttemptKey | None:
         newest = await self._connection.execute(_NEWEST_POSTED)
         return AttemptKey(*newest[0]) if newest else None
+
+
+def _change_outbox(changes: Mapping[str, str | None]) -> list[Write]:
+    stored = {key: record for key, record in changes.items() if record is not None}
+    deleted = changes.keys() - stored
+    return [(_DELETE_FROM_OUTBOX, [array(deleted)]), (_STORE_IN_OUTBOX, [array(stored), array(stored.values())])]
 
 
 async def read_holds(connection: Connection) -> tuple[dict[int, list[Hold]], list[str]]:

@@ -4,7 +4,7 @@ The schema enforces the main rules a second time: it rejects an overdrawn custom
 journal, whatever the calling code does.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from operator import attrgetter
 from pathlib import Path
 from typing import Self
@@ -22,7 +22,7 @@ from nodes.storage.sqlite.database import closing_if_unusable, open_database
 from nodes.storage.sqlite.holds import HoldTable, read_holds
 from nodes.storage.sqlite.integrity import quick_check
 from nodes.storage.sqlite.store import SqliteStore
-from nodes.storage.sqlite.tables import ACCOUNT, JOURNAL
+from nodes.storage.sqlite.tables import ACCOUNT, JOURNAL, insert_rows
 from nodes.storage.verify import check_chain, check_holds, require_untampered, sum_journal
 
 _NAME = attrgetter("name")
@@ -123,12 +123,22 @@ class SqliteBankStore(SqliteStore, BankStore):
             self._newest_id = max(self._newest_id, *map(_PAYMENT_ID, changes.entries))
         if changes.accounts:
             ACCOUNT.insert(self._connection, sorted(changes.accounts, key=_NAME), _UPDATE_SUMS)
+        if changes.outbox:
+            self._change_outbox(changes.outbox)
         if changes.holds:
             failpoint("bank.hold.before-commit")
         if changes.entries:
             failpoint("bank.entry.before-commit")
         self._execute("COMMIT")
         failpoint("bank.batch.after-commit")
+
+    def _change_outbox(self, changes: Mapping[str, str | None]) -> None:
+        deleted = [key for key, record in changes.items() if record is None]
+        self._execute(
+            "DELETE FROM outbox WHERE key IN (SELECT value FROM json_each(?))", (json.encode(deleted).decode(),)
+        )
+        stored = [each for each in changes.items() if each[1] is not None]
+        insert_rows(self._connection, "INSERT OR REPLACE INTO outbox (key, record)", stored)
 
     # -- reads ------------------------------------------------------------------
 
@@ -148,6 +158,9 @@ class SqliteBankStore(SqliteStore, BankStore):
 
     async def holds(self) -> list[Hold]:
         return sorted(read_holds(self._connection)[0], key=attrgetter("at_us"))
+
+    async def outbox(self) -> dict[str, str]:
+        return dict(self._execute("SELECT key, record FROM outbox"))
 
     async def own_accounts(self) -> list[Account]:
         return ACCOUNT.select(self._connection, "WHERE name > '@' AND name < 'A'")

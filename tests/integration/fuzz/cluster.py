@@ -230,7 +230,7 @@ class LocalBank:
         state = complete(load_state(name, self.store))
         complete(open_accounts(state, OPENING_BALANCES, "INR", 0))
         self.engine = BankEngine(state, TokenVerifier(CLUSTER), report=lambda _: None)
-        self.service = BankService(name, self.engine, SimpleNamespace(inquire=self._inquire))
+        self.service = BankService(name, self.engine, SimpleNamespace(inquire=self._inquire), None)
         self._gateway = gateway
         self._issuer = issuer
 

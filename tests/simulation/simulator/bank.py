@@ -74,7 +74,7 @@ class Bank(Process):
         if world.has_streams:
             self._engine = BankEngine(state, cast(Any, SimpleNamespace(has_consent=_has_consent)), lambda _: None)
             self._engine._queue = cast(Any, self)
-            self._service = BankService(self.name, self._engine, cast(Any, None))
+            self._service = BankService(self.name, self._engine, cast(Any, None), cast(Any, None))
 
     # -- real streams -----------------------------------------------------------
 

@@ -115,7 +115,7 @@ async def test_kind_and_terms_reach_the_hold_and_the_journal(engine, state):
     await votes_on(engine, request(commits=[plain, reserving]))
     assert [(entry.kind, entry.expires_at_us) for entry in await state.store.read_entries(2, 4)] == expected
     query = pb.GetTransactionsRequest(payment_id=reserving.transaction.payment_id)
-    [posted] = (await BankService("HDFC", engine, None).GetTransactions(query, None)).transactions
+    [posted] = (await BankService("HDFC", engine, None, None).GetTransactions(query, None)).transactions
     assert hold_from_proto(posted).expires_at_us == 99
 
 
@@ -173,7 +173,9 @@ READS = {
 @pytest.mark.parametrize("method", READS)
 async def test_a_read_during_a_commit_waits_and_then_shows_it(engine, commits, method):
     is_audit = method.startswith("Read")
-    service = BankAuditService(engine.query, engine.snapshots) if is_audit else BankService("HDFC", engine, None)
+    service = (
+        BankAuditService(engine.query, engine.snapshots) if is_audit else BankService("HDFC", engine, None, None)
+    )
     await votes_on(engine, request(prepare(1)))
     before = await getattr(service, method)(READS[method], None)
     await suspend(engine, commits, request(prepare(2), commits=[prepare(1)]), lambda _: None)

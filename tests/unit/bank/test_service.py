@@ -25,7 +25,7 @@ def stating(epoch=""):
 @pytest.fixture
 def service(engine):
     gateway = SimpleNamespace(inquire=AsyncMock(side_effect=ConnectionError("the gateway is unavailable")))
-    return BankService("HDFC", engine, gateway)
+    return BankService("HDFC", engine, gateway, None)
 
 
 def abort(epoch=1):

@@ -1,0 +1,131 @@
+"""Calls the connector of a bank with its own ledger (`interbank.connector`), and trusts none of its answers.
+
+Calls run in threads, so a slow ledger delays nothing but the transactions that wait for it. The threads last, so a
+connector may keep a database connection in each.
+"""
+
+import asyncio
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from itertools import pairwise
+from queue import SimpleQueue
+from typing import Any, TypeVar
+
+from msgspec import convert, to_builtins
+
+from interbank.connector import Account, Answer, Connector, Posting, Transfer
+from interbank.money import EXPONENTS
+from interbank.sanitize import escape_unprintable
+from nodes.core.ledger import BALANCE_MAX
+from nodes.core.outbox import PAGE, Follow
+from nodes.core.own_ledger import Call, Completion, Lookup
+
+_Item = TypeVar("_Item")
+
+CALL_TIMEOUT_S = 10.0
+"""After that a call is repeated. The ledger may still apply the first, which is then a duplicate."""
+_THREADS_MAX = 64
+"""A connector that never returns keeps its thread."""
+_ERROR_MAX = 200
+
+
+class LedgerError(Exception):
+    """A call has failed, has timed out, or has returned nonsense. Its effect is unknown."""
+
+
+class LedgerClient:
+    """The three calls of ``connector``, with validated results. All raise `LedgerError`."""
+
+    def __init__(self, connector: Connector) -> None:
+        self._connector = connector
+        self._idle: list[SimpleQueue[Callable[[], None]]] = []
+        """The inbox of each thread that has no call."""
+        self._threads = 0
+
+    async def complete(self, call: Call) -> Completion:
+        """Make a call that the rules have asked for. This does not raise."""
+        try:
+            if isinstance(call, Follow):
+                return Completion(call, await self.transfers(call.after))
+            if isinstance(call, Lookup):
+                return Completion(call, await self.accounts(call.names))
+            return Completion(call, await self.transfer(call))
+        except LedgerError as error:
+            return Completion(call, error=str(error))
+
+    async def transfer(self, transfers: Sequence[Transfer]) -> list[Answer]:
+        """Return one answer for each transfer."""
+        answers = await self._call("transfer", list[Answer], lambda: self._connector.transfer(list(transfers)))
+        if [each.id for each in answers] != [each.id for each in transfers]:
+            raise LedgerError("transfer: the answers do not have the ids of the transfers, in their order")
+        return answers
+
+    async def accounts(self, names: Sequence[str]) -> list[Account]:
+        """Return those of the accounts that exist."""
+        accounts = await self._call("accounts", list[Account], lambda: self._connector.accounts(list(names)))
+        found = {each.name for each in accounts}
+        if len(found) < len(accounts) or not found.issubset(names):
+            raise LedgerError("accounts: the answer has an account twice, or one that was not asked for")
+        for each in accounts:
+            if (
+                each.currency not in EXPONENTS
+                or max(abs(each.balance_minor), abs(each.available_minor)) > BALANCE_MAX
+            ):
+                raise LedgerError(f"accounts: {each.name} has no ISO 4217 currency, or a balance beyond 64 bits")
+        return accounts
+
+    async def transfers(self, after: int) -> list[Posting]:
+        """Return a page of the applied transfers above the position ``after``."""
+        page = await self._call("transfers", list[Posting], lambda: self._connector.transfers(after, PAGE))
+        positions = [after, *(each.position for each in page), BALANCE_MAX + 1]
+        if len(page) > PAGE or not all(earlier < later for earlier, later in pairwise(positions)):
+            raise LedgerError(f"transfers: expected at most {PAGE}, with ascending positions above {after}")
+        for transfer in (each.transfer for each in page):
+            texts = transfer.id, transfer.debit, transfer.credit, transfer.reference
+            is_text = all(text.isascii() and text.isprintable() and 0 < len(text) <= 255 for text in texts)
+            if not (is_text and 0 < transfer.amount_minor <= BALANCE_MAX):
+                raise LedgerError("transfers: one has an amount or a text that no node sends")
+        return page
+
+    async def _call(self, name: str, kind: type[list[_Item]], function: Callable[[], object]) -> list[_Item]:
+        inbox = self._idle.pop() if self._idle else self._start_thread(name)
+        result: Future[Any] = Future()
+        result.set_running_or_notify_cancel()
+
+        def run() -> None:
+            try:
+                # Through plain values, because a dataclass does not check the types of its fields.
+                outcome: object = convert(to_builtins(function()), kind)
+            except BaseException as error:  # even sys.exit() in a connector is only a failed call
+                outcome = LedgerError(f"{name}: {_describe(error)}")
+            self._idle.append(inbox)
+            result.set_result(outcome)
+
+        inbox.put(run)
+        try:
+            async with asyncio.timeout(CALL_TIMEOUT_S):
+                outcome: list[_Item] | LedgerError = await asyncio.wrap_future(result)
+        except TimeoutError:
+            raise LedgerError(f"{name}: no answer within {CALL_TIMEOUT_S:.0f} s") from None
+        if isinstance(outcome, LedgerError):
+            raise outcome
+        return outcome
+
+    def _start_thread(self, name: str) -> SimpleQueue[Callable[[], None]]:
+        if self._threads == _THREADS_MAX:
+            raise LedgerError(f"{name}: {_THREADS_MAX} earlier calls have not returned")
+        inbox: SimpleQueue[Callable[[], None]] = SimpleQueue()
+
+        def work() -> None:
+            while True:
+                inbox.get()()
+
+        # A daemon, because the threads of an executor would keep the process from exiting while a call hangs.
+        threading.Thread(target=work, name="connector", daemon=True).start()
+        self._threads += 1
+        return inbox
+
+
+def _describe(error: BaseException) -> str:
+    return escape_unprintable(f"{type(error).__name__}: {error}"[:_ERROR_MAX])

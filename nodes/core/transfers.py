@@ -1,0 +1,136 @@
+"""What each kind of transaction does in an institution's own ledger (`interbank.connector`).
+
+    kind                     bank     before the vote        on commit                      on abort
+    -----------------------  -------  ---------------------  -----------------------------  --------------------
+    payment, refund, charge  payer's  customer to suspense   suspense to the payee          suspense to customer
+    authorization            payer's  customer to suspense                                  suspense to customer
+    capture                  payer's  look up the customer   suspense to the payee, and
+                                                             the rest to the customer
+    void, expiry             payer's                         suspense to customer
+    those that move money    payee's  look up the customer   clearing to customer
+    authorization, mandate   either   look up the customer
+    settlement               both                            between clearing and settlement
+
+*The payee* is clearing if the payee is at another bank. The institution does deposits, withdrawals and changes
+of an account's status itself.
+
+A reference states the payment id, the initiator, the epoch, the step and the *generation*, and the id of a
+transfer is the hash of its reference. The commit and the abort of a hold share one step, so the ledger cannot
+apply both. Each reconciliation begins a generation, because a restore lets epochs be used again.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from hashlib import sha256
+
+from interbank.connector import CLEARING, OWN_ACCOUNTS, SETTLEMENT, SUSPENSE, UNAPPLIED, Transfer
+from nodes.core.ledger import Account, Hold, counterparty_bank
+from nodes.core.models import RELEASES, TRANSFERS, Kind
+from nodes.core.validation import format_payment_id
+
+_DEBITED_FIRST = frozenset({Kind.PAYMENT, Kind.REFUND, Kind.CHARGE, Kind.AUTHORIZATION})
+_CORRECTION = "correction"
+_IN_PLACE_OF = " in place of "
+
+
+def accounts_to_look_up(hold: Hold) -> list[str]:
+    """Return the customers whose accounts must be active for a yes vote, unless a debit will show that."""
+    if hold.kind in RELEASES or hold.kind is Kind.TERMINATION:
+        return []
+    names = [hold.credit_account] if hold.kind in _DEBITED_FIRST else [hold.debit_account, hold.credit_account]
+    return [name for name in names if is_customer(name)]
+
+
+def is_debited_first(hold: Hold) -> bool:
+    """Return whether a yes vote needs `debit_of`."""
+    return hold.kind in _DEBITED_FIRST and is_customer(hold.debit_account)
+
+
+def debit_of(hold: Hold, generation: str) -> Transfer:
+    """Return the transfer that takes a hold's money from the customer."""
+    return _step(hold, "hold", generation, hold.debit_account, SUSPENSE, hold.amount_minor)
+
+
+def on_commit(hold: Hold, generation: str) -> list[Transfer]:
+    """Return the transfers that follow from the commit of a hold."""
+    payer, is_payers_bank = hold.debit_account, is_customer(hold.debit_account)
+    if hold.kind in RELEASES:
+        return [_step(hold, "end", generation, SUSPENSE, payer, hold.amount_minor)] if is_payers_bank else []
+    if hold.kind not in TRANSFERS:
+        return []
+    source, target = SUSPENSE if is_payers_bank else ledger_name(payer), ledger_name(hold.credit_account)
+    transfers = [_step(hold, "end", generation, source, target, hold.amount_minor)]
+    if hold.released_minor and is_payers_bank:
+        transfers.append(_step(hold, "rest", generation, SUSPENSE, payer, hold.released_minor))
+    return transfers
+
+
+def on_abort(hold: Hold, generation: str) -> list[Transfer]:
+    """Return the transfers that follow from the abort of a hold whose debit, if it has one, was applied."""
+    if not is_debited_first(hold):
+        return []
+    return [_step(hold, "end", generation, SUSPENSE, hold.debit_account, hold.amount_minor)]
+
+
+def redirected(refused: Transfer) -> Transfer | None:
+    """Return the transfer with `UNAPPLIED` in place of its customer's account, or None if it has none."""
+    debit, credit = (UNAPPLIED if is_customer(each) else each for each in (refused.debit, refused.credit))
+    customer = next(filter(is_customer, (refused.debit, refused.credit)), None)
+    reference = f"{refused.reference}{_IN_PLACE_OF}{customer}"
+    return _transfer(reference, debit, credit, refused.amount_minor, refused.currency) if customer else None
+
+
+def is_customer(name: str) -> bool:
+    """Return whether an account, in the node or in the ledger, is a customer's."""
+    return name[:1] != "@"
+
+
+def ledger_name(name: str) -> str:
+    """Return the account in the ledger that stands for one of the node's."""
+    if is_customer(name):
+        return name
+    return CLEARING if counterparty_bank(name) else SETTLEMENT
+
+
+# -- reconciliation -------------------------------------------------------------
+
+
+def add_expected(net_minor: Counter[str], accounts: Iterable[Account]) -> None:
+    """Add what all transfers together must have done to the ledger's accounts, according to the node's."""
+    for account in accounts:
+        set_aside_minor = account.held + account.reserved if account.is_customer else 0
+        net_minor[ledger_name(account.name)] += account.posted - set_aside_minor
+        net_minor[SUSPENSE] += set_aside_minor
+
+
+def subtract_transfers(net_minor: Counter[str], transfers: Iterable[Transfer]) -> None:
+    """Subtract the effect of transfers. One that was `redirected` counts for its customer."""
+    for transfer in transfers:
+        _, _, customer = transfer.reference.partition(_IN_PLACE_OF)
+        for name, sign in ((transfer.debit, 1), (transfer.credit, -1)):
+            net_minor[customer if customer and name == UNAPPLIED else name] += sign * transfer.amount_minor
+
+
+def corrections(missing_minor: Mapping[str, int], currency: str, generation: str) -> list[Transfer]:
+    """Return the transfers that change each account by its amount, through suspense. The amounts sum to 0."""
+    assert not sum(missing_minor.values()), "transfers neither create nor destroy money"
+    return [
+        _transfer(f"{_CORRECTION} {name} {generation}", *sides, abs(minor), currency)
+        for name, minor in sorted(missing_minor.items(), key=lambda each: (each[1] > 0, each[0] in OWN_ACCOUNTS))
+        if minor and name != SUSPENSE
+        for sides in [(SUSPENSE, name) if minor > 0 else (name, SUSPENSE)]
+    ]
+
+
+def refills_suspense(transfer: Transfer) -> bool:
+    """Return whether it is a correction that brings money which later transfers out of suspense rely on."""
+    return transfer.credit == SUSPENSE and transfer.reference.startswith(_CORRECTION)
+
+
+def _step(hold: Hold, step: str, generation: str, debit: str, credit: str, amount_minor: int) -> Transfer:
+    reference = f"{format_payment_id(hold.payment_id)} {hold.initiator} {hold.epoch} {step} {generation}"
+    return _transfer(reference, debit, credit, amount_minor, hold.currency)
+
+
+def _transfer(reference: str, debit: str, credit: str, amount_minor: int, currency: str) -> Transfer:
+    return Transfer(sha256(reference.encode()).hexdigest()[:32], debit, credit, amount_minor, currency, reference)

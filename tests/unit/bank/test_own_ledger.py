@@ -1,0 +1,280 @@
+"""A bank with its own ledger: the real engine on a real file, before a ledger in memory."""
+
+import asyncio
+import copy
+import shutil
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+from uuid import uuid4
+
+import pytest
+from msgspec.structs import replace
+
+from interbank.connector import CLEARING, SUSPENSE, UNAPPLIED, Answer
+from interbank.v1 import bank_pb2 as pb
+from nodes.bank.batch import load_state
+from nodes.bank.connector import LedgerClient
+from nodes.bank.engine import BankEngine
+from nodes.bank.reconciliation import new_generation, reconcile
+from nodes.bank.service import BankService
+from nodes.core.followups import capture_of, refund_of, void_of
+from nodes.core.models import DecisionMessage, Kind, Prepare, Reason, Transaction, VoteKind
+from nodes.storage import database_at
+from nodes.wire.codec import decisions_to_proto, prepares_to_proto, votes_from_proto
+from tests.support.every_kind import order
+from tests.support.memory_ledger import MemoryLedger
+
+PATIENCE_S = 30
+
+
+class FaultyLedger(MemoryLedger):
+    """``on_answers`` gets the answers to each call of ``transfer``, once they are final, and returns them."""
+
+    on_answers = staticmethod(lambda answers: answers)
+
+    def transfer(self, transfers):
+        return self.on_answers(super().transfer(transfers))
+
+    def backup(self):
+        return copy.deepcopy((self.balances, self.answered, self.applied))
+
+    def restore(self, backup):
+        with self.lock:
+            self.balances, self.answered, self.applied = backup
+
+
+def lose(_answers):
+    raise ConnectionError("the answer is lost")
+
+
+async def until(condition):
+    async with asyncio.timeout(PATIENCE_S):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(0.005)
+
+
+class Node:
+    """The bank COOP, as its gateway sees it."""
+
+    def __init__(self, engine):
+        self.engine, self.votes, self.acked, self.sent = engine, {}, 0, 0
+
+    @property
+    def status(self):
+        return self.engine.status.own_ledger
+
+    def _receive(self, response):
+        assert not response.contradictions
+        self.acked = response.acked_number or self.acked
+        self.votes |= {(*vote.key, vote.epoch): vote for vote in votes_from_proto(response.votes)}
+
+    async def _send(self, **fields):
+        self.sent += 1
+        self.engine.receive(pb.TransactRequest(number=self.sent, **fields), self._receive)
+        await until(lambda: self.acked == self.sent)
+
+    async def begin(self, transaction, epoch=1):
+        self.votes.pop((*transaction.key, epoch), None)
+        await self._send(epoch=epoch, prepares=prepares_to_proto([Prepare(transaction, epoch)]))
+
+    async def vote(self, transaction, epoch=1):
+        await self.begin(transaction, epoch)
+        await until(lambda: (*transaction.key, epoch) in self.votes)
+        return self.votes[*transaction.key, epoch]
+
+    async def decide(self, transaction, commit, epoch=1):
+        await self._send(decisions=decisions_to_proto([DecisionMessage(*transaction.key, epoch, commit)]))
+
+    async def pay(self, transaction):
+        assert (await self.vote(transaction)).kind is VoteKind.YES
+        await self.decide(transaction, True)
+        await self.drain()
+        return transaction
+
+    async def drain(self):
+        await self.engine.confirm_lease()
+        await until(lambda: not self.status.outbox)
+
+    async def reconcile(self, correct=False):
+        response = await reconcile(self.engine, self.engine.ledger, correct=correct)
+        assert not response.findings
+        return {each.account: int(each.missing_minor) for each in response.differences}
+
+
+@pytest.fixture
+def ledger():
+    return FaultyLedger(alice=100, bob=0)
+
+
+@pytest.fixture
+def start(tmp_path, ledger):
+    @asynccontextmanager
+    async def start():
+        state = await load_state(
+            "COOP", await database_at(tmp_path / "COOP.db").open_bank("COOP"), new_generation()
+        )
+        engine = BankEngine(state, SimpleNamespace(has_consent=lambda _: True), pytest.fail, LedgerClient(ledger))
+        running, ticking = asyncio.create_task(engine.run()), asyncio.create_task(engine.tick())
+        try:
+            yield Node(engine)
+        finally:
+            ticking.cancel()
+            engine.stop()
+            await running
+
+    return start
+
+
+@pytest.fixture
+async def node(start):
+    async with start() as node:
+        yield node
+
+
+def payment(amount_minor, payer="alice@COOP", payee="carol@SBI", kind=Kind.PAYMENT, **terms):
+    return Transaction(uuid4().bytes, *payer.split("@"), *payee.split("@"), amount_minor, "INR", "", kind, **terms)
+
+
+def authorization(amount_minor, **accounts):
+    return payment(amount_minor, kind=Kind.AUTHORIZATION, expires_at_us=2**60, duration_s=60, **accounts)
+
+
+def balances(ledger):
+    return {name: minor for name, minor in ledger.balances.items() if minor}
+
+
+async def test_a_yes_vote_follows_the_debit_and_a_commit_moves_it_on(node, ledger):
+    paid = payment(30)
+    assert (await node.vote(paid)).kind is VoteKind.YES
+    assert balances(ledger) == {"alice": 70, SUSPENSE: 30}
+    await node.decide(paid, True)
+    await node.pay(payment(5, "carol@SBI", "bob@COOP"))
+    await node.pay(payment(1, "bob@COOP", "alice@COOP"))
+    assert balances(ledger) == {"alice": 71, "bob": 4, CLEARING: 25}
+    assert await node.reconcile() == {}
+
+
+async def test_authorizations_captures_voids_and_refunds_leave_suspense_empty(node, ledger):
+    captured, voided = await node.pay(authorization(50)), await node.pay(authorization(20))
+    [balance] = (
+        await BankService("COOP", node.engine, None, None).GetBalances(pb.GetBalancesRequest(user="alice"), None)
+    ).balances
+    assert (balance.posted_minor, balance.reserved_minor, balance.available_minor) == (100, 70, 30)
+    assert await node.reconcile() == {}
+    capture = await node.pay(capture_of(captured, uuid4().bytes, 40))
+    await node.pay(void_of(voided, uuid4().bytes, "carol"))
+    await node.pay(refund_of(capture, uuid4().bytes, 15))
+    assert balances(ledger) == {"alice": 75, CLEARING: 25}
+    assert await node.reconcile() == {}
+
+
+@pytest.mark.parametrize(
+    ("transaction", "statuses", "reason"),
+    [
+        (payment(101), {}, Reason.INSUFFICIENT_FUNDS),
+        (payment(1, "treasury@COOP"), {}, Reason.PAYER_ACCOUNT_NOT_FOUND),
+        (payment(1), {"alice": "frozen"}, Reason.ACCOUNT_FROZEN),
+        (payment(1, payee="nobody@COOP"), {}, Reason.PAYEE_ACCOUNT_NOT_FOUND),
+        (payment(1, "carol@SBI", "bob@COOP"), {"bob": "closed"}, Reason.PAYEE_CANNOT_RECEIVE),
+        (replace(payment(1, "carol@SBI", "bob@COOP"), currency="EUR"), {}, Reason.CURRENCY_MISMATCH),
+        (replace(order(Kind.DEPOSIT, "bob", 5), payer_bank="COOP", payee_bank="COOP"), {}, Reason.MANAGED_BY_BANK),
+    ],
+)
+async def test_what_the_ledger_does_not_allow_is_declined_for_good(node, ledger, transaction, statuses, reason):
+    ledger.statuses = statuses
+    assert (await node.vote(transaction)).reason is reason
+    ledger.statuses, ledger.balances["alice"] = {}, 1000
+    assert (await node.vote(transaction)).reason is reason
+    assert not ledger.applied
+
+
+@pytest.mark.parametrize("fault", [lose, lambda _: [], lambda _: [Answer("0" * 32)], lambda _: "applied"])
+async def test_a_debit_whose_answer_is_lost_or_nonsense_is_applied_once(node, ledger, fault):
+    ledger.on_answers = fault
+    await node.pay(payment(30))
+    assert balances(ledger) == {"alice": 70, CLEARING: 30}
+    assert node.status.error.startswith("transfer: ")
+
+
+async def test_an_attempt_is_neither_held_nor_reversed_until_its_debit_is_answered(node, ledger):
+    await node.pay(payment(1))
+    with ledger.lock:
+        await node.begin(aborted := payment(30))
+        await until(lambda: node.status.outbox == 1)
+        assert await node.engine.holds() == []
+        await node.decide(aborted, False)
+        assert node.status.outbox == 1
+    await node.drain()
+    assert [each.amount_minor for each in ledger.applied] == [1, 1, 30, 30]
+    assert balances(ledger) == {"alice": 99, CLEARING: 1}
+
+
+async def test_a_debit_from_before_a_restart_is_reversed_and_its_attempt_gets_no_yes(start, ledger):
+    async with start() as node:
+        await node.pay(payment(1))
+        ledger.lock.acquire()
+        await node.begin(interrupted := payment(30))
+        await until(lambda: node.status.outbox == 1)
+    ledger.lock.release()
+    async with start() as node:
+        await node.drain()
+        assert (await node.vote(interrupted)).kind is not VoteKind.YES
+        assert balances(ledger) == {"alice": 99, CLEARING: 1}
+
+
+async def test_a_newer_epoch_reverses_the_debit_of_the_older_one(node, ledger):
+    paid = payment(60)
+    assert [(await node.vote(paid, epoch)).kind for epoch in (1, 2)] == [VoteKind.YES] * 2
+    await node.decide(paid, True, epoch=2)
+    await node.drain()
+    assert balances(ledger) == {"alice": 40, CLEARING: 60}
+
+
+async def test_a_credit_that_a_closed_account_refuses_goes_to_unapplied(node, ledger):
+    await node.vote(paid := payment(5, "carol@SBI", "bob@COOP"))
+    ledger.statuses["bob"] = "closed"
+    await node.decide(paid, True)
+    await node.drain()
+    assert balances(ledger) == {"alice": 100, CLEARING: -5, UNAPPLIED: 5}
+    assert (node.status.redirected, ledger.applied[-1].reference.split()[-1]) == (1, "bob")
+    assert await node.reconcile() == {}
+
+
+async def test_a_restored_ledger_stops_the_node_until_it_is_corrected(node, ledger):
+    await node.pay(payment(10))
+    backup = ledger.backup()
+    await node.pay(payment(20))
+    await node.vote(held := payment(30))
+    ledger.restore(backup)
+    await until(lambda: node.status.stopped)
+    await node.decide(held, False)
+    assert (await node.vote(payment(1))).reason is Reason.BANK_UNAVAILABLE
+    assert balances(ledger) == {"alice": 90, CLEARING: 10}
+    assert await node.reconcile() == await node.reconcile(correct=True) == {"alice": -20, CLEARING: 20}
+    await node.pay(payment(1))
+    assert balances(ledger) == {"alice": 69, CLEARING: 31}
+    assert await node.reconcile() == {}
+
+
+async def test_a_restored_node_stops_and_a_reversed_debit_does_not_count_again(start, ledger, tmp_path):
+    async with start() as node:
+        await node.pay(payment(10))
+    shutil.copy(tmp_path / "COOP.db", tmp_path / "backup")
+    async with start() as node:
+        await node.pay(payment(20))
+        await node.vote(reversed_once := payment(30))
+        await node.decide(reversed_once, False)
+        await node.drain()
+    shutil.copy(tmp_path / "backup", tmp_path / "COOP.db")
+    async with start() as node:
+        await until(lambda: node.status.stopped)
+        assert await node.reconcile(correct=True) == {"alice": 20, CLEARING: -20}
+        await node.pay(reversed_once)
+        assert balances(ledger) == {"alice": 60, CLEARING: 40}
+
+
+async def test_reconciliation_finds_another_writer_in_suspense(node, ledger):
+    await node.pay(payment(10))
+    ledger.balances = ledger.balances | {SUSPENSE: 7}
+    [finding] = (await reconcile(node.engine, node.engine.ledger, correct=False)).findings
+    assert finding.startswith("@suspense has 7 minor units")
