@@ -546,7 +546,12 @@ class AsyncClient:
             )
 
         request = feed_pb2.GetStatementsRequest(
-            first_date=str(first), last_date=str(last), time_zone=time_zone, bank=bank, user=user
+            first_date=str(first),
+            last_date=str(last),
+            time_zone=time_zone,
+            bank=bank,
+            user=user,
+            include_own_ledgers=True,
         )
         return await self._query(lambda: read, request)
 

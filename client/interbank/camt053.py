@@ -34,23 +34,33 @@ _OTHER_CODES = ("MDOP OTHR", "MCOP OTHR")
 def statements_to_camt053(statements: Iterable[Statement], version: Version = "02") -> bytes:
     """Return a camt.053.001.02 or camt.053.001.08 document in UTF-8, with one ``Stmt`` for each statement.
 
-    Raises `InvalidArgument` for another version, and `NotFound` if there is no statement: the schema requires one.
+    The schema requires balances, so the accounts at banks with their own ledgers are left out, and a comment names
+    them. Raises `InvalidArgument` if there are only such accounts, or for another version, and `NotFound` if there
+    is no statement.
     """
     if version not in get_args(Version):
         raise invalid_field("version", 'must be "02" or "08"')
     now = datetime.now(UTC).replace(microsecond=0)
-    body = [_statement(each, now, version) for each in statements]
+    statements = list(statements)
+    body = [_statement(each, now, version) for each in statements if each.opening_minor is not None]
+    banks = ", ".join(each.account.partition("@")[2] for each in statements if each.opening_minor is None)
+    omission = f"{banks} keeps its own ledger, and only it knows the balances that camt.053 requires"
+    if banks and not body:
+        raise invalid_field("bank", f"must be another: {omission}; ask it for a statement, or use CSV")
     if not body:
         raise NotFound("there is no such account, and a camt.053 statement needs one; check the user and the bank")
     header = _group("GrpHdr", _text("MsgId", uuid4().hex), _text("CreDtTm", now.isoformat()))
     return (
         '<?xml version="1.0" encoding="UTF-8"?>\n'
+        f"{f'<!-- Left out: {omission}. -->' if banks else ''}"
         f'<Document xmlns="urn:iso:std:iso:20022:tech:xsd:camt.053.001.{version}">'
         f"{_group('BkToCstmrStmt', header, *body)}</Document>\n"
     ).encode()
 
 
 def _statement(statement: Statement, now: datetime, version: Version) -> str:
+    assert statement.opening_minor is not None
+    assert statement.closing_minor is not None
     user, _, bank = statement.account.partition("@")
     start, end, now = map(statement.local_time, (statement.start, statement.end - timedelta(seconds=1), now))
     # A period that is not over gets a new id with each movement, or a reader would skip it as imported.

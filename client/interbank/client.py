@@ -624,7 +624,12 @@ class Client(Connection):
             return statements_from_proto(self._feed.GetStatements(request, **options))
 
         request = feed_pb2.GetStatementsRequest(
-            first_date=str(first), last_date=str(last), time_zone=time_zone, bank=bank, user=user
+            first_date=str(first),
+            last_date=str(last),
+            time_zone=time_zone,
+            bank=bank,
+            user=user,
+            include_own_ledgers=True,
         )
         return self._query(lambda: read, request)
 

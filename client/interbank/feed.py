@@ -103,7 +103,8 @@ class Movement:
 
     payment: PaymentView
     change_minor: int
-    balance_minor: int
+    balance_minor: int | None
+    """None if the bank has its own ledger."""
 
     @property
     def counterparty(self) -> str:
@@ -113,15 +114,18 @@ class Movement:
 
 @dataclass(frozen=True, slots=True)
 class Statement:
-    """One account from ``start``, inclusive, to ``end``, exclusive. Movements are oldest first."""
+    """One account from ``start``, inclusive, to ``end``, exclusive. Movements are oldest first.
+
+    If the bank has its own ledger, only the movements through the gateway are known, and all balances are None.
+    """
 
     account: str
     currency: str
     time_zone: str
     start: datetime
     end: datetime
-    opening_minor: int
-    closing_minor: int
+    opening_minor: int | None
+    closing_minor: int | None
     movements: tuple[Movement, ...]
     iban: str = ""
     """The account's IBAN, if it has one."""
@@ -149,13 +153,17 @@ def statements_from_proto(responses: Iterable[pb.GetStatementsResponse]) -> list
 
 def _join_parts(parts: list[pb.GetStatementsResponse]) -> Statement:
     first = parts[0]
+
+    def known(balance_minor: int) -> int | None:
+        return None if first.has_own_ledger else balance_minor
+
     movements = tuple(
-        Movement(PaymentView.from_proto(each.payment), each.change_minor, each.balance_minor)
+        Movement(PaymentView.from_proto(each.payment), each.change_minor, known(each.balance_minor))
         for part in parts
         for each in part.movements
     )
     period = first.start.ToDatetime(UTC), first.end.ToDatetime(UTC)
-    balances = first.opening_minor, parts[-1].closing_minor
+    balances = known(first.opening_minor), known(parts[-1].closing_minor)
     return Statement(
         first.account, first.currency, first.time_zone, *period, *balances, movements, first.iban, first.bic
     )
@@ -165,7 +173,7 @@ def statements_to_csv(statements: Iterable[Statement]) -> str:
     """Return statements as CSV (RFC 4180), with amounts in major units and times in each statement's time zone.
 
     An account's first and last rows have the kinds ``opening`` and ``closing``. Text that a spreadsheet would run
-    as a formula gets an apostrophe in front.
+    as a formula gets an apostrophe in front. A balance that is not known is empty.
     """
     text = io.StringIO()
     writer = csv.writer(text)
@@ -181,10 +189,14 @@ def statements_to_csv(statements: Iterable[Statement]) -> str:
 
 
 def _csv_row(
-    statement: Statement, at: datetime | None, kind: str, balance_minor: int, movement: Movement | None = None
+    statement: Statement,
+    at: datetime | None,
+    kind: str,
+    balance_minor: int | None,
+    movement: Movement | None = None,
 ) -> tuple[str, ...]:
-    def number(minor: int) -> str:
-        return format_amount(minor, statement.currency).replace(",", "")
+    def number(minor: int | None) -> str:
+        return "" if minor is None else format_amount(minor, statement.currency).replace(",", "")
 
     payment_id = counterparty = amount = memo = ""
     if movement is not None:

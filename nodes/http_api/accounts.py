@@ -80,7 +80,7 @@ async def list_balances(
 async def _read_statements(
     caller: CurrentCaller, query: Annotated[schemas.StatementsQuery, Query()]
 ) -> list[feed.Statement]:
-    message = feed_pb2.GetStatementsRequest(**query.model_dump(exclude={"version"}))
+    message = feed_pb2.GetStatementsRequest(**query.model_dump(exclude={"version"}), include_own_ledgers=True)
     with caller.connect() as gateway:
         call = gateway.feed.GetStatements(message, metadata=caller.metadata, timeout=feed.STATEMENT_TIMEOUT_S)
         parts = [part async for part in call]
@@ -94,7 +94,9 @@ _Statements = Annotated[list[feed.Statement], Depends(_read_statements)]
 @router.get("/statements", tags=["Accounts"])
 def list_statements(statements: _Statements) -> schemas.StatementList:
     """Return a statement for each account, all as of one moment. Their banks must be available."""
-    return schemas.StatementList.whole(statements)
+    complete = [each for each in statements if each.opening_minor is not None]
+    others = [each for each in statements if each.opening_minor is None]
+    return schemas.StatementList.whole(complete, without_balances=others)
 
 
 @router.get("/statements.csv", tags=["Accounts"], response_class=_CsvResponse)
@@ -105,7 +107,10 @@ def export_statements(statements: _Statements) -> str:
 
 @router.get("/statements.xml", tags=["Accounts"], response_class=_XmlResponse)
 async def export_camt053(caller: CurrentCaller, query: Annotated[schemas.Camt053Query, Query()]) -> Response:
-    """Return the statements as ISO 20022 camt.053, for an accounting program."""
+    """Return the statements as ISO 20022 camt.053, for an accounting program.
+
+    Accounts at banks with their own ledgers are left out. If there are no others, the status is 400.
+    """
     statements = await _read_statements(caller, query)
     return _XmlResponse(await asyncio.to_thread(camt053.statements_to_camt053, statements, query.version))
 

@@ -481,29 +481,43 @@ class Balance(Resource):
     available_minor: Minor
 
 
-class Movement(Resource):
-    """The change that a transaction made to an account, negative for a debit, and the balance after it."""
+class MovementWithoutBalance(Resource):
+    """The change that a transaction made to an account, negative for a debit."""
 
     payment: Payment
     change_minor: Minor
+
+
+class Movement(MovementWithoutBalance):
+    """The change that a transaction made to an account, negative for a debit, and the balance after it."""
+
     balance_minor: Minor
 
 
-class Statement(Resource):
-    """One account from `start`, inclusive, to `end`, exclusive. Movements are oldest first."""
-
+class _StatementHeading(Resource):
     account: str
     currency: str
     time_zone: str
     start: datetime
     end: datetime
-    opening_minor: Minor
-    closing_minor: Minor
-    movements: list[Movement]
     iban: str
     """Empty if the account has none."""
     bic: str
     """Empty if the bank has none."""
+
+
+class Statement(_StatementHeading):
+    """One account from `start`, inclusive, to `end`, exclusive. Movements are oldest first."""
+
+    opening_minor: Minor
+    closing_minor: Minor
+    movements: list[Movement]
+
+
+class StatementWithoutBalances(_StatementHeading):
+    """The movements that passed this gateway, of an account at a bank with its own ledger."""
+
+    movements: list[MovementWithoutBalance]
 
 
 class SessionList(Page[Session]):
@@ -521,6 +535,9 @@ class BalanceList(Page[Balance]):
 
 class StatementList(Page[Statement]):
     """A statement for each account."""
+
+    without_balances: list[StatementWithoutBalances]
+    """In place of a statement in `data`, for each account at a bank with its own ledger."""
 
 
 class PaymentList(Page[PaymentDetails]):

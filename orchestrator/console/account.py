@@ -201,18 +201,21 @@ async def statement(
     """Show or download a statement for each account."""
     today = datetime.now(ZoneInfo(console.config.time_zone)).date()
     first, last = period.first or str(today.replace(day=1)), period.last or str(today)
-    query = feed_pb2.GetStatementsRequest(first_date=first, last_date=last, user=period.user)
+    query = feed_pb2.GetStatementsRequest(
+        first_date=first, last_date=last, user=period.user, include_own_ledgers=True
+    )
     context: dict[str, Any] = {"first": first, "last": last, "user": period.user}
     try:
         with console.gateway.connect() as gateway:
             stream = gateway.feed.GetStatements(query, metadata=session.metadata, timeout=STATEMENT_TIMEOUT_S)
             statements = await asyncio.to_thread(statements_from_proto, [part async for part in stream])
+        if period.output == "xml":
+            document = await asyncio.to_thread(statements_to_camt053, statements, period.version)
     except (InvalidArgument, Unavailable) as error:
         return page(request, "account_statement.html.j2", to_problem(error).status, error=error.message, **context)
     if period.output == "html":
         return page(request, "account_statement.html.j2", statements=statements, **context)
     headers = {"Content-Disposition": f'attachment; filename="statement-{first}-{last}.{period.output}"'}
     if period.output == "xml":
-        document = await asyncio.to_thread(statements_to_camt053, statements, period.version)
         return Response(document, headers=headers, media_type="application/xml")
     return Response(await asyncio.to_thread(statements_to_csv, statements), headers=headers, media_type="text/csv")

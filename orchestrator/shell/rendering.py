@@ -322,20 +322,25 @@ def _statement_lines(statement: Statement) -> list[str]:
             each.payment.kind,
             each.counterparty,
             ("+" if each.change_minor > 0 else "") + format_money(each.change_minor, currency),
-            format_money(each.balance_minor, currency),
+            "-" if each.balance_minor is None else format_money(each.balance_minor, currency),
             each.payment.remittance,
         )
         for each in statement.movements
     ]
+    period = f"from {local(statement.start):%Y-%m-%d %H:%M %z} to {local(statement.end):%Y-%m-%d %H:%M %z}"
+    title = f"{statement.account}, {period} ({statement.time_zone})"
+    header = "TIME", "ID", "KIND", "COUNTERPARTY", "AMOUNT", "BALANCE", "MEMO"
+    if statement.opening_minor is None or statement.closing_minor is None:
+        note = "This bank has its own ledger. Ask it for the balances, and for what did not pass this gateway."
+        return [title, *render_table([header, *movements]), note]
     closing = "so far" if statement.end > datetime.now(UTC) else "closing"
     rows = [
-        ("TIME", "ID", "KIND", "COUNTERPARTY", "AMOUNT", "BALANCE", "MEMO"),
+        header,
         ("opening", "", "", "", "", format_money(statement.opening_minor, currency), ""),
         *movements,
         (closing, "", "", "", "", format_money(statement.closing_minor, currency), ""),
     ]
-    period = f"from {local(statement.start):%Y-%m-%d %H:%M %z} to {local(statement.end):%Y-%m-%d %H:%M %z}"
-    return [f"{statement.account}, {period} ({statement.time_zone})", *render_table(rows)]
+    return [title, *render_table(rows)]
 
 
 def _outbox_table(items: Sequence[OutboxItem]) -> list[str]:

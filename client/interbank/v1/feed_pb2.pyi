@@ -221,6 +221,7 @@ class GetStatementsRequest(google.protobuf.message.Message):
     TIME_ZONE_FIELD_NUMBER: builtins.int
     BANK_FIELD_NUMBER: builtins.int
     USER_FIELD_NUMBER: builtins.int
+    INCLUDE_OWN_LEDGERS_FIELD_NUMBER: builtins.int
     first_date: builtins.str
     """The first and the last day, inclusive, as 2026-04-01. Both empty: the current month."""
     last_date: builtins.str
@@ -229,6 +230,10 @@ class GetStatementsRequest(google.protobuf.message.Message):
     bank: builtins.str
     """Empty: all banks."""
     user: builtins.str
+    include_own_ledgers: builtins.bool
+    """Whether the caller understands `has_own_ledger`. If not, such accounts are left out, and a
+    request that has no others fails with INVALID_ARGUMENT.
+    """
     def __init__(
         self,
         *,
@@ -237,8 +242,9 @@ class GetStatementsRequest(google.protobuf.message.Message):
         time_zone: builtins.str = ...,
         bank: builtins.str = ...,
         user: builtins.str = ...,
+        include_own_ledgers: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "first_date", b"first_date", "last_date", b"last_date", "time_zone", b"time_zone", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "first_date", b"first_date", "include_own_ledgers", b"include_own_ledgers", "last_date", b"last_date", "time_zone", b"time_zone", "user", b"user"]) -> None: ...
 
 Global___GetStatementsRequest: typing_extensions.TypeAlias = GetStatementsRequest
 
@@ -260,6 +266,7 @@ class GetStatementsResponse(google.protobuf.message.Message):
     CLOSING_MINOR_FIELD_NUMBER: builtins.int
     IBAN_FIELD_NUMBER: builtins.int
     BIC_FIELD_NUMBER: builtins.int
+    HAS_OWN_LEDGER_FIELD_NUMBER: builtins.int
     account: builtins.str
     currency: builtins.str
     time_zone: builtins.str
@@ -268,6 +275,10 @@ class GetStatementsResponse(google.protobuf.message.Message):
     iban: builtins.str
     """The account's IBAN and its bank's BIC. Each is empty if there is none."""
     bic: builtins.str
+    has_own_ledger: builtins.bool
+    """Whether the bank has its own ledger. Then only the movements through this gateway are known,
+    and the opening balance, the closing balance and those of the movements are not set.
+    """
     @property
     def start(self) -> google.protobuf.timestamp_pb2.Timestamp:
         """The period of the whole statement. The start is inclusive, and the end exclusive."""
@@ -291,9 +302,10 @@ class GetStatementsResponse(google.protobuf.message.Message):
         closing_minor: builtins.int = ...,
         iban: builtins.str = ...,
         bic: builtins.str = ...,
+        has_own_ledger: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["end", b"end", "start", b"start"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "bic", b"bic", "closing_minor", b"closing_minor", "currency", b"currency", "end", b"end", "iban", b"iban", "movements", b"movements", "opening_minor", b"opening_minor", "start", b"start", "time_zone", b"time_zone"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "bic", b"bic", "closing_minor", b"closing_minor", "currency", b"currency", "end", b"end", "has_own_ledger", b"has_own_ledger", "iban", b"iban", "movements", b"movements", "opening_minor", b"opening_minor", "start", b"start", "time_zone", b"time_zone"]) -> None: ...
 
 Global___GetStatementsResponse: typing_extensions.TypeAlias = GetStatementsResponse
 

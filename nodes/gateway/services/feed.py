@@ -27,6 +27,7 @@ from nodes.gateway.services.subject import resolve_subject
 from nodes.rpc.context import Context, current_caller, current_principal
 from nodes.rpc.errors import RETRY_AFTER_S, NotFound, Unavailable, invalid_fields
 
+_WITHOUT_BALANCES = "must be set, because the bank has its own ledger, and its statements have no balances"
 _PAGE_SIZE_DEFAULT = 100
 _PAGE_SIZE_MAX = 500
 _DRAIN_S = 0.2
@@ -94,6 +95,11 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
             if unavailable:
                 message = f"{unavailable[0]} is unavailable; retry later, or name one of the other banks"
                 raise Unavailable(message, retry_after_s=RETRY_AFTER_S)
+            # A client that does not know such statements would take their balances for 0.
+            if accounts and not request.include_own_ledgers:
+                accounts = [each for each in accounts if not each.has_own_ledger]
+                if not accounts:
+                    raise invalid_fields(("include_own_ledgers", _WITHOUT_BALANCES))
             owner = (await self._engine.query(lambda state: state.store.registry.load_users([user]))).get(user)
             ibans = {each.bank: each.iban for each in owner.accounts} if owner else {}
             async for part in self._statements.read(user, accounts, period):

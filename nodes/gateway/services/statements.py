@@ -3,6 +3,8 @@
 A movement belongs to the period that has its time of decision, so consecutive statements join even if the clock
 was set back. The history is read in blocks, between which payments continue. A full block never changes, so its
 sum is cached: only a user's first statement in an epoch reads the whole history.
+
+A bank with its own ledger has other business too, so its statements have no balances.
 """
 
 from calendar import monthrange
@@ -55,9 +57,13 @@ class Statements:
         """Yield a part with the opening balance of each account, and then parts with its movements."""
         currencies = {each.account: each.currency for bank in accounts for each in bank.balances}
         balances = Counter({each.account: bank.opening_minor for bank in accounts for each in bank.balances})
+        external = {each.account for bank in accounts if bank.has_own_ledger for each in bank.balances}
         for decision in await self._engine.query(lambda state: state.store.opens_of(user)):
             if decision.is_committed:
                 balances[f"{user}@{decision.transaction.payee_bank}"] += decision.transaction.amount_minor
+
+        def balance_of(account: str) -> int:
+            return 0 if account in external else balances[account]
 
         def begin_part(account: str) -> pb.GetStatementsResponse:
             return pb.GetStatementsResponse(
@@ -66,8 +72,9 @@ class Statements:
                 time_zone=period.time_zone,
                 start=timestamp_to_proto(period.start_us),
                 end=timestamp_to_proto(period.end_us),
-                opening_minor=balances[account],
-                closing_minor=balances[account],
+                opening_minor=balance_of(account),
+                closing_minor=balance_of(account),
+                has_own_ledger=account in external,
             )
 
         blocks = await self._summarize(user)
@@ -87,11 +94,12 @@ class Statements:
                 user, await self._read_block(user, block.after, block.until)
             ):
                 if account in parts and period.start_us <= decision.decided_at_us < period.end_us:
-                    parts[account].closing_minor = balances[account] = balances[account] + change
+                    balances[account] += change
+                    parts[account].closing_minor = balance_of(account)
                     parts[account].movements.add(
                         payment=payment_to_proto(decision, user),
                         change_minor=change,
-                        balance_minor=balances[account],
+                        balance_minor=balance_of(account),
                     )
             for part in parts.values():
                 if part.movements:

@@ -192,3 +192,12 @@ def test_a_creditor_reference_is_structured_and_beside_the_memo(version, referen
     document = statements_to_camt053([statement("alice@HDFC", [paid])], version)
     paths = "Ustrd", "Strd/CdtrRefInf/Ref", "CdtrRefInf/Tp/CdOrPrtry/Cd", "AddtlNtryInf"
     assert [find(document, each) for each in paths] == [["May"], [reference], codes, [f"bob@SBI May {reference}"]]
+
+
+def test_an_account_without_balances_is_left_out_by_name_or_else_refused():
+    unknown = replace(statement("alice@COOP"), opening_minor=None, closing_minor=None)
+    document = statements_to_camt053([unknown, STATEMENTS[2]])
+    assert find(document, "Acct/Svcr/FinInstnId/ClrSysMmbId/MmbId") == ["ICICI"]
+    assert b"<!-- Left out: COOP keeps its own ledger" in document
+    with pytest.raises(InvalidArgument, match="COOP keeps its own ledger"):
+        statements_to_camt053([unknown])

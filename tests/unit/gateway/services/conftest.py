@@ -22,6 +22,7 @@ class FakeConnection:
     def __init__(self, name):
         self.name = name
         self.balances = []
+        self.has_own_ledger = False
         self.transactions = []
         self.error = None
         self.may_respond = asyncio.Event()
@@ -32,7 +33,7 @@ class FakeConnection:
 
     async def get_balances(self, user):
         await self._respond()
-        return bank_pb2.GetBalancesResponse(balances=self.balances)
+        return bank_pb2.GetBalancesResponse(balances=self.balances, has_own_ledger=self.has_own_ledger)
 
     async def get_transactions(self, payment_id):
         await self._respond()

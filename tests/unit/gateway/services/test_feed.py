@@ -17,7 +17,7 @@ from nodes.gateway.registry import Registry
 from nodes.gateway.services import statements
 from nodes.gateway.services.feed import FeedService
 from nodes.rpc.context import set_caller
-from nodes.rpc.errors import Unauthenticated, Unavailable
+from nodes.rpc.errors import InvalidArgument, Unauthenticated, Unavailable
 from tests.support.timing import run_ready_tasks
 from tests.unit.gateway.support import ALICE, settle, store_decisions
 
@@ -181,3 +181,18 @@ def test_a_day_is_that_of_the_zones_calendar(zone, day, start, hours):
 def test_consecutive_days_neither_overlap_nor_leave_a_gap(zone):
     days = [period_of(str(date(2010, 1, 1) + timedelta(number)), zone) for number in range(365)]
     assert all(earlier.end_us == later.start_us for earlier, later in pairwise(days))
+
+
+async def test_a_bank_with_its_own_ledger_has_statements_without_balances_for_clients_that_ask(gateway, service):
+    gateway.banks["ICICI"].has_own_ledger = True
+    await record(gateway, 1, payment(1))
+    await record(gateway, 2, payment(2, "alice@HDFC"))
+    request = pb.GetStatementsRequest(first_date="2026-04-02", last_date="2026-04-02", include_own_ledgers=True)
+    parts = [part async for part in service.GetStatements(request, None)]
+    assert {(each.opening_minor, each.closing_minor) for each in parts if each.has_own_ledger} == {(0, 0)}
+    built_in, own = statements_from_proto(parts)
+    assert (figures(built_in), figures(own)) == ((0, [(-2, -2)], -2), (None, [(2, None)], None))
+    assert {row["balance"] for row in csv.DictReader(statements_to_csv([own]).splitlines())} == {""}
+    assert await statements_of(service, 2, 2) == [built_in]
+    with pytest.raises(InvalidArgument, match="own ledger"):
+        await anext(service.GetStatements(pb.GetStatementsRequest(bank="ICICI"), None))
