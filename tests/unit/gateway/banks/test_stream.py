@@ -86,6 +86,19 @@ def window():
     return window
 
 
+def test_votes_may_come_after_their_acknowledgement_and_acknowledge_nothing(window):
+    for each in (response(1), response(0, votes=2), response(0, votes=1)):
+        window.acknowledge(each)
+    assert (len(window), window.acked_number) == (3, 1)
+
+
+def test_a_bank_cannot_save_up_more_late_votes_than_it_could_owe(window, monkeypatch):
+    monkeypatch.setattr(stream_module, "_LATE_VOTES_MAX", 4)
+    window.acknowledge(response(3))
+    with pytest.raises(ProtocolError, match="more items"):
+        window.acknowledge(response(0, votes=5))
+
+
 def test_acknowledgements_are_cumulative(window):
     for each in (response(1, votes=3), response(3, votes=3, contradictions=1), response(4, snapshot=7)):
         window.acknowledge(each)
@@ -101,7 +114,13 @@ def test_acknowledgements_are_cumulative(window):
         ([response(2), response(1)], "not in flight"),
         ([response(1, votes=4)], "more items"),
         ([response(1, votes=3, contradictions=1)], "more items"),
-        ([response(1), response(2, votes=2)], "more items"),
+        ([response(1, votes=3), response(2, votes=2)], "more items"),
+        ([response(0, votes=1)], "more items"),
+        ([response(1), response(0, votes=3), response(0, votes=1)], "more items"),
+        ([response(1), response(0, votes=1, contradictions=3)], "more items"),
+        ([response(1), response(0, contradictions=1)], "not in flight"),
+        ([response(3), response(0, snapshot=7)], "not in flight"),
+        ([response(3), response(0, votes=1, snapshot=7), response(4)], "ignored a snapshot barrier"),
         ([response(4, votes=6)], "ignored a snapshot barrier"),
         ([response(4, snapshot=6)], "ignored a snapshot barrier"),
     ],
@@ -149,6 +168,21 @@ async def test_an_invalid_opening_message_is_rejected(stream, bank, monkeypatch,
     bank.respond(opening)
     with pytest.raises((ProtocolError, ConnectionError)):
         await stream.open()
+
+
+async def test_a_late_vote_is_delivered_but_does_not_free_the_request_in_flight(stream, running, bank, received):
+    stream.send(payment(1))
+    await run_ready_tasks()
+    bank.acknowledge()
+    for number in (2, 3):
+        stream.send(payment(number))
+        await run_ready_tasks()
+    bank.respond(response(0, votes=1))
+    await run_ready_tasks()
+    assert ([each.acked_number for each in received], len(bank.requests)) == ([1, 0], 2)
+    bank.respond(response(0, votes=2))
+    with pytest.raises(ProtocolError, match="more items"):
+        await running
 
 
 async def test_small_batches_wait_for_the_request_in_flight_and_then_share_one(stream, running, bank, received):
