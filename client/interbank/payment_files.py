@@ -65,6 +65,7 @@ _REASON_CODES = {
     "account_frozen": "AC06",
     "account_closed": "AC04",
     "payee_cannot_receive": "AC03",
+    "declined_by_bank": "MS03",
 }
 _ERROR_CODES: dict[type, str] = {PermissionDenied: "AG01", IdempotencyConflict: "AM05"}
 

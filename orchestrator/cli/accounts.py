@@ -22,6 +22,7 @@ _ADVICE = {
     "payee_account_not_found": "there is no such account",
     "payee_cannot_receive": "the account is frozen or closed",
     "account_not_empty": "void its authorizations and withdraw its balance first",
+    "managed_by_bank": "this bank has its own ledger, so the institution does this there",
     "bank_unavailable": "when the bank is back, try again under a new --id",
 }
 

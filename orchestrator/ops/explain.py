@@ -440,6 +440,8 @@ def _explain_decline(payment: payment_pb2.Payment) -> str:
         Reason.ACCOUNT_CLOSED: f"{payment.payer_account} is closed",
         Reason.PAYEE_CANNOT_RECEIVE: f"{payment.payee_account} is frozen or closed",
         Reason.ACCOUNT_NOT_EMPTY: f"{payment.payer_account} has money, or is about to receive some",
+        Reason.DECLINED_BY_BANK: f"the own ledger of {banks[0]} refused the debit, for a reason of its own",
+        Reason.MANAGED_BY_BANK: f"{banks[0]} has its own ledger, and does this there",
         **_GATEWAY_RULES,
     }
     return explanations.get(payment.reason, f"the reason has the unknown number {payment.reason}")
