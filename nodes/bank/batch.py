@@ -99,6 +99,7 @@ class LedgerSnapshot(Struct):
     head: ChainHead
     clearing: dict[str, Clearing]
     in_doubt: int
+    has_own_ledger: bool = False
     accounts: AccountsSnapshot | None = None
     holds: list[Hold] = []
 
@@ -304,7 +305,9 @@ def _apply(participant: Participant, event: StreamOpened | Received) -> Response
 
 async def _take_snapshot(state: BankState, barrier: Received) -> LedgerSnapshot:
     holds, clearing = list(state.participant.ledger.holds.values()), clearing_of(await state.store.own_accounts())
-    snapshot = LedgerSnapshot(barrier.snapshot_number, state.chain.head, clearing, len(holds))
+    snapshot = LedgerSnapshot(
+        barrier.snapshot_number, state.chain.head, clearing, len(holds), state.own_ledger is not None
+    )
     if barrier.retain_state:
         state.store.discard_cache()
         snapshot.accounts, snapshot.holds = AccountsSnapshot(state.store), holds

@@ -6,6 +6,7 @@ connector may keep a database connection in each.
 
 import asyncio
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from itertools import pairwise
@@ -27,6 +28,9 @@ CALL_TIMEOUT_S = 10.0
 """After that a call is repeated. The ledger may still apply the first, which is then a duplicate."""
 _THREADS_MAX = 64
 """A connector that never returns keeps its thread."""
+_QUERIES_MAX = 16
+"""Of balances, at a time, so that they leave threads for payments."""
+_POLL_S = 0.005
 _ERROR_MAX = 200
 
 
@@ -42,6 +46,13 @@ class LedgerClient:
         self._idle: list[SimpleQueue[Callable[[], None]]] = []
         """The inbox of each thread that has no call."""
         self._threads = 0
+        self._running = defaultdict[str, set[Future[Any]]](set)
+        """The calls from which the connector has not returned, by name, also those that nobody waits for."""
+
+    @property
+    def is_transferring(self) -> bool:
+        """Whether the connector is still in a call of ``transfer``, even if that has timed out."""
+        return bool(self._running["transfer"])
 
     async def complete(self, call: Call) -> Completion:
         """Make a call that the rules have asked for. This does not raise."""
@@ -61,9 +72,15 @@ class LedgerClient:
             raise LedgerError("transfer: the answers do not have the ids of the transfers, in their order")
         return answers
 
-    async def accounts(self, names: Sequence[str]) -> list[Account]:
+    async def balances(self, names: Sequence[str]) -> list[Account]:
+        """Like `accounts`, for a query. It waits while many others are under way, so give it a timeout."""
+        while len(self._running["balances"]) >= _QUERIES_MAX:  # noqa: ASYNC110 - other threads end them
+            await asyncio.sleep(_POLL_S)
+        return await self.accounts(names, "balances")
+
+    async def accounts(self, names: Sequence[str], call: str = "accounts") -> list[Account]:
         """Return those of the accounts that exist."""
-        accounts = await self._call("accounts", list[Account], lambda: self._connector.accounts(list(names)))
+        accounts = await self._call(call, list[Account], lambda: self._connector.accounts(list(names)))
         found = {each.name for each in accounts}
         if len(found) < len(accounts) or not found.issubset(names):
             raise LedgerError("accounts: the answer has an account twice, or one that was not asked for")
@@ -92,6 +109,7 @@ class LedgerClient:
         inbox = self._idle.pop() if self._idle else self._start_thread(name)
         result: Future[Any] = Future()
         result.set_running_or_notify_cancel()
+        (running := self._running[name]).add(result)
 
         def run() -> None:
             try:
@@ -99,6 +117,7 @@ class LedgerClient:
                 outcome: object = convert(to_builtins(function()), kind)
             except BaseException as error:  # even sys.exit() in a connector is only a failed call
                 outcome = LedgerError(f"{name}: {_describe(error)}")
+            running.remove(result)
             self._idle.append(inbox)
             result.set_result(outcome)
 

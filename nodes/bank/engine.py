@@ -218,7 +218,14 @@ def snapshot_to_proto(snapshot: LedgerSnapshot, bank: str) -> pb.BankSnapshot:
         for currency, clearing in sorted(snapshot.clearing.items())
     ]
     head = head_to_proto(snapshot.head)
-    return pb.BankSnapshot(number=snapshot.number, bank=bank, head=head, totals=totals, in_doubt=snapshot.in_doubt)
+    return pb.BankSnapshot(
+        number=snapshot.number,
+        bank=bank,
+        head=head,
+        totals=totals,
+        in_doubt=snapshot.in_doubt,
+        has_own_ledger=snapshot.has_own_ledger,
+    )
 
 
 def _status_of(state: BankState) -> LedgerStatus:

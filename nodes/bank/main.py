@@ -36,6 +36,7 @@ from nodes.common.process import (
 )
 from nodes.common.tasks import cancel_all
 from nodes.core.ledger import BALANCE_MAX, clearing_account, counterparty_bank
+from nodes.core.own_ledger import BACKLOG_AGE_MAX_US
 from nodes.replica.node import Node, Term
 from nodes.rpc.server import NodeServer
 from nodes.security.certificate_store import CertificateStore
@@ -55,6 +56,7 @@ class BankOptions(NodeOptions):
     gateway: str
     ledger: str
     ledger_options: Path | None
+    approvals: Path | None = None
 
 
 def _parse_name(text: str) -> str:
@@ -80,6 +82,9 @@ def _parse_addresses(text: str) -> str:
     "--ledger", default="", metavar="MODULE:NAME", help="What makes the connector of the bank's own ledger."
 )
 @click.option("--ledger-options", type=FILE, help="A JSON object with the connector's keyword arguments.")
+@click.option(
+    "--approvals", type=FILE, metavar="FOLDER", help="Correct the bank's own ledger only as approved there."
+)
 @click.option("--accounts", hidden=True, expose_value=False)  # ignored: the start scripts of release 1.0 have it
 @node_options
 def main(**values: Any) -> None:
@@ -129,7 +134,7 @@ class Bank(Node[BankStore]):
         state = await load_state(name, store, new_generation() if self._ledger else "")
         engine = BankEngine(state, verifier, partial(log_contradiction, log), self._ledger)
         gateway = GatewayClient(self._options.gateway, self._server, engine, log)
-        service = BankService(name, engine, gateway, self._audit)
+        service = BankService(name, engine, gateway, self._audit, self._options.approvals)
         running = term.spawn(engine.run())
         term.spawn(self._disk.run(service.set_disk_full))
         failpoint("bank.start.ledger-open")
@@ -193,6 +198,8 @@ class Bank(Node[BankStore]):
                 status.warnings.append(f"has stopped voting, because {outside.stopped}; {remedy}")
             elif outside.error:
                 status.warnings.append(f"cannot use its ledger: {outside.error}")
+            elif outside.oldest_ms * 1000 >= BACKLOG_AGE_MAX_US:
+                status.warnings.append("declines payments, because its ledger is behind with the outbox")
         if ledger.oldest_hold:
             bank.oldest_in_doubt_ms = max(0, time.time_ns() // 1_000_000 - ledger.oldest_hold.at_us // 1000)
         bank.gateway_is_connected = status.is_ready

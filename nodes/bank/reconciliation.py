@@ -3,26 +3,42 @@
 The node's accounts say what all of its transfers together must have done to each account of the ledger
 (`nodes.core.transfers`). The ledger's list says what they have done. The node is right, because the other banks
 have booked the same decisions, so the difference is ordered as new transfers.
+
+A correction stops the node, waits for its calls, compares, and then orders the corrections and resumes in one
+commit. If it is interrupted, the node stays stopped, and the next one starts from the beginning. A call that the
+ledger applies after the comparison, such as that of a deposed leader, is unexpected and stops the node again.
 """
 
+import asyncio
 import secrets
 import time
 from collections import Counter
 from collections.abc import AsyncIterator
+from contextlib import suppress
+from hashlib import sha256
+from itertools import takewhile
+from pathlib import Path
 from typing import NamedTuple
 
-from interbank.connector import CLEARING, OWN_ACCOUNTS, SUSPENSE, Posting, Transfer
+from interbank.connector import CLEARING, OWN_ACCOUNTS, SUSPENSE, UNAPPLIED, Posting, Transfer
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank.batch import BankState, commit
 from nodes.bank.connector import LedgerClient, LedgerError
 from nodes.bank.engine import BankEngine
 from nodes.bank.snapshot import AccountsSnapshot
+from nodes.common.files import replace_file
 from nodes.core.ledger import BALANCE_MAX
-from nodes.core.outbox import PAGE, Link
+from nodes.core.outbox import PAGE, Link, Outbox
 from nodes.core.records import RECORDS_PAGE
-from nodes.core.transfers import add_expected, corrections, subtract_transfers
+from nodes.core.transfers import add_expected, corrections, is_correction, replaced_customer, subtract_transfers
 
-_DIFFERENCES_MAX = 1000
+_ACCOUNTS_MAX = 1000
+_CORRECTIONS_TIMEOUT_S = 30.0
+_POLL_S = 0.05
+
+
+class NotApproved(Exception):
+    """The bank has not approved the corrections. The message says how it does."""
 
 
 class _Start(NamedTuple):
@@ -32,47 +48,127 @@ class _Start(NamedTuple):
     stopped: str
 
 
+class _Comparison(NamedTuple):
+    response: pb.ReconcileResponse
+    missing_minor: Counter[str]
+    proposal: bytes
+    """All differences, as text."""
+    generation: str
+    last: Posting | None
+
+
 def new_generation() -> str:
     """Return a generation that no earlier copy of this bank has used."""
     return secrets.token_hex(6)
 
 
-async def reconcile(engine: BankEngine, ledger: LedgerClient, *, correct: bool) -> pb.ReconcileResponse:
-    """Return the differences. With ``correct``, also order their corrections, and resume. Raises `LedgerError`."""
+async def reconcile(
+    engine: BankEngine, ledger: LedgerClient, *, correct: bool, digest: str = "", approvals: Path | None = None
+) -> pb.ReconcileResponse:
+    """Return the differences. With ``correct``, also order their corrections, and resume.
 
+    With a ``digest``, only the differences that have it are corrected. With a folder of ``approvals``, only those
+    that the bank has approved there. Raises `LedgerError` and `NotApproved`.
+    """
+    if not correct or not await engine.query(_is_stopped):
+        response = (await _compare(engine, ledger, stop=False)).response
+        if not (correct and (response.difference_count or response.stopped)):
+            response.is_corrected = correct  # A repeated request must not stop a node that works.
+            return response
+    found = await _compare(engine, ledger, stop=True)
+    response = found.response
+    if response.difference_count:
+        if digest not in ("", response.digest):
+            return response
+        if approvals:
+            await asyncio.to_thread(_require_approval, approvals, found.proposal)
+    await _resume(engine, found)
+    response.is_corrected = True
+    return response
+
+
+async def wait_for_corrections(engine: BankEngine) -> int:
+    """Wait until the ledger has answered the corrections, or for 30 s. Return how many it has not."""
+
+    async def count(state: BankState) -> int:
+        transfers = (row.transfer for row in _outbox(state).unanswered.values())
+        return sum(1 for _ in takewhile(is_correction, transfers))
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_CORRECTIONS_TIMEOUT_S):
+            while await engine.query(count) and not await engine.query(_is_stopped):  # noqa: ASYNC110
+                await asyncio.sleep(_POLL_S)
+    return await engine.query(count)
+
+
+def _outbox(state: BankState) -> Outbox:
+    assert state.own_ledger is not None
+    return state.own_ledger.outbox
+
+
+async def _is_stopped(state: BankState) -> bool:
+    return bool(_outbox(state).link.stopped)
+
+
+async def _compare(engine: BankEngine, ledger: LedgerClient, *, stop: bool) -> _Comparison:
     async def begin(state: BankState) -> _Start:
         assert state.own_ledger is not None
-        outbox, stopped = state.own_ledger.outbox, state.own_ledger.outbox.link.stopped
-        if correct:
+        outbox, stopped = _outbox(state), _outbox(state).link.stopped
+        if stop:
             state.own_ledger.begin_generation(new_generation())
             await commit(state, time.time_ns() // 1000)
         state.snapshots.append(AccountsSnapshot(state.store))
         return _Start(state.snapshots[-1], outbox.link, outbox.transfers(), stopped)
 
     start = await engine.query(begin)
-    if correct:
-        await engine.wait_for_calls()  # or one that is under way would apply after the list has been read
     missing_minor, currency = await _read_expected(engine, start.accounts)
+    if stop:
+        # A transfer that is applied after the list has been read would be corrected as well.
+        await engine.wait_for_calls()
+        if ledger.is_transferring:
+            raise LedgerError("an earlier call of `transfer` has not returned: end it there, or restart the node")
     # A node that works compares up to its cursor. One that has stopped orders nothing, so all is compared.
     until = BALANCE_MAX if start.link.stopped else start.link.position
     subtract_transfers(missing_minor, [] if start.link.stopped else start.unlisted)
-    response, own_minor, last = pb.ReconcileResponse(stopped=start.stopped), Counter[str](), None
+    response, last = pb.ReconcileResponse(stopped=start.stopped), None
+    own_minor, unapplied_minor, currencies = Counter[str](), Counter[str](), set[str]()
     async for page in _read_pages(ledger, 0):
         subtract_transfers(missing_minor, (each.transfer for each in page if each.position <= until))
-        for posting in page:
-            _add_to_balances(own_minor, posting.transfer)
+        for transfer in (each.transfer for each in page):
+            _add_to_balances(own_minor, transfer)
+            currencies.add(transfer.currency)
+            if customer := replaced_customer(transfer):
+                unapplied_minor[customer] += transfer.amount_minor * (1 if transfer.credit == UNAPPLIED else -1)
         response.transfers, last = response.transfers + len(page), page[-1]
     response.currency = currency or (last.transfer.currency if last else "")
-    differences = sorted((name, minor) for name, minor in missing_minor.items() if minor)
-    response.difference_count = len(differences)
-    for name, minor in differences[:_DIFFERENCES_MAX]:
-        response.differences.add(account=name, missing_minor=str(minor))
+    if currencies - {response.currency}:
+        response.findings.append(f"the ledger lists transfers in another currency than {response.currency}")
     await _check_balances(ledger, own_minor, last.position if last else 0, response)
-    if correct:
-        await _resume(
-            engine, start.link, last, corrections(missing_minor, response.currency, start.link.generation)
-        )
-    return response
+    differences = sorted((name, minor) for name, minor in missing_minor.items() if minor)
+    for name, minor in differences[:_ACCOUNTS_MAX]:
+        response.differences.add(account=name, missing_minor=str(minor))
+    for name, minor in sorted(each for each in unapplied_minor.items() if each[1])[:_ACCOUNTS_MAX]:
+        response.unapplied_minor[name] = str(minor)
+    # With the number of transfers, so that an approval does not fit a later restore that has the same differences.
+    heading = f"# Minor units of {response.currency} to add to each account, after {response.transfers} transfers"
+    proposal = "\n".join([heading, *(f"{name} {minor:+}" for name, minor in differences), ""]).encode()
+    response.difference_count, response.digest = len(differences), sha256(proposal).hexdigest()
+    return _Comparison(response, missing_minor, proposal, start.link.generation, last)
+
+
+def _require_approval(folder: Path, proposal: bytes) -> None:
+    proposed, approved = folder / "corrections.proposed", folder / "corrections.approved"
+    try:
+        if approved.exists() and approved.read_bytes() == proposal:
+            approved.unlink()
+            return
+        replace_file(proposed, proposal)
+    except OSError as error:
+        raise NotApproved(f"the bank must approve corrections, but {folder} cannot be used: {error}") from error
+    raise NotApproved(
+        f"the bank must approve these corrections: on its host, it reads {proposed} and renames that to"
+        f" {approved.name}; then repeat this command"
+    )
 
 
 async def _read_expected(engine: BankEngine, snapshot: AccountsSnapshot) -> tuple[Counter[str], str]:
@@ -122,15 +218,15 @@ async def _check_balances(
     )
 
 
-async def _resume(engine: BankEngine, begun: Link, last: Posting | None, transfers: list[Transfer]) -> None:
+async def _resume(engine: BankEngine, found: _Comparison) -> None:
+    transfers = corrections(found.missing_minor, found.response.currency, found.generation)
     if any(each.amount_minor > BALANCE_MAX for each in transfers):
         raise LedgerError("a difference is larger than any transfer")
 
     async def resume(state: BankState) -> bool:
-        assert state.own_ledger is not None
-        outbox, now_us = state.own_ledger.outbox, time.time_ns() // 1000
-        if is_current := outbox.link.generation == begun.generation:
-            outbox.resume(last, transfers, now_us)
+        outbox, now_us = _outbox(state), time.time_ns() // 1000
+        if is_current := outbox.link.generation == found.generation:
+            outbox.resume(found.last, transfers, now_us)
             await commit(state, now_us)
         return is_current
 

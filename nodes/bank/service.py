@@ -4,6 +4,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
+from pathlib import Path
 
 from interbank.names import is_user_name
 from interbank.v1 import bank_pb2 as pb
@@ -12,7 +13,7 @@ from nodes.bank.batch import BankState, knows_committed
 from nodes.bank.connector import LedgerError
 from nodes.bank.engine import BankEngine
 from nodes.bank.gateway_client import GatewayClient
-from nodes.bank.reconciliation import reconcile
+from nodes.bank.reconciliation import NotApproved, reconcile, wait_for_corrections
 from nodes.bank.snapshot import AccountsSnapshot
 from nodes.common.batch_queue import BatchQueue
 from nodes.common.failpoints import failpoint
@@ -28,6 +29,8 @@ from nodes.telemetry.audit_log import AuditLog
 from nodes.wire.codec import EPOCH_KEY, attempt_to_proto, head_to_proto, key_from_proto, key_to_proto
 
 _BALANCES_MAX = 1000
+_OUTSIDE_TIMEOUT_S = 1.5
+"""For a query of the institution's ledger. It is shorter than the gateway waits."""
 _LAST_DECISIONS_S = 0.05
 """Longer than the gateway lets decisions linger before it sends them."""
 
@@ -36,9 +39,15 @@ _ResponseQueue = BatchQueue[pb.TransactResponse | None]
 
 
 class BankService(bank_pb2_grpc.BankServiceServicer):
-    """The service of the bank ``name``, for the gateway and for operators."""
+    """The service of the bank ``name``, for the gateway and for operators.
 
-    def __init__(self, name: str, engine: BankEngine, gateway: GatewayClient, audit: AuditLog) -> None:
+    If there is a folder of ``approvals``, the bank approves each correction of its own ledger there.
+    """
+
+    def __init__(
+        self, name: str, engine: BankEngine, gateway: GatewayClient, audit: AuditLog, approvals: Path | None = None
+    ) -> None:
+        self._approvals = approvals
         self._audit = audit
         self.first_connected = asyncio.Event()
         """Set once the gateway has opened its first stream."""
@@ -147,7 +156,6 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
         """Return the balance of a user's account, if the user has one."""
         if self._engine.ledger:
             names = [request.user] if is_user_name(request.user) else []
-            await self._engine.wait_for_credits(request.user)
             return pb.GetBalancesResponse(balances=await self._outside_balances(names), has_own_ledger=True)
 
         async def read(state: BankState) -> pb.GetBalancesResponse:
@@ -164,22 +172,34 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
         if request.limit > _BALANCES_MAX or (request.after and not is_user_name(request.after)):
             raise InvalidArgument(f"after must be a user name, and limit at most {_BALANCES_MAX}")
 
-        async def read(state: BankState) -> list[Account]:
+        async def read(after: str, state: BankState) -> list[Account]:
             own_count = len(state.participant.ledger.own_accounts)  # they sort among the customers
-            return await state.store.read_accounts(request.after, request.limit + own_count)
+            accounts = await state.store.read_accounts(after, request.limit + own_count)
+            return [each for each in accounts if each.is_customer][: request.limit]
 
-        customers = [each for each in await self._engine.query(read) if each.is_customer]
-        if self._engine.ledger:
-            names = [each.name for each in customers[: request.limit]]
-            return pb.ListBalancesResponse(balances=await self._outside_balances(names))
-        return pb.ListBalancesResponse(balances=map(self._balance, customers[: request.limit]))
+        customers = await self._engine.query(partial(read, request.after))
+        if not self._engine.ledger:
+            return pb.ListBalancesResponse(balances=map(self._balance, customers))
+        # The institution may have unlinked some, and a short page would pass for the last.
+        balances: list[payment_pb2.Balance] = []
+        while customers and len(balances) < request.limit:
+            balances += await self._outside_balances([each.name for each in customers])
+            customers = await self._engine.query(partial(read, customers[-1].name))
+        return pb.ListBalancesResponse(balances=balances[: request.limit])
 
     async def _outside_balances(self, names: list[str]) -> list[payment_pb2.Balance]:
         """Ask the institution's ledger. What it has moved to suspense for authorizations is still the owner's."""
-        assert self._engine.ledger is not None
+        ledger, status = self._engine.ledger, self._engine.status.own_ledger
+        assert ledger is not None
+        assert status is not None
+        if status.stopped:  # Either the balances or the reservations are from before a restore.
+            raise Unavailable("the bank's ledger must be reconciled first", retry_after_s=1.0)
         try:
-            found = await self._engine.ledger.accounts(names) if names else []
-        except LedgerError as error:
+            async with asyncio.timeout(_OUTSIDE_TIMEOUT_S):
+                for name in names:
+                    await self._engine.wait_for_credits(name)
+                found = await ledger.balances(names) if names else []
+        except (LedgerError, TimeoutError) as error:
             raise Unavailable("the bank's ledger is unavailable", retry_after_s=1.0) from error
         flows = await self._engine.query(lambda state: state.store.load_accounts(names))
         reserved_minor = Counter({each.name: each.reserved for each in flows})
@@ -206,14 +226,23 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
                 raise InvalidArgument("actor must be a user name, and reason one line of text")
             self._audit.record(current_caller(), "reconcile", actor=request.actor, reason=request.reason)
         try:
-            response = await reconcile(self._engine, self._engine.ledger, correct=request.correct)
+            response = await reconcile(
+                self._engine,
+                self._engine.ledger,
+                correct=request.correct,
+                digest=request.digest,
+                approvals=self._approvals,
+            )
         except LedgerError as error:
-            raise Unavailable(f"the ledger of {self._name} cannot be read: {error}", retry_after_s=1.0) from error
-        if request.correct:
+            raise Unavailable(f"its ledger cannot be compared: {error}", retry_after_s=1.0) from error
+        except NotApproved as error:
+            raise FailedPrecondition(str(error)) from error
+        if response.is_corrected:
             changes = {each.account: each.missing_minor for each in response.differences}
             self._audit.record(
                 current_caller(), "correct_ledger", count=response.difference_count, changes=changes
             )
+            response.pending_corrections = await wait_for_corrections(self._engine)
         return response
 
     def _balance(self, account: Account) -> payment_pb2.Balance:
@@ -320,7 +349,8 @@ def _totals_of(accounts: list[Account]) -> Iterable[pb.CurrencyTotals]:
     totals = {each: pb.CurrencyTotals(currency=each) for each in sorted({each.currency for each in accounts})}
     for currency, total in totals.items():
         customers = [each for each in accounts if each.currency == currency and each.is_customer]
-        total.customers_minor = sum(each.posted for each in customers)
+        total.customers_minor = sum(each.posted for each in customers if not each.is_external)
+        total.external_flow_minor = sum(each.posted for each in customers if each.is_external)
         total.held_minor = sum(each.held for each in customers)
     for currency, clearing in clearing_of(each for each in accounts if not each.is_customer).items():
         totals[currency].paid_in_minor = clearing.paid_in

@@ -30,7 +30,9 @@ _LINK = ""
 """The key under which the `Link` is stored, beside the rows under the ids of their transfers."""
 _FOLLOW_INTERVAL_US = 200_000
 _BACKOFF_US = 10_000, 1_000_000
-_NO_LINK = "the node's database has no record of the ledger: it was restored, recovered or migrated"
+_ERROR_KEPT_US = 60_000_000
+"""An idle bank may not repeat the call that has failed, and must not report it for ever."""
+_NO_LINK = "the node's database was restored or recovered, so the ledger may have other transfers than it knows"
 
 
 class Link(Record, frozen=True):
@@ -68,6 +70,11 @@ _encode = json.Encoder().encode
 _decode_row = json.Decoder(Row).decode
 
 
+def detach(stored: Iterable[str] = ()) -> dict[str, str | None]:
+    """Return the changes that empty an outbox with the keys ``stored``, and stop it until it is reconciled."""
+    return {**dict.fromkeys(stored), _LINK: _encode(Link("", stopped=_NO_LINK)).decode()}
+
+
 class Outbox:
     """The state that `stored` had at the start. Commit `take_changes` before making any call.
 
@@ -84,7 +91,7 @@ class Outbox:
         self.is_verified = False
         """Whether the ledger's list has been read to its end since the start, and since the last failure."""
         self.error = ""
-        """Why the latest call that failed did, unless one of its kind has succeeded since."""
+        """Why the latest call that failed did, for a minute, or until one of its kind succeeds."""
         self._applied = {row.transfer.id: (0, row) for row in rows if row.is_applied}
         """Each with the value of ``_applied_count`` at its answer, oldest first."""
         self._applied_count = 0
@@ -95,7 +102,7 @@ class Outbox:
         self.last_number = rows[-1].number if rows else 0
         self._in_flight: set[str] = set()
         self._changes: dict[str, Row | Link | None] = {}
-        self._errors: dict[str, str] = {}
+        self._errors: dict[str, tuple[str, int]] = {}
         self._failures = self._failures_in_a_row = self._followed_at_us = self._follow_after_us = 0
         self._is_following = False
         if _LINK in stored:
@@ -115,8 +122,9 @@ class Outbox:
         return first is not None and refills_suspense(first.transfer)
 
     def transfers(self) -> list[Transfer]:
-        """Return the transfers of all rows, none of which precedes the cursor."""
-        return [row.transfer for row in (*self.unanswered.values(), *(row for _, row in self._applied.values()))]
+        """Return the transfers beyond the cursor that the node's accounts include. An unanswered debit is none."""
+        rows = *self.unanswered.values(), *(row for _, row in self._applied.values())
+        return [row.transfer for row in rows if row.hold is None]
 
     def take_changes(self) -> dict[str, str | None]:
         """End the batch, and return what to store under each key. None deletes."""
@@ -182,16 +190,18 @@ class Outbox:
 
     def note_result(self, call: str, error: str, now_us: int) -> None:
         """Note that a call with this name has failed or, if ``error`` is empty, has succeeded."""
-        self._errors.pop(call, None)
+        self._errors = {
+            name: each for name, each in self._errors.items() if name != call and now_us - each[1] < _ERROR_KEPT_US
+        }
         if error:
-            self._errors[call] = error
+            self._errors[call] = error, now_us
             self._failures, self._failures_in_a_row = self._failures + 1, self._failures_in_a_row + 1
             self.is_verified, (shortest_us, longest_us) = False, _BACKOFF_US
             self._followed_at_us = now_us
             self._follow_after_us = min(shortest_us << min(self._failures_in_a_row - 1, 10), longest_us)
         elif not self._errors:
             self._failures_in_a_row = 0
-        self.error = next(reversed(self._errors.values()), "")
+        self.error, _ = next(reversed(self._errors.values()), ("", 0))
 
     def take_follow(self, now_us: int) -> Follow | None:
         """Return the next call for the ledger's list, if one is due."""

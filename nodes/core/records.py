@@ -174,6 +174,14 @@ class BankRecords(Struct, frozen=True):
     chain: Chain
     file_errors: Sequence[str] = ()
     """Damage found in the file that the records were read from."""
+    has_outbox: bool = False
+    """Whether the node has ever run with a connector (`nodes.core.outbox`)."""
+
+    @property
+    def has_own_ledger(self) -> bool:
+        """Whether the balances are in the institution's ledger. Until it has a customer, a bank can change."""
+        kinds = {each.is_external for each in self.accounts if each.is_customer}
+        return True in kinds if kinds else self.has_outbox
 
 
 class ClientReceipt(Record, frozen=True):

@@ -80,6 +80,11 @@ def redirected(refused: Transfer) -> Transfer | None:
     return _transfer(reference, debit, credit, refused.amount_minor, refused.currency) if customer else None
 
 
+def replaced_customer(transfer: Transfer) -> str:
+    """Return the customer whose place `UNAPPLIED` has in a `redirected` transfer, or else an empty string."""
+    return transfer.reference.partition(_IN_PLACE_OF)[2]
+
+
 def is_customer(name: str) -> bool:
     """Return whether an account, in the node or in the ledger, is a customer's."""
     return name[:1] != "@"
@@ -106,7 +111,7 @@ def add_expected(net_minor: Counter[str], accounts: Iterable[Account]) -> None:
 def subtract_transfers(net_minor: Counter[str], transfers: Iterable[Transfer]) -> None:
     """Subtract the effect of transfers. One that was `redirected` counts for its customer."""
     for transfer in transfers:
-        _, _, customer = transfer.reference.partition(_IN_PLACE_OF)
+        customer = replaced_customer(transfer)
         for name, sign in ((transfer.debit, 1), (transfer.credit, -1)):
             net_minor[customer if customer and name == UNAPPLIED else name] += sign * transfer.amount_minor
 
@@ -122,9 +127,14 @@ def corrections(missing_minor: Mapping[str, int], currency: str, generation: str
     ]
 
 
+def is_correction(transfer: Transfer) -> bool:
+    """Return whether it is one of the `corrections`, or takes the place of one."""
+    return transfer.reference.startswith(_CORRECTION)
+
+
 def refills_suspense(transfer: Transfer) -> bool:
     """Return whether it is a correction that brings money which later transfers out of suspense rely on."""
-    return transfer.credit == SUSPENSE and transfer.reference.startswith(_CORRECTION)
+    return transfer.credit == SUSPENSE and is_correction(transfer)
 
 
 def _step(hold: Hold, step: str, generation: str, debit: str, credit: str, amount_minor: int) -> Transfer:

@@ -2,7 +2,8 @@
 
 The hash chain is copied, not recomputed, so the copy passes an audit only if the original does.
 It is complete only when the function returns. Sessions and the banks' addresses are not copied: users log in
-again, and banks register again.
+again, and banks register again. Nor is the outbox of a bank with its own ledger, because that ledger moves on:
+the copy does not vote until it has been reconciled.
 """
 
 from collections.abc import Iterable, Iterator
@@ -13,6 +14,7 @@ from typing import TypeVar
 
 from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import LedgerChanges
+from nodes.core.outbox import detach
 from nodes.core.records import GATEWAY, RECORDS_PAGE, BankRecords, Chain, GatewayRecords, RegistryRecords
 from nodes.core.registry import current_users
 from nodes.core.totals import Totals
@@ -71,7 +73,8 @@ async def copy_bank(records: BankRecords, store: BankStore) -> None:
         await store.commit(LedgerChanges(entries=entries), ChainPage())
     for page in _chain_pages(records.chain):
         await store.commit(LedgerChanges(), page)
-    await store.commit(LedgerChanges(records.accounts, records.holds), ChainPage())
+    outbox = detach() if records.has_own_ledger else {}
+    await store.commit(LedgerChanges(records.accounts, records.holds, outbox=outbox), ChainPage())
 
 
 def _chain_pages(records: Chain) -> Iterator[ChainPage]:

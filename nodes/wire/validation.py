@@ -5,6 +5,7 @@ be able to report for another bank, or to crash a reader with values that are ou
 `ProtocolError`. The messages of two-phase commit are validated in `nodes.core.validation`.
 """
 
+import re
 from collections.abc import Iterable, Sequence
 from itertools import islice
 
@@ -66,6 +67,13 @@ def _validate_balances(balances: Sequence[payment_pb2.Balance]) -> None:
     _validate_currencies("balances", {balance.currency for balance in balances})
     if not {balance.status for balance in balances} <= set(payment_pb2.AccountStatus.values()):
         raise ProtocolError("balances: must each have a known status")
+
+
+def validate_reconciliation(response: pb.ReconcileResponse) -> None:
+    """Require the amounts, which are text, to be integers."""
+    amounts = [*(each.missing_minor for each in response.differences), *response.unapplied_minor.values()]
+    if not all(re.fullmatch("-?[0-9]{1,40}", each) for each in amounts):
+        raise ProtocolError("reconciliation: amounts must be decimal integers")
 
 
 def validate_attempts(response: pb.GetTransactionsResponse) -> None:

@@ -116,6 +116,8 @@ def _trust_bundle(config: ClusterConfig) -> bytes:
 
 def _start_script(config: ClusterConfig, member: Member) -> str:
     _, *arguments = node_command(config, ClusterFolder(Path()), member)
+    # Whoever runs a bank on a host of its own decides about corrections of its own ledger.
+    arguments += [] if member.node == GATEWAY else ["--approvals=state"]
     return f"""#!/bin/sh
 # Runs {member.name} of {config.name} until SIGTERM. PYTHON must be a Python that has this project, such as
 # .venv/bin/python of a checkout in which ./cluster was run once.

@@ -442,9 +442,12 @@ class BankSnapshot(google.protobuf.message.Message):
     HEAD_FIELD_NUMBER: builtins.int
     TOTALS_FIELD_NUMBER: builtins.int
     IN_DOUBT_FIELD_NUMBER: builtins.int
+    HAS_OWN_LEDGER_FIELD_NUMBER: builtins.int
     number: builtins.int
     bank: builtins.str
     in_doubt: builtins.int
+    has_own_ledger: builtins.bool
+    """Whether the bank has its own ledger. Its customers' accounts then have net flows, and not balances."""
     @property
     def head(self) -> Global___ChainHead: ...
     @property
@@ -457,9 +460,10 @@ class BankSnapshot(google.protobuf.message.Message):
         head: Global___ChainHead | None = ...,
         totals: collections.abc.Iterable[Global___SnapshotTotals] | None = ...,
         in_doubt: builtins.int = ...,
+        has_own_ledger: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["head", b"head"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "head", b"head", "in_doubt", b"in_doubt", "number", b"number", "totals", b"totals"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "has_own_ledger", b"has_own_ledger", "head", b"head", "in_doubt", b"in_doubt", "number", b"number", "totals", b"totals"]) -> None: ...
 
 Global___BankSnapshot: typing_extensions.TypeAlias = BankSnapshot
 
@@ -916,6 +920,7 @@ class CurrencyTotals(google.protobuf.message.Message):
     PAID_IN_MINOR_FIELD_NUMBER: builtins.int
     HELD_MINOR_FIELD_NUMBER: builtins.int
     DUE_TO_MINOR_FIELD_NUMBER: builtins.int
+    EXTERNAL_FLOW_MINOR_FIELD_NUMBER: builtins.int
     currency: builtins.str
     customers_minor: builtins.int
     """The sum of the customers' posted balances."""
@@ -923,6 +928,10 @@ class CurrencyTotals(google.protobuf.message.Message):
     """Paid in from outside, net: opening balances, deposits, withdrawals and settlements."""
     held_minor: builtins.int
     """Held for payments in flight."""
+    external_flow_minor: builtins.int
+    """At a bank with its own ledger, in place of `customers_minor`: what its customers have received, less what
+    they have paid.
+    """
     @property
     def due_to_minor(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
         """What this bank owes each other bank, net. Negative if it is owed money."""
@@ -935,8 +944,9 @@ class CurrencyTotals(google.protobuf.message.Message):
         paid_in_minor: builtins.int = ...,
         held_minor: builtins.int = ...,
         due_to_minor: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
+        external_flow_minor: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["currency", b"currency", "customers_minor", b"customers_minor", "due_to_minor", b"due_to_minor", "held_minor", b"held_minor", "paid_in_minor", b"paid_in_minor"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["currency", b"currency", "customers_minor", b"customers_minor", "due_to_minor", b"due_to_minor", "external_flow_minor", b"external_flow_minor", "held_minor", b"held_minor", "paid_in_minor", b"paid_in_minor"]) -> None: ...
 
 Global___CurrencyTotals: typing_extensions.TypeAlias = CurrencyTotals
 
@@ -947,19 +957,25 @@ class ReconcileRequest(google.protobuf.message.Message):
     CORRECT_FIELD_NUMBER: builtins.int
     ACTOR_FIELD_NUMBER: builtins.int
     REASON_FIELD_NUMBER: builtins.int
+    DIGEST_FIELD_NUMBER: builtins.int
     correct: builtins.bool
     """Order the transfers that remove the differences, and let a node that has stopped work again."""
     actor: builtins.str
     """With `correct`: who acts, as a user name, and why. The bank's audit log records both."""
     reason: builtins.str
+    digest: builtins.str
+    """With `correct`: the digest of the differences that were reviewed. If there are others now, none is corrected,
+    and the node stays stopped. Empty to correct whatever is found.
+    """
     def __init__(
         self,
         *,
         correct: builtins.bool = ...,
         actor: builtins.str = ...,
         reason: builtins.str = ...,
+        digest: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "correct", b"correct", "reason", b"reason"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "correct", b"correct", "digest", b"digest", "reason", b"reason"]) -> None: ...
 
 Global___ReconcileRequest: typing_extensions.TypeAlias = ReconcileRequest
 
@@ -983,6 +999,22 @@ class ReconcileResponse(google.protobuf.message.Message):
         ) -> None: ...
         def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
 
+    @typing.final
+    class UnappliedMinorEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.str
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.str = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     DIFFERENCES_FIELD_NUMBER: builtins.int
     DIFFERENCE_COUNT_FIELD_NUMBER: builtins.int
     FINDINGS_FIELD_NUMBER: builtins.int
@@ -990,12 +1022,22 @@ class ReconcileResponse(google.protobuf.message.Message):
     CURRENCY_FIELD_NUMBER: builtins.int
     OWN_BALANCES_MINOR_FIELD_NUMBER: builtins.int
     STOPPED_FIELD_NUMBER: builtins.int
+    DIGEST_FIELD_NUMBER: builtins.int
+    UNAPPLIED_MINOR_FIELD_NUMBER: builtins.int
+    IS_CORRECTED_FIELD_NUMBER: builtins.int
+    PENDING_CORRECTIONS_FIELD_NUMBER: builtins.int
     difference_count: builtins.int
     transfers: builtins.int
     """How many transfers the ledger lists."""
     currency: builtins.str
     stopped: builtins.str
     """Why the node had stopped before this call; empty if it had not."""
+    digest: builtins.str
+    """Identifies all differences, also those beyond the first 1,000."""
+    is_corrected: builtins.bool
+    """With `correct`: whether the corrections were ordered, and the node works again."""
+    pending_corrections: builtins.int
+    """How many of them the ledger had not answered after 30 s. The node keeps sending them."""
     @property
     def differences(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___LedgerDifference]:
         """The first 1,000 accounts to which the node's transfers have not done what its journal says."""
@@ -1008,6 +1050,12 @@ class ReconcileResponse(google.protobuf.message.Message):
     def own_balances_minor(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
         """The balances of @suspense, @clearing, @settlement and @unapplied in the ledger."""
 
+    @property
+    def unapplied_minor(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+        """For the first 1,000 customers in whose place @unapplied has ever been used: what it has received for them,
+        net, as a decimal integer. It is negative if it has paid for them.
+        """
+
     def __init__(
         self,
         *,
@@ -1018,8 +1066,12 @@ class ReconcileResponse(google.protobuf.message.Message):
         currency: builtins.str = ...,
         own_balances_minor: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
         stopped: builtins.str = ...,
+        digest: builtins.str = ...,
+        unapplied_minor: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
+        is_corrected: builtins.bool = ...,
+        pending_corrections: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["currency", b"currency", "difference_count", b"difference_count", "differences", b"differences", "findings", b"findings", "own_balances_minor", b"own_balances_minor", "stopped", b"stopped", "transfers", b"transfers"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["currency", b"currency", "difference_count", b"difference_count", "differences", b"differences", "digest", b"digest", "findings", b"findings", "is_corrected", b"is_corrected", "own_balances_minor", b"own_balances_minor", "pending_corrections", b"pending_corrections", "stopped", b"stopped", "transfers", b"transfers", "unapplied_minor", b"unapplied_minor"]) -> None: ...
 
 Global___ReconcileResponse: typing_extensions.TypeAlias = ReconcileResponse
 

@@ -148,7 +148,8 @@ class BankServiceServicer(object):
 
     def Reconcile(self, request, context):
         """Compares a bank's own ledger with the node's records, and on request corrects that ledger. It reads all
-        of the ledger's transfers. FAILED_PRECONDITION means that the bank has no ledger of its own.
+        of the ledger's transfers. FAILED_PRECONDITION means that the bank has no ledger of its own, or has not
+        approved the corrections.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -284,7 +284,8 @@ class BankServiceStub(typing.Generic[_BankServiceTransactType, _BankServiceCompa
 
     Reconcile: _BankServiceReconcileType
     """Compares a bank's own ledger with the node's records, and on request corrects that ledger. It reads all
-    of the ledger's transfers. FAILED_PRECONDITION means that the bank has no ledger of its own.
+    of the ledger's transfers. FAILED_PRECONDITION means that the bank has no ledger of its own, or has not
+    approved the corrections.
     """
 
 BankServiceAsyncStub: typing_extensions.TypeAlias = BankServiceStub[
@@ -406,7 +407,8 @@ class BankServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.bank_pb2.ReconcileResponse, collections.abc.Awaitable[interbank.v1.bank_pb2.ReconcileResponse]]:
         """Compares a bank's own ledger with the node's records, and on request corrects that ledger. It reads all
-        of the ledger's transfers. FAILED_PRECONDITION means that the bank has no ledger of its own.
+        of the ledger's transfers. FAILED_PRECONDITION means that the bank has no ledger of its own, or has not
+        approved the corrections.
         """
 
 def add_BankServiceServicer_to_server(servicer: BankServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

@@ -71,6 +71,7 @@ async def bank_records(connection: Connection, bank: str) -> BankRecords:
         entries=lambda: _pages(connection, tables.JOURNAL, "sequence"),
         chain=_chain(connection),
         file_errors=errors if owner == bank else [*errors, f"it belongs to {owner}"],
+        has_outbox=bool(await connection.value("SELECT EXISTS (SELECT FROM outbox)")),
     )
 
 

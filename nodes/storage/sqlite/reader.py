@@ -105,6 +105,7 @@ def bank_records(connection: apsw.Connection, path: Path, bank: str) -> BankReco
             *hold_errors,
             *(f"it belongs to {owner!s}" for (owner,) in owners),
         ],
+        has_outbox=bool(connection.execute("SELECT EXISTS (SELECT 1 FROM outbox)").get),
     )
 
 

@@ -470,6 +470,7 @@ def all_targets() -> list[Target]:
         RpcTarget("BankService/GetTransactions", GATEWAY, _get_transactions, node="bank"),
         RpcTarget("BankService/ListInDoubt", OPERATOR, lambda _: bank_pb2.ListInDoubtRequest(), node="bank"),
         RpcTarget("BankService/SendInquiry", OPERATOR, lambda _: bank_pb2.SendInquiryRequest(), node="bank"),
+        RpcTarget("BankService/Reconcile", OPERATOR, lambda _: bank_pb2.ReconcileRequest(), node="bank"),
         RpcTarget("BankService/GetTotals", GATEWAY, lambda _: bank_pb2.GetTotalsRequest(), node="bank"),
         *(RpcTarget(rpc, OPERATOR, valid, node=node) for node in SERVICES for rpc, valid in _AT_EVERY_NODE),
         BankResponses(),

@@ -298,6 +298,7 @@ ATTACKS: list[tuple[str, Callable[[AttackTarget], CallResult], Any]] = [
         call("BankService/GetBalances", BANK, "HDFC", node="SBI"),
         CODE.PERMISSION_DENIED,
     ),
+    ("a bank reconciles another", call("BankService/Reconcile", BANK, "HDFC", node="SBI"), CODE.PERMISSION_DENIED),
     ("a gateway of another name", gateway_of_another_name, CODE.PERMISSION_DENIED),
     ("a gateway of another cluster", gateway_of_another_cluster, CODE.PERMISSION_DENIED),
     ("a token over another certificate", with_another_certificate, CODE.UNAUTHENTICATED),

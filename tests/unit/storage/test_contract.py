@@ -27,6 +27,7 @@ from nodes.core.heuristic import Resolution
 from nodes.core.ledger import BALANCE_MAX, Account, AccountStatus, Entry, Hold, LedgerChanges
 from nodes.core.mandates import revocation_of, termination_of
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, AttemptKey, Contradiction, Decision, Kind, Outcome, Reason
+from nodes.core.outbox import Outbox
 from nodes.core.records import GATEWAY, Recovery, RegisteredFile, StoredPassword
 from nodes.core.registry import Bank, DeclaredUser, RegistryChange, new_user
 from nodes.core.roles import Role
@@ -1082,3 +1083,28 @@ async def test_a_copy_of_the_registry_has_all_records_no_notes_and_only_pending_
     assert (await registry.load_users(["alice"]), (await registry.newest_banks()).entry) == ({"alice": newest}, 2)
     assert (await registry.find_ibans(["DE1"]), await registry.find_ibans(["DE2"])) == ([], ["alice"])
     assert (await registry.count_pending(), await registry.note("a")) == ({"HDFC": 1, "SBI": 1}, "")
+
+
+async def test_the_outbox_keeps_the_latest_record_of_each_key_until_it_is_deleted(start):
+    node = await start("HDFC")
+    await node.store.commit(
+        LedgerChanges(outbox={"": '{"a": "\\"}"}', "b": "1", "c": "NULL", "d": None}), ChainPage()
+    )
+    await node.store.commit(LedgerChanges(outbox={"b": "2"}), ChainPage())
+    await node.store.commit(LedgerChanges(outbox={"c": None}), ChainPage())
+    assert await (await node.restart()).outbox() == {"": '{"a": "\\"}"}', "b": "2"}
+    await node.stop()
+    with node.database.read_bank("HDFC") as records:
+        assert records.has_own_ledger
+
+
+async def test_an_external_account_may_be_negative_and_its_copy_is_stopped(start):
+    node, copy = await start("HDFC"), await start("ICICI")
+    accounts = [Account("@ICICI/INR", "INR", 400), Account("alice", "INR", -400, is_external=True)]
+    await commit_ledger(node.store, accounts=accounts, entries=[PAID])
+    assert await (await node.restart()).read_accounts("", 9) == accounts
+    await node.stop()
+    with node.database.read_bank("HDFC") as records:
+        await copy_bank(records, copy.store)
+    assert await copy.store.read_accounts("", 9) == accounts
+    assert Outbox(await copy.store.outbox(), "new", has_journal=False).link.stopped

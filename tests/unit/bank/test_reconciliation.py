@@ -1,0 +1,223 @@
+"""Reconciling and querying an institution's ledger while payments flow, calls hang, and commands are cut off."""
+
+import asyncio
+import threading
+from unittest.mock import Mock
+
+import pytest
+
+from interbank.connector import CLEARING, SUSPENSE, UNAPPLIED, Transfer
+from interbank.v1 import bank_pb2 as pb
+from nodes.audit.checks import check_journal
+from nodes.bank import connector, service
+from nodes.bank.connector import LedgerError
+from nodes.bank.reconciliation import NotApproved, reconcile, wait_for_corrections
+from nodes.core import outbox
+from nodes.core.models import Reason
+from nodes.rpc.errors import Unavailable
+from nodes.storage import database_at
+from nodes.storage.copy import copy_node
+from tests.unit.bank.test_own_ledger import (  # noqa: F401 - fixtures
+    authorization,
+    balances,
+    ledger,
+    node,
+    payment,
+    start,
+    until,
+)
+
+# ruff: noqa: F811 - the parameters are those fixtures
+
+
+async def correct(node, **options):
+    response = await reconcile(node.engine, node.engine.ledger, correct=True, **options)
+    assert await wait_for_corrections(node.engine) == 0
+    return response
+
+
+async def compare(node):
+    return await reconcile(node.engine, node.engine.ledger, correct=False)
+
+
+async def forget(node, ledger, transaction):
+    """Pay, and restore the ledger to what it was before."""
+    backup = ledger.backup()
+    await node.pay(transaction)
+    ledger.restore(backup)
+    await until(lambda: node.status.stopped)
+
+
+def delay(ledger, call):
+    """Make a call wait, before it takes effect, until the returned event is set."""
+    may_return, original = threading.Event(), getattr(ledger, call)
+    setattr(ledger, call, lambda items: may_return.wait(30) and original(items))
+    return may_return
+
+
+async def test_transfers_that_are_under_way_are_no_differences(node, ledger):
+    await node.vote(committed := payment(10))
+    may_return = delay(ledger, "transfer")
+    await node.decide(committed, True)
+    await node.begin(payment(30))
+    await until(lambda: node.status.outbox == 2)
+    assert await node.reconcile() == {}
+    assert (await correct(node)).is_corrected
+    assert (node.status.outbox, node.status.stopped) == (2, "")
+    may_return.set()
+
+
+async def test_nothing_is_corrected_while_a_call_that_has_timed_out_may_still_apply(node, ledger, monkeypatch):
+    await node.vote(paid := payment(10))
+    monkeypatch.setattr(connector, "CALL_TIMEOUT_S", 0.5)
+    may_return = delay(ledger, "transfer")
+    await node.decide(paid, True)
+    ledger.applied.append(Transfer("0" * 32, "alice", "alice", 1, "INR", "unexpected"))
+    await until(lambda: node.status.stopped)
+    monkeypatch.undo()
+    with pytest.raises(LedgerError, match="has not returned"):
+        await correct(node)
+    may_return.set()
+    await until(lambda: not node.engine.ledger.is_transferring)
+    assert (await correct(node)).difference_count == 0
+    assert balances(ledger) == {"alice": 90, CLEARING: 10}
+
+
+async def test_a_transfer_that_applies_after_its_correction_stops_the_node_again(node, ledger):
+    backup = ledger.backup()
+    await node.pay(payment(5, "carol@SBI", "bob@COOP"))
+    [late] = ledger.applied
+    await until(lambda: node.engine._state.own_ledger.outbox.link.position)
+    ledger.restore(backup)
+    await until(lambda: node.status.stopped)
+    await correct(node)
+    ledger.transfer([late])
+    await until(lambda: node.status.stopped)
+    await correct(node)
+    assert balances(ledger) == {"alice": 100, "bob": 5, CLEARING: -5}
+
+
+async def test_an_interrupted_correction_leaves_the_node_stopped_and_can_be_repeated(start, ledger):
+    async with start() as node:
+        await forget(node, ledger, payment(10))
+        may_return = delay(ledger, "accounts")
+        correcting = asyncio.create_task(correct(node))
+        await until(lambda: node.engine.ledger._running["accounts"])
+        correcting.cancel()
+        may_return.set()
+    async with start() as node:
+        assert (await node.vote(payment(1))).reason is Reason.BANK_UNAVAILABLE
+        await correct(node)
+        await correct(node)
+        assert balances(ledger) == {"alice": 90, CLEARING: 10}
+
+
+async def test_only_the_differences_that_were_reviewed_are_corrected(node, ledger):
+    await node.vote(held := payment(7))
+    await forget(node, ledger, payment(10))
+    reviewed = await compare(node)
+    await node.decide(held, False)
+    changed = await correct(node, digest=reviewed.digest)
+    assert (changed.is_corrected, balances(ledger)) == (False, {"alice": 93, SUSPENSE: 7})
+    assert (await correct(node, digest=changed.digest)).is_corrected
+    assert balances(ledger) == {"alice": 90, CLEARING: 10}
+
+
+async def test_a_bank_approves_exactly_one_correction(node, ledger, tmp_path):
+    proposed, approved = tmp_path / "corrections.proposed", tmp_path / "corrections.approved"
+    await forget(node, ledger, payment(10))
+    approved.write_text("alice -1\n")
+    with pytest.raises(NotApproved, match="renames"):
+        await correct(node, approvals=tmp_path)
+    assert proposed.read_text().splitlines()[1:] == ["@clearing +10", "alice -10"]
+    assert balances(ledger) == {"alice": 100}
+    proposed.replace(approved)
+    backup = ledger.backup()
+    await correct(node, approvals=tmp_path)
+    assert balances(ledger) == {"alice": 90, CLEARING: 10}
+    ledger.restore(backup)
+    await until(lambda: node.status.stopped)
+    with pytest.raises(NotApproved):
+        await correct(node, approvals=tmp_path)
+
+
+async def test_what_a_customer_has_spent_meanwhile_is_taken_from_unapplied(node, ledger):
+    await forget(node, ledger, payment(10))
+    ledger.balances["alice"] = 0
+    await correct(node)
+    assert balances(ledger) == {UNAPPLIED: -10, CLEARING: 10}
+    after = await compare(node)
+    assert (after.difference_count, after.unapplied_minor) == (0, {"alice": "-10"})
+
+
+async def test_a_transfer_in_another_currency_is_a_finding(node, ledger):
+    await node.pay(payment(10))
+    ledger.applied.append(Transfer("0" * 32, "alice", "bob", 1, "EUR", "other"))
+    assert "another currency" in (await compare(node)).findings[0]
+
+
+async def test_a_copy_with_holds_and_authorizations_does_not_vote_until_it_is_corrected(start, ledger, tmp_path):
+    path, copy = tmp_path / "COOP.db", tmp_path / "copy.db"
+    async with start() as node:
+        await node.pay(payment(10))
+        await node.pay(authorization(20))
+        await node.vote(held := payment(30))
+    with database_at(path).read_bank("COOP") as records:
+        await copy_node(records, database_at(copy))
+    with database_at(copy).read_bank("COOP") as records:
+        assert (records.has_own_ledger, list(check_journal(records))) == (True, [])
+    async with start() as node:
+        await node.decide(held, True)
+        await node.drain()
+    copy.replace(path)
+    async with start() as node:
+        assert (await node.vote(payment(1))).reason is Reason.BANK_UNAVAILABLE
+        await correct(node)
+        assert balances(ledger) == {"alice": 40, SUSPENSE: 50, CLEARING: 10}
+        await node.decide(held, False)
+        await node.drain()
+        assert balances(ledger) == {"alice": 70, SUSPENSE: 20, CLEARING: 10}
+
+
+def test_the_error_of_a_call_that_is_not_repeated_is_forgotten_after_a_minute():
+    idle = outbox.Outbox({}, "generation", has_journal=False)
+    idle.note_result("accounts", "refused", 0)
+    idle.note_result("transfers", "", 59_000_000)
+    assert idle.error == "refused"
+    idle.note_result("transfers", "", 60_000_000)
+    assert not idle.error
+
+
+# -- balances -------------------------------------------------------------------
+
+
+def service_of(node):
+    return service.BankService("COOP", node.engine, None, Mock())
+
+
+async def test_a_node_that_has_stopped_shows_no_balance(node, ledger):
+    await forget(node, ledger, authorization(10))
+    with pytest.raises(Unavailable, match="reconciled"):
+        await service_of(node).GetBalances(pb.GetBalancesRequest(user="alice"), None)
+
+
+async def test_balance_queries_that_hang_fail_and_leave_threads_for_payments(node, ledger):
+    may_return, bank = delay(ledger, "accounts"), service_of(node)
+    queries = [bank.GetBalances(pb.GetBalancesRequest(user="alice"), None) for _ in range(100)]
+    assert {type(each) for each in await asyncio.gather(*queries, return_exceptions=True)} == {Unavailable}
+    await node.pay(payment(10))
+    assert not node.status.error
+    may_return.set()
+
+
+async def test_an_account_that_is_no_longer_linked_does_not_end_the_list_of_balances(node, ledger):
+    await node.pay(payment(10, payee="bob@COOP"))
+    del ledger.balances["alice"]
+    listed = await service_of(node).ListBalances(pb.ListBalancesRequest(limit=1), None)
+    assert [(each.account, each.posted_minor) for each in listed.balances] == [("bob@COOP", 10)]
+
+
+async def test_totals_do_not_count_net_flows_as_balances(node):
+    await node.pay(payment(10))
+    [totals] = (await service_of(node).GetTotals(pb.GetTotalsRequest(), None)).totals
+    assert (totals.customers_minor, totals.external_flow_minor) == (0, -10)
