@@ -2,7 +2,8 @@
 
 Any two banks must agree on what they owe each other. Each bank's own ledger sums to zero, which the bank verifies
 at its start and the audit verifies too, so agreement proves that the total is unchanged. A check reads one row per
-pair of banks, whatever the number of accounts and payments.
+pair of banks, whatever the number of accounts and payments. Of a bank with its own ledger it covers the debts, but
+not the balances.
 """
 
 import asyncio
@@ -59,12 +60,15 @@ class BalanceMonitor:
         for attempt in range(_ATTEMPTS):
             if attempt:
                 await asyncio.sleep(_ATTEMPT_INTERVAL_S)
-            positions = (await self._snapshots.take()).positions
+            snapshot = await self._snapshots.take()
+            positions = snapshot.positions
             imbalances = check_positions(positions)
             if not imbalances:
                 paid_in = sum_paid_in(positions).items()
                 totals = ", ".join(f"{format_amount(minor, currency)} {currency}" for currency, minor in paid_in)
-                return BalanceCheck(f"OK {totals}", False, time.monotonic())
+                outside = ", ".join(each.bank for each in snapshot.banks if each.has_own_ledger)
+                exclusion = f", not counting the balances at {outside}" if outside else ""
+                return BalanceCheck(f"OK {totals}{exclusion}", False, time.monotonic())
         if len(imbalances) > _IMBALANCES_SHOWN_MAX:
             imbalances[_IMBALANCES_SHOWN_MAX:] = [f"{len(imbalances) - _IMBALANCES_SHOWN_MAX} more differences"]
         self._log.critical("balance_check_failed", imbalances=imbalances)

@@ -56,6 +56,11 @@ METRICS = {
     "bank_in_doubt": "Prepared transactions whose decision the bank does not know.",
     "bank_in_doubt_seconds": "Age of the oldest transaction in doubt.",
     "bank_net_due_minor": "What the bank owes all other banks in total.",
+    "own_ledger_outbox": "Transfers that the bank's own ledger has not answered.",
+    "own_ledger_outbox_seconds": "Age of the oldest of them.",
+    "own_ledger_failing": "Whether calls of the bank's connector have failed in the last minute.",
+    "own_ledger_stopped": "Whether the bank declines payments until its own ledger is reconciled.",
+    "own_ledger_unapplied_total": "Transfers that went to @unapplied in place of a customer's account.",
 }
 """The description of each metric, by its name after ``interbank_``."""
 
@@ -91,6 +96,13 @@ def status_samples(status: GetStatusResponse) -> Iterator[Sample]:
         yield "bank_in_doubt", {}, status.bank.in_doubt
         yield "bank_in_doubt_seconds", {}, status.bank.oldest_in_doubt_ms / 1000
         yield "bank_net_due_minor", {}, status.bank.net_due_minor
+    if status.bank.HasField("own_ledger"):
+        outside = status.bank.own_ledger
+        yield "own_ledger_outbox", {}, outside.outbox
+        yield "own_ledger_outbox_seconds", {}, outside.oldest_ms / 1000
+        yield "own_ledger_failing", {}, bool(outside.error)
+        yield "own_ledger_stopped", {}, bool(outside.stopped)
+        yield "own_ledger_unapplied_total", {}, outside.redirected
 
 
 def _gateway_samples(gateway: GatewayStatus) -> Iterator[Sample]:

@@ -12,7 +12,7 @@ from orchestrator.console.monitor import Fault
 from orchestrator.console.pages import live, page, render
 from orchestrator.console.sessions import CurrentSession
 from orchestrator.console.state import Console, CurrentConsole
-from orchestrator.ops.status import count_in_doubt, leaders, list_warnings
+from orchestrator.ops.status import count_in_doubt, describe_own_ledger, leaders, list_warnings
 
 _REFRESH_INTERVAL_S = 0.3
 """A killed node is back within a second, and the outage must be seen."""
@@ -69,6 +69,11 @@ def _describe(console: Console) -> dict[str, Any]:
         "latest_faults": {node: fault for fault in monitor.faults for node in fault.nodes},
         "in_doubt": count_in_doubt(monitor.nodes),
         "warnings": list_warnings(monitor.nodes),
+        "own_ledgers": {
+            node["node"]: describe_own_ledger(node["counters"]["own_ledger"])
+            for node in leaders(monitor.nodes)
+            if "own_ledger" in node["counters"]
+        },
         "ledgers": monitor.judge_ledgers(now),
         "checked_at": check and datetime.fromtimestamp(check.at, UTC),
         "times": [start, *times],

@@ -38,6 +38,23 @@ groups:
         expr: interbank_money_conserved_age_seconds > 600
         labels: {severity: warning}
         annotations: {summary: "The gateway cannot check whether the ledgers balance. Run `cluster audit`."}
+      - alert: InterbankOwnLedgerStopped
+        expr: interbank_own_ledger_stopped == 1
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }} declines payments until it is reconciled. Run `cluster reconcile`."}
+      - alert: InterbankOwnLedgerFailing
+        expr: interbank_own_ledger_failing == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }} cannot use its own ledger. `cluster status` shows the error."}
+      - alert: InterbankOwnLedgerBehind
+        expr: interbank_own_ledger_outbox_seconds > 60
+        labels: {severity: critical}
+        annotations: {summary: "The ledger of {{ $labels.node }} has not answered a transfer for a minute."}
+      - alert: InterbankOwnLedgerUnapplied
+        expr: delta(max by (cluster, node) (interbank_own_ledger_unapplied_total)[1h:1m]) > 0
+        labels: {severity: warning}
+        annotations: {summary: "An account at {{ $labels.node }} has refused a transfer. `cluster reconcile` names it."}
       - alert: InterbankNetDebitCapNearlyUsed
         expr: interbank_net_debit_cap_used_minor >= 0.8 * interbank_net_debit_cap_minor
         labels: {severity: warning}

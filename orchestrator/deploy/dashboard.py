@@ -30,6 +30,11 @@ _PANELS = (
     _Panel("Ledgers balance", "bool_yes_no", {"at the last check": "min(interbank_money_conserved{})"}),
     _Panel("Ready replicas", "short", {"{{node}}": "sum by (node) (interbank_node_ready{})"}),
     _Panel("Oldest transaction in doubt", "s", {"{{node}}": "max by (node) (interbank_bank_in_doubt_seconds{})"}),
+    _Panel(
+        "Oldest transfer that an own ledger has not answered",
+        "s",
+        {"{{node}}": "max by (node) (interbank_own_ledger_outbox_seconds{})"},
+    ),
     _Panel("Warnings", "short", {"{{node}}": "sum by (node) (interbank_warnings{})"}),
     _Panel(
         "Net debit cap used",

@@ -180,6 +180,8 @@ def _hints(nodes: Nodes) -> Iterator[str]:
     for node in nodes:
         if node["state"] in ("FATAL", "STOPPED"):
             yield "up"
+        if node["counters"].get("own_ledger", {}).get("stopped"):
+            yield f"reconcile {node['node']}"
         if _is_revoked(node):
             yield f"certs rotate {node['node']}"
         if node["name"] == node["node"] and node["state"] == "REMOTE" and not node["is_responding"]:
@@ -307,10 +309,19 @@ def _describe_node(node: Node, in_doubt: int) -> str:
         return str(node["reason"]) + ("" if next_start_s is None else f"; next start in {next_start_s:.1f} s")
     if "committed" in counters:
         return f"{counters['committed']:,} committed, {counters['declined']:,} declined, {in_doubt} in doubt"
+    parts = [describe_own_ledger(counters["own_ledger"])] if "own_ledger" in counters else []
     if "net_due_minor" in counters and counters["currency"]:
         net_minor = -counters["net_due_minor"]
-        return f"net {'+' if net_minor > 0 else ''}{format_amount(net_minor, counters['currency'])}"
-    return ""
+        parts.insert(0, f"net {'+' if net_minor > 0 else ''}{format_amount(net_minor, counters['currency'])}")
+    return "; ".join(parts)
+
+
+def describe_own_ledger(outside: Mapping[str, Any]) -> str:
+    """Return the state of a bank's own ledger in a few words. The node's warnings have the reasons."""
+    state = " stopped" if outside["stopped"] else " failing" if outside["error"] else ""
+    age = f" (oldest {outside['oldest_ms'] / 1000:.1f} s)" if outside["outbox"] else ""
+    redirected = f", {outside['redirected']:,} unapplied" if outside["redirected"] else ""
+    return f"own ledger{state}, outbox {outside['outbox']:,}{age}{redirected}"
 
 
 def _describe_balance_check(nodes: Nodes) -> str:

@@ -217,6 +217,15 @@ def _counters_from_proto(status: operator_pb2.GetStatusResponse, role: str) -> M
     values = {
         field.name: getattr(detail, field.name) for field in detail.DESCRIPTOR.fields if field.message_type is None
     }
+    if status.bank.HasField("own_ledger"):
+        outside = status.bank.own_ledger
+        values["own_ledger"] = {
+            "outbox": outside.outbox,
+            "oldest_ms": outside.oldest_ms,
+            "error": _sanitize(outside.error),
+            "stopped": _sanitize(outside.stopped),
+            "redirected": outside.redirected,
+        }
     if role == "gateway":
         values["banks"] = [
             {"name": _sanitize(each.name), "is_connected": each.is_connected} for each in status.gateway.banks

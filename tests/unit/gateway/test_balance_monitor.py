@@ -16,10 +16,12 @@ from tests.support.logs import SILENT
 UNAVAILABLE = SnapshotUnavailable("HDFC is unavailable")
 
 
-def snapshot(hdfc_owes_icici, icici_owes_hdfc):
+def snapshot(hdfc_owes_icici, icici_owes_hdfc, own_ledger=""):
     banks = [
         pb.BankSnapshot(
-            bank=bank, totals=[pb.SnapshotTotals(currency="INR", paid_in_minor=1000, due_to_minor={other: due})]
+            bank=bank,
+            has_own_ledger=bank == own_ledger,
+            totals=[pb.SnapshotTotals(currency="INR", paid_in_minor=1000, due_to_minor={other: due})],
         )
         for bank, other, due in (("HDFC", "ICICI", hdfc_owes_icici), ("ICICI", "HDFC", icici_owes_hdfc))
     ]
@@ -30,13 +32,14 @@ def snapshot(hdfc_owes_icici, icici_owes_hdfc):
     ("snapshots", "summary", "error"),
     [
         ([snapshot(30, -30)], "OK 20.00 INR", ""),
+        ([snapshot(30, -30, "HDFC")], "OK 20.00 INR, not counting the balances at HDFC", ""),
         ([snapshot(30, 0), snapshot(30, -30)], "OK 20.00 INR", ""),
         ([snapshot(30, 0)] * 3, "FAILED: HDFC and ICICI disagree", ""),
         ([UNAVAILABLE], None, "HDFC is unavailable"),
         ([snapshot(0, 0), UNAVAILABLE], "OK 20.00 INR", "HDFC is unavailable"),
         ([UNAVAILABLE, snapshot(0, 0)], "OK 20.00 INR", ""),
     ],
-    ids=["balanced", "transient", "lasting", "no snapshot", "bank lost", "bank back"],
+    ids=["balanced", "own ledger", "transient", "lasting", "no snapshot", "bank lost", "bank back"],
 )
 async def test_the_monitor_keeps_the_latest_result_and_error(monkeypatch, snapshots, summary, error):
     for interval in ("_INTERVAL_S", "_RETRY_INTERVAL_S", "_ATTEMPT_INTERVAL_S"):

@@ -16,6 +16,7 @@ from orchestrator import deploy
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.deploy.dashboard import dashboard
 from orchestrator.ops import metrics
+from orchestrator.ops.status import status_rows
 from orchestrator.supervisor.control import SupervisorTimeout
 from orchestrator.supervisor.health_check import _status_from_proto
 from tests.support.tools import require_programs
@@ -57,6 +58,10 @@ BANK = GetStatusResponse(
     is_ready=True,
     certificate={"not_after": {"seconds": 86_400}},
     bank={"in_doubt": 2, "oldest_in_doubt_ms": 1_500, "net_due_minor": -1_250, "currency": "INR"},
+)
+OWN_LEDGER = GetStatusResponse(
+    is_ready=True,
+    bank={"own_ledger": {"outbox": 3, "oldest_ms": 2_500, "error": "transfer: \x1b[2J", "redirected": 1}},
 )
 
 
@@ -167,12 +172,20 @@ def promtool(*arguments, stdin=""):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+def test_the_state_of_an_own_ledger_reaches_the_metrics_and_the_status(scrape):
+    bank = supervised("COOP", OWN_LEDGER)
+    assert 'interbank_own_ledger_outbox_seconds{node="COOP"} 2.5' in scrape(bank)
+    assert 'interbank_own_ledger_failing{node="COOP"} 1.0' in scrape(bank)
+    assert status_rows([bank])[0]["info"] == "own ledger failing, outbox 3 (oldest 2.5 s), 1 unapplied"
+    assert "\x1b" not in bank["counters"]["own_ledger"]["error"]
+
+
 def test_promtool_finds_nothing_wrong_with_the_metrics(scrape):
     promtool("check", "metrics", stdin=scrape(supervised("gateway-1", GATEWAY), supervised("HDFC", BANK)))
 
 
 def test_the_nodes_serve_every_metric_that_is_described_or_that_an_alert_names():
-    served = {name for status in (GATEWAY, BANK) for name, _, _ in status_samples(status)}
+    served = {name for status in (GATEWAY, BANK, OWN_LEDGER) for name, _, _ in status_samples(status)}
     named = {name for rule in RULES for name in re.findall(r"interbank_(\w+)", rule["expr"])}
     assert named - served == {"supervisor_responding"}
     assert set(METRICS) - served == {"payment_seconds"}  # a histogram's samples have suffixes
@@ -181,7 +194,7 @@ def test_the_nodes_serve_every_metric_that_is_described_or_that_an_alert_names()
 def test_each_query_of_the_dashboard_finds_data_in_what_the_nodes_serve(tmp_path):
     series = [
         {"series": f"interbank_{name}{{{', '.join(pairs)}}}", "values": f"{float(value)}+{abs(float(value))}x10"}
-        for status in (GATEWAY, BANK)
+        for status in (GATEWAY, OWN_LEDGER)
         for name, labels, value in status_samples(status)
         if (
             pairs := [
@@ -213,6 +226,10 @@ CASES = {
     "InDoubtTooLong": ("interbank_bank_in_doubt_seconds", ["2x10"], ["0x8 30 90"]),
     "BalanceCheckFailed": ("interbank_money_conserved", ["1x10"], ["1x9 0"]),
     "BalanceCheckOverdue": ("interbank_money_conserved_age_seconds", ["5x10"], ["5+60x10"]),
+    "OwnLedgerStopped": ("interbank_own_ledger_stopped", ["0x10"], ["0x9 1"]),
+    "OwnLedgerFailing": ("interbank_own_ledger_failing", ["0x8 1 1"], ["1x10"]),
+    "OwnLedgerBehind": ("interbank_own_ledger_outbox_seconds", ["2x10"], ["0x8 30 90"]),
+    "OwnLedgerUnapplied": ("interbank_own_ledger_unapplied_total", ["3x4 stale", "_x5 3x5"], ["3x8 4 4"]),
     "NetDebitCapNearlyUsed": ("interbank_net_debit_cap_used_minor", ["-900x5 799x4"], ["0x9 800"]),
     "CertificateExpiring": ("interbank_node_certificate_expiry_seconds", *EXPIRIES),
     "ClientCertificateExpiring": ("interbank_client_certificate_expiry_seconds", *EXPIRIES),
