@@ -27,11 +27,13 @@ class MoneyTotals(NamedTuple):
     paid_in: int
     customers: int
     in_transit: int
+    external_flow: int = 0
+    """What the customers of banks with their own ledgers have received, net. ``customers`` excludes them."""
 
     @property
     def is_conserved(self) -> bool:
         """Whether no money was created or lost."""
-        return self.customers + self.in_transit == self.paid_in
+        return self.customers + self.in_transit + self.external_flow == self.paid_in
 
 
 class AuditReport(NamedTuple):
@@ -47,6 +49,8 @@ class AuditReport(NamedTuple):
     recoveries: Sequence[Recovery] = ()
     warnings: Sequence[Finding] = ()
     """Unresolved contradictions that nodes reported, and receipts that a heuristic decision overruled."""
+    own_ledgers: Sequence[str] = ()
+    """The banks that have their own ledgers, about which these records say nothing."""
 
     @property
     def findings_and_warnings(self) -> list[Finding]:
@@ -108,6 +112,7 @@ def audit(
         resolutions=gateway.resolutions,
         recoveries=gateway.recoveries,
         warnings=warnings,
+        own_ledgers=[bank.name for bank in banks if bank.has_own_ledger],
     )
 
 
@@ -186,26 +191,27 @@ class _JournalChecker:
 
 
 def _sum_money(banks: Sequence[BankRecords], in_transit: Counter[str]) -> dict[str, MoneyTotals]:
-    paid_in, customers = Counter[str](), Counter[str]()
+    paid_in, customers, flows = Counter[str](), Counter[str](), Counter[str]()
     for bank in banks:
         for account in bank.accounts:
             if account.is_customer:
-                customers[account.currency] += account.posted
+                (flows if account.is_external else customers)[account.currency] += account.posted
             elif account.name == paid_in_account(account.currency):
                 paid_in[account.currency] -= account.posted
     return {
-        currency: MoneyTotals(paid_in[currency], customers[currency], in_transit[currency])
-        for currency in sorted({*paid_in, *customers, *in_transit})
+        currency: MoneyTotals(paid_in[currency], customers[currency], in_transit[currency], flows[currency])
+        for currency in sorted({*paid_in, *customers, *in_transit, *flows})
     }
 
 
 def _check_money(money: Mapping[str, MoneyTotals]) -> Iterator[Finding]:
-    for currency, (paid_in, customers, in_transit) in money.items():
-        if surplus := customers + in_transit - paid_in:
+    for currency, (paid_in, customers, in_transit, flow) in money.items():
+        if surplus := customers + in_transit + flow - paid_in:
+            outside = f" {format_money(flow, currency)} has gone to banks' own ledgers," if flow else ""
             yield Finding(
                 "money",
                 currency,
                 f"customers own {format_money(customers, currency)}, {format_money(in_transit, currency)} is in"
-                f" transit, and {format_money(paid_in, currency)} was paid in:"
+                f" transit,{outside} and {format_money(paid_in, currency)} was paid in:"
                 f" {format_money(abs(surplus), currency)} {'too much' if surplus > 0 else 'is missing'}",
             )

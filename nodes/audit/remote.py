@@ -75,7 +75,9 @@ def read_snapshot(
             if attempt == _SNAPSHOT_ATTEMPTS:
                 raise
     with TemporaryFile() as spool:
-        yield nodes[0].gateway_records(spool, snapshot.epoch), [node.bank_records(spool) for node in nodes[1:]]
+        records = nodes[0].gateway_records(spool, snapshot.epoch)
+        readers = zip(nodes[1:], snapshot.banks, strict=True)
+        yield records, [node.bank_records(spool, has_outbox=each.has_own_ledger) for node, each in readers]
 
 
 class _RemoteReader:
@@ -116,7 +118,7 @@ class _RemoteReader:
             files=[each for page in state for each in page.files],
         )
 
-    def bank_records(self, spool: IO[bytes]) -> BankRecords:
+    def bank_records(self, spool: IO[bytes], *, has_outbox: bool) -> BankRecords:
         """Fetch a bank's journal and hash chain into ``spool``, and return all of its records."""
         return BankRecords(
             name=self._name,
@@ -124,6 +126,7 @@ class _RemoteReader:
             holds=[each for page in self._state for each in page.holds],
             entries=self._spool(spool, self._fetch_records(), list[Entry]),
             chain=self._hash_chain(spool),
+            has_outbox=has_outbox,
         )
 
     def _hash_chain(self, spool: IO[bytes], recoveries: Sequence[Recovery] = ()) -> Chain:

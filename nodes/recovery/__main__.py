@@ -35,6 +35,7 @@ _PATH = click.Path(path_type=Path)
 @click.option("--logs", type=_PATH, multiple=True, help="A folder with the gateway's transaction and audit logs.")
 @click.option("--by", "actor", required=True, help="The operator's name; recorded permanently.")
 @click.option("--reason", "reason", required=True, help="The reason; recorded permanently.")
+@click.option("--own-ledger/--built-in-ledger", default=None, help="Which the bank has.  [default: inferred]")
 @click.option("--dry-run", is_flag=True, help="Show the result without changing anything.")
 def main(  # noqa: PLR0913 - one for each option
     *,
@@ -49,6 +50,7 @@ def main(  # noqa: PLR0913 - one for each option
     logs: tuple[Path, ...],
     actor: str,
     reason: str,
+    own_ledger: bool | None,
     dry_run: bool,
 ) -> None:
     """Rebuild the database of NODE, which is `gateway` or a bank's name, and print the result as JSON."""
@@ -82,7 +84,7 @@ def main(  # noqa: PLR0913 - one for each option
                     )
                 )
         elif node in databases:
-            bank = LostBank(node, databases.pop(node))
+            bank = LostBank(node, databases.pop(node), own_ledger)
             result = asyncio.run(recover_bank(bank, decisions, databases, actor, reason, dry_run=dry_run))
         else:
             raise click.UsageError("the gateway needs --bank for every bank; a bank needs its own")

@@ -4,6 +4,9 @@ An old copy, if there is one, becomes the start of the new database, and is kept
 the accounts that release 1.0 opened without a transaction get the opening balances that the gateway's registry
 has. Nothing changes until the whole new database has been written and audited.
 
+Of a bank with its own ledger, only the net flows are rebuilt, without any call of that ledger. Its node then stays
+stopped until it is reconciled (`nodes.bank.reconciliation`).
+
 The new database is swapped in first, and then the gateway's database records the recovery. After a crash in
 between, the gateway rejects the bank until the same command is run again.
 """
@@ -25,6 +28,8 @@ from nodes.core.coordinator import Coordinator
 from nodes.core.hash_chain import PeerCheckpoint, check_checkpoint, genesis_head
 from nodes.core.ledger import LedgerChanges
 from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Reason
+from nodes.core.outbox import detach
+from nodes.core.participant import Participant
 from nodes.core.records import (
     GATEWAY,
     RECORDS_LOST,
@@ -48,6 +53,8 @@ class LostBank(Struct):
 
     name: str
     database: Database
+    has_own_ledger: bool | None = None
+    """None to infer it from the old copy, or else from how the bank has answered the gateway."""
 
 
 class OpeningAccounts(NamedTuple):
@@ -71,6 +78,7 @@ class BankRecoveryResult(Struct):
     paid_in_minor: int
     currency: str
     previous_file: str | None = None
+    has_own_ledger: bool = False
 
 
 async def recover_bank(
@@ -147,9 +155,12 @@ async def _rebuild(
     """Write the old copy to ``store``, then apply all decisions. ``checkpoint`` is the gateway's newest of it."""
     accounts = _declared_accounts(bank.name, gateway)
     confirmed_sequence = await _copy_old(bank, store, gateway) if bank.database.exists() else 0
+    if has_own_ledger := _has_own_ledger(bank, gateway):
+        accounts = OpeningAccounts(accounts.currency, {})
     is_stale = checkpoint and check_checkpoint(checkpoint, await store.chain_entry(checkpoint.number), GATEWAY)
     state, now_us = await load_state(bank.name, store), time.time_ns() // 1000
-    participant, ledger = state.participant, state.participant.ledger
+    ledger = state.participant.ledger
+    participant = state.participant = Participant(bank.name, ledger, has_own_ledger=has_own_ledger)
     ended, lost = Counter({Outcome.DECLINED: await _abort_undecided(state, gateway, now_us)}), 0
     opens = {
         each.transaction.payee: each
@@ -176,7 +187,7 @@ async def _rebuild(
         raise RecoveryError(f"{bank.name}'s database is up to date with the gateway: there is nothing to recover")
     state.chain.add_checkpoint(GATEWAY, gateway.chain.newest() or genesis_head(GATEWAY))
     state.chain.flush_checkpoints()
-    await store.commit(LedgerChanges(), state.chain.take_changes())
+    await store.commit(LedgerChanges(outbox=detach() if has_own_ledger else {}), state.chain.take_changes())
     return BankRecoveryResult(
         committed=ended[Outcome.COMMITTED],
         declined=ended[Outcome.DECLINED],
@@ -184,7 +195,33 @@ async def _rebuild(
         opened=opened,
         paid_in_minor=paid_in_minor,
         currency=accounts.currency,
+        has_own_ledger=has_own_ledger,
     )
+
+
+def _has_own_ledger(bank: LostBank, gateway: GatewayRecords) -> bool:
+    if bank.database.exists():
+        with bank.database.read_bank(bank.name) as old:
+            if any(each.is_customer for each in old.accounts):
+                if bank.has_own_ledger not in (None, old.has_own_ledger):
+                    kind = "its own" if old.has_own_ledger else "the built-in"
+                    raise RecoveryError(f"{bank.database} shows that {bank.name} has {kind} ledger")
+                return old.has_own_ledger
+            if old.has_own_ledger and bank.has_own_ledger is None:
+                return True
+    if bank.has_own_ledger is not None:
+        return bank.has_own_ledger
+    # Such a bank answers that each account exists, and is paid nothing in. So does one of release 1.0 whose
+    # accounts all began empty, until its first deposit or new account.
+    has_declined = False
+    for decision in _decisions_of(bank.name, gateway):
+        transaction, exists = decision.transaction, decision.reason is Reason.ACCOUNT_EXISTS
+        if (exists and transaction.amount_minor) or (
+            decision.is_committed and transaction.kind in (Kind.OPEN, Kind.DEPOSIT)
+        ):
+            return False
+        has_declined = has_declined or exists or decision.reason is Reason.MANAGED_BY_BANK
+    return has_declined
 
 
 def _declared_accounts(bank: str, gateway: GatewayRecords) -> OpeningAccounts:

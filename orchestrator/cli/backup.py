@@ -83,7 +83,8 @@ def restore(ctx: click.Context, *, source: Path, actor: str, output: str, folder
     never been started gets those of the backup. Later changes of users are repeated, from the gateway's current
     database and from its audit logs in logs/, and the command names the time for which it has neither. The logs
     have no passwords: a user who has changed theirs may need a new one. All users must log in again.
-    Webhook endpoints and their secrets become those of the backup.
+    Webhook endpoints and their secrets become those of the backup. A bank with its own ledger does not vote
+    until `cluster reconcile BANK --correct` has undone the later payments there too.
 
     \b
     Examples:
@@ -110,6 +111,7 @@ def restore(ctx: click.Context, *, source: Path, actor: str, output: str, folder
             "Certificates that were revoked after the backup are valid again: repeat `cluster certs revoke`."
         )
     lines += _access_notes(to_builtins(access))
+    lines += map(_reconciliation_note, report.own_ledgers)
     if ClusterFolder(source).database(API).exists():
         lines.append("Webhook endpoints are those of the backup: users must repeat later deletions and rotations.")
     lines += (f"The previous data of {node} is in {place}." for node, place in previous_databases.items())
@@ -123,6 +125,7 @@ def restore(ctx: click.Context, *, source: Path, actor: str, output: str, folder
         entries=report.entries,
         includes_configuration=includes_configuration,
         access=to_builtins(access),
+        own_ledgers=report.own_ledgers,
     )
 
 
@@ -130,6 +133,11 @@ def restore(ctx: click.Context, *, source: Path, actor: str, output: str, folder
 @click.argument("node", type=fold_node, shell_complete=complete_node)
 @click.option("--reason", required=True, help="The reason; recorded permanently, and shown by every audit.")
 @by_option
+@click.option(
+    "--own-ledger/--built-in-ledger",
+    default=None,
+    help="Which of them the bank has.  [default: as the records show]",
+)
 @click.option("--dry-run", is_flag=True, help="Show the result without changing anything.")
 @bank_files_option
 @output_option
@@ -139,6 +147,7 @@ def recover(
     node: str,
     reason: str,
     actor: str,
+    own_ledger: bool | None,
     dry_run: bool,
     bank_files: tuple[tuple[str, Path], ...],
     output: str,
@@ -150,7 +159,7 @@ def recover(
     existing one is corrupt, move it elsewhere first. If the latest database still exists, put it back instead.
 
     A bank's ledger is rebuilt from the gateway's decisions. That needs no other bank's database, so several
-    banks can be recovered one after another.
+    banks can be recovered one after another. One with its own ledger then needs `cluster reconcile --correct`.
 
     The gateway's decisions are rebuilt from the latest ledgers of all banks. A payment that any bank has posted
     was committed. The gateway's transactions.json and audit.log supply what the banks do not know: declines,
@@ -170,13 +179,15 @@ def recover(
     config, files = load_config(folder.config), dict(bank_files)
     _require_node(node, config.nodes)
     refuse_stale_files(config, needs_logs=node == GATEWAY)
-    result = recover_node(config, node, files, actor=actor, reason=reason, dry_run=dry_run)
+    result = recover_node(config, node, files, actor=actor, reason=reason, dry_run=dry_run, own_ledger=own_ledger)
     counts = f"{result['committed']:,} committed and {result['declined']:,} declined transactions"
     previous = f"; the previous database is {result['previous_file']}" if result["previous_file"] else ""
     lines = [
         f"{counts} would be rebuilt; nothing was changed." if dry_run else f"{counts} were rebuilt{previous}."
     ]
     lines += _gateway_recovery_notes(result) if node == GATEWAY else _bank_recovery_notes(result)
+    if result.get("has_own_ledger"):
+        lines.append(_reconciliation_note(node))
     if node in config.remote_banks and not config.nodes[node].database and not dry_run:
         # SQLite would apply the old WAL to the new database.
         lines.append(
@@ -193,6 +204,13 @@ def _next_step(folder: ClusterFolder) -> str:
         "The deployed nodes do not have the new SQLite files or settings yet. While they are stopped, move"
         " each state/NODE.db into its node's data folder, make the node's user its owner, and delete NODE.db-wal"
         " there. Export again, start them, and run `cluster apply`."
+    )
+
+
+def _reconciliation_note(bank: str) -> str:
+    return (
+        f"{bank} has its own ledger, which this does not change. Once it is up, it declines payments until you run"
+        f" `cluster reconcile {bank} --correct --reason WHY`."
     )
 
 

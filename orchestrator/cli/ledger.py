@@ -58,7 +58,7 @@ def audit(
 
     All records are read from one consistent snapshot, while payments continue. The audit verifies each node's
     hash chain, each account against its journal, each payment at the gateway and at its banks, and the total of
-    all money.
+    all money. A bank's own ledger is reconciled as by `cluster reconcile`, except with --files.
 
     A warning names a payment on which a bank has contradicted the gateway, until an operator resolves it, or one
     whose heuristic decision differs from the outcome that its payer received. Only findings fail the audit.
@@ -97,7 +97,7 @@ def audit(
                 if output == "json":
                     click.echo(json.dumps(report_to_json(report)))
                 else:
-                    *details, summary = describe_report(report)
+                    *details, summary = describe_report(report, is_offline=files)
                     _echo([*details, f"{_time_of_day()}  {summary}" if watch else summary])
                 if not watch:
                     sys.exit(AUDIT_FAILED if report.findings else OK)

@@ -31,6 +31,7 @@ COMMANDS = {
     "ps": ("monitoring:ps", "Show the processes of the cluster."),
     "restart": ("lifecycle:restart", "Restart one node, or all of them one after another."),
     "audit": ("ledger:audit", "Check that all records agree and that no money was made or lost."),
+    "reconcile": ("reconcile:reconcile", "Compare a bank's own ledger with its node, and correct it."),
     "indoubt": ("ledger:indoubt", "List and resolve payments whose outcome a bank does not know."),
     "backup": ("backup:backup", "Back up the databases, configuration and keys."),
     "restore": ("backup:restore", "Replace the databases with those of a backup."),

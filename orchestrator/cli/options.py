@@ -26,6 +26,7 @@ _NETWORK_COMMANDS = (
     "apply",
     "user",
     "audit",
+    "reconcile",
     "payment",
     "indoubt",
     "account",

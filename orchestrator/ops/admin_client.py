@@ -28,7 +28,7 @@ from interbank.v1 import (
     settlement_pb2_grpc,
 )
 from nodes.core.validation import INQUIRY_MAX, ProtocolError, parse_payment_id
-from nodes.wire.validation import validate_attempts, validate_holds
+from nodes.wire.validation import validate_attempts, validate_holds, validate_reconciliation
 from orchestrator.config.cluster_yaml import ClusterConfig, Member
 from orchestrator.config.paths import ClusterFolder, require_certificates
 
@@ -38,6 +38,8 @@ NO_RESPONSE = "it does not respond"
 """The reason given for a node that is down or timed out."""
 _SLOW_CALL_TIMEOUT_S = 60.0
 """For calls that wait for all banks or read many records."""
+_RECONCILE_TIMEOUT_S = 3600.0
+"""The bank reads every transfer that it has ever made, and gives up on a ledger that stops answering."""
 _FAILOVER_PAUSES_S = 0.5, 1.0, 1.5
 """Between the attempts of a call to a node with replicas, which is unavailable while its leader changes."""
 
@@ -229,6 +231,14 @@ class AdminClient(Connection):
         with self._validating():
             validate_attempts(response)
         return list(response.transactions)
+
+    def reconcile(self, **fields: Any) -> bank_pb2.ReconcileResponse:
+        """Compare a bank's own ledger with its node's records. ``fields`` are those of `ReconcileRequest`."""
+        request = bank_pb2.ReconcileRequest(**fields)
+        response = self._call(lambda: self._bank.Reconcile, request, timeout=_RECONCILE_TIMEOUT_S)
+        with self._validating():
+            validate_reconciliation(response)
+        return response
 
     def is_prepared(self, payment_id: str) -> bool:
         """Return whether the bank has voted yes on a payment and has not received the decision."""

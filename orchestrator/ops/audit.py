@@ -26,6 +26,7 @@ from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
 from orchestrator.config.lock import cluster_read_lock
 from orchestrator.ops.admin_client import connect_bank, connect_gateway
 from orchestrator.ops.drift import check_drift
+from orchestrator.ops.reconcile import audit_own_ledger
 from orchestrator.ops.status import describe_nodes, is_down
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import pluralize
@@ -41,7 +42,7 @@ _OUTCOMES = {OutboxState.COMMITTED: Outcome.COMMITTED, OutboxState.DECLINED: Out
 
 
 def audit_running(config: ClusterConfig, outbox: Path | None = None) -> AuditReport:
-    """Audit a running cluster, and the outcomes in a client's ``outbox``.
+    """Audit a running cluster, its banks' own ledgers, and the outcomes in a client's ``outbox``.
 
     A reconnect during a snapshot can cause a spurious finding, so only findings that recur in three snapshots
     are reported. Raises `interbank.ClientError` while a node is unavailable, with notes on the likely cause.
@@ -61,7 +62,8 @@ def audit_running(config: ClusterConfig, outbox: Path | None = None) -> AuditRep
         if is_down(nodes):
             error.add_note("the cluster is down: `cluster audit --files` audits its databases")
         raise
-    return report
+    outside = [each for name in report.own_ledgers for each in audit_own_ledger(config, name)]
+    return report._replace(findings=[*report.findings, *outside])
 
 
 def _audit_snapshot(config: ClusterConfig, outbox: Path | None) -> AuditReport:
@@ -193,10 +195,12 @@ def describe_money(report: AuditReport) -> str:
     """Return ``OK`` or ``FAILED`` for the conservation of money, followed by the total of each currency."""
     money = report.money.items()
     amounts = ", ".join(f"{format_amount(totals.paid_in, currency)} {currency}" for currency, totals in money)
+    if report.own_ledgers:
+        amounts += f", not counting the balances at {', '.join(report.own_ledgers)}"
     return f"{'OK' if all(totals.is_conserved for _, totals in money) else 'FAILED'} {escape_unprintable(amounts)}"
 
 
-def describe_report(report: AuditReport) -> list[str]:
+def describe_report(report: AuditReport, *, is_offline: bool = False) -> list[str]:
     """Return a line for each finding, warning and operator action, and a summary as the last line."""
     lines = list(map(str, report.findings_and_warnings))
     for recovery in report.recoveries:
@@ -207,6 +211,13 @@ def describe_report(report: AuditReport) -> list[str]:
         f" {format_payment_id(each.payment_id)} of {each.initiator}, epoch {each.epoch}: {each.reason}"
         for each in report.resolutions
     )
+    for name in report.own_ledgers:
+        scope = (
+            f"it was not read, so run `cluster reconcile {name}` when the bank is up"
+            if is_offline
+            else "only the node's transfers are compared with it, not its balances or its other business"
+        )
+        lines.append(f"{name} has its own ledger: {scope}")
     counts = f"{pluralize(report.decisions, 'decision')}, {pluralize(report.entries, 'entry', 'entries')}"
     verdict = f"FAILED, findings: {len(report.findings)}" if report.findings else "all records agree"
     lines.append(f"money {describe_money(report)} | {counts} | {report.in_doubt} in doubt | {verdict}")
@@ -219,6 +230,7 @@ def report_to_json(report: AuditReport) -> dict[str, object]:
         "audited_at": datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
         "is_clean": not report.findings,
         "money": {currency: totals._asdict() for currency, totals in report.money.items()},
+        "own_ledgers": report.own_ledgers,
         "decisions": report.decisions,
         "entries": report.entries,
         "in_doubt": report.in_doubt,

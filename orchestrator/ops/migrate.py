@@ -20,6 +20,8 @@ from interbank.sanitize import decode_text
 from nodes.audit.checks import AuditReport, audit
 from nodes.common.location import Location, PostgresLocation
 from nodes.common.platform import fsync_directory
+from nodes.core.hash_chain import ChainPage
+from nodes.core.ledger import LedgerChanges
 from nodes.storage import database_at
 from nodes.storage.copy import copy_node, read_node
 from nodes.storage.interface import Database, SessionChanges
@@ -115,9 +117,10 @@ def _copy(node: str, source: Database, staged: Database, time_zone: ZoneInfo) ->
 
 
 async def _finish_copy(node: str, source: Database, staged: Database) -> None:
-    """Copy the gateway's sessions and bank addresses. Closing a store also merges its WAL into its file."""
+    """Copy sessions, addresses and a bank's outbox. Closing a store also merges its WAL into its file."""
     if node != GATEWAY:
-        await (await source.open_bank(node)).close()
+        async with await source.open_bank(node) as file, await staged.open_bank(node) as copy:
+            await copy.commit(LedgerChanges(outbox=await file.outbox()), ChainPage())
         return
     async with await source.open_gateway() as old, await staged.open_gateway() as new:
         await new.commit_sessions(SessionChanges(created=await old.sessions()))

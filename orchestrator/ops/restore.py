@@ -23,6 +23,9 @@ from interbank import Outbox, OutboxError, OutboxItem
 from nodes.audit.checks import AuditReport
 from nodes.common.location import Location, PostgresLocation
 from nodes.common.platform import fsync_directory
+from nodes.core.hash_chain import ChainPage
+from nodes.core.ledger import LedgerChanges
+from nodes.core.outbox import detach
 from nodes.core.records import RegistryRecords
 from nodes.core.registry import check_users
 from nodes.recovery.access import RestoredAccess, restore_access
@@ -155,16 +158,18 @@ def _copy_databases(backup: ClusterFolder, staging: ClusterFolder) -> None:
 
 
 async def _prepare_databases(staging: ClusterFolder, banks: Iterable[str]) -> None:
-    """End all sessions, and leave each database in one file.
+    """End all sessions, stop the banks with their own ledgers, and leave each database in one file.
 
-    A backup has neither sessions nor WAL files, but a copy of the folder of killed nodes has both.
+    A backup needs none of this, but a copy of the folder of killed nodes does.
     """
     if staging.database(API).exists():
         webhooks = database_at(staging.database(API))
         with webhooks.staging() as scratch:  # No audit covers this store, but a copy reads every row.
             await copy_webhooks(webhooks, scratch)
     for bank in banks:
-        await _open_and_close(database_at(staging.database(bank)), bank)
+        async with await database_at(staging.database(bank)).open_bank(bank) as ledger:
+            if stored := await ledger.outbox():
+                await ledger.commit(LedgerChanges(outbox=detach(stored)), ChainPage())
     async with await database_at(staging.database(GATEWAY)).open_gateway() as store:
         await store.commit_sessions(SessionChanges(ended=[session.token_id for session in await store.sessions()]))
 
@@ -297,8 +302,15 @@ def _replace_databases(staging: ClusterFolder, folder: ClusterFolder, previous: 
     fsync_directory(folder.state)
 
 
-def recover_node(
-    config: ClusterConfig, node: str, bank_files: Mapping[str, Path], *, actor: str, reason: str, dry_run: bool
+def recover_node(  # noqa: PLR0913 - one for each option
+    config: ClusterConfig,
+    node: str,
+    bank_files: Mapping[str, Path],
+    *,
+    actor: str,
+    reason: str,
+    dry_run: bool,
+    own_ledger: bool | None = None,
 ) -> dict[str, Any]:
     """Rebuild the database of ``node``, and return the result that `nodes.recovery` prints for it.
 
@@ -314,6 +326,7 @@ def recover_node(
         f"--time-zone={config.time_zone}",
     ]
     command += [f"--by={actor}", f"--reason={reason}", *(["--dry-run"] if dry_run else [])]
+    command += [] if own_ledger is None else ["--own-ledger" if own_ledger else "--built-in-ledger"]
     with stopped(folder), postgres.running(config):
         if node == GATEWAY:
             banks = bank_databases(config, bank_files)

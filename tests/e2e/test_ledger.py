@@ -39,7 +39,12 @@ def explain(cluster, payment_id):
 def test_a_running_cluster_is_audited_and_its_positions_sum_to_zero(cluster):
     report = json.loads(cluster.run("audit", "-o", "json").stdout)
     assert (report["is_clean"], report["decisions"], report["in_doubt"]) == (True, OPENINGS + 1, 0)
-    assert report["money"]["INR"] == {"paid_in": 3_800_000, "customers": 3_800_000, "in_transit": 0}
+    assert report["money"]["INR"] == {
+        "paid_in": 3_800_000,
+        "customers": 3_800_000,
+        "in_transit": 0,
+        "external_flow": 0,
+    }
     *positions, period = cluster.run("settlement").stdout.splitlines()
     assert positions == SETTLEMENT.splitlines()
     assert period.endswith(f"Z, {OPENINGS + 1} decisions")

@@ -1,0 +1,151 @@
+"""The operator's commands on the files of a cluster in which SBI has its own ledger."""
+
+import json
+import shutil
+from contextlib import nullcontext
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+
+from interbank import Unavailable
+from interbank.v1.bank_pb2 import ReconcileResponse
+from nodes.bank.batch import load_state
+from nodes.core.hash_chain import ChainPage
+from nodes.core.ledger import LedgerChanges
+from nodes.core.models import Reason
+from nodes.core.outbox import Outbox
+from nodes.core.participant import Participant
+from nodes.core.validation import ProtocolError
+from nodes.storage import database_at
+from nodes.wire.validation import validate_reconciliation
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.ops import admin_client, reconcile
+from orchestrator.pki.certificates import ensure_certificates
+from tests.support.every_kind import opening
+from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
+from tests.support.recovery import declare_in_file, open_store, rebuild_gateway
+
+OUTBOX = {"": '{"generation": "abc", "position": 2, "last_id": "x"}'}
+DIFFERENT = ReconcileResponse(
+    difference_count=1, differences=[{"account": "bob", "missing_minor": "-250"}], digest="1"
+)
+
+
+@pytest.fixture
+def folder(tmp_path):
+    """Return a stopped cluster in which alice has paid 300 from SBI, where her net flow is negative."""
+    folder = ClusterFolder(tmp_path)
+    banks = "".join(f"  {bank}: {{address: 'localhost:{port}'}}\n" for port, bank in enumerate(BANKS, 9001))
+    folder.config.write_text(f"banks:\n{banks}")
+    (tmp_path / "users.json").write_text('{"users": []}')
+    list(ensure_certificates(load_config(folder.config)))
+    folder.state.mkdir()
+    cluster = InProcessCluster(folder.state)
+    complete(cluster.banks["SBI"].store.close())
+    cluster.paths["SBI"].unlink()
+    # It books net flows, as if its ledger had allowed everything.
+    bank = cluster.banks["SBI"] = complete(
+        load_state("SBI", complete(database_at(cluster.paths["SBI"]).open_bank("SBI")))
+    )
+    bank.participant = Participant("SBI", bank.participant.ledger, has_own_ledger=True)
+    complete(bank.store.commit(LedgerChanges(outbox=OUTBOX), ChainPage()))
+    assert cluster.submit(opening("alice", 0)).decision.reason is Reason.ACCOUNT_EXISTS
+    cluster.pay(300, payer_bank="SBI")
+    cluster.stop()
+    declare_in_file(cluster.paths["gateway"], dict.fromkeys(("alice", "bob"), OPENING_MINOR))
+    return folder
+
+
+def assert_intact(run):
+    report = json.loads(run("audit", "--files", "-o", "json").stdout)
+    assert (report["findings"], report["own_ledgers"]) == ([], ["SBI"])
+    assert report["money"]["INR"] == {"paid_in": 4000, "customers": 4300, "in_transit": 0, "external_flow": -300}
+
+
+def is_stopped(folder):
+    with open_store(folder.database("SBI")) as store:
+        return bool(Outbox(complete(store.outbox()), "new", has_journal=False).link.stopped)
+
+
+def test_an_audit_of_the_files_says_what_it_does_not_cover(folder, run):
+    assert_intact(run)
+    scope, summary = run("audit", "--files").stdout.splitlines()
+    assert scope.startswith("SBI has its own ledger: it was not read")
+    assert summary.startswith("money OK 40.00 INR, not counting the balances at SBI |")
+
+
+@pytest.mark.parametrize("is_folder_copy", [False, True])
+def test_a_restored_bank_is_stopped_and_the_command_says_so(folder, run, tmp_path_factory, is_folder_copy):
+    backup = tmp_path_factory.mktemp("backups") / "backup"
+    assert shutil.copytree(folder.root, backup) if is_folder_copy else run("backup", str(backup)).code == 0
+    assert not is_stopped(folder)
+    assert "`cluster reconcile SBI --correct" in run("restore", str(backup)).stderr
+    assert is_stopped(folder)
+    assert_intact(run)
+
+
+def test_a_lost_database_is_recovered_as_net_flows_and_is_stopped(folder, run):
+    folder.database("SBI").unlink()
+    assert "`cluster reconcile SBI --correct" in run("recover", "SBI", "--reason", "disk lost").stderr
+    assert is_stopped(folder)
+    assert_intact(run)
+
+
+def test_a_recovery_refuses_a_kind_of_ledger_that_the_old_copy_contradicts(folder, run):
+    assert "HDFC has the built-in ledger" in run("recover", "HDFC", "--reason", "x", "--own-ledger").stderr
+
+
+def test_a_recovery_of_the_gateway_does_not_stop_the_bank(folder, run):
+    folder.database("gateway").unlink()
+    rebuild_gateway({node: folder.database(node) for node in ("gateway", *BANKS)})
+    assert not is_stopped(folder)
+    assert_intact(run)
+
+
+def test_a_migration_carries_the_outbox(folder, run, postgres):
+    target = replace(postgres.create_database("own"), cluster_id=folder.read_cluster_id())
+    assert run("migrate", "SBI", "--to", target.url, "--password-file", str(target.password_file)).code == 0
+    assert dict(postgres.sql("SELECT key, record FROM interbank.outbox", target)) == OUTBOX
+    assert_intact(run)
+
+
+@pytest.fixture
+def bank(folder, monkeypatch):
+    client = Mock()
+    for module in (admin_client, reconcile):
+        monkeypatch.setattr(module, "connect_bank", lambda *_: nullcontext(client))
+    return client
+
+
+@pytest.mark.parametrize(
+    ("answer", "finding"),
+    [
+        (DIFFERENT, "differs from the node's records in 1 account"),
+        (ReconcileResponse(stopped="it was restored"), "has stopped"),
+        (ReconcileResponse(findings=["@suspense has 7"]), "@suspense has 7"),
+        (Unavailable("connection refused"), "not reconciled: connection refused"),
+    ],
+)
+def test_whatever_is_not_known_to_agree_fails_the_audit_and_the_command(folder, bank, run, answer, finding):
+    bank.reconcile.side_effect = [answer, answer]
+    [found] = reconcile.audit_own_ledger(load_config(folder.config), "SBI")
+    assert finding in found.message
+    assert run("reconcile", "SBI").code == 1
+
+
+def test_differences_that_have_changed_are_shown_and_confirmed_again(bank):
+    changed, corrected = (
+        ReconcileResponse(difference_count=2, digest="2", is_corrected=each) for each in (False, True)
+    )
+    bank.reconcile.side_effect = [DIFFERENT, changed, corrected, ReconcileResponse(unapplied_minor={"bob": "-9"})]
+    shown = []
+    correction = reconcile.correct_ledger(bank, shown.append, actor="eve", reason="restored")
+    assert (shown, correction.unapplied_minor) == ([DIFFERENT, changed], {"bob": -9})
+    assert [call.kwargs.get("digest") for call in bank.reconcile.call_args_list] == [None, "1", "2", None]
+
+
+def test_an_amount_that_is_no_integer_is_rejected():
+    with pytest.raises(ProtocolError):
+        validate_reconciliation(ReconcileResponse(unapplied_minor={"bob": "1e9"}))
