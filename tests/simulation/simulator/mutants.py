@@ -450,7 +450,7 @@ MUTANTS = [
     Mutant(78, "moves the watermark with the commit itself", Connection, "_write", "max(server.watermark, self._acknowledged)", "server.last_sequence"),
     # -- authority
     Mutant(152, "lets a payee order a payment", consent, "_may_order", "return not other_initiator", "return other_initiator in (\"\", transaction.payee)"),
-    Mutant(1688, "lets the payer capture", consent, "_may_order", "other_initiator == transaction.payee", "other_initiator in (transaction.payee, transaction.payer)"),
+    Mutant(1697, "lets the payer capture", consent, "_may_order", "other_initiator == transaction.payee", "other_initiator in (transaction.payee, transaction.payer)"),
     Mutant(6731, "lets the payer void", consent, "_may_order", "(transaction.payee, BY_OPERATOR)", "(transaction.payee, transaction.payer, BY_OPERATOR)"),
     Mutant(4, "lets no operator void", consent, "_may_order", "(transaction.payee, BY_OPERATOR)", "(transaction.payee,)"),
     Mutant(3304, "lets anybody order an expiry", consent, "_may_order", "return other_initiator == BY_GATEWAY", "return True"),
@@ -478,7 +478,7 @@ MUTANTS = [
     Mutant(248, "captures more than was authorized", followups, "_check_ending", "== original.amount_minor", ">= original.amount_minor"),
     Mutant(28, "captures after a void", followups, "_check_ending", "if earlier:", "if earlier and earlier.kind is not Kind.VOID:"),
     Mutant(424, "captures at the deadline", coordinator, "check_deadline", "now_us >= original.expires_at_us", "now_us >= original.expires_at_us + (kind is Kind.CAPTURE)"),
-    Mutant(659, "checks the deadline of a capture before it waits", Coordinator, "_start_followups", "original.transaction, self._now_us", "original.transaction, pending.created_at_us"),
+    Mutant(2816, "checks the deadline of a capture before it waits", Coordinator, "_start_followups", "original.transaction, self._now_us", "original.transaction, pending.created_at_us"),
     Mutant(1, "settles a debt twice", coordinator, "check_followup", "Reason.ALREADY_SETTLED if earlier else ", ""),
     Mutant(58, "expires an authorization early", expiry, "due_expiries", "due_decisions(now_us,", "due_decisions(now_us + 10**6,"),
     Mutant(11, "never expires an authorization between two banks", expiry, "due_expiries", "for decision in due]", "for decision in due if len(decision.transaction.banks) == 1]"),
@@ -510,7 +510,7 @@ MUTANTS = [
     Mutant(41, "closes an account with a reservation", Participant, "_check_status", "debit.posted or ", "debit.available or "),
     Mutant(749, "closes an account with incoming money", Participant, "_check_status", " or debit.name in ledger.incoming", ""),
     Mutant(829, "pays an account that is closing", Participant, "_vote_first", " and not ledger.closing", ""),
-    Mutant(1699, "reopens a closed account", ledger, "post_to", "elif debit.status is not AccountStatus.CLOSED:", "else:"),
+    Mutant(3787, "reopens a closed account", ledger, "post_to", "elif debit.status is not AccountStatus.CLOSED:", "else:"),
     # -- limits
     Mutant(442, "ignores the limit for one payment", Limiter, "admit", "if per_payment is not None and", "if False and"),
     Mutant(1, "declines a payment at its limit", Limiter, "admit", "amount_minor > per_payment", "amount_minor >= per_payment"),
