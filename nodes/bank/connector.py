@@ -5,11 +5,17 @@ connector may keep a database connection in each.
 """
 
 import asyncio
+import json
+import pkgutil
+import re
+import sys
 import threading
+import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from itertools import pairwise
+from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
@@ -18,6 +24,7 @@ from msgspec import convert, to_builtins
 from interbank.connector import Account, Answer, Connector, Posting, Transfer
 from interbank.money import EXPONENTS
 from interbank.sanitize import escape_unprintable
+from nodes.common.errors import ConfigError
 from nodes.core.ledger import BALANCE_MAX
 from nodes.core.outbox import PAGE, Follow
 from nodes.core.own_ledger import Call, Completion, Lookup
@@ -31,7 +38,12 @@ _THREADS_MAX = 64
 _QUERIES_MAX = 16
 """Of balances, at a time, so that they leave threads for payments."""
 _POLL_S = 0.005
+_STALLED_AFTER_S = 2.0
+"""The gateway waits no longer for a query."""
 _ERROR_MAX = 200
+_SECRET_MIN = 6
+"""A shorter option, such as a currency, would be found all over a message."""
+_PASSWORD = re.compile(r"://[^/@:]*:(.+)@|password\s*=\s*'?([^\s&']+)")
 
 
 class LedgerError(Exception):
@@ -39,10 +51,16 @@ class LedgerError(Exception):
 
 
 class LedgerClient:
-    """The three calls of ``connector``, with validated results. All raise `LedgerError`."""
+    """The three calls of ``connector``, with validated results. All raise `LedgerError`.
 
-    def __init__(self, connector: Connector) -> None:
+    No error shows any of the ``secrets``.
+    """
+
+    def __init__(self, connector: Connector, secrets: Sequence[str] = ()) -> None:
         self._connector = connector
+        self._secrets = secrets
+        self._silent_since_s: float | None = None
+        """When the first call began since any has returned."""
         self._idle: list[SimpleQueue[Callable[[], None]]] = []
         """The inbox of each thread that has no call."""
         self._threads = 0
@@ -53,6 +71,12 @@ class LedgerClient:
     def is_transferring(self) -> bool:
         """Whether the connector is still in a call of ``transfer``, even if that has timed out."""
         return bool(self._running["transfer"])
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the ledger has been called, and has answered nothing for so long that a query need not try."""
+        since_s = self._silent_since_s
+        return since_s is not None and time.monotonic() - since_s > _STALLED_AFTER_S
 
     async def complete(self, call: Call) -> Completion:
         """Make a call that the rules have asked for. This does not raise."""
@@ -116,11 +140,13 @@ class LedgerClient:
                 # Through plain values, because a dataclass does not check the types of its fields.
                 outcome: object = convert(to_builtins(function()), kind)
             except BaseException as error:  # even sys.exit() in a connector is only a failed call
-                outcome = LedgerError(f"{name}: {_describe(error)}")
+                outcome = LedgerError(f"{name}: {_describe(error, self._secrets)}")
             running.remove(result)
+            self._silent_since_s = None
             self._idle.append(inbox)
             result.set_result(outcome)
 
+        self._silent_since_s = self._silent_since_s or time.monotonic()
         inbox.put(run)
         try:
             async with asyncio.timeout(CALL_TIMEOUT_S):
@@ -146,5 +172,54 @@ class LedgerClient:
         return inbox
 
 
-def _describe(error: BaseException) -> str:
-    return escape_unprintable(f"{type(error).__name__}: {error}"[:_ERROR_MAX])
+def load_ledger(factory: str, folder: Path | None, options: dict[str, str], file: Path | None) -> LedgerClient:
+    """Call ``factory``, a ``module:name`` that may be in ``folder``, with the options and those in ``file``.
+
+    It should not connect yet. Raises `ConfigError`.
+    """
+    private = _read_options(file) if file else {}
+    if twice := sorted(options.keys() & private.keys()):
+        raise ConfigError(f"the connector's option {twice[0]} is also in {file}: keep one")
+    secrets = _find_secrets(private)
+    if folder:
+        sys.path.append(str(folder.absolute()))  # last, so that no file there can replace an installed module
+    try:
+        connector: Connector = pkgutil.resolve_name(factory)(**options, **private)
+    except (Exception, SystemExit) as error:
+        remedy = "correct the connector or its options"
+        if isinstance(error, ModuleNotFoundError):
+            remedy = "install that module" + (f", or put it into {folder.absolute()}" if folder else "")
+        raise ConfigError(f"cannot load the connector {factory}: {_describe(error, secrets)}; {remedy}") from None
+    for call in ("transfer", "accounts", "transfers"):
+        if not callable(getattr(connector, call, None)):
+            raise ConfigError(f"the connector {factory} has no method {call}: see docs/own-ledger.md")
+    return LedgerClient(connector, secrets)
+
+
+def _read_options(file: Path) -> dict[str, Any]:
+    try:
+        options = json.loads(file.read_bytes())
+    except OSError as error:
+        raise ConfigError(f"cannot read the connector's options in {file}: {error.strerror}") from None
+    except ValueError:
+        options = None
+    if not isinstance(options, dict):
+        raise ConfigError(f'{file} must have the connector\'s options as a JSON object, such as {{"dsn": "..."}}')
+    return options
+
+
+def _find_secrets(value: object) -> list[str]:
+    """Return the texts in a JSON value, each followed by any password in it, which a driver may quote alone."""
+    if isinstance(value, dict | list):
+        parts = value.values() if isinstance(value, dict) else value
+        return [secret for part in parts for secret in _find_secrets(part)]
+    if not isinstance(value, str) or len(value) < _SECRET_MIN:
+        return []
+    return [value, *("".join(groups) for groups in _PASSWORD.findall(value))]
+
+
+def _describe(error: BaseException, secrets: Sequence[str]) -> str:
+    text = str(error)
+    for secret in secrets:
+        text = text.replace(secret, "***")
+    return escape_unprintable(f"{type(error).__name__}: {text}"[:_ERROR_MAX])

@@ -1,8 +1,6 @@
 """A bank's process: its command line, the wiring of its components, start-up and shutdown."""
 
 import asyncio
-import json
-import pkgutil
 import sys
 import time
 from contextlib import closing
@@ -13,12 +11,11 @@ from typing import Any
 
 import click
 
-from interbank.connector import Connector
 from interbank.names import BANK_NAME_RULE, PeerKind, is_bank_name
 from interbank.v1 import audit_pb2_grpc, bank_pb2_grpc, operator_pb2
 from nodes.audit.service import BankAuditService
 from nodes.bank.batch import load_state
-from nodes.bank.connector import LedgerClient
+from nodes.bank.connector import load_ledger
 from nodes.bank.consent import TokenVerifier
 from nodes.bank.engine import BankEngine
 from nodes.bank.gateway_client import GatewayClient
@@ -55,6 +52,8 @@ class BankOptions(NodeOptions):
     name: str
     gateway: str
     ledger: str
+    ledger_path: Path | None
+    ledger_option: tuple[tuple[str, str], ...]
     ledger_options: Path | None
     approvals: Path | None = None
 
@@ -81,7 +80,13 @@ def _parse_addresses(text: str) -> str:
 @click.option(
     "--ledger", default="", metavar="MODULE:NAME", help="What makes the connector of the bank's own ledger."
 )
-@click.option("--ledger-options", type=FILE, help="A JSON object with the connector's keyword arguments.")
+@click.option(
+    "--ledger-path", type=FILE, metavar="FOLDER", help="Where to find that module if it is not installed."
+)
+@click.option(
+    "--ledger-option", type=(str, str), multiple=True, metavar="NAME TEXT", help="A keyword argument for it."
+)
+@click.option("--ledger-options", type=FILE, help="A JSON object with more keyword arguments, such as secrets.")
 @click.option(
     "--approvals", type=FILE, metavar="FOLDER", help="Correct the bank's own ledger only as approved there."
 )
@@ -94,6 +99,8 @@ def main(**values: Any) -> None:
     """
     options = BankOptions(**values)
     options.require_reachable("the gateway", "bank")
+    if not options.ledger and (options.ledger_path or options.ledger_option or options.ledger_options):
+        raise click.UsageError("--ledger-path, --ledger-option and --ledger-options need --ledger")
     enable_storage_failpoints(options.failpoints)
     failpoint("bank.start.before-parent-watch")
     exit_with_parent(options.lifeline_fd)
@@ -109,7 +116,11 @@ class Bank(Node[BankStore]):
         tls = certificates.load()
         self._customers = 0
         """At the start of the term."""
-        self._ledger = LedgerClient(_load_connector(options)) if options.ledger else None
+        self._ledger = (
+            load_ledger(options.ledger, options.ledger_path, dict(options.ledger_option), options.ledger_options)
+            if options.ledger
+            else None
+        )
         log = open_event_log(options.log, options.name)
         self._audit = AuditLog(options.audit, options.retention_days)
         server = NodeServer(options.listen, tls, log, store=certificates, denied=self._audit.deny)
@@ -212,15 +223,3 @@ class Bank(Node[BankStore]):
         )
         # A compromised bank can make a single position as large as the limit.
         bank.net_due_minor = max(-BALANCE_MAX, min(net_due_minor, BALANCE_MAX))
-
-
-def _load_connector(options: BankOptions) -> Connector:
-    """Raise `ConfigError` if the connector cannot be made. It should connect only when it is called."""
-    try:
-        arguments = json.loads(options.ledger_options.read_text()) if options.ledger_options else {}
-        connector: Connector = pkgutil.resolve_name(options.ledger)(**arguments)
-    except Exception as error:
-        raise ConfigError(
-            f"cannot load the connector {options.ledger}: {type(error).__name__}: {error}"
-        ) from error
-    return connector

@@ -194,6 +194,8 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
         assert status is not None
         if status.stopped:  # Either the balances or the reservations are from before a restore.
             raise Unavailable("the bank's ledger must be reconciled first", retry_after_s=1.0)
+        if ledger.is_stalled:  # A query of all banks would otherwise wait for this one every time.
+            raise Unavailable("the bank's ledger does not respond", retry_after_s=1.0)
         try:
             async with asyncio.timeout(_OUTSIDE_TIMEOUT_S):
                 for name in names:
