@@ -356,7 +356,7 @@ class Participant:
 def _check_managed(hold: Hold) -> Reason:
     """Decline what an institution does in its own ledger. There, every account exists without an opening."""
     if hold.kind is _OPEN:
-        return Reason.OPENING_BALANCE_DIFFERS if hold.amount_minor else Reason.ACCOUNT_EXISTS
+        return Reason.MANAGED_BY_BANK if hold.amount_minor else Reason.ACCOUNT_EXISTS
     is_managed = hold.kind in STATUS_CHANGES or hold.kind in (Kind.DEPOSIT, Kind.WITHDRAWAL)
     return Reason.MANAGED_BY_BANK if is_managed else _NO_REASON
 

@@ -34,6 +34,7 @@ _POLL_INTERVAL_S = 0.05
 _RETRY_INTERVAL_S = 0.5
 _REFUSALS = {
     Reason.OPENING_BALANCE_DIFFERS: "it was opened with another balance; write that one into users.json",
+    Reason.MANAGED_BY_BANK: "the bank has its own ledger, so write an opening balance of 0 into users.json",
     Reason.CURRENCY_MISMATCH: "the bank's ledger is in another currency",
     Reason.BALANCE_LIMIT_EXCEEDED: "the opening balances add up to more than a ledger can hold",
 }

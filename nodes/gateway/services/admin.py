@@ -187,6 +187,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         declared = DeclaredUser(name, role, password_hash, limits=limits, merchant=merchant)
         user = rules.new_user(declared, password_hash, why[0])
         user = replace(user, accounts=self._parse_accounts(request.accounts, why[0]))
+        await self._require_openable(name, user.accounts)
         has_account = await self._has_account(name)
 
         async def add(state: GatewayState) -> pb.User:
@@ -208,12 +209,25 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         return pb.AddUserResponse(user=await self._query(add))
 
     async def _has_account(self, name: str) -> bool:
-        """Ask the connected banks. A user who was removed under release 1.0 is known only to them."""
+        """Ask the connected banks. A user who was removed under release 1.0 is known only to them.
+
+        An account in a bank's own ledger does not count: the institution has linked it for the user to come.
+        """
         for connection in self._engine.banks.sorted_connections():
             with suppress(ConnectionError):
-                if (await connection.get_balances(name)).balances:
+                response = await connection.get_balances(name)
+                if response.balances and not response.has_own_ledger:
                     return True
         return False
+
+    async def _require_openable(self, name: str, accounts: Iterable[rules.UserAccount]) -> None:
+        """Refuse an opening balance at a bank with its own ledger. One that cannot be asked refuses it later."""
+        for bank in (each.bank for each in accounts if each.opening_minor):
+            with suppress(KeyError, ConnectionError):  # a bank has no connection until it has registered
+                if (await self._engine.banks.connections[bank].get_balances(name)).has_own_ledger:
+                    raise FailedPrecondition(
+                        f"{bank} has its own ledger: leave out the opening balance, and fund the account there"
+                    )
 
     async def ChangeUser(self, request: pb.ChangeUserRequest, context: Context) -> pb.ChangeUserResponse:
         """Set the fields that the request has."""
@@ -237,6 +251,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         if request.HasField("password_hash"):
             password_hashes[name] = codec.parse_password_hash(request.password_hash)
             fields["password_digest"] = rules.digest_password(request.password_hash)
+        await self._require_openable(name, accounts)
 
         async def change(state: GatewayState) -> User:
             if (old := (await state.store.registry.load_users([name])).get(name)) is None:
