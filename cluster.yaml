@@ -47,6 +47,7 @@ banks:
     # applies a change to a running cluster. The limits of users are in users.json. See docs/limits.md.
     #   net_debit_cap: 50,000.00
     # For payment files and statements, a bank may have a BIC, such as `bic: HDFCINBB`.
+    # A bank may keep its money in a ledger of its own: see `ledger` in docs/own-ledger-operations.md.
   ICICI:
     address: localhost:60052
   SBI:

@@ -14,7 +14,7 @@ import os
 import shutil
 import subprocess
 import sysconfig
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
@@ -99,6 +99,10 @@ class Cluster:
     def set_merchant(self, user: str, name: str, *origins: str) -> None:
         """Make a customer a merchant, or change one. ``origins`` replace those to which its payers may return."""
         self.run("user", "set", user, f"--merchant={name}", *(f"--origin={origin}" for origin in origins))
+
+    def set_ledger(self, bank: str, ledger: str | Mapping[str, object]) -> None:
+        """Give a bank its own ledger, before the first `up`. See `write_ledger`."""
+        write_ledger(self.folder, bank, ledger)
 
     def checkout(self, link: str) -> "Checkout":
         """Return what a customer sees at a request's link, with the ``return_url`` that the browser would open."""
@@ -189,6 +193,25 @@ class Cluster:
         return subprocess.Popen(  # noqa: S603 - the command that the user has named
             command, cwd=self.folder, env=env, pass_fds=fds, stdin=pipe, stdout=pipe, stderr=pipe, encoding="utf-8"
         )
+
+
+def write_ledger(folder: Path, bank: str, ledger: str | Mapping[str, object]) -> None:
+    """Write ``ledger``, which is ``example`` or a block, for a bank into a new folder of `cluster init`.
+
+    Except for the example, the bank's balances in users.json become 0: link and fund the accounts in the ledger.
+    A connector's module may be put into the folder. Raises `ClusterError` if there is no such bank.
+    """
+    config, users = folder / "cluster.yaml", folder / "users.json"
+    before, heading, after = config.read_text(encoding="utf-8").partition(f"\n  {bank}:\n")
+    if not heading:
+        raise ClusterError(f"{config} has no bank {bank}")
+    config.write_text(f"{before}{heading}    ledger: {json.dumps(ledger, default=str)}\n{after}", encoding="utf-8")
+    if ledger != "example":
+        content = json.loads(users.read_bytes())
+        for user in content["users"]:
+            if bank in user.get("accounts", ()):
+                user["accounts"][bank] = "0"
+        users.write_text(json.dumps(content, indent=2), encoding="utf-8")
 
 
 def _find_command(given: str | os.PathLike[str] | None) -> Path:

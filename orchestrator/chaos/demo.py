@@ -4,23 +4,37 @@ The demo needs no failpoint. It pauses the payee's bank, so that the decision ha
 yes and is killed with SIGKILL. Then the payee's bank resumes and votes. Every step is verified.
 
 If the gateway has replicas, its leader is killed at that moment instead, and a follower takes over.
+
+If a bank has ``ledger: example``, it is the payer's, and its ledger is killed instead. The ledger is paused once
+it has applied the debit, so the transfer that ends the payment is certain to be without an answer at the kill.
 """
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import NamedTuple
 
-from interbank import Client, ClientError, PaymentRequest, PaymentResult, Unauthenticated, new_payment_id
+from interbank import (
+    Client,
+    ClientError,
+    PaymentRequest,
+    PaymentResult,
+    Unauthenticated,
+    Unavailable,
+    new_payment_id,
+)
+from interbank.connector import CLEARING, SUSPENSE
 from interbank.money import format_money
+from interbank.v1.bank_pb2 import ReconcileResponse
+from interbank.v1.operator_pb2 import OwnLedgerStatus
 from nodes.core.roles import Role
 from nodes.core.settlement import check_positions, sum_paid_in
 from orchestrator.chaos.harness.checker import snapshot_positions
 from orchestrator.chaos.harness.cluster import ClusterHandle, poll
 from orchestrator.chaos.harness.workload import COMMITTED
 from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.config.users import read_users
+from orchestrator.config.users import read_example_balances, read_users
 from orchestrator.ops.admin_client import connect_bank
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY
@@ -40,13 +54,20 @@ class DemoConfig(NamedTuple):
 
 
 def choose_accounts(config: ClusterConfig) -> DemoConfig:
-    """Choose the first two local banks, and the first customers who qualify. Raises `CommandError`."""
+    """Choose the first two local banks, and the first customers who qualify. Raises `CommandError`.
+
+    A bank with an example ledger comes first, and those with any other ledger of their own last.
+    """
     banks = [name for name in config.banks if name not in config.remote_banks]
+    banks.sort(key=lambda name: (name not in config.example_ledgers, config.banks[name].ledger is not None))
     if len(banks) < 2:
         raise CommandError(f"the demo needs two banks on this host, and cluster.yaml has only {', '.join(banks)}")
     payer_bank, payee_bank, *_ = banks
     customers = [user for user in read_users(config) if user.role is Role.CUSTOMER and not user.is_disabled]
-    payers = [user.name for user in customers if user.accounts.get(payer_bank, 0) >= _AMOUNT_MINOR]
+    balances_minor = {user.name: user.accounts.get(payer_bank, 0) for user in customers}
+    if payer_bank in config.example_ledgers:
+        balances_minor |= read_example_balances(config, payer_bank)
+    payers = [user.name for user in customers if balances_minor[user.name] >= _AMOUNT_MINOR]
     if not payers:
         amount = format_money(_AMOUNT_MINOR, config.currency)
         raise CommandError(f"no customer in {config.users.name} has {amount} at {payer_bank}")
@@ -80,6 +101,9 @@ class Demo:
             self._step(f"{payer} has {available} at {payer_bank}")
             if before.available_minor < _AMOUNT_MINOR:
                 raise CommandError(f"{payer} has only {available} at {payer_bank}, and needs {amount}")
+            if payer_bank in self._cluster.config.example_ledgers:
+                self._pay_through_ledger_crash(client, before.posted_minor)
+                return
             outcome = self._pay_through_failover(client) if is_replicated else self._pay_through_crash(client)
             posted_minor = before.posted_minor - (_AMOUNT_MINOR if outcome == COMMITTED else 0)
             self._await(
@@ -88,14 +112,18 @@ class Demo:
                 if is_replicated
                 else f"{payer_bank} is back, and has applied the decision",
             )
+        total = self._format(self._check_positions()[self._currency])
+        self._step(f"all ledgers add up: customers own {total}, exactly what was paid in")
+        if not is_replicated:
+            self._log(draw_diagram(self._accounts, outcome))
+
+    def _check_positions(self) -> Mapping[str, int]:
+        """Return what was paid in, by currency."""
         positions = snapshot_positions(self._cluster)
         if findings := check_positions(positions):
             raise CommandError("; ".join(findings))
         self._step("all banks agree on what they owe each other")
-        total = self._format(sum_paid_in(positions)[self._currency])
-        self._step(f"all ledgers add up: customers own {total}, exactly what was paid in")
-        if not is_replicated:
-            self._log(draw_diagram(self._accounts, outcome))
+        return sum_paid_in(positions)
 
     def _log_in(self, client: Client) -> None:
         """Try the demo password, then the one of the cluster handle."""
@@ -116,6 +144,58 @@ class Demo:
         result = response.result()
         self._step(f"the gateway has decided: {result.outcome} {result.reason}".rstrip())
         return result.outcome
+
+    def _pay_through_ledger_crash(self, client: Client, before_minor: int) -> None:
+        payer, payer_bank, _, payee_bank = self._accounts
+        ledger, amount = self._cluster.folder.example_ledger(payer_bank).name, self._format(_AMOUNT_MINOR)
+        self._await(self._is_outbox_empty, f"that money is in a plain table, in the PostgreSQL server {ledger}")
+        with ExitStack() as until_killed:
+            with self._undecided_payment(client.send) as response:
+                until_killed.enter_context(self._paused(ledger))
+                self._step(f"{ledger} has moved {amount} from {payer} to {SUSPENSE}, and now hangs")
+                self._step(f"{payee_bank} resumes, and votes")
+            result = response.result()
+            self._step(f"the gateway has decided: {result.outcome} {result.reason}".rstrip())
+            is_paid = result.outcome == COMMITTED
+            self._await(
+                lambda: self._ledger_status().outbox > 0,
+                f"{payer_bank} has the transfer from {SUSPENSE} to {CLEARING if is_paid else payer} in its outbox,"
+                " without an answer",
+            )
+            self._cluster.control("kill", ledger)
+            self._step(f"{ledger} is killed with -9: it has booked only half of the payment")
+        self._await(
+            self._is_outbox_empty, f"{ledger} is back, and {payer_bank} has repeated the transfer with the same id"
+        )
+        posted_minor = before_minor - _AMOUNT_MINOR * is_paid
+        self._await(
+            lambda: self._has_posted(client, posted_minor),
+            f"{payer} has {self._format(posted_minor)} in the table",
+        )
+        self._reconcile()
+        self._check_positions()
+
+    def _ledger_status(self) -> OwnLedgerStatus:
+        return self._cluster.leader_status(self._accounts.payer_bank).bank.own_ledger
+
+    def _is_outbox_empty(self) -> bool:
+        if (status := self._ledger_status()).stopped:
+            raise CommandError(f"{self._accounts.payer_bank} has stopped voting, because {status.stopped}")
+        return not status.outbox
+
+    def _reconcile(self) -> None:
+        def reconcile() -> ReconcileResponse | None:
+            with suppress(Unavailable):  # The connector finds out that a connection is lost by using it.
+                return bank.reconcile()
+            return None
+
+        name = self._accounts.payer_bank
+        with connect_bank(self._cluster.config, name) as bank:
+            report = poll(reconcile, _STEP_TIMEOUT_S)
+        if report is None or report.difference_count or report.findings or report.stopped:
+            raise CommandError(f"the ledger of {name} does not reconcile: `cluster reconcile {name}` shows why")
+        own = (f"{each} has {self._format(report.own_balances_minor[each])}" for each in (SUSPENSE, CLEARING))
+        self._step(f"the ledger's {report.transfers:,} transfers match the journal of {name}: {', '.join(own)}")
 
     def _pay_through_failover(self, client: Client) -> str:
         def pay(request: PaymentRequest) -> PaymentResult:
@@ -155,13 +235,7 @@ class Demo:
         """Start the payment. During the block, the payer's bank holds the money and the payee's is paused."""
         payer, payer_bank, _, payee_bank = self._accounts
         key, paused_process = self._request.payment_id, self._cluster.leader(payee_bank)
-        pause = {"do": "pause", "node": paused_process, "for_s": _STEP_TIMEOUT_S}
-        # The bank resumes when this connection closes, even if this process is killed.
-        with (
-            closing(stream_command(self._cluster.folder.control_socket, pause)) as paused,
-            connect_bank(self._cluster.config, payer_bank) as bank,
-        ):
-            next(paused, None)
+        with connect_bank(self._cluster.config, payer_bank) as bank, self._paused(paused_process):
             self._step(f"{paused_process} is paused: its vote has to wait")
             pool = ThreadPoolExecutor(1)
             response = pool.submit(pay, self._request)
@@ -170,6 +244,14 @@ class Demo:
             self._step(f"{payer} pays {self._request.payee_account} {amount} from {payer_bank}: {key}")
             self._await(lambda: bank.is_prepared(key), f"{payer_bank} voted yes")
             yield response
+
+    @contextmanager
+    def _paused(self, process: str) -> Iterator[None]:
+        """Pause a process. It resumes when the connection closes, even if this process is killed."""
+        pause = {"do": "pause", "node": process, "for_s": _STEP_TIMEOUT_S}
+        with closing(stream_command(self._cluster.folder.control_socket, pause)) as paused:
+            next(paused, None)
+            yield
 
     def _has_posted(self, client: Client, posted_minor: int) -> bool:
         try:

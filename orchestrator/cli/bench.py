@@ -169,6 +169,9 @@ def demo(*, output: str, folder: ClusterFolder) -> None:
     If the gateway has replicas, its leader is killed instead, while the first bank holds the money. A follower
     takes over, and the payment completes exactly once.
 
+    If a bank has `ledger: example`, its customer pays, and its ledger is killed between the two halves of the
+    payment. At the end that ledger is reconciled with the bank's journal.
+
     \b
     Examples:
       cluster demo

@@ -75,7 +75,8 @@ def chaos() -> None:
 def kill(*, node: str, output: str, folder: ClusterFolder) -> None:
     """Kill NODE with SIGKILL; the supervisor restarts it.
 
-    NODE may also be one replica, or postgres for the supervised database. A node with replicas means its leader.
+    NODE may also be one replica, postgres for the supervised database, or an example ledger such as HDFC-ledger.
+    A node with replicas means its leader.
 
     \b
     Examples:

@@ -192,7 +192,8 @@ def remote_bank(*, bank: str, target: Path | None, output: str, folder: ClusterF
 
     DIR receives the bank's certificate and private key, the trusted certificate authorities, and
     a script, `start`. Copy it to the bank's host, and keep the key private. A running bank reloads the new
-    files. An export never touches the bank's database, and never contains its password.
+    files. An export never touches the bank's database, and never contains its password or the files of its
+    own ledger.
 
     BANK may also be a remote replica of a bank or of the gateway, such as SBI-2 or gateway-2.
 
@@ -218,6 +219,10 @@ def remote_bank(*, bank: str, target: Path | None, output: str, folder: ClusterF
         message += f"\nIt expects its own {own} in {ClusterFolder(script.parent).key(node).parent} there."
     if settings.password_file:
         message += f"\nPut the password of its database into {script.parent / settings.password_file} there."
+    if node in config.banks and (ledger := config.banks[node].ledger):
+        source = ledger.find_source(folder.root)
+        if needed := [*([source.name] if source else []), *map(str, ledger.files.values())]:
+            message += f"\nIts ledger needs {', '.join(needed)} there, relative to {script.parent}."
     if folder.database(bank).exists() and not settings.database:
         message += (
             f"\n{folder.database(bank)} is left from when the bank ran here: if it has the bank's ledger, move it"

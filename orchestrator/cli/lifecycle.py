@@ -46,9 +46,10 @@ _WAIT_DEFAULT = "Default: while a starting node makes progress, and 30s more."
 @click.argument("folder", type=click.Path(path_type=Path, file_okay=False), default=".")
 @click.option("--free-ports", is_flag=True, help="Always pick free ports; safe for tests that run in parallel.")
 @click.option("--replicated", is_flag=True, help="Two replicas of each node, on a PostgreSQL that `up` starts.")
+@click.option("--own-ledger", is_flag=True, help="Keep the money of the first bank in a plain PostgreSQL table.")
 @click.option("--no-web", is_flag=True, help="Leave out the HTTP API and the console.")
 @output_option
-def init(*, folder: Path, free_ports: bool, replicated: bool, no_web: bool, output: str) -> None:
+def init(*, folder: Path, free_ports: bool, replicated: bool, own_ledger: bool, no_web: bool, output: str) -> None:
     """Write a commented cluster.yaml and a users.json into FOLDER, creating it if necessary.
 
     If a default port is in use, all nodes get free ports instead.
@@ -58,15 +59,17 @@ def init(*, folder: Path, free_ports: bool, replicated: bool, no_web: bool, outp
       cluster init shop
       cd shop && cluster up
       cluster init --replicated shop
+      cluster init --own-ledger shop
       cluster init --free-ports -o json /tmp/test-cluster
     """
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.config.ports import assign_free_ports
     from orchestrator.supervisor.postmaster import find_programs
 
-    if replicated:
+    if replicated or own_ledger:
         find_programs()
-    written = [str(path) for path in init_folder(folder, is_replicated=replicated, has_web=not no_web)]
+    paths = init_folder(folder, is_replicated=replicated, has_web=not no_web, has_own_ledger=own_ledger)
+    written = [str(path) for path in paths]
     has_other_ports = assign_free_ports(folder / CONFIG_NAME, always=free_ports)
     addresses = load_config(folder / CONFIG_NAME).addresses
     lines = [f"Wrote {' and '.join(written)}."]

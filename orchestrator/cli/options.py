@@ -93,7 +93,8 @@ def complete_node(ctx: click.Context, _: click.Parameter, incomplete: str) -> li
     except ConfigError:
         return []
     names = config.addresses | config.listen_addresses if config else {}
-    return [name for name in names if name.lower().startswith(incomplete.lower())]
+    ledgers = [each.name for each in config.example_ledgers.values()] if config else []
+    return [name for name in (*names, *ledgers) if name.lower().startswith(incomplete.lower())]
 
 
 def require_folder(file: Path) -> ClusterFolder:

@@ -336,6 +336,8 @@ def _parse_accounts(config: "ClusterConfig", texts: Collection[str]) -> dict[str
             if (bank := fold_bank(text)) not in config.banks or bank in opening:
                 raise ValueError(f"{text!r} must be one of {', '.join(config.banks)}, and given only once")
             opening[bank] = parse_amount(amount if has_amount else "0", config.currency)
+            if opening[bank] and config.banks[bank].ledger:
+                raise ValueError(f"{bank} has its own ledger: leave out the amount, and fund the account there")
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--account") from None
     return opening

@@ -36,7 +36,8 @@ from interbank.names import (
 from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError
 from nodes.common.location import Location, PostgresLocation, parse_postgres_url
-from orchestrator.config.paths import API, CONSOLE, POSTGRES, ClusterFolder, Deployment
+from orchestrator.config.ledger import ExampleLedgerConfig, LedgerConfig, parse_ledger
+from orchestrator.config.paths import API, CONSOLE, LEDGER, POSTGRES, ClusterFolder, Deployment, ExampleLedger
 from orchestrator.config.strict_yaml import KeyPath, YamlDocument
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import parse_duration
@@ -277,6 +278,13 @@ class BankConfig(_NodeConfig):
     net_debit_cap: str | None = None
     """An amount in the cluster's currency, as written."""
     bic: Annotated[str, AfterValidator(normalize_bic)] = ""
+    ledger: Annotated[LedgerConfig | None, BeforeValidator(parse_ledger)] = None
+    """None also for a remote bank that has its own and keeps the settings to itself. Only the bank knows."""
+
+    @property
+    def has_example_ledger(self) -> bool:
+        """Whether the supervisor runs its ledger."""
+        return isinstance(self.ledger, ExampleLedgerConfig)
 
 
 class WebhooksConfig(_Section):
@@ -542,6 +550,18 @@ class ClusterConfig(_Section):
         return PostgresLocation(url, self.folder.read_cluster_id(), self.folder.postgres_password(node))
 
     @property
+    def example_ledgers(self) -> dict[str, ExampleLedger]:
+        """The servers of the banks with ``ledger: example``, by bank."""
+        return {
+            name: self.folder.example_ledger(name) for name, bank in self.banks.items() if bank.has_example_ledger
+        }
+
+    @property
+    def needs_postgres(self) -> bool:
+        """Whether the supervisor runs any PostgreSQL server."""
+        return bool(self.postgres or self.example_ledgers)
+
+    @property
     def remote_banks(self) -> dict[str, str]:
         """The addresses of the banks that have no process on this host, by name."""
         local = self.local_banks
@@ -678,7 +698,12 @@ def _report_validation_errors(document: YamlDocument, errors: ValidationError) -
 
 def _suggest_key(key: tuple[str, ...]) -> str:
     section: type[BaseModel] = ClusterConfig
-    optional: dict[str, type[BaseModel]] = {POSTGRES: PostgresConfig, API: ApiConfig, CONSOLE: ConsoleConfig}
+    optional: dict[str, type[BaseModel]] = {
+        POSTGRES: PostgresConfig,
+        API: ApiConfig,
+        CONSOLE: ConsoleConfig,
+        LEDGER: LedgerConfig,
+    }
     replica = {API: ServerConfig, CONSOLE: ConsoleReplicaConfig}.get(key[0], ReplicaConfig)
     if key[0] == "banks":
         section, key = BankConfig, key[2:]
@@ -688,6 +713,8 @@ def _suggest_key(key: tuple[str, ...]) -> str:
             break
         section = optional.get(name) or type(section.model_fields[name].default)
     similar = get_close_matches(key[-1], section.model_fields, n=1)
+    if section is LedgerConfig and not similar:
+        return "a connector's own settings belong in `options`"
     return f"did you mean {similar[0]}?" if similar else "`cluster init` writes a cluster.yaml with all keys"
 
 
@@ -740,6 +767,11 @@ def _check_nodes(document: YamlDocument, nodes: dict[KeyPath, _NodeConfig | _Web
     processes = [POSTGRES] if POSTGRES in document.section() else []
     for key, node in nodes.items():
         processes += [f"{key[-1].lower()}-{number + 1}" for number in range(len(node.replicas))]
+        if isinstance(node, BankConfig) and node.has_example_ledger:
+            processes.append(f"{key[-1].lower()}-{LEDGER}")
+            if any(is_elsewhere for _, _, is_elsewhere in _processes(key, node)):
+                message = "`example` is only for this host; name a connector that the bank's hosts can use"
+                document.report((*key, LEDGER), message)
         of_process = {"listen"} if isinstance(node, _WebConfig) else ProcessConfig.model_fields.keys()
         for name in node.model_fields_set & of_process if node.replicas else ():
             document.report((*key, name), "cannot be combined with replicas: move it into an entry of that list")

@@ -20,12 +20,20 @@ PROXY = "proxy"
 """The name of Envoy's certificate."""
 POSTGRES = "postgres"
 """The process name and the role of the PostgreSQL server that the supervisor runs."""
+LEDGER = "ledger"
+"""The role of the PostgreSQL server of a bank with ``ledger: example``."""
 API, CONSOLE = WEB = "api", "console"
 """The names and roles of the processes that serve HTTP. Payments depend on neither."""
 README = "README.md"
 """In a checkout, certs/ and logs/ have this file before the cluster was ever up, and keep it after a wipe."""
 _TEMPLATES = (CONFIG_NAME, "users.json")
 _DEMO_SETTING = re.compile(r"^( *)(?=demo: true|webhooks: )", re.MULTILINE)
+_FIRST_BANK = re.compile(r"^banks:\n.*\n", re.MULTILINE)
+_EXAMPLE_LEDGER = """\
+    # This bank's money is in a plain table, in a PostgreSQL server that `up` starts and funds from users.json.
+    # docs/own-ledger-operations.md shows how to name a real ledger instead.
+    ledger: example
+"""
 _WEB_SECTION = re.compile(r"(?<=\n\n)(#.*\n)*(api|console):\n( .*\n)+\n")
 
 
@@ -35,6 +43,62 @@ class Deployment(NamedTuple):
     target: str
     is_operator_copy: bool = False
     """Whether the folder is from `cluster export operator`, and so has no other keys."""
+
+
+@dataclass(frozen=True, slots=True)
+class ExampleLedger:
+    """The files of the server of a bank with ``ledger: example``, in the folder ``root``."""
+
+    root: Path
+
+    @property
+    def name(self) -> str:
+        """The name of its process, such as ``HDFC-ledger``."""
+        return self.root.name
+
+    @property
+    def data(self) -> Path:
+        """Its data directory."""
+        return self.root / "data"
+
+    @property
+    def ca(self) -> Path:
+        """The certificate of the CA that signed its certificate."""
+        return self.root / "ca.crt"
+
+    @property
+    def password(self) -> Path:
+        """The password of its only role."""
+        return self.root / "password"
+
+    @property
+    def options(self) -> Path:
+        """The connector's keyword arguments, as JSON."""
+        return self.root / "options.json"
+
+    @property
+    def service_file(self) -> Path:
+        """The same connection for psql, as PGSERVICEFILE."""
+        return self.root / "pg_service.conf"
+
+    @property
+    def linked(self) -> Path:
+        """The users whose accounts have been linked and funded, as JSON."""
+        return self.root / "linked.json"
+
+    @property
+    def port(self) -> Path:
+        """The port that `up` has chosen for it."""
+        return self.root / "port"
+
+    def read_port(self) -> int:
+        """Return the content of `port`, or 0 before the first start."""
+        return int(self.port.read_text()) if self.port.exists() else 0
+
+    @property
+    def address(self) -> str:
+        """Where it listens."""
+        return f"localhost:{self.read_port()}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,6 +242,10 @@ class ClusterFolder:
         """Return the file with a node's password for it."""
         return self.postgres / f"{node}.password"
 
+    def example_ledger(self, bank: str) -> ExampleLedger:
+        """Return the files of a bank's ``ledger: example``."""
+        return ExampleLedger(self.state / f"{bank}-{LEDGER}")
+
     @property
     def links(self) -> Path:
         """The addresses of the fault proxy in a test cluster, as ``{"HDFC->gateway": "127.0.0.1:40123"}``."""
@@ -270,11 +338,14 @@ def find_config() -> Path:
     return here.config
 
 
-def init_folder(root: Path, *, is_replicated: bool = False, has_web: bool = True) -> list[Path]:
+def init_folder(
+    root: Path, *, is_replicated: bool = False, has_web: bool = True, has_own_ledger: bool = False
+) -> list[Path]:
     """Write the default cluster.yaml and users.json into ``root``, and return their paths.
 
     What the checkout's file permits for a demo is commented out. Without ``has_web``, the API and the console are
-    left out. Raises `CommandError`, and writes nothing, if either file exists.
+    left out. With ``has_own_ledger``, the first bank has ``ledger: example``. Raises `CommandError`, and writes
+    nothing, if either file exists.
     """
     paths = [root / name for name in _TEMPLATES]
     for path in paths:
@@ -288,5 +359,6 @@ def init_folder(root: Path, *, is_replicated: bool = False, has_web: bool = True
         template = package / "config" / "replicated.yaml" if is_variant else templates / path.name
         path.touch(mode=0o600, exist_ok=False)  # others could attack the password hashes offline
         text = _DEMO_SETTING.sub(r"\1# ", template.read_text(encoding="utf-8"))
+        text = _FIRST_BANK.sub(rf"\g<0>{_EXAMPLE_LEDGER}", text) if has_own_ledger else text
         path.write_text(text if has_web else _WEB_SECTION.sub("", text), encoding="utf-8")
     return paths

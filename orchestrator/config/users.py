@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import cache
 
 from nodes.common.errors import ConfigError, ConfigIssue
@@ -13,6 +14,7 @@ from orchestrator.config.users_json import parse_users, read_users_file
 from orchestrator.output.errors import CommandError
 
 _UNKNOWN_BANK = "which is not a bank in cluster.yaml: correct the name, remove the account, or add the bank there"
+_OWN_LEDGER = "which has its own ledger: write 0 for every account at that bank, and fund them in its ledger"
 DEMO_HASHES = {
     "alice": "$argon2id$v=19$m=19456,t=2,p=1$wV9m2hG5t8z0MFeuJRJ9jQ$8KJA8D0n+nCcOBOeNjxd1ib1X7d+fii+tOVuEsCnBoU",
     "bob": "$argon2id$v=19$m=19456,t=2,p=1$vRSNFYN8+hTDaywq7Jky7Q$2+MWhJWMpNXSM2D8YL8WkEusTEiZocBVXQxBTmFN6iU",
@@ -29,7 +31,10 @@ _DEMO_FILE_MAX_BYTES = 1024 * 1024
 
 
 def read_users(config: ClusterConfig) -> tuple[DeclaredUser, ...]:
-    """Read users.json, with opening balances in minor units. Raises `ConfigError` with every issue."""
+    """Read users.json, with opening balances in minor units. Raises `ConfigError` with every issue.
+
+    They are 0 at a bank with its own ledger. At an example ledger, the file's are `read_example_balances`.
+    """
     return parse_declared(config, read_users_file(config.users))
 
 
@@ -37,13 +42,28 @@ def parse_declared(config: ClusterConfig, text: str) -> tuple[DeclaredUser, ...]
     """Like `read_users`, for the text of the file."""
     name = config.users.name
     users = parse_users(text, config.currency, file=name)
-    unknown: dict[str, str] = {}
+    examples = config.example_ledgers
+    outside = {name for name, bank in config.banks.items() if bank.ledger} - examples.keys()
+    problems: dict[str, str] = {}
     for user in users:
         for bank in sorted(user.accounts.keys() - config.banks):
-            unknown.setdefault(bank, f"{user.name} has an account at {bank}, {_UNKNOWN_BANK}")
-    if unknown:
-        raise ConfigError.from_issues(name, [ConfigIssue("", message) for message in unknown.values()])
-    return users
+            problems.setdefault(bank, f"{user.name} has an account at {bank}, {_UNKNOWN_BANK}")
+        for bank in filter(user.accounts.get, sorted(outside)):
+            problems.setdefault(bank, f"{user.name} has an opening balance at {bank}, {_OWN_LEDGER}")
+    if problems:
+        raise ConfigError.from_issues(name, [ConfigIssue("", message) for message in problems.values()])
+    if not examples:
+        return users
+    return tuple(
+        replace(user, accounts={bank: 0 if bank in examples else minor for bank, minor in user.accounts.items()})
+        for user in users
+    )
+
+
+def read_example_balances(config: ClusterConfig, bank: str) -> dict[str, int]:
+    """Return the minor units with which an example ledger funds each user's account. Raises `ConfigError`."""
+    users = parse_users(read_users_file(config.users), config.currency, file=config.users.name)
+    return {user.name: user.accounts[bank] for user in users if bank in user.accounts}
 
 
 def users_with_demo_password(config: ClusterConfig) -> list[str]:

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from interbank.tls import Tls
 from nodes.telemetry.metrics import BUCKETS_MS
 from orchestrator.config.cluster_yaml import ClusterConfig, Member
-from orchestrator.config.paths import POSTGRES
+from orchestrator.config.paths import LEDGER, POSTGRES
 from orchestrator.ops.status import leaders
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.control import Node, Nodes, SupervisorNotRunning, SupervisorTimeout, stream_command
@@ -24,7 +24,7 @@ from orchestrator.supervisor.health_check import HealthProbe
 from orchestrator.supervisor.node import Health
 from orchestrator.supervisor.plan import NodeSpec
 
-PAYMENT_ROLES = (GATEWAY, "bank", POSTGRES)
+PAYMENT_ROLES = (GATEWAY, "bank", POSTGRES, LEDGER)
 """The roles of the processes on which payments depend."""
 _HISTORY_S = 180
 _SAMPLE_INTERVAL_S = 0.9

@@ -128,6 +128,11 @@ def list_omissions(config: ClusterConfig) -> Iterator[str]:
         if config.folder.signing_request(member.node).exists():
             own = f"{member.node}.key" + (f" and {member.node}.crt" if member.is_replica else "")
             yield f"{member.name} has its own key: put {own} with its other files, on its host"
+    for name, bank in config.banks.items():
+        if bank.ledger and bank.ledger.connector:
+            source = bank.ledger.find_source(config.folder.root)
+            needed = f"whatever {source.name} imports" if source else bank.ledger.connector.partition(":")[0]
+            yield f"{name} has its own ledger: its Python needs {needed}, and any file that its options name"
     for name, node in config.stores.items():
         data = config.folder.postgres_data if node.database == SUPERVISED else config.folder.database(name)
         if node.database in ("", SUPERVISED):
@@ -176,6 +181,10 @@ def describe_process(config: ClusterConfig, member: Member, subfolder: str = "")
             if parameters.get(name, "system") != "system":
                 sources[name], parameters[name] = folder.root / parameters[name], str(files_path / name)
         moved[database.url] = f"{server}?{urlencode(parameters, safe='/', quote_via=quote)}".removesuffix("?")
+    if node in config.banks and (ledger := config.banks[node].ledger):
+        sources |= {f"ledger-{name.replace('_', '-')}": folder.root / path for name, path in ledger.files.items()}
+        sources |= {source.name: source} if (source := ledger.find_source(folder.root)) else {}
+        moved |= {value: value for value in ledger.options.values()} | {str(folder.root): str(files_path)}
     for name, path in sources.items():
         files[name], moved[str(path)] = path.read_bytes(), str(files_path / name)
 

@@ -49,6 +49,8 @@ _LOOPBACK = {
     " container itself: write the server's host name"
 }
 
+_LOCALHOST = re.compile(r"(://|@|\bhost=)(localhost|127\.[0-9.]+|\[::1\])([:/ ]|$)")
+
 
 def _reject_databases(config: ClusterConfig, problems: dict[str, str]) -> None:
     for name, node in config.stores.items():
@@ -57,9 +59,29 @@ def _reject_databases(config: ClusterConfig, problems: dict[str, str]) -> None:
                 raise CommandError(f"the database of {name} {problem} into {config.folder.config}")
 
 
+def _reject_ledgers(config: ClusterConfig, *, in_containers: bool) -> None:
+    for name, bank in config.banks.items():
+        if (ledger := bank.ledger) is None or (in_containers and bank.runs == "elsewhere"):
+            continue
+        source, problem = ledger.find_source(config.folder.root), ""
+        if bank.has_example_ledger:
+            problem = "is the example, which only the supervisor runs: name a connector or a URL"
+        elif source and source.is_dir():
+            problem = (
+                f"is the package {source}, and only a single module is exported: install it, and move it away"
+            )
+        elif missing := [path for path in ledger.files.values() if not (config.folder.root / path).is_file()]:
+            problem = f"needs {missing[0]}, which is missing: put it there, or correct the path"
+        elif in_containers and any(_LOCALHOST.search(each) for each in (ledger.url, *ledger.options.values())):
+            problem = "is on localhost, which in a container is the container itself: write its host name"
+        if problem:
+            raise CommandError(f"{config.folder.config}: the ledger of {name} {problem}")
+
+
 def export_systemd(config: ClusterConfig, target: Path, python: str) -> None:
     """Write a folder for each member, with its unit, its files and a script that installs them."""
     _reject_databases(config, _SUPERVISED)
+    _reject_ledgers(config, in_containers=False)
     prepare_sources(config)
     config = relocate(config, lambda member: ReplicaConfig.model_construct(**dict(member.config)))
     files: Files = {}
@@ -110,6 +132,7 @@ def _quote_for_systemd(argument: str) -> str:
 def export_compose(config: ClusterConfig, target: Path, image: str) -> None:
     """Write compose.yaml and each node's files. Every port is published where the supervisor would listen."""
     _reject_databases(config, _LOOPBACK)
+    _reject_ledgers(config, in_containers=True)
     ports = {each.name: [_publish(each)] for each in config.members + config.web_members if each.is_local}
     config = _prepare_containers(config)
     databases = {name: f"{name.lower()}_db" for name, node in config.stores.items() if node.database == SUPERVISED}
@@ -158,6 +181,7 @@ def _publish(member: Member) -> dict[str, object]:
 def export_kubernetes(config: ClusterConfig, target: Path, image: str, namespace: str) -> None:
     """Write a namespace, and for each node a Secret, a StatefulSet and its headless Service."""
     _reject_databases(config, _SUPERVISED | _LOOPBACK)
+    _reject_ledgers(config, in_containers=True)
     if (console := config.console) and len({each.audience or console.audience for each in console.replicas}) > 1:
         raise CommandError(
             "the pods of the console share their arguments and their Service, and so cannot have different"

@@ -24,6 +24,7 @@ from orchestrator.config.users_json import read_users_file
 from orchestrator.ops.admin_client import AdminClient, connect_gateway, connect_member
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.control import SupervisorNotRunning, fetch_nodes
+from orchestrator.supervisor.example_ledger import link_new_accounts
 from orchestrator.supervisor.planner import bank_addresses
 
 _PAGE_USERS, _PAGE_BYTES = 500, 100_000
@@ -115,8 +116,11 @@ def _apply_users(
     ordered = sorted(users, key=attrgetter("name"))
     request.dry_run = True
     changes = list(_send_pages(gateway, request, ordered))
+    if dry_run:
+        return changes
+    link_new_accounts(config)
     request.dry_run = False
-    return changes if dry_run else list(_send_pages(gateway, request, ordered))
+    return list(_send_pages(gateway, request, ordered))
 
 
 def _send_pages(

@@ -150,7 +150,7 @@ def _check_ports(config: ClusterConfig) -> Iterator[CheckResult]:
 
 
 def _check_programs(config: ClusterConfig) -> Iterator[CheckResult]:
-    if config.postgres:
+    if config.needs_postgres:
         yield CheckResult("postgres", "ok", f"its programs are in {find_programs()}")
 
 

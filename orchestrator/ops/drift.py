@@ -29,6 +29,8 @@ def check_drift(config: ClusterConfig, nodes: Nodes) -> Iterator[str]:
             yield f"{name} runs at {actual}, but cluster.yaml has {address}: {_RESTART}"
         if (is_remote := node["state"] == "REMOTE") == (name in config.listen_addresses):
             yield f"{name} runs {'elsewhere' if is_remote else 'here'}, unlike in cluster.yaml: {_RESTART}"
+    for ledger in config.example_ledgers.values():
+        running.pop(ledger.name, None)  # If it is missing, the bank is too, or its settings have changed.
     for name in running:
         yield f"{name} is running, but is not in cluster.yaml: {_RESTART}"
     with suppress(SupervisorNotRunning):

@@ -120,6 +120,7 @@ def _start_script(config: ClusterConfig, member: Member) -> str:
     arguments += [] if member.node == GATEWAY else ["--approvals=state"]
     return f"""#!/bin/sh
 # Runs {member.name} of {config.name} until SIGTERM. PYTHON must be a Python that has this project, such as
-# .venv/bin/python of a checkout in which ./cluster was run once.
-cd "$(dirname "$0")" && umask 077 && exec "${{PYTHON:-python3}}" {shlex.join(arguments)}
+# .venv/bin/python of a checkout in which ./cluster was run once. Arguments are passed on, such as
+# --ledger for a bank with its own ledger.
+cd "$(dirname "$0")" && umask 077 && exec "${{PYTHON:-python3}}" {shlex.join(arguments)} "$@"
 """

@@ -38,7 +38,7 @@ from nodes.common.failpoints import enable_failpoints, failpoint
 from nodes.common.platform import avoid_child_watcher_threads
 from nodes.common.tasks import cancel_all
 from orchestrator.config.lock import LockHeld, file_lock
-from orchestrator.config.paths import POSTGRES, WEB
+from orchestrator.config.paths import LEDGER, POSTGRES, WEB
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.faults import ANY
 from orchestrator.supervisor.applier import Applier
@@ -117,7 +117,7 @@ class Supervisor:
         await self._stop_nodes("gateway")
         failpoint("supervisor.down.gateway-stopped")
         await self._stop_nodes("bank")
-        await self._stop_nodes(POSTGRES)
+        await self._stop_nodes(POSTGRES, LEDGER)
         failpoint("supervisor.down.nodes-stopped")
 
     @property
@@ -126,7 +126,7 @@ class Supervisor:
 
     def _add_node(self, spec: NodeSpec) -> None:
         if spec.command:
-            kind = PostgresNode if spec.role == POSTGRES else ManagedNode
+            kind = PostgresNode if spec.data else ManagedNode
             self._nodes[spec.name] = kind(spec, self._plan, self._monitor, self._record, self._lifeline.read_fd)
         else:
             self._nodes[spec.name] = RemoteNode(spec, self._monitor, self._record)

@@ -13,12 +13,12 @@ import signal
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
 from nodes.common.failpoints import failpoint
 from nodes.common.platform import uptime_s
-from orchestrator.config.paths import POSTGRES
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import format_time
 from orchestrator.supervisor.activity import Activity
@@ -339,7 +339,7 @@ class ManagedNode:
         self._starts += 1
         self._health = Health()
         command = [*self.spec.command, "--instance", self._instance, "--lifeline-fd", str(self._lifeline_fd)]
-        kind = Postmaster if self.spec.role == POSTGRES else ChildProcess
+        kind = Postmaster if self.spec.data else ChildProcess
         try:
             failpoint("supervisor.spawn.before-exec")
             self._process = kind(command, output=self._output, lifeline_fd=self._lifeline_fd)
@@ -371,11 +371,11 @@ class ManagedNode:
 
 
 class PostgresNode(ManagedNode):
-    """The supervised PostgreSQL server. It is restarted when it exits, but never killed for being slow."""
+    """A supervised PostgreSQL server. It is restarted when it exits, but never killed for being slow."""
 
     def _start_checks(self, process: ChildProcess) -> None:
         if process is self._process:
-            pid, state = read_state(self._plan.folder.postgres_data)
+            pid, state = read_state(Path(self.spec.data))
             if pid == process.pid:
                 is_ready = state == "ready"
                 health = {"is_ready": is_ready, "reason": "" if is_ready else state}

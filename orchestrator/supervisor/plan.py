@@ -20,7 +20,7 @@ class NodeSpec:
 
     name: str
     role: str
-    """``gateway``, ``bank``, ``postgres``, ``api`` or ``console``."""
+    """``gateway``, ``bank``, ``postgres``, ``ledger``, ``api`` or ``console``."""
     address: str
     """host:port at which this host reaches it."""
     command: list[str]
@@ -33,6 +33,8 @@ class NodeSpec:
     """For a replica such as ``HDFC-2``, the name of its node."""
     url: str = ""
     """Where users reach the API or the console."""
+    data: str = ""
+    """The data directory, if it is a PostgreSQL server."""
 
     @property
     def node(self) -> str:

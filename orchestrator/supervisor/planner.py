@@ -1,10 +1,11 @@
 """Turns cluster.yaml into the daemon's plan. Nodes are configured by flags, and only this module writes them."""
 
+from pathlib import Path
 from typing import Any
 
 from nodes.common.location import PostgresLocation
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, Member
-from orchestrator.config.paths import API, CONSOLE, POSTGRES, WEB, ClusterFolder
+from orchestrator.config.paths import API, CONSOLE, LEDGER, POSTGRES, WEB, ClusterFolder
 from orchestrator.proxy.addresses import CLIENT, GATEWAY, Link, split_address
 from orchestrator.supervisor.control import Nodes
 from orchestrator.supervisor.plan import NodeSpec, Plan
@@ -21,7 +22,8 @@ def make_plan(config: ClusterConfig) -> Plan:
     start_limit, window_s = config.restart.give_up_after
     nodes = [_node_spec(config, each, expiry.get(each.node, "")) for each in config.members + config.web_members]
     if server := config.postgres:
-        nodes.append(NodeSpec(POSTGRES, POSTGRES, server.address, postgres_command(config), listen=server.address))
+        nodes.append(_server_spec(POSTGRES, POSTGRES, folder.postgres_data, server.address))
+    nodes += [_server_spec(each.name, LEDGER, each.data, each.address) for each in config.example_ledgers.values()]
     return Plan(
         root=str(folder.root),
         nodes=nodes,
@@ -76,12 +78,16 @@ def addable_banks(config: ClusterConfig, nodes: Nodes) -> list[str]:
 
     None can if a running bank is missing from cluster.yaml: it was probably renamed, and the new name would open
     the same accounts again. None can in a test cluster either, whose proxy is configured at the start.
-    Databases on the supervised server are created only while that is stopped.
+    Databases on the supervised server are created only while that is stopped, and example ledgers at a start.
     """
     running = {node["node"] for node in nodes if node["role"] in ("gateway", "bank")}
     if config.is_test or not running <= config.nodes.keys():
         return []
-    return [name for name, bank in config.banks.items() if name not in running and bank.database != SUPERVISED]
+    return [
+        name
+        for name, bank in config.banks.items()
+        if name not in running and bank.database != SUPERVISED and not bank.has_example_ledger
+    ]
 
 
 def renewal_command(folder: ClusterFolder) -> list[str]:
@@ -97,9 +103,9 @@ def proxy_command(links: list[Link]) -> list[str]:
     return command
 
 
-def postgres_command(config: ClusterConfig) -> list[str]:
-    """Return the command line of the supervised PostgreSQL server."""
-    data, (_, port) = config.folder.postgres_data, split_address(config.listen_addresses[POSTGRES])
+def postgres_command(data: Path, address: str) -> list[str]:
+    """Return the command line of a supervised PostgreSQL server with this data directory."""
+    _, port = split_address(address)
     return module_command("orchestrator.supervisor.postmaster", data=data, do="serve", port=port)
 
 
@@ -145,7 +151,7 @@ def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -
         advertise=_advertised_address(config, member),
         gateway=config.address_for(member.node, GATEWAY) if member.is_local else config.gateway.public_address,
         **flags,
-    )
+    ) + _ledger_flags(config, folder, member.node)
 
 
 def bank_addresses(config: ClusterConfig, name: str) -> str:
@@ -199,6 +205,21 @@ def _database_flags(config: ClusterConfig, folder: ClusterFolder, node: str) -> 
         "lease_duration": node != API and f"{config.nodes[node].lease_duration:g}s",
     }
     return {name: value for name, value in flags.items() if value}
+
+
+def _ledger_flags(config: ClusterConfig, folder: ClusterFolder, bank: str) -> list[str]:
+    if (ledger := config.banks[bank].ledger) is None:
+        return []
+    flags = ["--ledger", ledger.factory]
+    if config.banks[bank].has_example_ledger:
+        return [*flags, "--ledger-options", str(folder.example_ledger(bank).options)]
+    flags += ["--ledger-path", str(folder.root)] if ledger.connector else []
+    flags += ["--ledger-options", str(folder.root / ledger.options_file)] if ledger.options_file else []
+    return flags + [word for pair in ledger.arguments(folder.root).items() for word in ("--ledger-option", *pair)]
+
+
+def _server_spec(name: str, role: str, data: Path, address: str) -> NodeSpec:
+    return NodeSpec(name, role, address, postgres_command(data, address), listen=address, data=str(data))
 
 
 def _node_spec(config: ClusterConfig, member: Member, certificate_ends_at: str) -> NodeSpec:

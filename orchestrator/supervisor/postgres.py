@@ -3,6 +3,8 @@
 Each node has its own role, password and database, and can connect to nothing else. The superuser cannot log in at
 all, so roles are created in single-user mode while the server is stopped. The server's certificate has a CA of its
 own, which `certs rotate --ca` does not replace. Everything is in state/postgres.
+
+The server of an example ledger is made and run in the same way.
 """
 
 import os
@@ -12,7 +14,7 @@ import shutil
 import signal
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -26,7 +28,7 @@ from nodes.storage.provisioning import provisioning_script
 from orchestrator.config.cluster_yaml import ClusterConfig, role_name
 from orchestrator.config.files import atomic_write
 from orchestrator.config.lock import POLL_INTERVAL_S
-from orchestrator.config.paths import POSTGRES, ClusterFolder
+from orchestrator.config.paths import POSTGRES
 from orchestrator.output.errors import CommandError
 from orchestrator.pki import x509
 from orchestrator.supervisor.control import is_responding
@@ -48,12 +50,11 @@ def ensure_databases(config: ClusterConfig) -> bool:
         return False
     find_programs()
     if is_new := not folder.postgres_data.exists():
-        _create_server(folder)
+        create_server(folder.postgres_data, folder.postgres_ca)
     # Every node gets one, so that `migrate` can move it there.
     missing = [node for node in config.stores if not folder.postgres_password(node).exists()]
     if passwords := {node: secrets.token_hex(24) for node in missing}:
-        script = provisioning_script({role_name(node): password for node, password in passwords.items()})
-        _run(folder.postgres_data, "sql", script)
+        create_roles(folder.postgres_data, {role_name(node): password for node, password in passwords.items()})
     for node, password in passwords.items():
         atomic_write(folder.postgres_password(node), password.encode())
     return is_new
@@ -70,13 +71,20 @@ def running(config: ClusterConfig) -> Iterator[None]:
         yield
         return
     ensure_databases(config)
-    log = folder.logs / f"{POSTGRES}.stderr"
+    command = postgres_command(folder.postgres_data, config.postgres.address)
+    with serving(command, folder.postgres_data, folder.logs / f"{POSTGRES}.stderr"):
+        yield
+
+
+@contextmanager
+def serving(command: list[str], data: Path, log: Path) -> Iterator[None]:
+    """Run the `postgres_command` of the stopped server in ``data`` during the block. Raises `CommandError`."""
     with open_output(log) as output:
         server = subprocess.Popen(  # noqa: S603 - a module of this program
-            postgres_command(config), stdin=subprocess.DEVNULL, stdout=output, stderr=output, process_group=0
+            command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, process_group=0
         )
     try:
-        while read_state(folder.postgres_data) != (server.pid, "ready"):
+        while read_state(data) != (server.pid, "ready"):
             if server.poll() is not None:
                 raise CommandError(f"PostgreSQL could not be started: {_explain(log.read_text(errors='replace'))}")
             time.sleep(POLL_INTERVAL_S)
@@ -86,11 +94,19 @@ def running(config: ClusterConfig) -> Iterator[None]:
         server.wait()
 
 
-def _create_server(folder: ClusterFolder) -> None:
-    """Build the data directory under another name, so that an interrupted start leaves no half of one."""
-    data = folder.postgres_data.with_suffix(".new")
-    shutil.rmtree(folder.postgres, ignore_errors=True)
-    for directory in (folder.state, folder.postgres, data):
+def create_roles(data: Path, passwords: Mapping[str, str]) -> None:
+    """Give the stopped server each role, with its password and a database of that name. Raises `CommandError`."""
+    _run(data, "sql", provisioning_script(passwords))
+
+
+def create_server(target: Path, ca_file: Path) -> None:
+    """Empty the folder above ``target``, and create that data directory. Raises `CommandError`.
+
+    It is built under another name, so that an interrupted start leaves no half of one.
+    """
+    data, root = target.with_suffix(".new"), target.parent
+    shutil.rmtree(root, ignore_errors=True)
+    for directory in (root.parent, root, data):
         directory.mkdir(mode=0o700, exist_ok=True)
     owner = _server_user()
     os.chown(data, *owner)
@@ -107,9 +123,9 @@ def _create_server(folder: ClusterFolder) -> None:
     for name, content in files.items():
         atomic_write(data / name, content)
         os.lchown(data / name, *owner)
-    atomic_write(folder.postgres_ca, x509.certificate_pem(ca.certificate))
-    data.rename(folder.postgres_data)
-    for directory in (folder.postgres, folder.state):
+    atomic_write(ca_file, x509.certificate_pem(ca.certificate))
+    data.rename(target)
+    for directory in (root, root.parent):
         fsync_directory(directory)
 
 

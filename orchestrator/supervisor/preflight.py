@@ -181,6 +181,10 @@ def restrict_access(config: ClusterConfig) -> Iterator[str]:
         yield from _clear_mode_bits(config.users.parent, stat.S_IWOTH, "writable")
         # Others could attack its password hashes offline.
         yield from _clear_mode_bits(config.users, stat.S_IROTH | stat.S_IWOTH, "readable")
+    for ledger in filter(None, (config.banks[name].ledger for name in config.local_banks)):
+        for path in (folder.root / each for each in (ledger.options_file, ledger.key) if each):
+            if path.exists():
+                yield from _clear_mode_bits(path, stat.S_IROTH | stat.S_IWOTH, "readable")
     folder.logs.mkdir(mode=0o700, exist_ok=True)
     for directory in filter(Path.is_dir, (folder.certs, folder.logs, folder.state)):
         is_open = is_folder_exposed(directory) if directory == folder.certs else directory.stat().st_mode & 0o077

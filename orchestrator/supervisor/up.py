@@ -5,6 +5,7 @@ applies the files, adds new banks and restarts FATAL nodes. Messages go to stder
 """
 
 import json
+import shlex
 import subprocess
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -18,7 +19,7 @@ from nodes.common.failpoints import failpoint
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.config.lock import POLL_INTERVAL_S, cluster_lock, is_held, owner_pid
-from orchestrator.config.paths import POSTGRES, WEB, ClusterFolder
+from orchestrator.config.paths import LEDGER, POSTGRES, WEB, ClusterFolder
 from orchestrator.config.ports import BindError, bind_error, reserve_port
 from orchestrator.config.users import read_users
 from orchestrator.output.console import Progress
@@ -43,6 +44,7 @@ from orchestrator.supervisor.control import (
     wait_for_nodes,
 )
 from orchestrator.supervisor.daemon import EventListener, supervise
+from orchestrator.supervisor.example_ledger import ensure_example_ledgers
 from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.planner import addable_banks, make_plan
 from orchestrator.supervisor.postgres import ensure_databases
@@ -151,7 +153,7 @@ def prepare(config: ClusterConfig, notify: Callable[[str], None] = lambda _: Non
     Raises `CommandError`, `ConfigError` and `DatabaseError`.
     """
     folder = config.folder
-    if config.postgres:
+    if config.needs_postgres:
         find_programs()
     require_usable_databases(config)
     require_local_keys(config)
@@ -171,6 +173,12 @@ def prepare(config: ClusterConfig, notify: Callable[[str], None] = lambda _: Non
         notify(f"certificates: created in {folder.certs.name}, with a new certificate authority")
     if ensure_databases(config):
         notify(f"PostgreSQL: created in {folder.postgres.relative_to(folder.root)}, with a database for each node")
+    for ledger in ensure_example_ledgers(config):
+        notify(
+            f"{ledger.name}: created in {ledger.root.relative_to(folder.root)}, with the balances of"
+            f" {config.users.name}. To open it:\n"
+            f"  PGSERVICEFILE={shlex.quote(str(ledger.service_file))} psql service=ledger"
+        )
     record_stores(config)
     return make_plan(config)
 
@@ -355,7 +363,11 @@ def restart_nodes(
         raise CommandError(PROGRAM_CHANGED)
     before = {node["name"]: node for node in fetch_nodes(socket)}
     name = name and match_name(name, {*before, *(node["node"] for node in before.values())})
-    local = [node for node in reversed(before.values()) if node["state"] != "REMOTE" and node["role"] != POSTGRES]
+    local = [
+        node
+        for node in reversed(before.values())
+        if node["state"] != "REMOTE" and node["role"] not in (POSTGRES, LEDGER)
+    ]
     # The gateway after the banks: without it every payment fails, without a bank only that bank's payments.
     # The API and the console last, so that their failure does not end the restart of the others.
     local.sort(key=lambda node: (node["role"] in WEB, node["role"] == "gateway", is_leader(node)))

@@ -6,10 +6,7 @@ from pathlib import Path
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import init_folder
 from orchestrator.config.ports import assign_free_ports
-from orchestrator.output.errors import CommandError
-from orchestrator.supervisor.postmaster import find_programs
-from tests.support.running_cluster import RunningCluster, remove_sbi
-from tests.support.tools import skip_for_lack_of
+from tests.support.running_cluster import RunningCluster, remove_sbi, require_postgres
 
 
 class ReplicatedCluster(RunningCluster):
@@ -24,10 +21,7 @@ class ReplicatedCluster(RunningCluster):
         has_sbi: bool = True,
         lease_duration: str = "1.5s",
     ) -> None:
-        try:
-            find_programs()
-        except CommandError:
-            skip_for_lack_of("PostgreSQL's initdb and postgres")
+        require_postgres()
         self.folder = folder
         path, _ = init_folder(folder, is_replicated=True, has_web=is_web)
         assign_free_ports(path, always=True)

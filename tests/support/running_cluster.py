@@ -7,10 +7,15 @@ import subprocess
 from pathlib import Path
 from typing import Any, Self
 
+from interbank import Client
+from interbank.testing import write_ledger
 from orchestrator.chaos.harness.cluster import ClusterHandle
 from orchestrator.config.paths import ClusterFolder, init_folder
 from orchestrator.config.ports import reserve_port
+from orchestrator.output.errors import CommandError
+from orchestrator.supervisor.postmaster import find_programs
 from orchestrator.supervisor.process import Lifeline
+from tests.support.tools import skip_for_lack_of
 
 ROOT = Path(__file__).parents[2]
 DEADLINE_S = 180.0
@@ -41,6 +46,14 @@ def call(
 
 def _handle(folder: Path, password: str = "") -> ClusterHandle:
     return ClusterHandle(ClusterFolder(folder), password, _LIFELINE.read_fd)
+
+
+def require_postgres() -> None:
+    """Skip the test unless the supervisor can run a PostgreSQL server."""
+    try:
+        find_programs()
+    except CommandError:
+        skip_for_lack_of("PostgreSQL's initdb and postgres")
 
 
 def remove_sbi(folder: Path) -> None:
@@ -79,6 +92,16 @@ class RunningCluster:
     def with_own_ports(self, text: str) -> str:
         """Replace an example's ports of the gateway, the API, the console and a receiver with free ones."""
         return re.sub(r"\b(50052|5443|5080|8000)\b", lambda port: self.ports.get(port[0], port[0]), text)
+
+    def set_ledger(self, bank: str, ledger: str | dict[str, object]) -> None:
+        """Give a bank its own ledger before the first start, as `interbank.testing.write_ledger` does."""
+        if ledger == "example":
+            require_postgres()
+        write_ledger(self.folder, bank, ledger)
+
+    def client(self, user: str) -> Client:
+        """Return a client that retries, logged in with the user's demo password. Close it."""
+        return _handle(self.folder, f"{user}123").connect(user, retry=True)
 
     def __enter__(self) -> Self:
         return self

@@ -26,6 +26,7 @@ from interbank.tls import Tls, TlsFiles, load_tls
 from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.security.passwords import hash_password
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, load_config
+from orchestrator.config.ledger import EXAMPLE
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
 from orchestrator.config.users import read_users
@@ -81,6 +82,8 @@ class ClusterSpec:
     """The limits of those customers who have any, as written in users.json."""
     merchants: Sequence[str] = ()
     """The customers who may ask for money."""
+    ledgers: Mapping[str, str | Mapping[str, object]] = field(default_factory=dict)
+    """The ``ledger`` of each bank that has its own. Only ``example`` gets the opening balances."""
 
 
 class ClusterHandle:
@@ -283,11 +286,12 @@ def _format_config(spec: ClusterSpec) -> str:
         keys += [f"database: {SUPERVISED}", f"lease_duration: {spec.lease_duration}"] if spec.replicas else []
         return f"{{{', '.join(keys)}}}"
 
+    ledgers = {bank: [f"ledger: {json.dumps(ledger)}"] for bank, ledger in spec.ledgers.items()}
     lines = [
         f"name: {spec.name}",
         "gateway: " + node(f"payment_timeout: {spec.payment_timeout}"),
         "banks:",
-        *(f"  {bank}: {node()}" for bank in spec.banks),
+        *(f"  {bank}: {node(*ledgers.get(bank, ()))}" for bank in spec.banks),
         *([f"postgres: {{address: localhost:{reserve_port()}}}"] if spec.replicas else []),
         spec.settings,
     ]
@@ -296,8 +300,9 @@ def _format_config(spec: ClusterSpec) -> str:
 
 def _format_users(spec: ClusterSpec, password: str) -> str:
     customer = {"role": "customer", "password_hash": hash_password(password)}
+    unfunded = {bank: "0" for bank, ledger in spec.ledgers.items() if ledger != EXAMPLE}
     users = [
-        {"name": user, **customer, "accounts": dict.fromkeys(spec.banks, balance)}
+        {"name": user, **customer, "accounts": dict.fromkeys(spec.banks, balance) | unfunded}
         | ({"limits": spec.limits[user]} if user in spec.limits else {})
         | ({"merchant": {"name": user}} if user in spec.merchants else {})
         for user, balance in spec.opening_balances.items()
