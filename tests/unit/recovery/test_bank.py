@@ -515,7 +515,7 @@ def test_tampering_in_an_old_copy_is_not_taken_over(cluster, statements, message
     path = cluster.paths["HDFC"]
     sides = "(credit_account = name) - (debit_account = name)"
     fold = f"UPDATE account SET posted = (SELECT sum(amount_minor * ({sides})) FROM journal WHERE outcome = 2)"
-    alter(path, "INSERT INTO account VALUES ('@SBI/INR', 'INR', 0, 0, 0, 1)", *statements, fold)
+    alter(path, "INSERT INTO account VALUES ('@SBI/INR', 'INR', 0, 0, 0, 1, 0)", *statements, fold)
     rehash_chain(path, "HDFC")
     assert_refused(cluster, message)
 
