@@ -135,7 +135,10 @@ def _rows(  # noqa: PLR0911 - one case for each step
         case Step.DECIDED if payment.outcome == OUTCOME_COMMITTED:
             return [Row(node, "decision: commit", "green", event=event), Row(node, "committed", "green", _CLIENT)]
         case Step.DECIDED:
-            cause = "timeout" if Reason(payment.reason) is Reason.BANK_UNAVAILABLE else "decision"
+            is_refused = any(each.step is Step.REFUSED for each in records)
+            cause = (
+                "timeout" if Reason(payment.reason) is Reason.BANK_UNAVAILABLE and not is_refused else "decision"
+            )
             return [Row(node, f"{cause}: abort", "red", event=event), Row(node, "declined", "red", _CLIENT)]
         case Step.POSTED:
             return [Row(GATEWAY, "commit", "green", node), Row(node, "posted", "green", event=event)]

@@ -396,7 +396,15 @@ def _conclude_from_trace(evidence: Evidence, trace: PaymentTrace) -> str:
             sentence += f"; {' and '.join(waiting)} will post it when the decision arrives"
         return sentence
     if payment.outcome == payment_pb2.OUTCOME_DECLINED:
-        return f"It was not {done}: {heuristic or _explain_decline(payment)}"
+        # Only a bank with its own ledger gives this reason itself.
+        unable = (
+            f"{bank.bank} voted no, because its own ledger was down, too slow, or not reconciled"
+            for bank in evidence.banks
+            for each in bank.transactions
+            if each.key.epoch == trace.epoch
+            and each.reason == payment.reason == payment_pb2.DECLINE_REASON_BANK_UNAVAILABLE
+        )
+        return f"It was not {done}: {heuristic or next(unable, '') or _explain_decline(payment)}"
     vote = _PREPARED, trace.epoch  # A hold of an earlier attempt is no vote on this one.
     voted = {bank.bank for bank in evidence.banks for it in bank.transactions if (it.state, it.key.epoch) == vote}
     if missing := [bank for bank in _banks_of(payment) if bank not in voted]:

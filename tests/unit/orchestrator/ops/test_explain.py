@@ -67,6 +67,7 @@ SENTENCES = [
     ("no funds", Evidence(trace=trace(Outcome.DECLINED, Reason.INSUFFICIENT_FUNDS)), "It was not paid: ICICI found less than ₹1,000.00 available on alice@ICICI."),
     ("no payee", Evidence(trace=trace(Outcome.DECLINED, Reason.PAYEE_ACCOUNT_NOT_FOUND)), "It was not paid: HDFC has no account bob@HDFC."),
     ("no vote", Evidence(trace=trace(Outcome.DECLINED, Reason.BANK_UNAVAILABLE)), "It was not paid: not all votes arrived before its deadline."),
+    ("own ledger down", Evidence(trace=trace(Outcome.DECLINED, Reason.BANK_UNAVAILABLE), banks=[bank("HDFC", bank_pb2.TRANSACTION_STATE_ABORTED, Reason.BANK_UNAVAILABLE)]), "It was not paid: HDFC voted no, because its own ledger was down, too slow, or not reconciled."),
     ("in flight", Evidence(trace=trace(Outcome.PENDING), banks=[bank("ICICI", HELD)]), "It is in flight: the vote of HDFC is missing."),
     ("all votes are in", Evidence(trace=trace(Outcome.PENDING), banks=[bank("ICICI", HELD), bank("HDFC", HELD)]), "It is in flight: all of its banks voted yes, and the gateway has not decided yet."),
     ("voted for an earlier attempt", Evidence(trace=trace(Outcome.PENDING), banks=[bank("ICICI", HELD), bank("HDFC", HELD, epoch=2)]), "It is in flight: the vote of HDFC is missing."),
