@@ -18,7 +18,7 @@ from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import apsw
 import grpc
@@ -47,6 +47,7 @@ from interbank.v1 import (
 )
 from nodes.audit.service import BankAuditService, GatewayAuditService
 from nodes.bank.batch import load_state, open_accounts
+from nodes.bank.connector import LedgerClient
 from nodes.bank.consent import TokenVerifier
 from nodes.bank.engine import BankEngine
 from nodes.bank.service import BankService
@@ -98,6 +99,7 @@ from nodes.storage.registry_change import store_registry_change
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from nodes.storage.sqlite.schema import migrate
+from nodes.telemetry.audit_log import AuditLog
 from nodes.telemetry.logs import event_log
 from nodes.wire.codec import decisions_to_proto, prepares_to_proto
 from tests.integration.fuzz import history
@@ -218,7 +220,9 @@ class _NullAuditLog:
 class LocalBank:
     """A bank, and the gateway's connection to it, which is a function call."""
 
-    def __init__(self, name: str, gateway: PaymentEngine, issuer: TokenIssuer) -> None:
+    def __init__(
+        self, name: str, gateway: PaymentEngine, issuer: TokenIssuer, ledger: LedgerClient | None = None
+    ) -> None:
         self.name = name
         self.address = "localhost:1"
         self.is_connected, self.has_stale_stream = True, False
@@ -227,10 +231,10 @@ class LocalBank:
         migrate(self.connection, "bank")
         self.connection.execute("INSERT INTO bank (name) VALUES (?)", (name,))
         self.store = SqliteBankStore(self.connection)
-        state = complete(load_state(name, self.store))
-        complete(open_accounts(state, OPENING_BALANCES, "INR", 0))
-        self.engine = BankEngine(state, TokenVerifier(CLUSTER), report=lambda _: None)
-        self.service = BankService(name, self.engine, SimpleNamespace(inquire=self._inquire), None)
+        state = complete(load_state(name, self.store, "generation" if ledger else ""))
+        complete(open_accounts(state, {} if ledger else OPENING_BALANCES, "INR", 0))
+        self.engine = BankEngine(state, TokenVerifier(CLUSTER), report=lambda _: None, ledger=ledger)
+        self.service = BankService(name, self.engine, SimpleNamespace(inquire=self._inquire), Mock(AuditLog))
         self._gateway = gateway
         self._issuer = issuer
 
@@ -343,9 +347,12 @@ class CallResult(NamedTuple):
 
 
 class FuzzCluster:
-    """One gateway and two banks. Create it in a running event loop, then `populate`; `close` it at the end."""
+    """One gateway and two banks. Create it in a running event loop, then `populate`; `close` it at the end.
 
-    def __init__(self) -> None:
+    With a ``ledger``, the calls of a bank go to a third, which has that as its own and gets no payments.
+    """
+
+    def __init__(self, ledger: LedgerClient | None = None) -> None:
         self.connection = apsw.Connection(":memory:")
         migrate(self.connection, "gateway")
         self.store = SqliteGatewayStore(self.connection)
@@ -380,8 +387,10 @@ class FuzzCluster:
             self.gateway.bank_connected(bank.name, bank_pb2.TransactResponse())
         self._methods: dict[tuple[str, str], Any] = {}
         self._streams: dict[str, OpenStream] = {}
-        self._connections = [self.connection, *(bank.connection for bank in self.banks.values())]
-        engines = [self.gateway, *(bank.engine for bank in self.banks.values())]
+        self._called_bank = LocalBank("COOP", self.gateway, issuer, ledger) if ledger else self.banks["ICICI"]
+        banks = dict.fromkeys([*self.banks.values(), self._called_bank])
+        self._connections = [self.connection, *(bank.connection for bank in banks)]
+        engines = [self.gateway, *(bank.engine for bank in banks)]
         self._queues = [engine._queue for engine in engines]
         self.engine_tasks = [asyncio.ensure_future(engine.run()) for engine in engines]
 
@@ -545,7 +554,7 @@ class FuzzCluster:
 
     def _bank_services(self) -> ServiceRegistry:
         services: Any = ServiceRegistry()
-        bank = self.banks["ICICI"]
+        bank = self._called_bank
         bank_pb2_grpc.add_BankServiceServicer_to_server(bank.service, services)
         audit = BankAuditService(bank.engine.query, bank.engine.snapshots)
         audit_pb2_grpc.add_AuditServiceServicer_to_server(audit, services)

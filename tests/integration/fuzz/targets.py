@@ -22,6 +22,7 @@ from grpc_health.v1 import health_pb2
 from lxml import etree
 from msgspec.structs import replace
 
+from interbank.connector import SUSPENSE, Transfer
 from interbank.errors import Rejected
 from interbank.names import Identity
 from interbank.payment_files import FileResult, InvalidFile, file_payment_id, read_payment_file
@@ -40,6 +41,7 @@ from interbank.v1 import (
     settlement_pb2,
     webhook_pb2,
 )
+from nodes.bank.connector import LedgerClient
 from nodes.common.errors import ConfigError
 from nodes.core.models import DecisionMessage, Kind, Prepare, Reason, Vote, VoteKind
 from nodes.core.validation import format_payment_id, parse_payment
@@ -69,6 +71,7 @@ from tests.integration.fuzz.cluster import (
 )
 from tests.integration.fuzz.mutation import Mutator, change_text
 from tests.support.example_files import CSV, pain001
+from tests.support.memory_ledger import MemoryLedger
 from tests.support.prepares import make_prepare
 from tests.support.registry import banks_request, users_request
 
@@ -160,11 +163,14 @@ class RpcTarget:
             return False
         return True
 
+    def _new_cluster(self) -> FuzzCluster:
+        return FuzzCluster()
+
     async def _current_cluster(self) -> FuzzCluster:
         """Return the cluster, and replace it from time to time, since its records make each batch slower."""
         if self._cluster is None or self._used >= self._requests_per_cluster:
             await self.close()
-            self._cluster = FuzzCluster()
+            self._cluster = self._new_cluster()
             await self._cluster.populate()
         self._used += 1
         return self._cluster
@@ -178,6 +184,19 @@ class RpcTarget:
             await cluster.close()
             if not has_failed and (altered := await cluster.check_tampering()):
                 raise Finding(f"{self.name}: {altered[0]}, after {self.codes.total():,} requests")
+
+
+class Reconciliations(RpcTarget):
+    """Reconcile, at a bank whose own ledger has a transfer that it does not know."""
+
+    def __init__(self) -> None:
+        request = bank_pb2.ReconcileRequest(correct=True, actor="dave", reason="restored")
+        super().__init__("BankService/Reconcile", OPERATOR, lambda _: request, node="bank")
+
+    def _new_cluster(self) -> FuzzCluster:
+        ledger = MemoryLedger(alice=5)
+        ledger.transfer([Transfer("0" * 32, "alice", SUSPENSE, 5, "INR", "unknown")])
+        return FuzzCluster(LedgerClient(ledger))
 
 
 class Batches(RpcTarget):
@@ -470,7 +489,7 @@ def all_targets() -> list[Target]:
         RpcTarget("BankService/GetTransactions", GATEWAY, _get_transactions, node="bank"),
         RpcTarget("BankService/ListInDoubt", OPERATOR, lambda _: bank_pb2.ListInDoubtRequest(), node="bank"),
         RpcTarget("BankService/SendInquiry", OPERATOR, lambda _: bank_pb2.SendInquiryRequest(), node="bank"),
-        RpcTarget("BankService/Reconcile", OPERATOR, lambda _: bank_pb2.ReconcileRequest(), node="bank"),
+        Reconciliations(),
         RpcTarget("BankService/GetTotals", GATEWAY, lambda _: bank_pb2.GetTotalsRequest(), node="bank"),
         *(RpcTarget(rpc, OPERATOR, valid, node=node) for node in SERVICES for rpc, valid in _AT_EVERY_NODE),
         BankResponses(),
