@@ -13,6 +13,8 @@ ledger needs no holds of its own, and there is no call to cancel anything.
 5. **The connector knows only the accounts that the institution has linked to a user**, under that user's name.
    Otherwise whoever can add a user named ``treasury`` could spend the account of that name.
 6. It also knows the `OWN_ACCOUNTS`, which start at 0. Only the connector touches `SUSPENSE` and `CLEARING`.
+7. An applied transfer is listed once, unchanged, from the moment that it is answered. Once a position has been
+   listed, no lower one may appear.
 
 This module needs only the standard library. docs/own-ledger.md is the guide.
 """
