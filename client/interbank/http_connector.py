@@ -35,11 +35,11 @@ class _Socket(ssl.SSLSocket):
 
     deadline_s = 0.0
 
-    def recv_into(self, *args: Any) -> int:  # type: ignore[override]
+    def recv_into(self, *args: Any) -> int:
         self.settimeout(_remaining_s(self.deadline_s))
         return super().recv_into(*args)
 
-    def send(self, *args: Any) -> int:  # type: ignore[override]
+    def send(self, *args: Any) -> int:
         self.settimeout(_remaining_s(self.deadline_s))
         return super().send(*args)
 
@@ -52,7 +52,9 @@ class HttpConnector:
     raise `HttpConnectorError`, at the latest after ``timeout_s``.
     """
 
-    def __init__(self, url: str, ca: File, certificate: File, key: File, timeout_s: float = TIMEOUT_S) -> None:
+    def __init__(
+        self, url: str, ca: File, certificate: File | None, key: File | None, timeout_s: float = TIMEOUT_S
+    ) -> None:
         parts = urlsplit(url)
         if parts.scheme != "https" or not parts.hostname or "@" in parts.netloc or parts.query or parts.fragment:
             raise ValueError("the ledger's URL must be https://HOST[:PORT][/PATH], without a user or a query")
@@ -86,8 +88,8 @@ class HttpConnector:
     def _call(self, path: str, body: object, name: str, kind: object) -> list[Any]:
         try:
             status, content = self._request(path, None if body is None else json.dumps(body).encode())
-        except TimeoutError:
-            raise HttpConnectorError(f"no answer within {self._timeout_s:g} s") from None
+        except TimeoutError as error:
+            raise HttpConnectorError(f"no answer within {self._timeout_s:g} s") from error
         except (OSError, HTTPException) as error:
             raise HttpConnectorError(f"{self._host}:{self._port}: {type(error).__name__}: {error}") from error
         if status != HTTPStatus.OK:
@@ -136,7 +138,7 @@ class HttpConnector:
                 connection.close()
 
 
-def load_context(protocol: int, ca: File, certificate: File, key: File) -> ssl.SSLContext:
+def load_context(protocol: int, ca: File, certificate: File | None, key: File | None) -> ssl.SSLContext:
     """Return a context for either side, which requires a certificate from ``ca`` of the other. Raises OSError."""
     context = ssl.SSLContext(protocol)
     context.minimum_version, context.verify_mode = ssl.TLSVersion.TLSv1_2, ssl.CERT_REQUIRED
@@ -145,7 +147,8 @@ def load_context(protocol: int, ca: File, certificate: File, key: File) -> ssl.S
     except OSError as error:
         raise OSError(f"cannot load the CA certificate {ca}: {error}") from error
     try:
-        context.load_cert_chain(certificate, key, password="")  # or OpenSSL would prompt for one
+        if certificate is not None:
+            context.load_cert_chain(certificate, key, password="")  # or OpenSSL would prompt for one
     except OSError as error:
         raise OSError(f"cannot load the certificate {certificate} with the key {key}: {error}") from error
     return context

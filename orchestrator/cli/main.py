@@ -41,6 +41,7 @@ COMMANDS = {
     "payment": ("ledger:payment", "List payments, show the records of one, and explain its outcome."),
     "account": ("accounts:account", "List, fund, freeze and close accounts."),
     "chaos": ("chaos:chaos", "Inject faults into nodes and the network between them."),
+    "conform": ("conform:conform", "Test the connector of a bank's own ledger."),
     "export": ("export:export", "Write files for systemd, Compose, Kubernetes, Envoy or a remote bank."),
     "certs": ("security:certs", "List, replace and revoke certificates."),
     "user": ("users:user", "Add, list and disable users, and set their passwords and limits."),

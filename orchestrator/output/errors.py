@@ -22,6 +22,8 @@ OUTCOME_UNKNOWN = 7
 Or `pay-file` stopped before every payment had an outcome."""
 AUDIT_FAILED = 8
 """`cluster audit`, and one bit of `cluster status`: records disagree, or money was created or lost."""
+INCOMPLETE = 9
+"""`cluster conform`: no case has failed, but one was not run."""
 STATUS_UNKNOWN = 64
 """`cluster status` could not determine the state of the nodes. This is not a sum of its bits."""
 INTERRUPTED = 130

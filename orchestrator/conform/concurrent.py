@@ -1,0 +1,233 @@
+"""The cases with races and kills. There, a call may fail, and is repeated as the node would repeat it.
+
+A mistake in locking shows only if calls overlap at the right moment, so each race is run many times.
+"""
+
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import TypeVar
+
+from interbank.connector import CLEARING, SETTLEMENT, SUSPENSE, UNAPPLIED, Posting
+from orchestrator.conform.probe import APPLIED, CannotRun, Case, Failure, Probe, case, describe
+
+_Result = TypeVar("_Result")
+
+_THREADS = 8
+_ROUNDS = 24
+_WITHDRAWALS = 32
+_KILLS = 3
+_LONG_LISTS = 40
+_LONG_LISTS_S = 4.0
+
+
+@case(
+    "rule 2",
+    "One id that arrives on many connections at once takes effect once, and all get the same answer.",
+    "The id is looked up before the lock is taken, or has no unique constraint, or the lock is in one process.",
+)
+def racing_repeats(probe: Probe) -> None:
+    probe.begin()
+    for number in range(_ROUNDS):
+        probe.set_balances({probe.first: 100})
+        transfers = [probe.new(probe.first, SUSPENSE, 100)] if number % 3 == 0 else []
+        transfers += probe.round_trips(CLEARING, probe.second, number % 3 * 3)
+        _race([partial(probe.insist, transfers)] * _THREADS)
+        probe.check_balances([f"on {_THREADS} connections at once:", *describe(transfers)])
+
+
+@case(
+    "rule 3",
+    "Of two different transfers that race under one id, only one is answered.",
+    "Only the locks of the accounts protect the id. It needs a unique constraint, whose violation fails the call.",
+)
+def racing_contents(probe: Probe) -> None:
+    probe.begin()
+    for _ in range(_ROUNDS):
+        one = probe.new(CLEARING, probe.first, 10)
+        rivals = one, replace(one, debit=SETTLEMENT, credit=probe.second)
+        _race([partial(probe.attempt, [each]) for each in rivals * 2])
+        for each in rivals:
+            probe.attempt([each])
+        probe.check_balances(["at once:", *(line for each in rivals for line in describe([each]))])
+
+
+@case(
+    "rule 4",
+    "Debits that race each other take exactly what the balance covers.",
+    "The balance is read without a lock, or under a lock of one process only, or a conflict is answered as a"
+    " refusal instead of failing the call.",
+)
+def racing_debits(probe: Probe) -> None:
+    probe.begin()
+    for number in range(_ROUNDS):
+        name, length = (probe.first, SUSPENSE)[number % 2], (1, 5)[number // 2 % 2]
+        covered = 1 if length == 1 else _THREADS * length // 2
+        probe.set_balances({name: covered * 10})
+        # To different accounts, so that only the lock of the debited one can protect it.
+        payees = [CLEARING, SETTLEMENT, UNAPPLIED, probe.second if name == SUSPENSE else SUSPENSE] * (
+            _THREADS // 4
+        )
+        lists = [[probe.new(name, credit, 10) for _ in range(length)] for credit in payees]
+        answers = [each for got in _race([partial(probe.send, x, may_fail=True) for x in lists]) for each in got]
+        sent = [f"{len(answers)} debits of 10 on {_THREADS} connections at once, while {name} had {covered * 10}"]
+        if answers.count(APPLIED) != covered or set(answers) != {APPLIED, "insufficient_funds"}:
+            got = [f"{answers.count(each)} {each or 'applied'}" for each in set(answers)]
+            raise Failure(f"expected {covered} applied, and insufficient_funds for the rest", sent, got)
+        probe.check_balances(sent)
+
+
+@case(
+    "rule 1",
+    "No update is lost when transfers from and to the same accounts race.",
+    "A balance is read, changed and written back while only the debited account, or the customer's, is locked.",
+)
+def racing_credits(probe: Probe) -> None:
+    probe.begin()
+
+    def credit(source: str, name: str) -> None:
+        for number in range(_ROUNDS // 2):
+            probe.insist(probe.round_trips(source, name, 2) if number % 3 == 0 else [probe.new(source, name, 7)])
+
+    sources, names = (CLEARING, SETTLEMENT, UNAPPLIED), (probe.first, probe.second, SUSPENSE)
+    _race([partial(credit, source, name) for source in sources for name in names])
+    probe.check_balances([f"transfers from each of {sources} to each of {names} and back, all at once"])
+
+
+@case(
+    "rule 4",
+    "A debit and a cash withdrawal that race cannot both take the same money, and neither is lost.",
+    "The connector takes a lock that the ledger's other business does not take, or writes back a balance that it"
+    " read earlier.",
+)
+def racing_withdrawals(probe: Probe) -> None:
+    withdraw, name = probe.command("withdraw"), probe.first
+    probe.begin(1)
+    probe.run_command("withdraw", ACCOUNT=name, AMOUNT_MINOR=1)
+    sent = [f"debits of all 100 that {name} had, and their reversals, during the command `withdraw` for 100"]
+
+    def debit_and_reverse() -> None:
+        # The rest of the list keeps the transaction open after the check of funds.
+        transfers = [probe.new(name, SUSPENSE, 100), *probe.round_trips(CLEARING, probe.second, 40)]
+        if probe.send(transfers, may_fail=True)[0] is APPLIED:
+            if (minor := probe.read_balances()[name]) < 0:
+                raise Failure("both have taken the same money", sent, [f"{name} has {minor}"])
+            probe.insist([probe.new(SUSPENSE, name, 100)])
+
+    probe.begin()
+    for _ in range(_WITHDRAWALS):
+        probe.set_balances({name: 100})
+        with repeating([debit_and_reverse]):
+            is_withdrawn = withdraw(ACCOUNT=name, AMOUNT_MINOR=100)
+        probe.balances[name] -= 100 * is_withdrawn
+        probe.check_balances(sent)
+
+
+@case(
+    "rule 7",
+    "Under load, no transfer appears below a position that has been listed, and each is listed at its answer.",
+    "Positions come from a sequence or a clock, so a transaction can take a lower one and commit later. Take them"
+    " under a lock that is held until the commit.",
+)
+def paging_under_load(probe: Probe) -> None:
+    probe.begin()
+    start, seen = probe.begin_list(), list[Posting]()
+
+    def position() -> int:
+        return seen[-1].position if seen else start
+
+    def write_briefly(source: str, name: str) -> None:
+        after = position()
+        probe.insist([transfer := probe.new(source, name, 1)])
+        if transfer.id not in {each.transfer.id for each in probe.read_list(after)}:
+            got = [f"applied, but right afterwards it was not listed above {after}, which had been listed before"]
+            raise Failure("an applied transfer is not listed", describe([transfer]), got)
+
+    # The writers share no account, so only a lock for this purpose can order them.
+    brief = [partial(write_briefly, SETTLEMENT, probe.second), partial(write_briefly, UNAPPLIED, SUSPENSE)]
+    with repeating([lambda: seen.extend(probe.page(position())), *brief]):
+        deadline_s = time.monotonic() + _LONG_LISTS_S
+        for number in range(_LONG_LISTS):
+            if number < _LONG_LISTS // 4 or time.monotonic() < deadline_s:
+                probe.insist(probe.round_trips(CLEARING, probe.first, 100))
+    last, known = position(), set(seen)
+    if late := [each for each in probe.check_list(start) if each.position <= last and each not in known]:
+        sent = ["transfers(), each time after the last position, while other connections made transfers"]
+        got = [f"{late[0].transfer.id} appeared at {late[0].position} after a higher position had been listed"]
+        raise Failure(f"a reader has missed {len(late)} transfers", sent, got)
+
+
+@case(
+    "rules 1, 2 and 7",
+    "Kills during calls lose no answer, and leave no transfer half done.",
+    "Answers or the counter of positions are in memory, the answer and the balances are committed separately, or"
+    " the commit is asynchronous. If calls keep failing, the connector does not connect to its database again.",
+)
+def kills(probe: Probe) -> None:
+    probe.command("restart")
+    probe.begin()
+    start, sent = probe.begin_list(), ["lists of transfers on 4 connections, during the command `restart`"]
+    probe.expect((short := probe.new(probe.second, SUSPENSE, 10), "insufficient_funds"))
+    probe.set_balances({probe.second: 10})
+    probe.may_be_down, listed = True, list[Posting]()
+
+    def write(source: str, name: str) -> None:
+        probe.insist(probe.round_trips(source, name, 5))
+
+    pairs = [(source, name) for source in (CLEARING, SETTLEMENT) for name in (probe.first, SUSPENSE)]
+    for _ in range(_KILLS):
+        _race(writers := [partial(write, *pair) for pair in pairs])
+        known, errors = len(probe.answered), len(probe.errors)
+        with repeating(writers):
+            probe.run_command("restart")
+            last = len(probe.answered)
+        _race(writers)
+        if len(probe.errors) == errors:
+            raise CannotRun("no call failed during `commands.restart`, which must kill the connector's server too")
+        probe.check_balances(sent)
+        earlier, listed = listed, probe.check_list(start)
+        if listed[: len(earlier)] != earlier:
+            raise Failure("positions have changed", sent, ["other positions than before for the same transfers"])
+        transfers = [transfer for transfer, _ in probe.answered.values()]
+        for repeated in ([short], transfers[max(0, known - 20) : known], transfers[max(0, last - 200) : last]):
+            probe.send(repeated)
+        probe.check_balances(["transfers from before the command `restart`, again"])
+    probe.errors.clear()
+
+
+def _race(calls: Sequence[Callable[[], _Result]]) -> list[_Result]:
+    """Make all calls at the same moment."""
+    barrier = threading.Barrier(len(calls))
+
+    def run(call: Callable[[], _Result]) -> _Result:
+        barrier.wait()
+        return call()
+
+    with ThreadPoolExecutor(len(calls)) as pool:
+        return list(pool.map(run, calls))
+
+
+@contextmanager
+def repeating(calls: Sequence[Callable[[], object]]) -> Iterator[None]:
+    """Repeat each call in a thread during the block. Afterwards, raise what any of them has raised."""
+    stop = threading.Event()
+
+    def repeat(call: Callable[[], object]) -> None:
+        while not stop.is_set():
+            call()
+
+    with ThreadPoolExecutor(len(calls)) as pool:
+        futures = [pool.submit(repeat, call) for call in calls]
+        try:
+            yield
+        finally:
+            stop.set()
+    for future in futures:
+        future.result()
+
+
+CASES = [each for each in globals().values() if isinstance(each, Case)]

@@ -1,0 +1,73 @@
+"""The results of the kit, as text for people, as JSON and as JUnit XML."""
+
+from collections import Counter
+from collections.abc import Sequence
+from xml.etree.ElementTree import Element, SubElement, indent, tostring
+
+from interbank.sanitize import escape_unprintable
+from orchestrator.conform.run import Result
+
+_LINE_MAX = 700
+
+
+def format_result(result: Result, *, is_wide: bool) -> list[str]:
+    """Return a line with the outcome, and those that explain it. A wide line also has the case's claim."""
+    outcome = result.outcome if result.failure is None else result.outcome.upper()
+    title = f"{result.case.name:<20} {result.case.claim}" if is_wide else result.case.name
+    return [f"{outcome:<8} {title}", *(f"    {line}" for line in _explain(result))]
+
+
+def summarize(results: Sequence[Result]) -> str:
+    """Return the verdict."""
+    counts = Counter(each.outcome for each in results)
+    figures = f"{counts['passed']} passed, {counts['failed']} failed, {counts['not run']} not run."
+    if counts["failed"]:
+        return f"{figures} The connector does not conform. Begin with the first failure, which may cause others."
+    if counts["not run"]:
+        return f"{figures} A case that was not run is not a pass."
+    return f"{figures} The connector conforms."
+
+
+def to_json(result: Result) -> dict[str, object]:
+    """Return a result for `json.dumps`."""
+    name, outcome = result.case.name, result.outcome
+    return {"case": name, "outcome": outcome, "seconds": round(result.seconds, 3), "details": _explain(result)}
+
+
+def to_junit(results: Sequence[Result]) -> bytes:
+    """Return a test suite. A case that was not run is an error, because CI takes a skipped test for a success."""
+    counts = Counter(each.outcome for each in results)
+    totals = {"tests": len(results), "failures": counts["failed"], "errors": counts["not run"], "skipped": 0}
+    suite = SubElement(root := Element("testsuites"), "testsuite", {key: str(n) for key, n in totals.items()})
+    suite.set("name", "conform")
+    for result in results:
+        test = SubElement(
+            suite, "testcase", classname="conform", name=result.case.name, time=f"{result.seconds:.3f}"
+        )
+        if result.failure:
+            tag = "failure" if result.outcome == "failed" else "error"
+            SubElement(test, tag, message=_clean(result.failure.problem)).text = "\n".join(_explain(result))
+    indent(root)
+    content: bytes = tostring(root, encoding="utf-8", xml_declaration=True)
+    return content
+
+
+def _explain(result: Result) -> list[str]:
+    case, failure, sections = result.case, result.failure, dict[str, Sequence[str]]()
+    if result.outcome == "failed":
+        sections["rule"] = [f"{case.claim} ({case.rule})"]
+    if failure:
+        sections |= {"problem": [failure.problem], "sent": failure.sent, "came back": failure.got}
+    if result.outcome == "failed":
+        sections["usual cause"] = [case.cause]
+    if result.errors:
+        sections["note"] = [f"{len(result.errors)} calls failed and were repeated; the first: {result.errors[0]}"]
+    return [
+        f"{'' if index else f'{label}:':<13}{_clean(line)}"
+        for label, lines in sections.items()
+        for index, line in enumerate(lines)
+    ]
+
+
+def _clean(text: str) -> str:
+    return escape_unprintable(text[:_LINE_MAX])

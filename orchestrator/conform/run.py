@@ -1,0 +1,109 @@
+"""Runs the cases against a target, one after another. A case that could not run is not a pass."""
+
+import re
+import time
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from typing import Literal, NamedTuple
+
+from interbank import ClientError
+from interbank.connector import OWN_ACCOUNTS, Connector
+from interbank.http_connector import HttpConnectorError
+from nodes.core.outbox import PAGE
+from orchestrator.conform import concurrent, sequential
+from orchestrator.conform.probe import CannotRun, Case, Failure, Probe, TimedOut, case
+from orchestrator.conform.target import Target
+from orchestrator.conform.whole_cluster import cluster
+from orchestrator.output.errors import CommandError
+
+_TIMEOUTS_MAX = 3
+_NODES_REFERENCE = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12} ")
+
+
+class Result(NamedTuple):
+    """The end of a case. ``errors`` are those of calls that succeeded when they were repeated."""
+
+    case: Case
+    failure: Failure | None
+    seconds: float = 0.0
+    errors: tuple[str, ...] = ()
+
+    @property
+    def outcome(self) -> Literal["passed", "failed", "not run"]:
+        """In the words of the report."""
+        if self.failure is None:
+            return "passed"
+        return "not run" if isinstance(self.failure, CannotRun) else "failed"
+
+
+@case(
+    "mutual TLS",
+    "The server answers only a client with a certificate from its CA.",
+    "The server asks for no certificate, or does not verify it. Node needs `rejectUnauthorized` too.",
+)
+def client_certificate(probe: Probe) -> None:
+    def call_all(stranger: Connector) -> Iterator[str]:
+        for name, arguments in (
+            ("transfer", [[probe.new("nobody-at-all", "nobody-either", 1)]]),
+            ("accounts", [[probe.first]]),
+            ("transfers", [0, 1]),
+        ):
+            with suppress(HttpConnectorError):
+                getattr(stranger, name)(*arguments)
+                yield name
+
+    probe.begin()  # or a server that is down would pass
+    for description, stranger in probe.target.strangers.items():
+        if answered := list(call_all(stranger)):
+            raise Failure(
+                "anybody can call the connector", [f"calls with {description}"], [f"answers to {answered}"]
+            )
+
+
+CASES = [*sequential.CASES, client_certificate, *concurrent.CASES, cluster]
+
+
+def require_test_ledger(target: Target) -> None:
+    """Raise `CommandError` unless the ledger answers, and no node has used it for other customers.
+
+    The kit's transfers would stop such a node, which has not ordered them.
+    """
+    try:
+        page = target.connectors[0].transfers(0, PAGE)
+    except HttpConnectorError as error:
+        raise CommandError(
+            f"no case was run, because transfers(after=0, limit={PAGE}) has failed: {error}"
+        ) from error
+    known = {*target.accounts.names, *OWN_ACCOUNTS}
+    for transfer in (each.transfer for each in page):
+        if _NODES_REFERENCE.match(transfer.reference) and not {transfer.debit, transfer.credit} <= known:
+            raise CommandError(
+                "no case was run, because a node has used this ledger for other accounts than the test accounts:"
+                " use a ledger that is only for the kit"
+            )
+
+
+def run_cases(target: Target, only: Collection[str] = ()) -> Iterator[Result]:
+    """Yield the result of every case that applies to the target. With ``only``, the others are not run."""
+    timeouts = 0
+    for each in CASES:
+        if each is client_certificate and not target.strangers:
+            continue  # a connector in Python has no server
+        if only and each.name not in only:
+            yield Result(each, CannotRun("it was not selected"))
+        elif timeouts == _TIMEOUTS_MAX:
+            yield Result(each, CannotRun(f"{timeouts} cases have already waited in vain for the ledger"))
+        else:
+            yield (result := _run_case(each, Probe(target)))
+            timeouts += isinstance(result.failure, TimedOut)
+
+
+def _run_case(each: Case, probe: Probe) -> Result:
+    started_s, failure = time.monotonic(), None
+    try:
+        each.run(probe)
+    except Failure as error:
+        failure = error
+    except (CommandError, ClientError) as error:  # of a command, or of the temporary cluster
+        failure = CannotRun(" ".join([str(error), *getattr(error, "__notes__", ())]))
+    return Result(each, failure, time.monotonic() - started_s, tuple(probe.errors))

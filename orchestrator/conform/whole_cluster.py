@@ -1,0 +1,188 @@
+"""The last case: a temporary cluster pays through the connector, while its processes and the ledger are killed."""
+
+import json
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from functools import partial
+
+from interbank import Client, ClientError, PaymentResult, TransactionResult, new_payment_id
+from interbank.connector import CLEARING, OWN_ACCOUNTS, Account, Posting
+from interbank.http_connector import HttpConnector
+from interbank.v1.bank_pb2 import ReconcileResponse
+from interbank.v1.operator_pb2 import BankStatus
+from orchestrator.chaos.harness.cluster import ClusterSpec, TempCluster, poll
+from orchestrator.conform.concurrent import repeating
+from orchestrator.conform.probe import Failure, Probe, case
+from orchestrator.ops.admin_client import connect_bank
+from orchestrator.proxy.addresses import GATEWAY
+
+_OWN, _OTHER = "OWN", "OTHER"
+_FUNDS_MINOR = 10**8
+_COMMITS = 20
+"""Before each kill, and after the last."""
+_TIMEOUT_S = 60.0
+_SENT = [
+    "payments, refunds, authorizations, captures and voids, with kills of the node, the gateway and the ledger"
+]
+
+
+class LaterTransfers(HttpConnector):
+    """A ledger as a new node must find it: without the transfers up to ``after``, and with empty own accounts.
+
+    The alternative, a reconciliation with ``correct``, would reverse every earlier transfer in the ledger.
+    """
+
+    def __init__(self, endpoint: Sequence[str], after: int, balances_minor: Mapping[str, int]) -> None:
+        url, ca, certificate, key = endpoint
+        super().__init__(url, ca, certificate, key)
+        self._after, self._offsets_minor = after, Counter(balances_minor)
+
+    def accounts(self, names: Sequence[str]) -> list[Account]:
+        """Return the accounts, less what the own ones had at the start."""
+        return [
+            replace(each, balance_minor=each.balance_minor - self._offsets_minor[each.name])
+            for each in super().accounts(names)
+        ]
+
+    def transfers(self, after: int, limit: int) -> list[Posting]:
+        """Return a page of the later transfers."""
+        return super().transfers(max(after, self._after), limit)
+
+
+@case(
+    "all rules",
+    "A real cluster pays through the connector during kills, and afterwards every balance is exact.",
+    "Correct what the other cases have found first. Otherwise the node's message above says what it has seen.",
+)
+def cluster(probe: Probe) -> None:
+    probe.command("restart")
+    probe.begin(_FUNDS_MINOR)
+    own_minor = {name: probe.balances[name] for name in OWN_ACCOUNTS}
+    options = {"endpoint": probe.target.endpoint, "after": probe.end_of_list(), "balances_minor": own_minor}
+    ledger = {"connector": f"{__name__}:{LaterTransfers.__name__}", "options_file": "ledger.json"}
+    users = dict.fromkeys((probe.first, probe.second), "1000000")
+    spec = ClusterSpec([_OWN, _OTHER], users, f"currency: {probe.target.currency}", ledgers={_OWN: ledger})
+    with TempCluster(spec) as running:
+        (running.folder.root / "ledger.json").write_text(json.dumps(options))
+        try:
+            _pay_and_reconcile(probe, running)
+            return
+        except Failure as error:
+            failure = error  # raised below, so that the cluster's folder is removed
+    raise failure
+
+
+def _pay_and_reconcile(probe: Probe, running: TempCluster) -> None:
+    running.up()
+    with ExitStack() as stack:
+        first, second = (
+            stack.enter_context(running.connect(user, retry=True)) for user in (probe.first, probe.second)
+        )
+        load = _Load(probe, first, second)
+
+        def await_commits() -> None:
+            wanted = load.commits + _COMMITS
+            _await(running, lambda _: load.commits >= wanted, "payments do not commit")
+
+        with repeating([load.pay, load.pay, load.authorize]):
+            try:
+                for kill in (
+                    partial(running.control, "kill", _OWN),
+                    partial(running.control, "kill", GATEWAY),
+                    partial(probe.run_command, "restart"),
+                ):
+                    await_commits()
+                    kill()
+                await_commits()
+            except BaseException:
+                load.is_abandoned = True
+                raise
+    _await(running, lambda bank: not (bank.in_doubt or bank.own_ledger.outbox), "transfers remain unanswered")
+    probe.may_be_down = True
+    probe.check_balances(_SENT)
+    with connect_bank(running.config, _OWN) as bank:
+        found = poll(
+            partial(_reconcile, bank.reconcile),
+            _TIMEOUT_S,
+            lambda found: found is not None,
+        )
+    if found != []:
+        raise Failure("the reconciliation has failed", _SENT, found or ["the node cannot read the ledger"])
+    probe.errors.clear()
+
+
+def _reconcile(call: Callable[[], ReconcileResponse]) -> list[str] | None:
+    with suppress(ClientError):
+        result = call()
+        differences = [f"{each.account} lacks {each.missing_minor}" for each in result.differences]
+        return [*filter(None, [result.stopped]), *differences, *result.findings]
+    return None
+
+
+def _await(running: TempCluster, condition: Callable[[BankStatus], bool], problem: str) -> None:
+    deadline_s, said = time.monotonic() + _TIMEOUT_S, ""
+    while time.monotonic() < deadline_s:
+        with suppress(ClientError):
+            bank = running.leader_status(_OWN).bank
+            if bank.own_ledger.stopped:
+                raise Failure("the node has stopped", _SENT, [bank.own_ledger.stopped])
+            if condition(bank):
+                return
+            said = bank.own_ledger.error
+        time.sleep(0.1)
+    raise Failure(problem, _SENT, [said or "no error: the ledger refuses the transfers, or is too slow"])
+
+
+class _Load:
+    """The two users' transactions. What commits is booked in the probe's balances."""
+
+    def __init__(self, probe: Probe, first: Client, second: Client) -> None:
+        self.commits, self.is_abandoned = 0, False
+        self._probe, self._first, self._second, self._lock = probe, first, second, threading.Lock()
+        self._payer, self._currency = f"{probe.first}@{_OWN}", probe.target.currency
+
+    def pay(self) -> None:
+        """Pay to the other bank and within this one, and refund a part of each."""
+        for bank, payee in ((_OTHER, CLEARING), (_OWN, self._probe.second)):
+            pay = partial(self._first.pay, self._payer, f"{self._probe.second}@{bank}", currency=self._currency)
+            if key := self._decide(pay, amount_minor=70):
+                self._book(payee, 70)
+                if self._decide(partial(self._second.refund, key), amount_minor=20):
+                    self._book(payee, -20)
+
+    def authorize(self) -> None:
+        """Capture a part of one authorization, and void another."""
+        payee = f"{self._probe.second}@{_OTHER}"
+        authorize = partial(self._first.authorize, self._payer, payee, currency=self._currency)
+        for end, minor in ((partial(self._second.capture, amount_minor=30), 30), (self._second.void, 0)):
+            if key := self._decide(authorize, amount_minor=50):
+                deadline_s = time.monotonic() + _TIMEOUT_S
+                while not (self._decide(partial(end, key)) or self.is_abandoned):
+                    if time.monotonic() > deadline_s:
+                        raise Failure("an authorization cannot be captured or voided", _SENT)
+                self._book(CLEARING, minor)
+
+    def _book(self, payee: str, minor: int) -> None:
+        with self._lock:
+            self._probe.balances[self._probe.first] -= minor
+            self._probe.balances[payee] += minor
+            self.commits += 1
+
+    def _decide(self, call: Callable[..., PaymentResult | TransactionResult], **arguments: int) -> str:
+        """Repeat a call until it has an outcome. Return its id if it has committed."""
+        key, deadline_s = new_payment_id(), time.monotonic() + 2 * _TIMEOUT_S
+        while not self.is_abandoned:
+            try:
+                if call(**arguments, idempotency_key=key, timeout=3).outcome == "committed":
+                    return key
+                time.sleep(0.05)
+                break
+            except ClientError as error:
+                if time.monotonic() > deadline_s:
+                    raise Failure("a transaction gets no outcome", _SENT, [str(error)]) from error
+                time.sleep(0.05)
+        return ""
