@@ -1,0 +1,157 @@
+"""Each reference connector (connectors/README.md) passes the whole conformance kit on PostgreSQL."""
+
+import json
+import os
+import socket
+import subprocess
+import sys
+import threading
+from contextlib import contextmanager
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+
+from orchestrator.config.ports import reserve_port
+from orchestrator.conform.settings import create_folder
+from orchestrator.example.plain_ledger import SCHEMA
+from orchestrator.supervisor.postmaster import find_programs
+from tests.support.postgres import PASSWORD, Postgres
+from tests.support.timing import wait_until
+from tests.support.tools import skip_for_lack_of
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+ROOT = Path(__file__).parents[2]
+ACCOUNTS = {"first": "alice", "second": "bob", "closed": "carol", "unlinked": "treasury"}
+# The server then ends all of its processes, and recovers from its log.
+CRASH = """kill -9 $(psql -Atc "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'")"""
+
+
+class Institution:
+    """A folder with test certificates, and a database that the kit may crash, which ``psql`` reaches."""
+
+    def __init__(self, folder, postgres):
+        self.folder, self.sql = folder, postgres.sql
+        self.environment = os.environ | {
+            "DATABASE_URL": f"postgresql://postgres:{PASSWORD}@127.0.0.1:{postgres.port}/postgres",
+            "PATH": f"{find_programs()}:{os.environ['PATH']}",
+            "PYTHONPATH": f"{ROOT}:{ROOT / 'client'}",
+            "CURRENCY": "INR",
+            "PGHOST": "127.0.0.1",
+            "PGPORT": str(postgres.port),
+            "PGUSER": "postgres",
+            "PGPASSWORD": PASSWORD,
+        }
+        create_folder(folder)
+
+    def execute(self, script):
+        self.sql(f"SET search_path = public; {script}")
+
+    @contextmanager
+    def serving(self, command, port):
+        """Run a connector's server, again whenever it dies, with its id in server.pid. Yield its ``ledger``."""
+        processes, lock, stop = [], threading.Lock(), threading.Event()
+
+        def supervise():
+            while True:
+                with lock, (self.folder / "server.log").open("ab") as log:
+                    if stop.is_set():
+                        return
+                    options = {"cwd": self.folder, "env": self.environment, "stdout": log, "stderr": log}
+                    processes.append(subprocess.Popen(command, **options))
+                    (self.folder / "server.pid").write_text(str(processes[-1].pid))
+                processes[-1].wait()
+
+        def is_listening():
+            with socket.socket() as probe:
+                return probe.connect_ex(("127.0.0.1", port)) == 0
+
+        (thread := threading.Thread(target=supervise)).start()
+        try:
+            wait_until(is_listening, "the connector listens")
+            yield {
+                "url": f"https://127.0.0.1:{port}",
+                "ca": "ca.crt",
+                "certificate": "node.crt",
+                "key": "node.key",
+            }
+        finally:
+            with lock:
+                stop.set()
+                processes[-1].kill()
+            thread.join()
+
+    def assert_conforms(self, ledger, **commands):
+        settings = {"ledger": ledger, "currency": "INR", "accounts": ACCOUNTS, "commands": commands}
+        (self.folder / "conform.yaml").write_text(json.dumps(settings))
+        command = [sys.executable, "-P", "-m", "orchestrator", "conform", "--junit", "results.xml"]
+        done = subprocess.run(
+            command, cwd=self.folder, env=self.environment, capture_output=True, text=True, check=False
+        )
+        assert done.returncode == 0, done.stdout + done.stderr
+        assert ElementTree.parse(self.folder / "results.xml").find(".//testcase[@name='cluster']") is not None
+
+
+@pytest.fixture
+def institution(tmp_path):
+    with Postgres(tmp_path / "postgres") as postgres:
+        yield Institution(tmp_path / "kit", postgres)
+
+
+def status_commands(table):
+    update = f"""psql -c "UPDATE {table} SET status = '%s' WHERE user_name = '$ACCOUNT'" """
+    return {"freeze": update % "frozen", "unfreeze": update % "active"}
+
+
+def test_the_connector_of_the_plain_table_conforms(institution):
+    institution.execute(
+        f"{SCHEMA} INSERT INTO accounts (user_name, balance, status) VALUES"
+        " ('alice', 0, 'active'), ('bob', 0, 'active'), ('carol', 0, 'closed'), (NULL, 500, 'active')"
+    )
+    withdraw = "UPDATE accounts SET balance = balance - $AMOUNT_MINOR WHERE user_name = '$ACCOUNT'"
+    withdraw += " AND balance >= $AMOUNT_MINOR"
+    options = {"dsn": "dbname=postgres", "currency": "INR"}
+    institution.assert_conforms(
+        {"connector": "orchestrator.example.plain_ledger:PlainLedger", "options": options},
+        withdraw=f'psql -c "{withdraw}" | grep "UPDATE 1"',
+        restart=CRASH,
+        **status_commands("accounts"),
+    )
+
+
+HORDAK_BUSINESS = """
+INSERT INTO hordak_account (uuid, name, type, is_bank_account, currencies, lft, rght, tree_id, level)
+SELECT gen_random_uuid(), name, 'LI', false, '["INR"]', 1, 2, 100 + number, 0
+FROM unnest(ARRAY['alice', 'bob', 'carol', 'treasury', 'till']) WITH ORDINALITY AS each (name, number);
+INSERT INTO connector_link SELECT name, id, CASE name WHEN 'carol' THEN 'closed' ELSE 'active' END
+FROM hordak_account WHERE name IN ('alice', 'bob', 'carol');
+
+CREATE PROCEDURE withdraw(customer text, amount numeric) LANGUAGE plpgsql AS $$
+DECLARE payer bigint; entry bigint;
+BEGIN
+    SELECT id INTO payer FROM hordak_account WHERE name = customer FOR NO KEY UPDATE;
+    ASSERT amount <= (SELECT sum(coalesce(credit, -debit)) FROM hordak_leg WHERE account_id = payer);
+    INSERT INTO hordak_transaction (uuid, timestamp, date, description)
+    VALUES (gen_random_uuid(), now(), now(), 'cash') RETURNING id INTO entry;
+    INSERT INTO hordak_leg (uuid, transaction_id, account_id, debit, credit, currency, description) VALUES
+        (gen_random_uuid(), entry, payer, amount, NULL, 'INR', ''),
+        (gen_random_uuid(), entry, (SELECT id FROM hordak_account WHERE name = 'till'), NULL, amount, 'INR', '');
+END $$;
+"""
+
+
+def test_the_connector_of_hordak_conforms(institution):
+    if not (ROOT / ".venv-hordak" / ".stamp").exists():
+        skip_for_lack_of("django-hordak: run `make .venv-hordak/.stamp`")
+    program, port = [ROOT / ".venv-hordak/bin/python", ROOT / "connectors/hordak/hordak_ledger.py"], reserve_port()
+    subprocess.run([*program, "setup"], env=institution.environment, check=True)
+    institution.execute(HORDAK_BUSINESS)
+    serve = [*program, "serve", "127.0.0.1", str(port), "ca.crt", "server.crt", "server.key"]
+    with institution.serving(serve, port) as ledger:
+        institution.assert_conforms(
+            ledger,
+            withdraw="""psql -c "CALL withdraw('$ACCOUNT', $AMOUNT_MINOR / 100.0)" """,
+            restart=f"{CRASH} $(cat server.pid)",
+            **status_commands("connector_link"),
+        )
