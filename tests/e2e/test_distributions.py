@@ -97,6 +97,7 @@ def server(tmp_path_factory):
 def test_the_library_is_one_typed_package_with_its_stubs_and_licence(library):
     assert {name.partition("/")[0] for name in files(library)} == {"interbank"}
     assert {"interbank/py.typed", "interbank/v1/payment_pb2.py", "interbank/v1/payment_pb2.pyi"} <= files(library)
+    assert "interbank/connector.openapi.json" in files(library)
     assert metadata(library).read_text("licenses/LICENSE") == (ROOT / "LICENSE").read_text()
 
 
