@@ -2,7 +2,7 @@
 
 A bank does not rely on the gateway's access control. It verifies the signature of the initiator's token itself,
 and compares the prepare with what was requested (`nodes.core.consent`). A payment therefore needs a token that
-somebody obtained with a password or an API key, and no bug in the gateway's payment path can produce one. The
+somebody obtained by logging in or with an API key, and no bug in the gateway's payment path can produce one. The
 public keys arrive on the Transact stream, which only the gateway can open.
 """
 
@@ -59,4 +59,5 @@ class TokenVerifier:
         if claims.role != Role.CUSTOMER and claims.user != BY_OPERATOR:
             return None
         not_before_s, expires_at_s = claims.not_before - LEEWAY_S, claims.expires_at + LEEWAY_S
-        return TokenClaims(claims.user, not_before_s * _US_PER_S, expires_at_s * _US_PER_S, claims.scopes)
+        period_us = not_before_s * _US_PER_S, expires_at_s * _US_PER_S
+        return TokenClaims(claims.user, *period_us, claims.scopes, claims.bank)

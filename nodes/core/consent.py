@@ -8,7 +8,8 @@ in `nodes.bank.consent`.
 An operator's token is signed for one request. An expiry has no token: the bank checks the stored deadline.
 Nor has the termination of a mandate, which only withdraws a permission.
 
-The token of an API key has the key's scopes, and consents only to the kinds that they allow.
+The token of an API key has the key's scopes, and consents only to the kinds that they allow. That of a
+customer whom a bank has enrolled names that bank, and consents to nothing that has the name at another one.
 
 The token must be valid when the request is accepted, not when the bank votes, so a session that expires
 in between does not decline a transaction in flight.
@@ -21,6 +22,7 @@ from zlib import crc32
 
 from msgspec import msgpack
 
+from nodes.core.enrolment import check_accounts
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Consent, Kind, Record, Transaction
 from nodes.core.roles import Scope
 
@@ -44,6 +46,8 @@ class TokenClaims(Record, frozen=True):
     expires_at_us: int
     scopes: tuple[Scope, ...] | None = None
     """Those of an API key. None for a session or an operator, whom no scope restricts."""
+    bank: str = ""
+    """The bank that has enrolled the user, if one has."""
 
 
 def fingerprint(transaction: Transaction) -> int:
@@ -75,6 +79,7 @@ def has_consent(transaction: Transaction, consent: Consent, claims: TokenClaims 
         and claims.user == transaction.initiator
         and claims.not_before_us <= consent.accepted_at_us <= claims.expires_at_us
         and (claims.scopes is None or _required_scope(transaction) in claims.scopes)
+        and not (claims.bank and check_accounts(transaction, {claims.user: claims.bank}))
     )
 
 

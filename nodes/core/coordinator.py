@@ -51,6 +51,7 @@ from types import MappingProxyType
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from nodes.core.enrolment import check_accounts
 from nodes.core.followups import Followups, add_followup, check_deadline, check_followup, refundable_minor
 from nodes.core.heuristic import (
     RESOLVE_HINT,
@@ -279,6 +280,8 @@ class Coordinator:
         """Whether the database may be stale, so that an attempt without a decision may have committed."""
         self.opening: set[str] = set()
         """The banks that must open their pending accounts before they take part in anything else."""
+        self.enrolled: dict[str, str] = {}
+        """The bank of each customer whom a bank has enrolled, even if it has removed them since."""
         self._full_disks: set[str] = set()
         self._timeout_ms = timeout_ms
         self._capacity = capacity
@@ -569,6 +572,9 @@ class Coordinator:
             self._decide(pending, _COMMITTED, _NO_REASON)
             if pending.transaction.kind is Kind.REVOCATION:
                 self._decline_charges(pending.transaction.mandate)
+            return
+        if self.enrolled and (reason := check_accounts(pending.transaction, self.enrolled)):
+            self._decide(pending, Outcome.DECLINED, reason)
             return
         if reason := self.limiter.admit(pending.transaction):
             self._decide(pending, Outcome.DECLINED, reason)

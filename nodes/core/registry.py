@@ -28,12 +28,22 @@ from interbank.money import format_amount
 from nodes.core.api_keys import ApiKey, KeyStatus, describe_keys, keep_revocations
 from nodes.core.limits import UserLimits
 from nodes.core.models import Record
+from nodes.core.providers import STAFF, Provider
 from nodes.core.roles import Role
 
 _Value = TypeVar("_Value")
 
 NO_LIMITS = UserLimits()
-ACCESS_FIELDS = "role", "password_digest", "is_disabled", "limits", "merchant", "api_keys"
+ACCESS_FIELDS = (
+    "role",
+    "password_digest",
+    "is_disabled",
+    "limits",
+    "merchant",
+    "api_keys",
+    "identity",
+    "is_unenrolled",
+)
 
 
 class RegistryError(Exception):
@@ -60,6 +70,14 @@ class Merchant(Record, frozen=True):
 
     name: str
     origins: tuple[str, ...] = ()
+
+
+class ProviderIdentity(Record, frozen=True):
+    """Who a user is at the `Provider` with the name ``provider``. Two providers may have one issuer."""
+
+    provider: str
+    issuer: str
+    subject: str
 
 
 class Declaration(Record, frozen=True):
@@ -96,6 +114,15 @@ class User(Record, frozen=True):
     idempotency_key: str = ""
     merchant: Merchant | None = None
     api_keys: tuple[ApiKey, ...] = ()
+    identity: ProviderIdentity | None = None
+    """In place of a password."""
+    is_unenrolled: bool = False
+    """Whether the bank that enrolled the user has removed them (`nodes.core.enrolment`)."""
+
+    @property
+    def enrolled_by(self) -> str:
+        """The only bank at which the user can have an account; empty unless a bank has enrolled the user."""
+        return self.identity.provider if self.identity and self.identity.provider != STAFF else ""
 
     @property
     def is_removed(self) -> bool:
@@ -105,7 +132,7 @@ class User(Record, frozen=True):
     @property
     def is_enabled(self) -> bool:
         """Whether the user may log in."""
-        return not (self.is_disabled or self.is_removed)
+        return not (self.is_disabled or self.is_removed or self.is_unenrolled)
 
     def status_of(self, key: ApiKey, now_us: int) -> KeyStatus:
         """Return the status of one of the user's API keys."""
@@ -138,6 +165,8 @@ class RegistryChange(Record, frozen=True):
     """All admitted banks from now on; None if they stay."""
     currency: str = ""
     """Of all amounts in the registry. It is set together with ``banks``."""
+    providers: tuple[Provider, ...] = ()
+    """All OpenID providers from now on. They are set together with ``banks``."""
 
     @property
     def action(self) -> str:
@@ -256,7 +285,7 @@ def new_user(declared: DeclaredUser, password_hash: str, actor: str) -> User:
     accounts = (
         UserAccount(bank, minor, declared.ibans.get(bank, ""), actor) for bank, minor in declared.accounts.items()
     )
-    return check_merchant(replace(user, accounts=tuple(accounts)))
+    return check_user(replace(user, accounts=tuple(accounts)))
 
 
 def import_user(
@@ -319,7 +348,7 @@ def merge(user: User, declared: DeclaredUser, pending: Sequence[str], actor: str
         merchant=_merge_field(user.merchant, old.merchant, new.merchant),
         declared=new,
     )
-    return check_merchant(merged)
+    return check_user(merged)
 
 
 def _merge_field(current: _Value, applied: _Value, declared: _Value) -> _Value:
@@ -366,14 +395,34 @@ def set_limits(user: User, changed: Mapping[str, int | None]) -> User:
     return replace(user, limits=None if limits == NO_LIMITS else limits)
 
 
-def check_merchant(user: User) -> User:
-    """Return ``user``. Raises `RegistryError` for a merchant who is not a customer."""
+def check_user(user: User) -> User:
+    """Return ``user``. Raises `RegistryError` if the fields do not go together."""
+    if bank := user.enrolled_by:
+        if user.role != Role.CUSTOMER or user.password_digest or any(each.bank != bank for each in user.accounts):
+            raise RegistryError(
+                f"{user.name} was enrolled by {bank}, which can log in as this user, and so can have no password,"
+                " no other role and no account at another bank: add another user"
+            )
+    elif user.identity and (user.role == Role.CUSTOMER or user.password_digest):
+        other = "a password" if user.password_digest else "the role customer"
+        raise RegistryError(
+            f"{user.name} would have both a subject and {other}, but a subject is for an operator or an auditor"
+            " without a password: see `cluster user set --help`"
+        )
     if user.merchant and user.role != Role.CUSTOMER:
         raise RegistryError(
             f"{user.name} would be both a merchant and an {user.role.name.lower()}, but only a customer can be a"
             " merchant: remove the merchant first, or use another user"
         )
     return user
+
+
+def check_subjects(users: Iterable[User], holders: Iterable[User]) -> None:
+    """Raise `RegistryError` if a user would get the subject of another of ``holders``, at the same provider."""
+    names = {each.identity.subject: each.name for each in holders if each.identity}
+    for user in users:
+        if user.identity and (holder := names.get(user.identity.subject, user.name)) != user.name:
+            raise RegistryError(f"the subject of {user.name} is already that of {holder}: use that user")
 
 
 def add_accounts(user: User, accounts: Iterable[UserAccount]) -> User:
@@ -406,31 +455,39 @@ def reconcile(one: User, other: User) -> User:
     An API key that either has as revoked stays so.
     """
     older, newer = sorted((one, other), key=lambda user: (bool(user.set_at_us), user.changed_at_us))
+    if older.enrolled_by != newer.enrolled_by:  # two people, of whom one got the name while the other was lost
+        return newer
     later = {name: at_us for name, at_us in older.set_at_us.items() if at_us > newer.set_at_us.get(name, 0)}
     fields = {name: getattr(older, name) for name in (*ACCESS_FIELDS, "credential_digest") if name in later}
     last, earlier = (older, newer) if "api_keys" in later else (newer, older)
     fields["api_keys"] = keep_revocations(last.api_keys, earlier.api_keys)
     accounts = (*newer.accounts, *(each for each in older.accounts if not newer.account_at(each.bank)))
     user = replace(newer, **fields, accounts=accounts, set_at_us={**newer.set_at_us, **later})
-    # The role and the merchant may come from different records.
+    # The identity and the password may come from different records, and so may the role and the merchant.
+    user = replace(user, password_digest="") if user.identity else user
     return user if user.role == Role.CUSTOMER else replace(user, merchant=None)
 
 
 def declare_as(user: User, declared: Declaration | None) -> User:
     """Return the user as if an earlier users.json had been applied last, so that applying it undoes nothing."""
-    return replace(user, declared=declared, is_disabled=not user.is_enabled)
+    return replace(user, declared=declared, is_disabled=user.is_disabled or user.is_removed)
 
 
 def _credentials(user: User) -> tuple[object, ...]:
     # A new ``disabled_at`` is all that shows a user was disabled and enabled while the cluster was down.
-    return user.role, user.password_digest, user.is_enabled, user.declared.disabled_at if user.declared else ""
+    disabled_at = user.declared.disabled_at if user.declared else ""
+    return user.role, user.password_digest, user.identity, user.is_enabled, disabled_at
 
 
 def describe_change(old: User | None, new: User) -> str:
     """Return what differs, for people. It is empty if only the declaration does."""
     if old is None:
-        return "created"
-    fields = {"password": "password_digest"} | {name: name for name in ("role", "limits", "accounts", "merchant")}
+        return "enrolled" if new.enrolled_by else "created"
+    if old.is_unenrolled != new.is_unenrolled:
+        return "removed by the bank" if new.is_unenrolled else "enrolled again"
+    fields = {"password": "password_digest", "subject": "identity"} | {
+        name: name for name in ("role", "limits", "accounts", "merchant")
+    }
     changed = [name for name, attribute in fields.items() if getattr(old, attribute) != getattr(new, attribute)]
     if new.is_removed and not old.is_removed:
         return "disabled, because the file no longer has the user"
@@ -452,3 +509,12 @@ def describe_banks(old: Mapping[str, Bank], new: Mapping[str, Bank]) -> dict[str
         ]:
             descriptions[name] = ", ".join(f"{text} changed" for text in changed)
     return dict(sorted(descriptions.items()))
+
+
+def describe_providers(old: Mapping[str, Provider], new: Mapping[str, Provider]) -> dict[str, str]:
+    """Return what differs about each provider that does, for people."""
+    return {
+        name: f"login provider {'removed' if name not in new else 'changed' if name in old else 'added'}"
+        for name in sorted(old.keys() | new.keys())
+        if old.get(name) != new.get(name)
+    }

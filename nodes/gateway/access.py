@@ -1,8 +1,11 @@
 """Who is served in one term: connects the registry with the sessions, the limits, the banks and their accounts."""
 
 import asyncio
+from collections.abc import Sequence
 
 from interbank.v1 import operator_pb2 as pb
+from nodes.core.registry import User
+from nodes.gateway.auth.oidc import OidcLogins
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.banks.registry import BankRegistry
 from nodes.gateway.batch import GatewayState
@@ -14,7 +17,7 @@ from nodes.security.tokens import TokenIssuer
 
 
 class Access:
-    """Call `put_into_force` at the start and after each apply. Keep ``opener`` running, and close ``sessions``."""
+    """Call `put_into_force` at the start and after each apply. Keep ``opener`` running, and `close` it."""
 
     def __init__(
         self, engine: PaymentEngine, registry: Registry, banks: BankRegistry, issuer: TokenIssuer, currency: str
@@ -22,6 +25,7 @@ class Access:
         self.registry = registry
         self.currency = currency
         self.sessions = SessionManager(registry, issuer, engine.query)
+        self.oidc = OidcLogins(registry, engine.query)
         self.opener = AccountOpener(engine, registry, issuer)
         self.in_force = asyncio.Event()
         self._coordinator = engine.coordinator
@@ -30,10 +34,22 @@ class Access:
         self._loss = ""
         self._limits = ConfiguredLimits(engine.coordinator.limiter, currency)
         self.sessions.on_user = self._limits.use_user
+        self._has_enrolled = False
+        registry.on_changed.append(self._note_enrolled)
+
+    def close(self) -> None:
+        """Stop the threads that logins use."""
+        self.sessions.close()
+        self.oidc.close()
+
+    def _note_enrolled(self, users: Sequence[User]) -> None:
+        self._coordinator.enrolled |= {user.name: user.enrolled_by for user in users if user.enrolled_by}
 
     async def put_into_force(self, state: GatewayState) -> None:
         """Serve what the registry has, if it is open. Call it in a query."""
         await self.registry.load(state.store.registry)
+        if not self._has_enrolled:
+            self._coordinator.enrolled, self._has_enrolled = await state.store.registry.read_enrolled(), True
         self._loss = await self.registry.explain_loss(state)
         if self.registry.is_open:
             self._limits.use_banks(self.registry.banks)

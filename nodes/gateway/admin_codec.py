@@ -1,5 +1,6 @@
 """The messages of admin.proto. Whatever parses a request raises `nodes.rpc.errors.InvalidArgument`."""
 
+import ssl
 from collections.abc import Callable, Collection, Iterable
 
 from interbank.money import AMOUNT_MAX
@@ -18,6 +19,7 @@ from interbank.v1 import access_pb2
 from interbank.v1 import admin_pb2 as pb
 from nodes.core.limits import UserLimits
 from nodes.core.merchants import parse_merchant
+from nodes.core.providers import IDENTIFIER_RULE, ISSUER_RULE, STAFF, Provider, is_identifier, is_issuer
 from nodes.core.registry import NO_LIMITS, Bank, DeclaredUser, Merchant, User, UserAccount
 from nodes.core.roles import Role
 from nodes.rpc.errors import invalid_fields
@@ -61,6 +63,12 @@ def parse_reason(text: str) -> str:
     """Return why somebody acts."""
     check_field("reason", bool(text.strip()), "must say why")
     return _parse("reason", text, validate_memo)
+
+
+def parse_subject(text: str) -> str:
+    """Return a user's subject at a provider."""
+    check_field("subject", is_identifier(text), f"must be {IDENTIFIER_RULE}")
+    return text
 
 
 def parse_role(number: int) -> Role:
@@ -144,6 +152,33 @@ def banks_from_proto(messages: Iterable[pb.DeclaredBank]) -> dict[str, Bank]:
     return banks
 
 
+def providers_from_proto(messages: Iterable[pb.DeclaredProvider], banks: Collection[str]) -> dict[str, Provider]:
+    """Return the providers by name. Each is that of one of ``banks``, or of `STAFF`."""
+    providers: dict[str, Provider] = {}
+    for each in messages:
+        is_named = each.name in (*banks, STAFF) and each.name not in providers
+        check_field("providers", is_named, f"must each name another of the banks, or {STAFF}")
+        field = f"providers.{each.name}"
+        check_field(f"{field}.issuer", is_issuer(each.issuer), ISSUER_RULE)
+        check_field(f"{field}.client_id", is_identifier(each.client_id), f"must be {IDENTIFIER_RULE}")
+        check_field(
+            f"{field}.client_secret", is_identifier(each.client_secret or "-"), f"must be {IDENTIFIER_RULE}"
+        )
+        check_field(
+            f"{field}.ca", not each.ca or _is_bundle(each.ca), "must be certificates in PEM, without a key"
+        )
+        providers[each.name] = Provider(each.name, each.issuer, each.client_id, each.ca, bool(each.client_secret))
+    return dict(sorted(providers.items()))
+
+
+def _is_bundle(text: str) -> bool:
+    try:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=text)
+    except (ssl.SSLError, TypeError, ValueError):
+        return False
+    return "PRIVATE KEY" not in text  # it would be in the hash chain for good
+
+
 def user_to_proto(user: User, pending: Collection[str], sessions: int) -> pb.User:
     """Encode a user. ``pending`` are the banks that have yet to open the user's account."""
     limits = user.limits or NO_LIMITS
@@ -157,6 +192,8 @@ def user_to_proto(user: User, pending: Collection[str], sessions: int) -> pb.Use
         changed_by=user.changed_by,
         merchant=pb.Merchant(name=user.merchant.name, origins=user.merchant.origins) if user.merchant else None,
     )
+    if user.identity:
+        message.provider, message.subject = user.identity.provider, user.identity.subject
     message.changed_at.FromMicroseconds(user.changed_at_us)
     for each in user.accounts:
         message.accounts.add(

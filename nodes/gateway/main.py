@@ -21,8 +21,10 @@ from interbank.v1 import (
     api_key_pb2_grpc,
     audit_pb2_grpc,
     checkout_pb2_grpc,
+    customer_pb2_grpc,
     feed_pb2_grpc,
     file_pb2_grpc,
+    oidc_pb2_grpc,
     operator_pb2,
     operator_pb2_grpc,
     payment_pb2_grpc,
@@ -55,8 +57,10 @@ from nodes.gateway.services.accounts import AccountService
 from nodes.gateway.services.admin import AdminService
 from nodes.gateway.services.api_keys import ApiKeyService
 from nodes.gateway.services.checkout import CheckoutService
+from nodes.gateway.services.customers import CustomerService
 from nodes.gateway.services.feed import FeedService
 from nodes.gateway.services.files import FileService
+from nodes.gateway.services.oidc import OidcService
 from nodes.gateway.services.operator import OperatorService
 from nodes.gateway.services.payments import PaymentService
 from nodes.gateway.services.registry import RegistryService
@@ -99,6 +103,8 @@ _SERVICES = (
     feed_pb2_grpc.add_FeedServiceServicer_to_server,
     file_pb2_grpc.add_FileServiceServicer_to_server,
     registry_pb2_grpc.add_RegistryServiceServicer_to_server,
+    customer_pb2_grpc.add_CustomerServiceServicer_to_server,
+    oidc_pb2_grpc.add_OidcServiceServicer_to_server,
     settlement_pb2_grpc.add_SettlementServiceServicer_to_server,
     operator_pb2_grpc.add_OperatorServiceServicer_to_server,
     audit_pb2_grpc.add_AuditServiceServicer_to_server,
@@ -278,13 +284,15 @@ class Gateway(Node[GatewayStore]):
             feed,
             FileService(engine, audit, registry, self._options.currency, self._options.time_zone),
             RegistryService(engine, audit, banks, registry),
+            CustomerService(engine, access),
+            OidcService(audit, access),
             SettlementService(engine, audit, submitter),
             OperatorService(engine, audit),
             GatewayAuditService(engine.query, audit),
         )
         log.info("started", epoch=engine.epoch, decisions=state.coordinator.last_sequence)
         with ExitStack() as cleanup:
-            cleanup.callback(self._end_term)
+            cleanup.callback(self._end_term, access)
             self._server.on_renewal = banks.renew
             running = term.spawn(engine.run())
             term.spawn(self._disk.run(partial(state.coordinator.set_disk_full, GATEWAY)))
@@ -323,9 +331,8 @@ class Gateway(Node[GatewayStore]):
         status.is_ready = True
         self._server.set_ready(True)
 
-    def _end_term(self) -> None:
-        assert self._sessions is not None
-        self._sessions.close()
+    def _end_term(self, access: Access) -> None:
+        access.close()
         self._sessions, self._server.on_renewal = None, lambda _old, _new: None
 
     def _require_sessions(self) -> SessionManager:

@@ -9,7 +9,9 @@ from collections.abc import Callable, Mapping, Sequence
 from msgspec.structs import replace
 
 from interbank.names import is_user_name
-from nodes.core.registry import Bank, RegistryChange, StoredPassword, User, describe_change, stamp
+from nodes.core.providers import STAFF, Provider
+from nodes.core.registry import Bank, RegistryChange, RegistryError, StoredPassword, User, describe_change, stamp
+from nodes.core.roles import Role
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.batch import GatewayState
 from nodes.rpc.context import Caller
@@ -29,6 +31,7 @@ class Registry:
         self.refuses_demo_passwords = refuses_demo_passwords
         """Whether a user's name followed by 123 is a wrong password, whatever the stored hash."""
         self.banks: Mapping[str, Bank] = {}
+        self.providers: Mapping[str, Provider] = {}
         self.currency = ""
         """Empty until the first apply has been completed."""
         self.is_open = False
@@ -38,9 +41,10 @@ class Registry:
         self._start_id = start_id
 
     async def load(self, reader: RegistryReader) -> None:
-        """Read the admitted banks, and whether the awaited apply has been completed."""
+        """Read the admitted banks and the providers, and whether the awaited apply has been completed."""
         if change := await reader.newest_banks():
             self.banks, self.currency = {bank.name: bank for bank in change.banks or ()}, change.currency
+            self.providers = {provider.name: provider for provider in change.providers}
             self.is_open = not self._start_id or bool(await reader.note(start_note(self._start_id)))
             self._audit.mark_served()
 
@@ -61,11 +65,29 @@ class Registry:
         if not self.is_open:
             raise Unavailable(f"the gateway is {NOT_APPLIED}", retry_after_s=RETRY_AFTER_S)
 
+    def require_provider(self, name: str) -> Provider:
+        """Return the provider of a bank, or of `STAFF`. Raises `RegistryError`."""
+        if name not in self.providers:
+            key = "staff_oidc" if name == STAFF else f"banks.{name}.oidc"
+            raise RegistryError(
+                f"there is no login provider for {name}: the cluster's operator writes `{key}` into cluster.yaml,"
+                " and runs `cluster apply`"
+            )
+        return self.providers[name]
+
+    def admits(self, user: User) -> bool:
+        """Return whether a user is enabled, and any provider of the user is still the one that is declared."""
+        if (identity := user.identity) is None:
+            return user.is_enabled
+        provider = self.providers.get(identity.provider)
+        is_suitable = (user.role == Role.CUSTOMER) != (identity.provider == STAFF)
+        return user.is_enabled and is_suitable and provider is not None and provider.issuer == identity.issuer
+
     async def load_enabled(self, name: str, state: GatewayState) -> User | None:
-        """Return a user who exists and is enabled, or None. Call it in a query. Raises like `require_open`."""
+        """Return a user whom the registry `admits`, or None. Call it in a query. Raises like `require_open`."""
         self.require_open()
         user = (await state.store.registry.load_users([name])).get(name) if is_user_name(name) else None
-        return user if user and user.is_enabled else None
+        return user if user and self.admits(user) else None
 
     async def commit_users(
         self,
@@ -95,7 +117,7 @@ class Registry:
     async def commit_banks(
         self, state: GatewayState, caller: Caller, change: RegistryChange, descriptions: Mapping[str, str]
     ) -> None:
-        """Store the admitted banks of ``change``. Call it in a query, and then `load`."""
+        """Store the admitted banks and the providers of ``change``. Call it in a query, and then `load`."""
         for name, description in descriptions.items():
             self._audit.record(caller, "change_bank", bank=name, change=description, actor=change.actor)
         await store_registry_change(state.store, state.chain, replace(change, at_us=time.time_ns() // 1000))
@@ -104,3 +126,8 @@ class Registry:
 def start_note(start_id: str) -> str:
     """Return the name of the note that an apply with this id leaves."""
     return f"start {start_id}"
+
+
+def secret_note(provider: Provider) -> str:
+    """Return the name of the note with a provider's client secret. No other issuer can be sent that secret."""
+    return f"client secret of {provider.name} at {provider.issuer}"

@@ -17,6 +17,7 @@ from interbank.v1 import (
     checkout_pb2_grpc,
     feed_pb2_grpc,
     file_pb2_grpc,
+    oidc_pb2_grpc,
     operator_pb2_grpc,
     payment_pb2,
     payment_pb2_grpc,
@@ -41,6 +42,7 @@ class Stubs:
         self.admin = admin_pb2_grpc.AdminServiceStub(channel)
         self.api_keys = api_key_pb2_grpc.ApiKeyServiceStub(channel)
         self.api_key_admin = api_key_pb2_grpc.ApiKeyAdminServiceStub(channel)
+        self.oidc = oidc_pb2_grpc.OidcServiceStub(channel)
         self.settlement = settlement_pb2_grpc.SettlementServiceStub(channel)
         self.files = file_pb2_grpc.FileServiceStub(channel)
         self.webhooks = webhook_pb2_grpc.WebhookServiceStub(channel)

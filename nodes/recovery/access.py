@@ -78,6 +78,7 @@ async def restore_access(
                 user.name
                 for user in users
                 if user.is_enabled
+                and not user.identity
                 and user.name not in passwords
                 and not (user.declared and user.declared.password_digest == user.password_digest)
             ]

@@ -15,6 +15,8 @@ A bank never receives an access token. It receives a bank token, which has the s
 but names no session and no certificate, so the gateway accepts it from nobody. The bank token of an operator's
 request has the subject ``@operator``, which no user can have. That of an API key has one more claim, ``scope``,
 with the names of the key's scopes between spaces. A key has no access token.
+
+Every token of a customer whom a bank has enrolled has the claim ``bank``, with the name of that bank.
 """
 
 import math
@@ -28,7 +30,7 @@ from cachetools import LRUCache
 from cryptography.hazmat.primitives.asymmetric import ec
 from jwt.types import Options
 
-from interbank.names import Identity, PeerKind, is_user_name
+from interbank.names import Identity, PeerKind, is_bank_name, is_user_name
 from nodes.core.models import BY_OPERATOR
 from nodes.core.roles import Role, Scope
 from nodes.security.signing_keys import TokenKeys, key_id, public_key_to_pem
@@ -71,6 +73,7 @@ class AccessToken(NamedTuple):
     expires_at: int
     key_id: str
     scopes: tuple[Scope, ...] | None = None
+    bank: str = ""
 
 
 class TokenError(Exception):
@@ -101,6 +104,7 @@ def decode_token(token: str, cluster: str, keys: Mapping[str, ec.EllipticCurvePu
         and (is_user_name(claims["sub"]) or claims["sub"] == BY_OPERATOR)
         and claims["role"] in list(Role)
         and claims["jti"] != ""
+        and ("bank" not in claims or (type(claims["bank"]) is str and is_bank_name(claims["bank"])))
         and 0 < claims["exp"] - claims["iat"] <= LIFETIME_S_MAX
     )
     if not is_valid or not isinstance(thumbprint, str):
@@ -108,7 +112,15 @@ def decode_token(token: str, cluster: str, keys: Mapping[str, ec.EllipticCurvePu
     not_before = max(claims["iat"], claims["nbf"])
     scopes = _parse_scopes(claims["scope"]) if "scope" in claims else None
     return AccessToken(
-        claims["sub"], claims["role"], claims["jti"], thumbprint, not_before, claims["exp"], kid, scopes
+        claims["sub"],
+        claims["role"],
+        claims["jti"],
+        thumbprint,
+        not_before,
+        claims["exp"],
+        kid,
+        scopes,
+        claims.get("bank", ""),
     )
 
 
@@ -151,21 +163,27 @@ class TokenIssuer:
         now = self._clock()
         return [pem for pem, until in self._published.items() if until + _IN_FLIGHT_S > now]
 
-    def issue(self, user: str, role: int, *, token_id: str, thumbprint: str, now: float) -> tuple[str, float]:
+    def issue(
+        self, user: str, role: int, *, token_id: str, thumbprint: str, now: float, bank: str = ""
+    ) -> tuple[str, float]:
         """Return a token that is bound to the certificate with ``thumbprint``, and the Unix time of its expiry."""
         expires_at = int(now) + LIFETIME_S_MAX
-        return self._sign(user, role, int(now), expires_at, token_id, thumbprint), expires_at
+        return self._sign(user, role, int(now), expires_at, token_id, thumbprint, bank=bank), expires_at
 
     def bank_token(self, claims: AccessToken) -> str:
         """Return the token that banks receive in place of the verified access token with these ``claims``."""
         return self._bank_tokens(
-            claims.user, claims.role, claims.not_before, claims.expires_at, _UNBOUND, _UNBOUND
+            claims.user, claims.role, claims.not_before, claims.expires_at, _UNBOUND, _UNBOUND, bank=claims.bank
         )
 
-    def api_key_bank_token(self, user: str, role: int, scopes: tuple[Scope, ...], now: float) -> str:
+    def api_key_bank_token(
+        self, user: str, role: int, scopes: tuple[Scope, ...], now: float, bank: str = ""
+    ) -> str:
         """Return the token that banks receive for an API key. It is signed once in half an hour."""
         issued_at = int(now) // _API_KEY_RENEWAL_S * _API_KEY_RENEWAL_S
-        return self._bank_tokens(user, role, issued_at, issued_at + LIFETIME_S_MAX, _UNBOUND, _UNBOUND, scopes)
+        return self._bank_tokens(
+            user, role, issued_at, issued_at + LIFETIME_S_MAX, _UNBOUND, _UNBOUND, scopes, bank
+        )
 
     def operator_bank_token(self, now: float) -> str:
         """Return the token that banks receive with a request that an operator makes at the Unix time ``now``."""
@@ -182,6 +200,7 @@ class TokenIssuer:
         token_id: str,
         thumbprint: str,
         scopes: tuple[Scope, ...] | None = None,
+        bank: str = "",
     ) -> str:
         claims = {
             "iss": _issuer(self._cluster),
@@ -196,6 +215,8 @@ class TokenIssuer:
         }
         if scopes is not None:
             claims["scope"] = " ".join(scope.name.lower() for scope in scopes)
+        if bank:
+            claims["bank"] = bank
         return jwt.encode(claims, self._signing_key, _ALGORITHM, {"typ": _TYPE, "kid": self.key_id})
 
     def verify(self, token: str, thumbprint: str, now: float) -> AccessToken:

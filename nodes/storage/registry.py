@@ -1,11 +1,13 @@
 """The tables of the gateway's registry (`nodes.core.registry`), in SQL that both databases accept."""
 
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from sys import intern
 from typing import Any
 
 from msgspec import Struct, json
 
 from nodes.core.models import Record
+from nodes.core.providers import STAFF
 from nodes.core.registry import RegistryChange, StoredPassword, User, UserRow, decode_changes
 
 Query = Callable[..., Awaitable[Sequence[tuple[Any, ...]]]]
@@ -34,6 +36,14 @@ class AccountRow(Struct):
     is_pending: bool
 
 
+class IdentityRow(Struct):
+    """An index of the users who log in at a provider. A row stays when its user no longer does."""
+
+    user: str
+    provider: str
+    subject: str
+
+
 class PasswordRow(Struct):
     """The password of a user."""
 
@@ -42,7 +52,7 @@ class PasswordRow(Struct):
 
 
 class NoteRow(Struct):
-    """What `cluster apply` has completed, or when a user's API keys were last used.
+    """What `cluster apply` has completed, a provider's client secret, or when a user's API keys were last used.
 
     A copy of the database has no notes, so an apply compares everything again.
     """
@@ -57,7 +67,7 @@ class RegistryWrites(Record, frozen=True):
     changes: Sequence[RegistryChange] = ()
     users: Sequence[UserRow] = ()
     accounts_of: Sequence[User] = ()
-    """The accounts of these users are indexed. Those that are new are pending."""
+    """The accounts and identities of these users are indexed. Accounts that are new are pending."""
     opened: Sequence[tuple[str, str]] = ()
     """The (user, bank) of accounts that are no longer pending. None may be in ``accounts_of``."""
     passwords: Mapping[str, StoredPassword] = {}
@@ -70,6 +80,11 @@ class RegistryWrites(Record, frozen=True):
             for user in self.accounts_of
             for each in user.accounts
         ]
+        identities = [
+            IdentityRow(user.name, each.provider, each.subject)
+            for user in self.accounts_of
+            if (each := user.identity)
+        ]
         inserts: list[tuple[str, Sequence[Any], str]] = [
             ("registry_change", [ChangeRow(c.entry, c.banks is not None, c.action) for c in self.changes], ""),
             ("user_record", self.users, ""),
@@ -79,6 +94,7 @@ class RegistryWrites(Record, frozen=True):
                 [AccountRow(user, bank, "", False) for user, bank in self.opened],
                 _upsert('"user", bank', "is_pending"),
             ),
+            ("user_identity", identities, _upsert('"user"', "provider", "subject")),
             (
                 "password",
                 [PasswordRow(*each) for each in self.passwords.items()],
@@ -93,6 +109,7 @@ ROW_TYPES: Mapping[str, type[Struct]] = {
     "registry_change": ChangeRow,
     "user_record": UserRow,
     "user_account": AccountRow,
+    "user_identity": IdentityRow,
     "password": PasswordRow,
     "registry_note": NoteRow,
 }
@@ -163,6 +180,28 @@ class RegistryReader:
             user
             for (user,) in await self._select_in("\"user\" FROM user_account WHERE iban <> '' AND iban", ibans)
         ]
+
+    async def find_subjects(self, provider: str, subjects: Collection[str]) -> list[User]:
+        """Return the users who have one of the subjects at a provider, under any issuer."""
+        rows = await self._select_in('"user", provider FROM user_identity WHERE subject', subjects)
+        # The index only finds the candidates. Their records, which the hash chain covers, decide.
+        users = await self.load_users([user for user, found in rows if found == provider])
+        return [
+            user
+            for user in users.values()
+            if user.identity and user.identity.provider == provider and user.identity.subject in subjects
+        ]
+
+    async def read_customers(self, bank: str, after: str, limit: int) -> list[User]:
+        """Return the first ``limit`` users after a name whom ``bank`` has enrolled."""
+        select = 'SELECT "user" FROM user_identity WHERE provider = $1 AND "user" > $2 ORDER BY "user" LIMIT $3'
+        users = await self.load_users([user for (user,) in await self._query(select, bank, after, limit)])
+        return [user for _, user in sorted(users.items()) if user.enrolled_by == bank]
+
+    async def read_enrolled(self) -> dict[str, str]:
+        """Return the bank of every user whom a bank has enrolled."""
+        rows = await self._query('SELECT "user", provider FROM user_identity WHERE provider <> $1', STAFF)
+        return {user: intern(bank) for user, bank in rows}
 
     async def load_pending(self, names: Collection[str]) -> dict[str, list[str]]:
         """Return the banks that have yet to open an account, for those of the users who have any."""

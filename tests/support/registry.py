@@ -6,6 +6,7 @@ from typing import Any
 
 from interbank.v1 import admin_pb2
 from nodes.core.hash_chain import HashChain
+from nodes.core.providers import Provider
 from nodes.core.registry import Bank, DeclaredUser, RegistryChange, StoredPassword, import_user, stamp
 from nodes.core.roles import Role
 from nodes.security.passwords import hash_password
@@ -25,14 +26,19 @@ def declare(name: str, role: Role = Role.CUSTOMER, password: str = "", **fields:
 
 
 async def seed_registry(
-    store: GatewayStore, users: Collection[DeclaredUser], banks: Iterable[Bank], chain: HashChain | None = None
+    store: GatewayStore,
+    users: Collection[DeclaredUser],
+    banks: Iterable[Bank],
+    chain: HashChain | None = None,
+    *,
+    providers: tuple[Provider, ...] = (),
 ) -> None:
     """Store what a first apply would, as if the banks had opened all accounts. It takes no transaction."""
     chain, change = chain or HashChain(await store.chain_head()), RegistryChange(0, ACTOR, "cluster apply", 1)
     passwords = {each.name: StoredPassword(each.password_hash) for each in users}
     records = [stamp(None, import_user(each, StoredPassword(""), None, ACTOR), ACTOR, 1) for each in users]
     await store_registry_change(store, chain, change, records, passwords)
-    change = RegistryChange(0, ACTOR, "cluster apply", 1, banks=tuple(banks), currency="INR")
+    change = RegistryChange(0, ACTOR, "cluster apply", 1, banks=tuple(banks), currency="INR", providers=providers)
     await store_registry_change(store, chain, change)
     opened = [(each.name, bank) for each in users for bank in each.accounts]
     await store.commit(GatewayChanges(registry=RegistryWrites(opened=opened)))

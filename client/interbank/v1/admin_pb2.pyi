@@ -112,15 +112,23 @@ class User(google.protobuf.message.Message):
     CHANGED_AT_FIELD_NUMBER: builtins.int
     CHANGED_BY_FIELD_NUMBER: builtins.int
     MERCHANT_FIELD_NUMBER: builtins.int
+    PROVIDER_FIELD_NUMBER: builtins.int
+    SUBJECT_FIELD_NUMBER: builtins.int
     name: builtins.str
     role: interbank.v1.access_pb2.Role.ValueType
     is_disabled: builtins.bool
-    """Also true for a user who was removed from users.json."""
+    """Also true for a user who was removed from users.json, or by the bank that enrolled the user."""
     is_declared: builtins.bool
     """Whether users.json had the user when it was last applied."""
     sessions: builtins.int
     """The number of active sessions."""
     changed_by: builtins.str
+    provider: builtins.str
+    """Where the user logs in instead of with a password: at the provider of the bank that enrolled
+    the user, or at that of "staff". Empty for a user with a password.
+    """
+    subject: builtins.str
+    """The user's subject there."""
     @property
     def limits(self) -> Global___UserLimits: ...
     @property
@@ -144,9 +152,11 @@ class User(google.protobuf.message.Message):
         changed_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         changed_by: builtins.str = ...,
         merchant: Global___Merchant | None = ...,
+        provider: builtins.str = ...,
+        subject: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["changed_at", b"changed_at", "limits", b"limits", "merchant", b"merchant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "changed_at", b"changed_at", "changed_by", b"changed_by", "is_declared", b"is_declared", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "name", b"name", "role", b"role", "sessions", b"sessions"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "changed_at", b"changed_at", "changed_by", b"changed_by", "is_declared", b"is_declared", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "name", b"name", "provider", b"provider", "role", b"role", "sessions", b"sessions", "subject", b"subject"]) -> None: ...
 
 Global___User: typing_extensions.TypeAlias = User
 
@@ -301,6 +311,39 @@ class DeclaredBank(google.protobuf.message.Message):
 Global___DeclaredBank: typing_extensions.TypeAlias = DeclaredBank
 
 @typing.final
+class DeclaredProvider(google.protobuf.message.Message):
+    """An OpenID provider (oidc.proto)."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    ISSUER_FIELD_NUMBER: builtins.int
+    CLIENT_ID_FIELD_NUMBER: builtins.int
+    CLIENT_SECRET_FIELD_NUMBER: builtins.int
+    CA_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    """One of the request's banks, for its customers, or "staff" for operators and auditors."""
+    issuer: builtins.str
+    """An https URL; only loopback may use http."""
+    client_id: builtins.str
+    client_secret: builtins.str
+    """Empty for a public client."""
+    ca: builtins.str
+    """The authorities of the provider's TLS certificates, as PEM; empty for the public ones."""
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        issuer: builtins.str = ...,
+        client_id: builtins.str = ...,
+        client_secret: builtins.str = ...,
+        ca: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["ca", b"ca", "client_id", b"client_id", "client_secret", b"client_secret", "issuer", b"issuer", "name", b"name"]) -> None: ...
+
+Global___DeclaredProvider: typing_extensions.TypeAlias = DeclaredProvider
+
+@typing.final
 class ApplyBanksRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -309,6 +352,7 @@ class ApplyBanksRequest(google.protobuf.message.Message):
     DRY_RUN_FIELD_NUMBER: builtins.int
     ACTOR_FIELD_NUMBER: builtins.int
     START_ID_FIELD_NUMBER: builtins.int
+    PROVIDERS_FIELD_NUMBER: builtins.int
     currency: builtins.str
     """Of all amounts. It must be the gateway's, and cannot change once there are accounts."""
     dry_run: builtins.bool
@@ -319,6 +363,12 @@ class ApplyBanksRequest(google.protobuf.message.Message):
     def banks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___DeclaredBank]:
         """All banks. A missing one is removed, unless it is connected or has taken part in a payment."""
 
+    @property
+    def providers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___DeclaredProvider]:
+        """All providers. The users of one that is missing or has another issuer can no longer log in, and
+        their sessions end.
+        """
+
     def __init__(
         self,
         *,
@@ -327,8 +377,9 @@ class ApplyBanksRequest(google.protobuf.message.Message):
         dry_run: builtins.bool = ...,
         actor: builtins.str = ...,
         start_id: builtins.str = ...,
+        providers: collections.abc.Iterable[Global___DeclaredProvider] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "banks", b"banks", "currency", b"currency", "dry_run", b"dry_run", "start_id", b"start_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "banks", b"banks", "currency", b"currency", "dry_run", b"dry_run", "providers", b"providers", "start_id", b"start_id"]) -> None: ...
 
 Global___ApplyBanksRequest: typing_extensions.TypeAlias = ApplyBanksRequest
 
@@ -375,6 +426,7 @@ class AddUserRequest(google.protobuf.message.Message):
     REASON_FIELD_NUMBER: builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
     MERCHANT_FIELD_NUMBER: builtins.int
+    SUBJECT_FIELD_NUMBER: builtins.int
     name: builtins.str
     role: interbank.v1.access_pb2.Role.ValueType
     password_hash: builtins.str
@@ -384,6 +436,8 @@ class AddUserRequest(google.protobuf.message.Message):
     """Why; recorded permanently."""
     idempotency_key: builtins.str
     """Up to 64 characters. The request is not repeated if the user's latest change had this key."""
+    subject: builtins.str
+    """In place of `password_hash`, for an operator or an auditor: the subject at the provider for staff."""
     @property
     def accounts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___UserAccount]:
         """Each is opened by a transaction, as soon as its bank is available."""
@@ -406,9 +460,10 @@ class AddUserRequest(google.protobuf.message.Message):
         reason: builtins.str = ...,
         idempotency_key: builtins.str = ...,
         merchant: Global___Merchant | None = ...,
+        subject: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["limits", b"limits", "merchant", b"merchant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "actor", b"actor", "idempotency_key", b"idempotency_key", "limits", b"limits", "merchant", b"merchant", "name", b"name", "password_hash", b"password_hash", "reason", b"reason", "role", b"role"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "actor", b"actor", "idempotency_key", b"idempotency_key", "limits", b"limits", "merchant", b"merchant", "name", b"name", "password_hash", b"password_hash", "reason", b"reason", "role", b"role", "subject", b"subject"]) -> None: ...
 
 Global___AddUserRequest: typing_extensions.TypeAlias = AddUserRequest
 
@@ -447,6 +502,7 @@ class ChangeUserRequest(google.protobuf.message.Message):
     REMOVE_PER_DAY_LIMIT_FIELD_NUMBER: builtins.int
     MERCHANT_FIELD_NUMBER: builtins.int
     REMOVE_MERCHANT_FIELD_NUMBER: builtins.int
+    SUBJECT_FIELD_NUMBER: builtins.int
     name: builtins.str
     role: interbank.v1.access_pb2.Role.ValueType
     password_hash: builtins.str
@@ -460,6 +516,10 @@ class ChangeUserRequest(google.protobuf.message.Message):
     remove_per_day_limit: builtins.bool
     remove_merchant: builtins.bool
     """Cannot be combined with `merchant`."""
+    subject: builtins.str
+    """Binds an operator or an auditor to this subject at the provider for staff, and ends the password.
+    An empty one undoes that, after which the user needs a new password.
+    """
     @property
     def limits(self) -> Global___UserLimits:
         """The limits to set. An absent one stays as it is, unless it is removed below."""
@@ -489,15 +549,18 @@ class ChangeUserRequest(google.protobuf.message.Message):
         remove_per_day_limit: builtins.bool = ...,
         merchant: Global___Merchant | None = ...,
         remove_merchant: builtins.bool = ...,
+        subject: builtins.str | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "password_hash", b"password_hash", "role", b"role"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "accounts", b"accounts", "actor", b"actor", "end_sessions", b"end_sessions", "idempotency_key", b"idempotency_key", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "name", b"name", "password_hash", b"password_hash", "reason", b"reason", "remove_merchant", b"remove_merchant", "remove_per_day_limit", b"remove_per_day_limit", "remove_per_payment_limit", b"remove_per_payment_limit", "role", b"role"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "password_hash", b"password_hash", "role", b"role", "subject", b"subject"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "accounts", b"accounts", "actor", b"actor", "end_sessions", b"end_sessions", "idempotency_key", b"idempotency_key", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "name", b"name", "password_hash", b"password_hash", "reason", b"reason", "remove_merchant", b"remove_merchant", "remove_per_day_limit", b"remove_per_day_limit", "remove_per_payment_limit", b"remove_per_payment_limit", "role", b"role", "subject", b"subject"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_is_disabled", b"_is_disabled"]) -> typing.Literal["is_disabled"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_password_hash", b"_password_hash"]) -> typing.Literal["password_hash"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_role", b"_role"]) -> typing.Literal["role"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_subject", b"_subject"]) -> typing.Literal["subject"] | None: ...
 
 Global___ChangeUserRequest: typing_extensions.TypeAlias = ChangeUserRequest
 

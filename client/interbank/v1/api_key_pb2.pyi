@@ -116,7 +116,9 @@ class CreateApiKeyRequest(google.protobuf.message.Message):
     DAILY_LIMIT_MINOR_FIELD_NUMBER: builtins.int
     EXPIRES_IN_FIELD_NUMBER: builtins.int
     password: builtins.str
-    """The user's password, so that a stolen session cannot leave a key behind."""
+    """The user's password, so that a stolen session cannot leave a key behind. A user who logs in at
+    an OpenID provider sends none, and must have logged in within the last five minutes.
+    """
     name: builtins.str
     """What the key is for: 1 to 64 characters."""
     daily_limit_minor: builtins.int

@@ -471,9 +471,12 @@ class ListSessionsResponse(google.protobuf.message.Message):
     SESSIONS_FIELD_NUMBER: builtins.int
     USER_FIELD_NUMBER: builtins.int
     ROLE_FIELD_NUMBER: builtins.int
+    PROVIDER_FIELD_NUMBER: builtins.int
     user: builtins.str
     """The calling user."""
     role: interbank.v1.access_pb2.Role.ValueType
+    provider: builtins.str
+    """The OpenID provider at which that user logs in (oidc.proto); empty for a user with a password."""
     @property
     def sessions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Session]: ...
     def __init__(
@@ -482,8 +485,9 @@ class ListSessionsResponse(google.protobuf.message.Message):
         sessions: collections.abc.Iterable[Global___Session] | None = ...,
         user: builtins.str = ...,
         role: interbank.v1.access_pb2.Role.ValueType = ...,
+        provider: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["role", b"role", "sessions", b"sessions", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["provider", b"provider", "role", b"role", "sessions", b"sessions", "user", b"user"]) -> None: ...
 
 Global___ListSessionsResponse: typing_extensions.TypeAlias = ListSessionsResponse
 

@@ -102,12 +102,23 @@ class ApiKeyVerifier:
         key_id, status = key.id, user.status_of(key, int(now * 1e6))
         if status in _ENDINGS:
             raise Unauthenticated(f"the API key {key_id} {_ENDINGS[status]}: create a new one", about=user.name)
+        if not self._registry.admits(user):
+            raise Unauthenticated(
+                f"the login provider of {user.name} was withdrawn: ask the bank", about=user.name
+            )
         self._used_at_s[key_id] = now_s = int(now)
         if now_s - self._stored_at_s.get(key_id, 0) >= _STORE_USE_INTERVAL_S:
             self._stored_at_s[key_id] = now_s
             self._query(partial(self._store_uses, user.name))  # the call does not wait for it
-        bank_token = self._tokens.api_key_bank_token(user.name, user.role, key.scopes, now)
+        bank_token = self._tokens.api_key_bank_token(user.name, user.role, key.scopes, now, user.enrolled_by)
         return Principal(user.name, user.role, key_id, bank_token, key.scopes)
+
+    def recheck(self) -> None:
+        """Report the keys that a change of the providers has ended."""
+        if ended := [
+            key.id for user, key in self._keys.values() if user.identity and not self._registry.admits(user)
+        ]:
+            self.on_ended(ended)
 
     def remaining_s(self, key_id: str) -> float:
         """Return the seconds after which a key must be authenticated again, which are 0 for an unknown id."""

@@ -2,7 +2,7 @@
 
 A token is accepted only while its session is in the database, and a session is durable before its token is
 returned. A session ends with a logout or a password change, and whenever the registry changes its user's
-role, password or status. Reverting that change does not restore it.
+role, password, subject or status, or withdraws the user's provider. Reverting that change does not restore it.
 
 Each change is applied in memory at once, and its commit is queued in the same order. An ended session is therefore
 rejected before that is durable, and a logout or a password change also ends a session whose commit is pending.
@@ -57,6 +57,8 @@ LOGINS_IN_FLIGHT_MAX = 64
 """Running and queued logins. One certificate may have half of them, and one address at the console an eighth."""
 SESSIONS_PER_USER_MAX = 1000
 """One more login ends the user's oldest session."""
+RECENT_LOGIN_S = 300
+"""For this long, a login at a provider takes the place of a password that is typed again."""
 _NICE_INCREMENT = 5
 """Leaves the hashing thread a quarter of a saturated core, on which a login takes 0.1 s."""
 _IMITATED_HASHES = 100
@@ -121,7 +123,7 @@ class SessionManager:
         self.api_keys.on_user = lambda user: self.on_user(user)  # noqa: PLW0108
 
     async def load(self, store: GatewayStore) -> None:
-        """Load the sessions, unless that has been done. Call it in a query, whenever the registry is open."""
+        """Load the sessions once, and end the outdated ones. Call it in a query, whenever the registry is open."""
         passwords = await store.registry.read_passwords(0, _IMITATED_HASHES)
         if not self._hashes:
             sessions = await store.sessions()
@@ -132,7 +134,8 @@ class SessionManager:
                 self._activate(session)
             for user in self._users.values():
                 self.on_user(user)
-            self._end_outdated(self._sessions)
+        self._end_outdated(self._sessions)
+        self.api_keys.recheck()
         # Last, because from here on a session that is not in memory counts as ended.
         self._hashes = [each.password_hash for each in passwords.values()] or [hash_password("no users")]
         # Derived from the hashes alone, so it is stable across restarts and unpredictable from outside.
@@ -160,6 +163,7 @@ class SessionManager:
             or binding != session.thumbprint
             or claims.expires_at > session.expires_at
             or claims.role != self._users[claims.user].role
+            or claims.bank != self._users[claims.user].enrolled_by
             or self._deadlines.get(claims.token_id, -math.inf) <= self._monotonic()
         ):
             self._require_loaded()
@@ -194,6 +198,30 @@ class SessionManager:
         if new_hash:
             user = await self._query(partial(self._change_password, user, new_hash, caller))
         return await self._create_session(user, caller)
+
+    async def log_in_verified(self, user: User, caller: Caller) -> LoginResult:
+        """Create a session for a user whom a provider has just authenticated. Raises `Unauthenticated`."""
+        self._require_loaded()
+        await self._query(partial(self.follow_user, user.name))
+        if not self._is_current(user.name, user.credential_digest):
+            raise Unauthenticated(f"the user {user.name} was changed meanwhile: log in again", about=user.name)
+        return await self._create_session(user, caller)
+
+    def provider_of(self, name: str) -> str:
+        """Return the name of the provider at which a user with a session logs in; empty if there is none."""
+        user = self._users.get(name)
+        return user.identity.provider if user and user.identity else ""
+
+    def confirm_recent_login(self, principal: Principal) -> User:
+        """Return the user of a session that is at most `RECENT_LOGIN_S` old. Raises `PermissionDenied`."""
+        if (
+            self._deadlines.get(principal.token_id, -math.inf) - LIFETIME_S_MAX + RECENT_LOGIN_S
+            < self._monotonic()
+        ):
+            raise PermissionDenied(
+                f"this needs a login within the last {RECENT_LOGIN_S // 60} minutes: log in again, and repeat it"
+            )
+        return self._users[principal.user]
 
     async def confirm_password(self, name: str, password: str, caller: Caller, host: str) -> User:
         """Return a logged-in user who has typed the password again, under the limits of `log_in`.
@@ -262,7 +290,7 @@ class SessionManager:
 
     def _is_current(self, name: str, credential_digest: str) -> bool:
         user = self._users.get(name)
-        return user is not None and user.is_enabled and user.credential_digest == credential_digest
+        return user is not None and self._registry.admits(user) and user.credential_digest == credential_digest
 
     # Passwords
 
@@ -323,7 +351,7 @@ class SessionManager:
             raise _wrong_password(user.name)
         now, token_id = self._clock(), secrets.token_hex(16)
         token, expires_at = self._tokens.issue(
-            user.name, user.role, token_id=token_id, thumbprint=caller.binding, now=now
+            user.name, user.role, token_id=token_id, thumbprint=caller.binding, now=now, bank=user.enrolled_by
         )
         session = Session(
             token_id, user.name, user.credential_digest, caller.identity.path, caller.binding, now, expires_at
@@ -361,7 +389,7 @@ async def _read_login(name: str, state: GatewayState) -> tuple[User | None, str]
     """Return an enabled user, and the password hash if it is the one that the user's record identifies."""
     reader = state.store.registry
     user, stored = (await reader.load_users([name])).get(name), (await reader.load_passwords([name])).get(name)
-    if user is None or not user.is_enabled:
+    if user is None or not user.is_enabled or user.identity:
         return None, ""
     return user, stored.password_hash if stored and digest_password(
         stored.password_hash

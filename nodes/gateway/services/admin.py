@@ -12,7 +12,16 @@ from interbank.names import fold_user, is_user_name
 from interbank.v1 import admin_pb2 as pb
 from interbank.v1 import admin_pb2_grpc
 from nodes.core import registry as rules
-from nodes.core.registry import Bank, DeclaredUser, RegistryChange, RegistryError, StoredPassword, User
+from nodes.core.providers import STAFF
+from nodes.core.registry import (
+    Bank,
+    DeclaredUser,
+    ProviderIdentity,
+    RegistryChange,
+    RegistryError,
+    StoredPassword,
+    User,
+)
 from nodes.core.roles import Role
 from nodes.gateway import admin_codec as codec
 from nodes.gateway.access import Access
@@ -20,7 +29,7 @@ from nodes.gateway.admin_codec import USERS_PAGE, check_field
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.registry import start_note
+from nodes.gateway.registry import secret_note, start_note
 from nodes.gateway.services.transactions import actor_of
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import Aborted, FailedPrecondition, NotFound, invalid_fields
@@ -116,6 +125,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         """Replace the admitted banks, and put everything that the apply has changed into force."""
         caller, actor, registry = current_caller(), codec.parse_actor(request.actor), self._registry
         declared = codec.banks_from_proto(request.banks)
+        providers = codec.providers_from_proto(request.providers, declared)
         check_field("start_id", codec.is_key(request.start_id), codec.KEY_RULE)
 
         async def apply(state: GatewayState) -> pb.ApplyBanksResponse:
@@ -124,6 +134,8 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             response = pb.ApplyBanksResponse(users_digest=digest if digest.isalnum() else "")
             banks = declared | await self._banks_to_keep(state, declared, response)
             descriptions = rules.describe_banks(registry.banks, banks)
+            for name, text in rules.describe_providers(registry.providers, providers).items():
+                descriptions[name] = f"{descriptions[name]}, {text}" if name in descriptions else text
             response.changes.extend(
                 pb.AppliedChange(name=name, description=text) for name, text in descriptions.items()
             )
@@ -135,9 +147,15 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
                 raise RegistryError(
                     "the gateway has no users yet: run `cluster apply` in a folder with users.json"
                 )
+            secrets = dict.fromkeys(map(secret_note, registry.providers.values()), "")
+            secrets |= {secret_note(providers[each.name]): each.client_secret for each in request.providers}
+            if secrets:
+                await state.store.commit(GatewayChanges(registry=RegistryWrites(notes=secrets)))
             if descriptions or not registry.currency:
                 ordered = tuple(bank for _, bank in sorted(banks.items()))
-                change = RegistryChange(0, actor, _APPLY, 0, banks=ordered, currency=self._currency)
+                change = RegistryChange(
+                    0, actor, _APPLY, 0, banks=ordered, currency=self._currency, providers=(*providers.values(),)
+                )
                 await registry.commit_banks(state, caller, change, descriptions)
             if request.start_id:
                 await _write_note(state, start_note(request.start_id), "applied")
@@ -180,7 +198,9 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         """Add a user whose name nobody has had."""
         caller, why, name = current_caller(), _parse_why(request), codec.parse_name(request.name)
         self._registry.require_open()
-        role, password_hash = codec.parse_role(request.role), codec.parse_password_hash(request.password_hash)
+        check_field("subject", not (request.subject and request.password_hash), "takes the place of a password")
+        role, subject = codec.parse_role(request.role), request.subject and codec.parse_subject(request.subject)
+        password_hash = "" if subject else codec.parse_password_hash(request.password_hash)
         limits = codec.limits_from_proto(request.limits)
         merchant = codec.merchant_from_proto(request)
         check_field("merchant", not merchant or role is Role.CUSTOMER, "is only for a customer")
@@ -199,14 +219,26 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             elif has_account or await state.store.history(name, state.coordinator.last_sequence + 1, 1):
                 raise RegistryError(f"{name} is the name of an earlier user, who has an account: choose another")
             else:
-                keyed = replace(user, idempotency_key=request.idempotency_key)
+                new = rules.check_user(await self._bind(user, subject, state)) if subject else user
+                keyed = replace(new, idempotency_key=request.idempotency_key)
                 [known] = await self._registry.commit_users(
-                    state, caller, why, [(None, keyed)], {name: password_hash}
+                    state, caller, why, [(None, keyed)], {} if subject else {name: password_hash}
                 )
                 await self._access.opener.count(state)
             return (await self._describe(state, [known]))[0]
 
         return pb.AddUserResponse(user=await self._query(add))
+
+    async def _bind(self, user: User, subject: str, state: GatewayState) -> User:
+        """Return the user with a subject at the provider for staff in place of a password, or with none."""
+        if user.enrolled_by:
+            raise RegistryError(f"{user.name} was enrolled by {user.enrolled_by}, and keeps that subject for good")
+        if not subject:
+            return replace(user, identity=None)
+        identity = ProviderIdentity(STAFF, self._registry.require_provider(STAFF).issuer, subject)
+        bound = replace(user, identity=identity, password_digest="")
+        rules.check_subjects([bound], await state.store.registry.find_subjects(STAFF, [subject]))
+        return bound
 
     async def _has_account(self, name: str) -> bool:
         """Ask the connected banks. A user who was removed under release 1.0 is known only to them.
@@ -242,6 +274,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         if merchant or request.remove_merchant:
             fields["merchant"] = merchant
         codec.limits_from_proto(request.limits)
+        subject = request.subject and codec.parse_subject(request.subject)
         limits = {
             f"{name}_minor": None
             for name in ("per_payment", "per_day")
@@ -258,9 +291,15 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
                 raise NotFound(f"there is no user {name}: `cluster user ls` lists them")
             if request.idempotency_key and old.idempotency_key == request.idempotency_key:
                 return old
-            new = rules.add_accounts(
-                rules.set_limits(rules.check_merchant(replace(old, **fields)), limits), accounts
-            )
+            new = await self._bind(old, subject, state) if request.HasField("subject") else old
+            new = rules.check_user(rules.add_accounts(rules.set_limits(replace(new, **fields), limits), accounts))
+            if (
+                old.is_unenrolled
+                and request.HasField("is_disabled")
+                and not request.is_disabled
+                and not old.is_disabled
+            ):
+                raise RegistryError(f"{name} was removed by {old.enrolled_by}, and only that bank can undo it")
             new = rules.set_disabled(new, request.is_disabled) if request.HasField("is_disabled") else new
             if new == old and not password_hashes:
                 return old
@@ -303,7 +342,11 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
     async def MatchUsers(self, request: pb.MatchUsersRequest, context: Context) -> pb.MatchUsersResponse:
         """Return the candidates who have the password hash that is given for them."""
         check_field("candidates", len(request.candidates) <= USERS_PAGE, f"must be at most {USERS_PAGE}")
-        candidates = {(codec.parse_name(each.name), each.password_digest) for each in request.candidates}
+        candidates = {
+            (codec.parse_name(each.name), each.password_digest)
+            for each in request.candidates
+            if each.password_digest
+        }
         self._registry.require_open()
 
         async def read(state: GatewayState) -> list[pb.User]:

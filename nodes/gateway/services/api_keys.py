@@ -40,10 +40,13 @@ class ApiKeyService(api_key_pb2_grpc.ApiKeyServiceServicer, api_key_pb2_grpc.Api
         self._currency = access.currency
 
     async def CreateApiKey(self, request: pb.CreateApiKeyRequest, context: Context) -> pb.CreateApiKeyResponse:
-        """Verify the password, and store the hash of a new key."""
+        """Verify the password or a recent login, and store the hash of a new key."""
         caller, name = current_caller(), current_principal().user
         _validate(request)
-        verified = await self._sessions.confirm_password(name, request.password, caller, peer_host(context))
+        if self._sessions.provider_of(name):
+            verified = self._sessions.confirm_recent_login(current_principal())
+        else:
+            verified = await self._sessions.confirm_password(name, request.password, caller, peer_host(context))
         secret = new_api_key(name)
 
         async def create(state: GatewayState) -> pb.ApiKey:

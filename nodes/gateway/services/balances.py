@@ -8,7 +8,6 @@ from nodes.core.coordinator import (
 )
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.banks.connection import fan_out
-from nodes.gateway.banks.membership import Membership
 from nodes.gateway.codec import (
     rejection_error,
 )
@@ -31,18 +30,21 @@ class BalanceMethods:
     async def GetBalance(self, request: pb.GetBalanceRequest, context: Context) -> pb.GetBalanceResponse:
         """Return the user's balance at one bank, or at all banks."""
         user = resolve_subject(self._audit, request.user)
-        accounts, unavailable = await read_accounts(self._engine.banks, user, request.bank)
+        accounts, unavailable = await read_accounts(self._engine, user, request.bank)
         balances = [balance for each in accounts for balance in each.balances]
         return pb.GetBalanceResponse(balances=balances, unavailable_banks=unavailable)
 
 
 async def read_accounts(
-    banks: Membership, user: str, bank: str
+    engine: PaymentEngine, user: str, bank: str
 ) -> tuple[list[bank_pb2.GetBalancesResponse], list[str]]:
     """Return the user's accounts at one bank or at all, and the unavailable banks. Raises `RpcError`."""
-    bank = fold_bank(bank)
-    connections = [each for each in banks.sorted_connections() if bank in ("", each.name)]
-    unregistered = [name for name in banks.unregistered() if bank in ("", name)]
+    bank, banks, own_bank = fold_bank(bank), engine.banks, engine.coordinator.enrolled.get(user, "")
+    # An account of that name at another bank is not that of a customer whom a bank has enrolled.
+    if own_bank and bank not in ("", own_bank) and banks.is_allowed(bank):
+        raise NotFound(f"{user} has no account at {bank}")
+    connections = [each for each in banks.sorted_connections() if (bank or own_bank) in ("", each.name)]
+    unregistered = [name for name in banks.unregistered() if (bank or own_bank) in ("", name)]
     if bank and not connections and not unregistered:
         raise rejection_error(BankUnknown(bank, "bank"))
     responses, errors = await fan_out(connections, lambda connection: connection.get_balances(user))

@@ -91,7 +91,7 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         """Send the statements of the user's accounts in parts."""
         user, period = resolve_subject(self._audit, request.user), parse_period(request, self._time_zone)
         with self._open_stream():
-            accounts, unavailable = await read_accounts(self._engine.banks, user, request.bank)
+            accounts, unavailable = await read_accounts(self._engine, user, request.bank)
             if unavailable:
                 message = f"{unavailable[0]} is unavailable; retry later, or name one of the other banks"
                 raise Unavailable(message, retry_after_s=RETRY_AFTER_S)

@@ -4,7 +4,7 @@ from interbank.v1 import access_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.failpoints import failpoint
 from nodes.gateway.audit_log import PaymentAuditLog
-from nodes.gateway.auth.sessions import SessionManager
+from nodes.gateway.auth.sessions import LoginResult, SessionManager
 from nodes.gateway.codec import (
     timestamp_to_proto,
 )
@@ -31,12 +31,7 @@ class LoginMethods:
         action = "change-password" if request.new_password else "login"
         self._audit.record(caller, action, user=result.user, session=result.token_id, host=host)
         failpoint("gateway.login.before-response")
-        return pb.LoginResponse(
-            token=result.token,
-            expires_at=timestamp_to_proto(int(result.expires_at * 1_000_000)),
-            user=result.user,
-            role=access_pb2.Role.ValueType(result.role),
-        )
+        return login_to_proto(result)
 
     async def Logout(self, request: pb.LogoutRequest, context: Context) -> pb.LogoutResponse:
         """End the session of this call, another one of its user, or all of them."""
@@ -69,4 +64,15 @@ class LoginMethods:
             ],
             user=principal.user,
             role=access_pb2.Role.ValueType(principal.role),
+            provider=self._sessions.provider_of(principal.user),
         )
+
+
+def login_to_proto(result: LoginResult) -> pb.LoginResponse:
+    """Encode a new session."""
+    return pb.LoginResponse(
+        token=result.token,
+        expires_at=timestamp_to_proto(int(result.expires_at * 1_000_000)),
+        user=result.user,
+        role=access_pb2.Role.ValueType(result.role),
+    )

@@ -1,11 +1,14 @@
 """The service for banks: registration and inquiries. A bank can act only under the name in its certificate."""
 
+from functools import partial
+
 from interbank.names import is_address
 from interbank.v1 import registry_pb2 as pb
 from interbank.v1 import registry_pb2_grpc
 from nodes.common.failpoints import failpoint
 from nodes.core.models import AttemptKey
 from nodes.core.validation import INQUIRY_MAX
+from nodes.gateway.banks.membership import Membership
 from nodes.gateway.banks.registry import BankRegistry
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import keys_from_request
@@ -21,7 +24,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
     """Implements registry.proto."""
 
     def __init__(self, engine: PaymentEngine, audit: AuditLog, banks: BankRegistry, registry: Registry) -> None:
-        self._registry = registry
+        self._calling_bank = partial(calling_bank, registry, engine.banks)
         self._engine = engine
         self._audit = audit
         self._banks = banks
@@ -55,15 +58,14 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         decisions = await self._engine.inquire(bank, attempts)
         return pb.GetDecisionsResponse(decisions=decisions_to_proto(decisions))
 
-    def _calling_bank(self) -> str:
-        """Return the caller's name. Deny a bank that has left the cluster but still has a valid certificate."""
-        bank = current_caller().identity.name
-        self._registry.require_open()
-        if not self._engine.banks.is_allowed(bank):
-            raise PermissionDenied(
-                f"{bank} is not among the banks of this cluster; `cluster apply` admits a new one"
-            )
-        return bank
+
+def calling_bank(registry: Registry, banks: Membership) -> str:
+    """Return the caller's name. Deny a bank that has left the cluster but still has a valid certificate."""
+    bank = current_caller().identity.name
+    registry.require_open()
+    if not banks.is_allowed(bank):
+        raise PermissionDenied(f"{bank} is not among the banks of this cluster; `cluster apply` admits a new one")
+    return bank
 
 
 async def _require_participant(state: GatewayState, bank: str, attempts: list[AttemptKey]) -> None:

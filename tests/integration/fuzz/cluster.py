@@ -37,8 +37,10 @@ from interbank.v1 import (
     bank_pb2_grpc,
     certificate_pb2_grpc,
     checkout_pb2_grpc,
+    customer_pb2_grpc,
     feed_pb2_grpc,
     file_pb2_grpc,
+    oidc_pb2_grpc,
     operator_pb2_grpc,
     payment_pb2_grpc,
     registry_pb2_grpc,
@@ -63,6 +65,7 @@ from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.audit_search import AuditSearch
 from nodes.gateway.auth import sessions
 from nodes.gateway.auth.login_limiter import LoginLimiter
+from nodes.gateway.auth.provider_client import ProviderClient
 from nodes.gateway.balance_monitor import BalanceMonitor
 from nodes.gateway.banks import handshake
 from nodes.gateway.banks.stream import Batch
@@ -73,8 +76,10 @@ from nodes.gateway.services.accounts import AccountService
 from nodes.gateway.services.admin import AdminService
 from nodes.gateway.services.api_keys import ApiKeyService
 from nodes.gateway.services.checkout import CheckoutService
+from nodes.gateway.services.customers import CustomerService
 from nodes.gateway.services.feed import FeedService
 from nodes.gateway.services.files import FileService
+from nodes.gateway.services.oidc import OidcService
 from nodes.gateway.services.operator import OperatorService
 from nodes.gateway.services.payments import PaymentService
 from nodes.gateway.services.registry import RegistryService
@@ -102,7 +107,7 @@ from nodes.storage.sqlite.schema import migrate
 from nodes.telemetry.audit_log import AuditLog
 from nodes.telemetry.logs import event_log
 from nodes.wire.codec import decisions_to_proto, prepares_to_proto
-from tests.integration.fuzz import history
+from tests.integration.fuzz import history, logins
 from tests.support.in_process_cluster import complete
 from tests.support.registry import seed_registry
 from tests.support.stored_certificates import StoredCertificates
@@ -149,6 +154,8 @@ SERVICES = {
         "interbank.v1.FileService",
         "interbank.v1.WebhookService",
         "interbank.v1.RegistryService",
+        "interbank.v1.CustomerService",
+        "interbank.v1.OidcService",
         "interbank.v1.OperatorService",
         "interbank.v1.SettlementService",
         *_COMMON_SERVICES,
@@ -369,16 +376,20 @@ class FuzzCluster:
         checking = patch.multiple(sessions, hash_password=lambda *_: PASSWORD_HASH, verify_password=_is_password)
         self._patches.enter_context(checking)
         self._patches.enter_context(patch.object(handshake, "_STARTUP_GRACE_S", 0))
+        self._patches.enter_context(patch.object(ProviderClient, "_request", logins.respond))
         self._coordinator = _ManualClockCoordinator(epoch=epoch, last_sequence=0, timeout_ms=1)
         state = GatewayState(self._coordinator, HashChain(genesis_head("gateway")), self.store)
         self.gateway = PaymentEngine(state, Counters(0, 0), record=_record_nothing, report=lambda _: None)
-        complete(seed_registry(self.store, USERS, ADMITTED.values(), state.chain))
+        complete(seed_registry(self.store, USERS, ADMITTED.values(), state.chain, providers=(logins.PROVIDER,)))
         dialer: Any = SimpleNamespace(admit=self._admit)
         self._access = Access(self.gateway, Registry(_NullAuditLog()), dialer, issuer, "INR")
         self.sessions = self._access.sessions
         self.sessions._limiter = LoginLimiter(count().__next__)
         alice = complete(self.store.registry.load_users(["alice"]))["alice"]
-        change, users = RegistryChange(0, "alice", "why", 1), [replace(alice, api_keys=(API_KEY,))]
+        change, users = (
+            RegistryChange(0, "alice", "why", 1),
+            [replace(alice, api_keys=(API_KEY,)), logins.CUSTOMER],
+        )
         complete(store_registry_change(self.store, state.chain, change, users))
         complete(self._access.put_into_force(state))
         self.banks = {name: LocalBank(name, self.gateway, issuer) for name in BANKS}
@@ -515,6 +526,7 @@ class FuzzCluster:
             log_in=self.sessions.log_in,
             log_out=self.sessions.log_out,
             list_sessions=self.sessions.list_sessions,
+            provider_of=self.sessions.provider_of,
         )
         submitter = Submitter(self.gateway, audit_log, self._issuer)
         payments = PaymentService(manager, self.gateway, audit_log, submitter)
@@ -540,6 +552,10 @@ class FuzzCluster:
         webhook_pb2_grpc.add_WebhookServiceServicer_to_server(webhooks, services)
         banks = RegistryService(self.gateway, audit_log, SimpleNamespace(dial=lambda *_: None), registry)
         registry_pb2_grpc.add_RegistryServiceServicer_to_server(banks, services)
+        customer_pb2_grpc.add_CustomerServiceServicer_to_server(
+            CustomerService(self.gateway, self._access), services
+        )
+        oidc_pb2_grpc.add_OidcServiceServicer_to_server(OidcService(audit_log, self._access), services)
         operator = OperatorService(self.gateway, audit_log)
         operator_pb2_grpc.add_OperatorServiceServicer_to_server(operator, services)
         settlement = SettlementService(self.gateway, audit_log, submitter)

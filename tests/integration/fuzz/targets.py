@@ -33,8 +33,10 @@ from interbank.v1 import (
     audit_pb2,
     bank_pb2,
     certificate_pb2,
+    customer_pb2,
     feed_pb2,
     file_pb2,
+    oidc_pb2,
     operator_pb2,
     payment_pb2,
     registry_pb2,
@@ -46,11 +48,12 @@ from nodes.common.errors import ConfigError
 from nodes.core.models import DecisionMessage, Kind, Prepare, Reason, Vote, VoteKind
 from nodes.core.validation import format_payment_id, parse_payment
 from nodes.rpc.errors import RpcError
+from nodes.security.id_tokens import IdTokenError
 from nodes.wire.codec import decisions_to_proto, key_to_proto, prepares_to_proto, votes_to_proto
 from orchestrator.config import cluster_yaml as cluster_config
 from orchestrator.config.users_json import parse_users
 from orchestrator.shell import parser as shell_parser
-from tests.integration.fuzz import checkout, history
+from tests.integration.fuzz import checkout, history, logins
 from tests.integration.fuzz.cluster import (
     ADMITTED,
     API,
@@ -325,6 +328,21 @@ class Settlements(RpcTarget):
         return cluster
 
 
+class Logins(RpcTarget):
+    """CompleteLogin, with the ticket of a login that has just been begun."""
+
+    def __init__(self) -> None:
+        super().__init__("OidcService/CompleteLogin", CONSOLE, lambda _: self._next)
+        self._next = oidc_pb2.CompleteLoginRequest(code="code")
+
+    async def run(self, content: bytes) -> None:
+        await super().run(content)
+        assert self._cluster is not None
+        request = logins.BEGIN.SerializeToString()
+        begun = await self._cluster.call("gateway", "OidcService/BeginLogin", request, CONSOLE, OPERATOR_USER)
+        self._next = logins.complete_login(begun.responses[0])
+
+
 class TextTarget:
     """A text that people write. ``read`` accepts it, or raises one of ``errors``."""
 
@@ -449,6 +467,12 @@ def all_targets() -> list[Target]:
         RpcTarget("FileService/RegisterFile", SHELL, lambda _: _REGISTER_FILE),
         RpcTarget("RegistryService/RegisterBank", HDFC, lambda _: _REGISTER),
         RpcTarget("RegistryService/GetDecisions", HDFC, _inquire),
+        RpcTarget("CustomerService/EnrolCustomers", HDFC, logins.enrol_customers),
+        RpcTarget("CustomerService/RemoveCustomer", HDFC, lambda _: logins.REMOVE),
+        RpcTarget("CustomerService/ListCustomers", HDFC, lambda _: customer_pb2.ListCustomersRequest(page_size=1)),
+        RpcTarget("OidcService/ListProviders", CONSOLE, lambda _: oidc_pb2.ListProvidersRequest()),
+        RpcTarget("OidcService/BeginLogin", CONSOLE, lambda _: logins.BEGIN),
+        Logins(),
         RpcTarget("OperatorService/TracePayment", OPERATOR, _trace_payment),
         RpcTarget("OperatorService/SearchPayments", OPERATOR, _search_payments),
         RpcTarget("OperatorService/AuthorizeOverview", CONSOLE, lambda _: operator_pb2.AuthorizeOverviewRequest()),
@@ -494,6 +518,9 @@ def all_targets() -> list[Target]:
         *(RpcTarget(rpc, OPERATOR, valid, node=node) for node in SERVICES for rpc, valid in _AT_EVERY_NODE),
         BankResponses(),
         TokenTarget(),
+        TextTarget("an ID token's header", [logins.HEADER], logins.verify_header, IdTokenError),
+        TextTarget("an ID token's claims", [logins.CLAIMS], logins.verify_claims, IdTokenError),
+        TextTarget("a provider's key", [logins.KEY], logins.verify_key, IdTokenError),
         TextTarget("cluster.yaml", [_read("cluster.yaml")], _load_config, ConfigError),
         TextTarget("users.json", [_read("users.json")], lambda text: parse_users(text, "INR"), ConfigError),
         TextTarget("a shell line", _SHELL_LINES, shell_parser.parse, shell_parser.ParseError),
@@ -598,6 +625,7 @@ def _apply_users(rng: random.Random) -> admin_pb2.ApplyUsersRequest:
 def _apply_banks(rng: random.Random) -> admin_pb2.ApplyBanksRequest:
     request = banks_request(ADMITTED, start_id="start", dry_run=rng.random() < 0.2)
     request.banks.add(name=rng.choice(["AXIS", "SBI"]), addresses="localhost:1", net_debit_cap_minor=5)
+    request.providers.add(name=rng.choice(["HDFC", "staff"]), issuer="https://id.example", client_id="payments")
     return request
 
 

@@ -54,6 +54,7 @@ pytestmark = pytest.mark.cluster
 LOGIN = "PaymentService/Login"
 PAY = "PaymentService/Pay"
 BALANCE = "PaymentService/GetBalance"
+ENROL = "CustomerService/EnrolCustomers"
 CHECKOUT = [
     f"CheckoutService/{each.name}" for each in checkout_pb2.DESCRIPTOR.services_by_name["CheckoutService"].methods
 ]
@@ -292,6 +293,16 @@ ATTACKS: list[tuple[str, Callable[[AttackTarget], CallResult], Any]] = [
     ("a bank searches", call("OperatorService/SearchPayments", BANK, "HDFC"), CODE.PERMISSION_DENIED),
     ("a bank pays", call(PAY, BANK, "HDFC"), CODE.PERMISSION_DENIED),
     ("a bank logs in", call(LOGIN, BANK, "HDFC"), CODE.PERMISSION_DENIED),
+    ("a bank begins a login", call("OidcService/BeginLogin", BANK, "HDFC"), CODE.PERMISSION_DENIED),
+    ("a bank completes a login", call("OidcService/CompleteLogin", BANK, "HDFC"), CODE.PERMISSION_DENIED),
+    ("a client completes a login", call("OidcService/CompleteLogin", CLIENT, "shell"), CODE.PERMISSION_DENIED),
+    ("a bank declares a provider", call("AdminService/ApplyBanks", BANK, "HDFC"), CODE.PERMISSION_DENIED),
+    ("a bank changes a user", call("AdminService/ChangeUser", BANK, "HDFC"), CODE.PERMISSION_DENIED),
+    ("a client named as a bank enrols", call(ENROL, CLIENT, "hdfc"), CODE.PERMISSION_DENIED),
+    ("the console enrols", call(ENROL, CLIENT, "console"), CODE.PERMISSION_DENIED),
+    ("a bank that is not admitted enrols", call(ENROL, BANK, "AXIS"), CODE.PERMISSION_DENIED),
+    ("a client lists customers", call("CustomerService/ListCustomers", CLIENT, "shell"), CODE.PERMISSION_DENIED),
+    ("a client removes one", call("CustomerService/RemoveCustomer", CLIENT, "shell"), CODE.PERMISSION_DENIED),
     ("a bank commits at another", transact_as(BANK, "HDFC"), CODE.PERMISSION_DENIED),
     (
         "a bank reads another",

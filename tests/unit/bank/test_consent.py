@@ -137,3 +137,12 @@ def test_the_token_of_an_api_key_is_consent_to_a_payment_only_with_the_scope_pay
         "alice", Role.CUSTOMER, scopes, NOW + 9
     )
     assert trusting(KEY).has_consent(ordered(token, NOW + 9)) is expected
+
+
+def test_the_token_of_a_customer_whom_a_bank_has_enrolled_is_consent_only_at_that_bank():
+    issuer, payment = TokenIssuer(TokenKeys(KEY), "payments.test"), PREPARE.transaction
+    for bank, expected in (payment.payer_bank, True), (payment.payee_bank, False):
+        token, _ = issuer.issue("alice", Role.CUSTOMER, token_id="id", thumbprint="t", now=NOW, bank=bank)
+        of_key = issuer.api_key_bank_token("alice", Role.CUSTOMER, (Scope.PAY,), NOW, bank)
+        for each in issuer.bank_token(issuer.verify(token, "t", NOW)), of_key:
+            assert trusting(KEY).has_consent(ordered(each)) is expected

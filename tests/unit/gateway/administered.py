@@ -13,6 +13,7 @@ from nodes.common.tasks import cancel_all
 from nodes.core.registry import Bank, DeclaredUser
 from nodes.core.roles import Role
 from nodes.gateway.access import Access
+from nodes.gateway.auth.oidc import OidcLogins
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.batch import begin_epoch
 from nodes.gateway.registry import Registry
@@ -61,17 +62,18 @@ class Administered:
         self.engine, self.registry = await make_engine(self.state), Registry(self.audit, start_id)
         banks = Mock(admit=AsyncMock(side_effect=lambda _, banks: self.engine.banks.admit(banks.keys())))
         manager = partial(SessionManager, clock=self.clock, monotonic=monotonic or self.clock)
-        with patch("nodes.gateway.access.SessionManager", manager):
+        logins = partial(OidcLogins, monotonic=self.clock)
+        with patch.multiple("nodes.gateway.access", SessionManager=manager, OidcLogins=logins):
             issuer = TokenIssuer(TokenKeys(KEY), "payments.local")
             self.access = Access(self.engine, self.registry, banks, issuer, "INR")
         self.sessions, self.admin = self.access.sessions, AdminService(self.engine, self.audit, self.access)
-        self._started.append((self.sessions, asyncio.create_task(self.engine.run())))
+        self._started.append((self.access, asyncio.create_task(self.engine.run())))
         await self.engine.query(self.access.put_into_force)
         return self.sessions
 
     async def close(self) -> None:
-        for sessions, running in self._started:
-            sessions.close()
+        for access, running in self._started:
+            access.close()
             await cancel_all(running)
 
     async def call(self, method: str, request):

@@ -1,12 +1,15 @@
 """The gateway's store in a file of its own, whose commits a test can suspend."""
 
 import asyncio
+import time
 
 import pytest
 
 from nodes.gateway.batch import begin_epoch
 from nodes.storage import database_at
+from tests.support.fake_provider import fake_provider
 from tests.unit.gateway.administered import Administered
+from tests.unit.gateway.enrolling import Enrolling
 
 
 class SuspendingStore:
@@ -72,3 +75,12 @@ async def administered(store, monkeypatch):
     gateway = Administered(store)
     yield gateway
     await gateway.close()
+
+
+@pytest.fixture
+async def enrolling(administered):
+    administered.clock.now_s = time.time()
+    with fake_provider() as provider:
+        gateway = Enrolling(administered, provider)
+        await gateway.start()
+        yield gateway

@@ -13,6 +13,7 @@ from msgspec.structs import fields, replace
 
 from nodes.audit.checks import audit
 from nodes.common.file_watch import FileWatch
+from nodes.core.enrolment import enrol
 from nodes.core.followups import Followups
 from nodes.core.hash_chain import (
     ChainHead,
@@ -29,7 +30,7 @@ from nodes.core.mandates import revocation_of, termination_of
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, AttemptKey, Contradiction, Decision, Kind, Outcome, Reason
 from nodes.core.outbox import Outbox
 from nodes.core.records import GATEWAY, Recovery, RegisteredFile, StoredPassword
-from nodes.core.registry import Bank, DeclaredUser, RegistryChange, new_user
+from nodes.core.registry import Bank, DeclaredUser, ProviderIdentity, RegistryChange, new_user
 from nodes.core.roles import Role
 from nodes.core.settlement import Window
 from nodes.core.totals import Flow, Totals
@@ -469,6 +470,20 @@ async def test_duplicate_files_have_the_same_user_and_payments_and_no_other_date
     assert await find(dated, 10, 9) == [undated, dated]
     assert await find(dated, 11, 9) == [undated]
     assert await find(undated, 0, 2) == [later, undated]
+
+
+async def test_a_subject_is_found_at_its_own_provider_and_a_bank_lists_only_its_customers(gateway):
+    names = {"b.b": ("HDFC", "1"), "ba": ("HDFC", "2"), "ivan": ("SBI", "1"), "dave": ("staff", "1")}
+    users = [
+        enrol(name, ProviderIdentity(at, "https://id", subject), None) for name, (at, subject) in names.items()
+    ]
+    chain, change = HashChain(await gateway.store.chain_head()), RegistryChange(0, "priya", "why", 1)
+    await store_registry_change(gateway.store, chain, change, users)
+    await store_registry_change(gateway.store, chain, change, [replace(users[3], identity=None)])
+    reader = (await gateway.restart()).registry
+    assert [await reader.find_subjects(at, ["1", "3"]) for at in ("HDFC", "staff")] == [users[:1], []]
+    assert [await reader.read_customers("HDFC", after, 9) for after in ("", "b.b")] == [users[:2], users[1:2]]
+    assert await reader.read_enrolled() == {"b.b": "HDFC", "ba": "HDFC", "ivan": "SBI"}
 
 
 async def test_the_first_hash_of_a_file_is_kept_for_each_user_and_name(gateway):

@@ -1,0 +1,194 @@
+"""Logins at an OpenID provider, as its client: the authorization code flow with PKCE.
+
+Anybody can begin a login, so the gateway stores nothing for one. The browser keeps a *ticket*: the time, a random
+value, and an HMAC that ties both to the provider and the redirect URI. The state, the nonce and the PKCE verifier
+derive from the ticket. The HMAC's key exists only in this term's memory, and the term remembers which tickets were
+used. An ID token is therefore accepted once: after a failover, no ticket has its nonce.
+
+Every login is a fresh one (``prompt=login``, ``max_age=0``), and the token's ``auth_time`` must show that.
+
+A hostile provider can forward a browser to another provider, in the hope of receiving that one's code (mix-up).
+Each provider therefore has a redirect URI of its own, and the parameter ``iss`` is compared where there is one.
+
+Source: OpenID Connect Core 1.0, section 3.1; RFC 7636; RFC 9700, section 4.4.
+"""
+
+import hmac
+import secrets
+import time
+from base64 import urlsafe_b64encode
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from hashlib import sha256
+from urllib.parse import urlencode
+
+from cachetools import TTLCache
+from msgspec import json
+
+from interbank.v1 import oidc_pb2 as pb
+from nodes.common.limits import source_of
+from nodes.core.providers import STAFF, TICKET_LIFETIME_S, Provider
+from nodes.core.registry import ProviderIdentity, User
+from nodes.gateway.auth.provider_client import CodeRefused, ProviderClient, ProviderError
+from nodes.gateway.batch import GatewayState
+from nodes.gateway.engine import RunQuery
+from nodes.gateway.registry import Registry, secret_note
+from nodes.rpc.errors import RETRY_AFTER_S, NotFound, ResourceExhausted, Unauthenticated, Unavailable
+from nodes.rpc.interceptors.limits import ConcurrencyLimit
+from nodes.security.id_tokens import IdTokenError, UnknownKey, verify_id_token
+
+_USED_TICKETS_MAX = 20_000
+_IN_FLIGHT_MAX, _IN_FLIGHT_PER_SOURCE = 64, 8
+"""These three are for each provider."""
+
+
+class _Party:
+    """What the gateway keeps for one provider, so that one provider can exhaust nothing of another's."""
+
+    def __init__(self, provider: Provider, monotonic: Callable[[], float]) -> None:
+        self.client = ProviderClient(provider, monotonic)
+        self.in_flight = ConcurrencyLimit("logins", per_identity=_IN_FLIGHT_PER_SOURCE, total=_IN_FLIGHT_MAX)
+        self.used = TTLCache[str, None](_USED_TICKETS_MAX, TICKET_LIFETIME_S, monotonic)
+        self._key = secrets.token_bytes(32)
+
+    def derive(self, *values: str) -> str:
+        return _encode(hmac.digest(self._key, json.encode(values), "sha256"))
+
+
+class OidcLogins:
+    """The logins of one term. ``clock`` returns Unix time, and ``monotonic`` seconds. `close` it at the end."""
+
+    def __init__(
+        self,
+        registry: Registry,
+        query: RunQuery,
+        *,
+        clock: Callable[[], float] = time.time,
+        monotonic: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._registry = registry
+        self._query = query
+        self._clock = clock
+        self._monotonic = monotonic
+        self._started_s = monotonic()
+        self._parties: dict[str, _Party] = {}
+
+    def close(self) -> None:
+        """Stop the providers' threads."""
+        for party in self._parties.values():
+            party.client.close()
+
+    async def begin(self, request: pb.BeginLoginRequest, host: str) -> pb.BeginLoginResponse:
+        """Begin a login for the browser at the IP address ``host``. Raises `RpcError`."""
+        with self._calling(request.provider, host) as party:
+            endpoint = (await party.client.discover()).authorization_endpoint
+        payload = f"{int(self._monotonic() - self._started_s)}.{secrets.token_hex(16)}"
+        ticket = f"{payload}.{party.derive('ticket', payload, request.redirect_uri)}"
+        parameters = {
+            "response_type": "code",
+            "scope": "openid",
+            "client_id": party.client.provider.client_id,
+            "redirect_uri": request.redirect_uri,
+            "state": party.derive("state", ticket),
+            "nonce": party.derive("nonce", ticket),
+            "code_challenge": _encode(sha256(party.derive("verifier", ticket).encode()).digest()),
+            "code_challenge_method": "S256",
+            "prompt": "login",
+            "max_age": "0",
+        }
+        url = f"{endpoint}{'&' if '?' in endpoint else '?'}{urlencode(parameters)}"
+        return pb.BeginLoginResponse(authorization_url=url, ticket=ticket)
+
+    async def complete(self, request: pb.CompleteLoginRequest, host: str) -> User:
+        """Return the enabled user who has logged in, and use up the ticket. Raises `RpcError`."""
+        with self._calling(request.provider, host) as party:
+            provider, since = party.client.provider, self._clock() - self._check_ticket(party, request)
+            discovery = await party.client.discover()
+            has_issuer = request.issuer or discovery.authorization_response_iss_parameter_supported
+            if has_issuer and request.issuer != provider.issuer:
+                raise Unauthenticated(f"the response is not from {_describe(provider.name)}")
+            subject = await self._redeem(party, request, since)
+        identity = ProviderIdentity(provider.name, provider.issuer, subject)
+        user = await self._query(partial(_find_user, identity))
+        if user is None:
+            remedy = "an operator" if provider.name == STAFF else provider.name
+            raise Unauthenticated(f"your login is valid, but you are not a user here: ask {remedy} to add you")
+        if not self._registry.admits(user):
+            raise Unauthenticated(f"the user {user.name} was disabled or removed", about=user.name)
+        self._check_ticket(party, request)  # again, and nothing suspends until it is marked
+        if len(party.used) >= _USED_TICKETS_MAX:  # to forget one would allow its replay
+            raise ResourceExhausted("there are too many logins; retry later", retry_after_s=RETRY_AFTER_S)
+        party.used[request.ticket] = None
+        return user
+
+    def _check_ticket(self, party: _Party, request: pb.CompleteLoginRequest) -> float:
+        """Return the age in seconds of a ticket that can still be used."""
+        payload, _, signature = request.ticket.rpartition(".")
+        if not _is_equal(signature, party.derive("ticket", payload, request.redirect_uri)):
+            raise Unauthenticated("this login was interrupted, or was not begun here: log in again")
+        if not _is_equal(request.state, party.derive("state", request.ticket)):
+            raise Unauthenticated("this is not the login that this browser began last: log in again")
+        if request.ticket in party.used:
+            raise Unauthenticated("this login has been used already: log in again")
+        age_s = self._monotonic() - self._started_s - int(payload.partition(".")[0])
+        if age_s >= TICKET_LIFETIME_S:
+            raise Unauthenticated(f"this login took more than {TICKET_LIFETIME_S // 60} minutes: log in again")
+        return age_s
+
+    async def _redeem(self, party: _Party, request: pb.CompleteLoginRequest, since: float) -> str:
+        """Return the subject of the ID token that the provider gives for the code."""
+        client, provider, secret = party.client, party.client.provider, ""
+        if provider.has_secret:
+            secret = await self._query(lambda state: state.store.registry.note(secret_note(provider)))
+            if not secret:
+                raise ProviderError("needs a secret that the gateway lacks until `cluster apply` is run")
+        token = await client.redeem(
+            request.code, request.redirect_uri, party.derive("verifier", request.ticket), secret
+        )
+        verify = partial(
+            verify_id_token, token, provider, nonce=party.derive("nonce", request.ticket), since=since
+        )
+        try:
+            return verify(await client.keys(), now=self._clock())
+        except UnknownKey:
+            return verify(await client.keys(is_outdated=True), now=self._clock())
+
+    @contextmanager
+    def _calling(self, name: str, host: str) -> Iterator[_Party]:
+        """Provide a provider's party, within its limits, and turn its failures into `RpcError`."""
+        self._registry.require_open()
+        if (provider := self._registry.providers.get(name)) is None:
+            raise NotFound("there is no such login provider: choose another way to log in")
+        party = self._parties.get(name)
+        if party is None or party.client.provider != provider:
+            if party:
+                party.client.close()
+            party = self._parties[name] = _Party(provider, self._monotonic)
+        try:
+            with party.in_flight.hold(source_of(host)):
+                yield party
+        except IdTokenError as error:
+            raise Unauthenticated(f"the ID token from {_describe(name)} {error}") from None
+        except CodeRefused as error:
+            raise Unauthenticated(f"{_describe(name)} {error}") from None
+        except ProviderError as error:
+            raise Unavailable(f"{_describe(name)} {error}", retry_after_s=RETRY_AFTER_S) from None
+
+
+async def _find_user(identity: ProviderIdentity, state: GatewayState) -> User | None:
+    users = await state.store.registry.find_subjects(identity.provider, [identity.subject])
+    matches = [user for user in users if user.identity == identity]
+    return matches[0] if len(matches) == 1 else None  # a restore from incomplete logs could leave two
+
+
+def _describe(name: str) -> str:
+    return "the login provider for staff" if name == STAFF else f"the login provider of {name}"
+
+
+def _encode(value: bytes) -> str:
+    return urlsafe_b64encode(value).decode().rstrip("=")
+
+
+def _is_equal(presented: str, expected: str) -> bool:
+    return hmac.compare_digest(presented.encode(), expected.encode())

@@ -1,0 +1,150 @@
+"""The service with which a bank enrols its customers (`nodes.core.enrolment`). Each change is one query."""
+
+import time
+from collections import Counter
+from collections.abc import Collection, Mapping
+from functools import partial
+
+from msgspec.structs import replace
+
+from interbank.names import is_user_name
+from interbank.v1 import customer_pb2 as pb
+from interbank.v1 import customer_pb2_grpc
+from nodes.common.limits import LeakyBuckets
+from nodes.core import enrolment
+from nodes.core.registry import ProviderIdentity, RegistryError, User, check_subjects
+from nodes.gateway.access import Access
+from nodes.gateway.admin_codec import USERS_PAGE, check_field, parse_name, parse_reason, parse_subject
+from nodes.gateway.batch import GatewayState
+from nodes.gateway.codec import timestamp_to_proto
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.registry import calling_bank
+from nodes.rpc.context import Context, current_caller
+from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, NotFound, ResourceExhausted
+
+_BURST = 1000
+_PER_SECOND = 10
+_BANKS_MAX = 10_000
+_HISTORY_MAX = 500
+"""A name with a longer history counts as taken, because payments wait while it is read."""
+
+
+class CustomerService(customer_pb2_grpc.CustomerServiceServicer):
+    """Implements customer.proto, whose comments are the reference for banks."""
+
+    def __init__(self, engine: PaymentEngine, access: Access) -> None:
+        self._engine = engine
+        self._access = access
+        self._registry = access.registry
+        self._calling_bank = partial(calling_bank, access.registry, engine.banks)
+        self._sent = LeakyBuckets(time.monotonic, leak_rate=_PER_SECOND, max_keys=_BANKS_MAX)
+
+    async def EnrolCustomers(
+        self, request: pb.EnrolCustomersRequest, context: Context
+    ) -> pb.EnrolCustomersResponse:
+        """Enrol all customers of the request, or none."""
+        caller = current_caller()
+        bank, reason = self._calling_bank(), parse_reason(request.reason)
+        count = len(request.customers)
+        check_field("customers", 0 < count <= enrolment.BATCH_MAX, f"must be 1 to {enrolment.BATCH_MAX}")
+        subjects = {parse_name(each.name): parse_subject(each.subject) for each in request.customers}
+        check_field("customers", len(set(subjects.values())) == count, "must differ in name and in subject")
+        if (wait_s := (self._sent.add(bank, 0) + count - _BURST) / _PER_SECOND) > 0:
+            raise ResourceExhausted(f"{bank} may enrol {_PER_SECOND} customers a second", retry_after_s=wait_s)
+        self._sent.add(bank, count)
+
+        async def enrol(state: GatewayState) -> list[User]:
+            pairs = await self._enrolled(bank, subjects, state)
+            users = {new.name: new for _, new in pairs}
+            if changed := [(old, new) for old, new in pairs if new != old]:
+                why = caller.identity.path, reason
+                stored = await self._registry.commit_users(state, caller, why, changed, {})
+                users |= {each.name: each for each in stored}
+                await self._access.opener.count(state)
+            return list(users.values())
+
+        try:
+            return pb.EnrolCustomersResponse(customers=map(_to_proto, await self._engine.query(enrol)))
+        except RegistryError as error:
+            raise FailedPrecondition(str(error)) from None
+
+    async def _enrolled(
+        self, bank: str, subjects: Mapping[str, str], state: GatewayState
+    ) -> list[tuple[User | None, User]]:
+        """Return each name's user before and after its enrolment. Raises `RegistryError`."""
+        reader, issuer = state.store.registry, self._registry.require_provider(bank).issuer
+        known = await reader.load_users(subjects)
+        users = [
+            enrolment.enrol(name, ProviderIdentity(bank, issuer, subject), known.get(name))
+            for name, subject in subjects.items()
+        ]
+        check_subjects(users, await reader.find_subjects(bank, list(subjects.values())))
+        if new := subjects.keys() - known.keys():
+            if Counter(state.coordinator.enrolled.values())[bank] + len(new) > enrolment.NAMES_MAX:
+                raise RegistryError(f"{bank} may use {enrolment.NAMES_MAX:,} names, including removed ones")
+            # Otherwise a bank that opens none could keep the gateway busy with asking it.
+            if (await reader.count_pending()).get(bank, 0) >= enrolment.BATCH_MAX:
+                raise ResourceExhausted(
+                    f"{bank} has yet to open the accounts of earlier customers: check that it is running",
+                    retry_after_s=RETRY_AFTER_S,
+                )
+            await _require_unused(new, bank, state)
+        return [(known.get(user.name), user) for user in users]
+
+    async def RemoveCustomer(
+        self, request: pb.RemoveCustomerRequest, context: Context
+    ) -> pb.RemoveCustomerResponse:
+        """Remove a customer whom the calling bank has enrolled."""
+        caller = current_caller()
+        bank, name = self._calling_bank(), parse_name(request.name)
+        why = caller.identity.path, parse_reason(request.reason)
+
+        async def remove(state: GatewayState) -> User:
+            user = (await state.store.registry.load_users([name])).get(name)
+            if user is None or user.enrolled_by != bank:
+                raise NotFound(f"{bank} has enrolled no customer {name}: `cluster customer ls` lists them")
+            if not user.is_unenrolled:
+                changed = [(user, replace(user, is_unenrolled=True))]
+                [user] = await self._registry.commit_users(state, caller, why, changed, {})
+            return user
+
+        return pb.RemoveCustomerResponse(customer=_to_proto(await self._engine.query(remove)))
+
+    async def ListCustomers(self, request: pb.ListCustomersRequest, context: Context) -> pb.ListCustomersResponse:
+        """Return a page of the calling bank's customers."""
+        bank, size = (
+            self._calling_bank(),
+            min(request.page_size or USERS_PAGE, USERS_PAGE),
+        )
+        check_field("page_token", not request.page_token or is_user_name(request.page_token), "must be a token")
+        users = await self._engine.query(
+            lambda state: state.store.registry.read_customers(bank, request.page_token, size + 1)
+        )
+        return pb.ListCustomersResponse(
+            customers=map(_to_proto, users[:size]), next_page_token=users[size - 1].name if users[size:] else ""
+        )
+
+
+async def _require_unused(names: Collection[str], bank: str, state: GatewayState) -> None:
+    """Refuse the name of an account at another bank that has no user, but has a history or is about to."""
+    in_flight = (each.transaction for each in state.coordinator.in_flight.values())
+    pending = [each for each in in_flight if each.payer in names or each.payee in names]
+    for name in sorted(names):
+        history = [
+            each.transaction
+            for each in await state.store.history(name, state.coordinator.last_sequence + 1, _HISTORY_MAX)
+        ]
+        if len(history) == _HISTORY_MAX or enrolment.is_used_elsewhere(name, bank, [*history, *pending]):
+            raise enrolment.name_taken(name)
+
+
+def _to_proto(user: User) -> pb.Customer:
+    assert user.identity is not None
+    status = pb.CUSTOMER_STATUS_DISABLED if user.is_disabled else pb.CUSTOMER_STATUS_ENROLLED
+    return pb.Customer(
+        name=user.name,
+        issuer=user.identity.issuer,
+        subject=user.identity.subject,
+        status=pb.CUSTOMER_STATUS_REMOVED if user.is_unenrolled else status,
+        changed_at=timestamp_to_proto(user.changed_at_us),
+    )

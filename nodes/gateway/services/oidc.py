@@ -1,0 +1,41 @@
+"""The console's service for logins at an OpenID provider. `nodes.gateway.auth.oidc` has the rules."""
+
+from interbank.v1 import oidc_pb2 as pb
+from interbank.v1 import oidc_pb2_grpc
+from nodes.core.providers import is_url
+from nodes.gateway.access import Access
+from nodes.gateway.admin_codec import check_field
+from nodes.gateway.audit_log import PaymentAuditLog
+from nodes.gateway.services.login import login_to_proto
+from nodes.rpc.context import Context, current_caller, peer_host
+
+_CODE_MAX = 4096
+
+
+class OidcService(oidc_pb2_grpc.OidcServiceServicer):
+    """Implements oidc.proto."""
+
+    def __init__(self, audit: PaymentAuditLog, access: Access) -> None:
+        self._audit = audit
+        self._access = access
+
+    async def ListProviders(self, request: pb.ListProvidersRequest, context: Context) -> pb.ListProvidersResponse:
+        """Return the names of the providers."""
+        self._access.registry.require_open()
+        return pb.ListProvidersResponse(providers=self._access.registry.providers)
+
+    async def BeginLogin(self, request: pb.BeginLoginRequest, context: Context) -> pb.BeginLoginResponse:
+        """Return the provider's URL for a new login, and its ticket."""
+        check_field("redirect_uri", is_url(request.redirect_uri), "must be an HTTP URL")
+        return await self._access.oidc.begin(request, peer_host(context))
+
+    async def CompleteLogin(self, request: pb.CompleteLoginRequest, context: Context) -> pb.CompleteLoginResponse:
+        """Redeem the code, verify the ID token, and start a session of its subject."""
+        check_field("code", 0 < len(request.code) <= _CODE_MAX, f"must have 1 to {_CODE_MAX} characters")
+        caller, host = current_caller(), peer_host(context)
+        user = await self._access.oidc.complete(request, host)
+        result = await self._access.sessions.log_in_verified(user, caller)
+        self._audit.record(
+            caller, "login", user=result.user, session=result.token_id, host=host, provider=request.provider
+        )
+        return pb.CompleteLoginResponse(login=login_to_proto(result))

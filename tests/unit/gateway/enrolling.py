@@ -1,0 +1,70 @@
+"""A gateway without a network whose banks and staff have OpenID providers, as they and the console call it."""
+
+from types import SimpleNamespace
+
+from interbank.names import Identity, PeerKind
+from interbank.v1 import customer_pb2, oidc_pb2
+from nodes.core.roles import Role
+from nodes.gateway.services.customers import CustomerService
+from nodes.gateway.services.oidc import OidcService
+from nodes.rpc.context import Caller, Principal, set_caller
+from tests.support.fake_provider import CLIENT_ID, FakeProvider
+from tests.support.registry import banks_request, users_request
+from tests.unit.gateway.administered import BANKS, Administered, entry
+
+CONSOLE = Caller(Identity("payments.local", PeerKind.CLIENT, "console"), "thumbprint", None)
+CONTEXT = SimpleNamespace(peer=lambda: "ipv4:127.0.0.1:1")
+USERS = [entry("alice", accounts={"ICICI": 5}), entry("dave", Role.OPERATOR)]
+
+
+class Enrolling:
+    """HDFC, ICICI and the staff all name the same issuer and client, which is the hardest case to keep apart."""
+
+    def __init__(self, administered: Administered, provider: FakeProvider) -> None:
+        self.administered, self.provider = administered, provider
+
+    async def start(self) -> None:
+        """Start the gateway, or fail over."""
+        gateway = self.administered
+        await gateway.start()
+        self.customers = CustomerService(gateway.engine, gateway.access)
+        self.oidc = OidcService(gateway.audit, gateway.access)
+        if not gateway.registry.is_open:
+            await gateway.call("ApplyUsers", users_request(USERS))
+            await self.declare()
+
+    async def declare(self, banks=BANKS, **changes: dict[str, str] | None) -> dict[str, str]:
+        """Apply the providers, each with any changed fields, or not if those are None."""
+        usual = {"issuer": self.provider.issuer, "client_id": CLIENT_ID}
+        fields = {name: {} for name in (*banks, "staff")} | changes
+        providers = [usual | each | {"name": name} for name, each in fields.items() if each is not None]
+        response = await self.administered.call("ApplyBanks", banks_request(banks, providers=providers))
+        return {each.name: each.description for each in response.changes}
+
+    async def as_bank(self, bank: str, method: str, **fields):
+        set_caller(Caller(Identity("payments.local", PeerKind.BANK, bank), "thumbprint", None))
+        return await getattr(self.customers, method)(getattr(customer_pb2, f"{method}Request")(**fields), None)
+
+    async def enrol(self, bank: str, **subjects: str) -> list[customer_pb2.Customer]:
+        customers = [{"name": name, "subject": subject} for name, subject in subjects.items()]
+        return (await self.as_bank(bank, "EnrolCustomers", customers=customers, reason="why")).customers
+
+    async def remove(self, bank: str, name: str) -> customer_pb2.Customer:
+        return (await self.as_bank(bank, "RemoveCustomer", name=name, reason="why")).customer
+
+    async def begin(self, name: str) -> oidc_pb2.BeginLoginResponse:
+        request = oidc_pb2.BeginLoginRequest(
+            provider=name, redirect_uri=f"https://pay.example/login/{name}/callback"
+        )
+        return await self.oidc.BeginLogin(request, CONTEXT)
+
+    async def complete(self, request: oidc_pb2.CompleteLoginRequest) -> str:
+        set_caller(CONSOLE)
+        return (await self.oidc.CompleteLogin(request, CONTEXT)).login.token
+
+    async def log_in(self, name: str, subject: str, **changes) -> str:
+        """Return the access token after a login at the provider, with the options of `FakeProvider.log_in`."""
+        return await self.complete(self.provider.log_in(name, await self.begin(name), subject, **changes))
+
+    def authenticate(self, token: str) -> Principal:
+        return self.administered.sessions.authenticate(token, CONSOLE.binding)

@@ -1,0 +1,230 @@
+"""Enrolment: a bank manages its own customers, and gains nothing at another bank by the names that it chooses."""
+
+from unittest.mock import AsyncMock, Mock
+from uuid import uuid4
+
+import pytest
+from msgspec.structs import replace
+
+from interbank.v1 import bank_pb2, payment_pb2
+from interbank.v1 import customer_pb2 as pb
+from nodes.core import enrolment
+from nodes.core.coordinator import Request
+from nodes.core.models import BY_OPERATOR, Consent, Decision, Kind, Outcome, Reason, Transaction
+from nodes.core.registry import check_users, reconcile
+from nodes.core.roles import Role
+from nodes.gateway.services.balances import read_accounts
+from nodes.rpc.errors import (
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    PermissionDenied,
+    ResourceExhausted,
+    Unauthenticated,
+)
+from tests.support.registry import users_request
+from tests.unit.gateway.administered import entry, hash_cheaply
+from tests.unit.gateway.enrolling import USERS
+from tests.unit.gateway.support import store_decisions
+
+
+def payment(payer, payee, **fields):
+    return Transaction(uuid4().bytes, *payer.split("@"), *payee.split("@"), 1, "INR", "", **fields)
+
+
+async def connect_banks(gateway):
+    """Connect banks that never vote, and each of which has an account of any name."""
+    engine = gateway.administered.engine
+    for bank in "HDFC", "ICICI":
+        balances = bank_pb2.GetBalancesResponse(balances=[payment_pb2.Balance(account=f"carol@{bank}")])
+        connection = Mock(get_balances=AsyncMock(return_value=balances))
+        connection.name = bank
+        engine.banks.add(connection)
+        engine.coordinator.connected[bank] = True
+    engine.coordinator.opening.clear()
+    return engine
+
+
+async def names(gateway, bank, **fields):
+    return [each.name for each in (await gateway.as_bank(bank, "ListCustomers", **fields)).customers]
+
+
+async def test_a_bank_enrols_a_customer_once_with_an_account_and_a_chained_record_of_who_did(enrolling):
+    [carol] = await enrolling.enrol("HDFC", carol="1")
+    assert (carol.status, carol.issuer) == (pb.CUSTOMER_STATUS_ENROLLED, enrolling.provider.issuer)
+    assert list(await enrolling.enrol("HDFC", carol="1")) == [carol]
+    user = (await enrolling.administered.users())["carol"]
+    assert (user.role, user.provider, user.changed_by) == (Role.CUSTOMER, "HDFC", "bank/HDFC")
+    assert [(each.bank, each.opening_minor, each.is_pending) for each in user.accounts] == [("HDFC", 0, True)]
+    reader = enrolling.administered.store.registry
+    assert not list(check_users((await reader.changes())[0], await reader.read_rows(0, 100)))
+    assert enrolling.administered.audit.record_user.call_args.args[2] == "enrolled"
+    with pytest.raises(Unauthenticated):
+        await enrolling.administered.log_in("carol")
+
+
+async def test_a_bank_lists_and_removes_only_its_own_customers(enrolling):
+    await enrolling.enrol("HDFC", carol="1", chris="2", cyril="3")
+    await enrolling.enrol("ICICI", ivan="1")
+    page = await enrolling.as_bank("HDFC", "ListCustomers", page_size=2)
+    assert [each.name for each in page.customers] == ["carol", "chris"]
+    assert await names(enrolling, "HDFC", page_token=page.next_page_token) == ["cyril"]
+    for name in "carol", "alice", "dave", "nobody":
+        with pytest.raises(NotFound, match="ICICI has enrolled no customer"):
+            await enrolling.remove("ICICI", name)
+    assert (await enrolling.remove("HDFC", "carol")).status == pb.CUSTOMER_STATUS_REMOVED
+
+
+@pytest.mark.parametrize(
+    ("bank", "customer", "problem"),
+    [
+        ("ICICI", {"carol": "1"}, "carol is taken"),
+        ("ICICI", {"alice": "1"}, "alice is taken"),
+        ("ICICI", {"dave": "1"}, "dave is taken"),
+        ("HDFC", {"carol": "2"}, "enrolled with another subject"),
+        ("HDFC", {"chris": "1"}, "already that of carol"),
+    ],
+)
+async def test_a_name_or_a_subject_is_never_given_to_another_and_refuses_the_whole_call(
+    enrolling, bank, customer, problem
+):
+    await enrolling.enrol("HDFC", carol="1")
+    await enrolling.remove("HDFC", "carol")
+    with pytest.raises(FailedPrecondition, match=problem):
+        await enrolling.enrol(bank, adam="9", **customer)
+    assert "adam" not in await enrolling.administered.users()
+
+
+async def test_only_an_admitted_bank_with_a_provider_enrols(enrolling):
+    await enrolling.declare(HDFC=None)
+    with pytest.raises(FailedPrecondition, match=r"banks\.HDFC\.oidc"):
+        await enrolling.enrol("HDFC", carol="1")
+    for call in enrolling.enrol("AXIS", carol="1"), enrolling.remove("AXIS", "carol"), names(enrolling, "AXIS"):
+        with pytest.raises(PermissionDenied):
+            await call
+
+
+@pytest.mark.parametrize(
+    "subjects", [{}, {"a": ""}, {"a": "1\n"}, {"@a": "1"}, {"a": "1", "A": "2"}, {"a": "1", "b": "1"}]
+)
+async def test_malformed_customers_are_refused(enrolling, subjects):
+    with pytest.raises(InvalidArgument):
+        await enrolling.enrol("HDFC", **subjects)
+
+
+async def test_bank_and_operator_cannot_undo_what_the_other_did(enrolling):
+    await enrolling.enrol("HDFC", carol="1")
+    await enrolling.remove("HDFC", "carol")
+    with pytest.raises(FailedPrecondition, match="only that bank can undo it"):
+        await enrolling.administered.change("carol", is_disabled=False)
+    await enrolling.administered.change("carol", is_disabled=True)
+    [carol] = await enrolling.enrol("HDFC", carol="1")
+    assert carol.status == pb.CUSTOMER_STATUS_DISABLED
+    await enrolling.administered.change("carol", is_disabled=False)
+    await enrolling.log_in("HDFC", "1")
+
+
+async def test_after_a_change_of_issuer_the_bank_must_enrol_a_subject_again(enrolling):
+    await enrolling.declare(HDFC={"issuer": "https://old.example"})
+    await enrolling.enrol("HDFC", carol="1")
+    assert await enrolling.declare() == {"HDFC": "login provider changed"}
+    with pytest.raises(Unauthenticated, match="not a user here"):
+        await enrolling.log_in("HDFC", "1")
+    await enrolling.enrol("HDFC", carol="1")
+    await enrolling.log_in("HDFC", "1")
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"role": Role.OPERATOR},
+        {"password_hash": hash_cheaply("carol123")},
+        {"accounts": [{"bank": "ICICI"}]},
+        {"subject": "2"},
+        {"subject": ""},
+    ],
+)
+async def test_an_operator_cannot_make_more_of_an_enrolled_customer(enrolling, change):
+    await enrolling.enrol("HDFC", carol="1")
+    with pytest.raises(FailedPrecondition, match="carol was enrolled by HDFC"):
+        await enrolling.administered.change("carol", **change)
+
+
+async def test_users_json_neither_takes_over_nor_removes_an_enrolled_customer(enrolling):
+    await enrolling.enrol("HDFC", carol="1")
+    with pytest.raises(FailedPrecondition, match="carol already exists"):
+        await enrolling.administered.call("ApplyUsers", users_request([entry("carol", accounts={"ICICI": 5})]))
+    assert not (await enrolling.administered.call("ApplyUsers", users_request(USERS))).changes
+
+
+async def test_a_bank_is_limited_in_rate_and_in_names_and_other_banks_are_not_affected(enrolling, monkeypatch):
+    hundred = {f"user{number}": str(number) for number in range(100)}
+    await enrolling.enrol("HDFC", **hundred)
+    with pytest.raises(ResourceExhausted, match="has yet to open"):
+        await enrolling.enrol("HDFC", carol="c")
+    monkeypatch.setattr(enrolment, "NAMES_MAX", 100)
+    await enrolling.remove("HDFC", "user0")
+    with pytest.raises(FailedPrecondition, match="may use 100 names"):
+        await enrolling.enrol("HDFC", carol="c")
+
+    async def flood():
+        for _ in range(50):
+            await enrolling.enrol("HDFC", **hundred)
+
+    with pytest.raises(ResourceExhausted, match="10 customers a second"):
+        await flood()
+    await enrolling.enrol("ICICI", carol="c")
+
+
+async def test_a_name_with_a_history_is_free_only_for_the_bank_at_which_it_has_received(enrolling):
+    paid = [payment("alice@ICICI", "carol@ICICI"), payment("chris@HDFC", "alice@ICICI")]
+    decisions = [Decision(n, 1, each, Outcome.COMMITTED, Reason.NONE, 5, 6) for n, each in enumerate(paid, 1)]
+    state = enrolling.administered.state
+    await store_decisions(state.store, decisions, state.chain)
+    state.coordinator.last_sequence = len(paid)
+    for name in "carol", "chris":
+        with pytest.raises(FailedPrecondition, match=f"{name} is taken"):
+            await enrolling.enrol("HDFC", **{name: "1"})
+    await enrolling.enrol("ICICI", carol="1")
+
+
+async def test_a_name_to_which_a_payment_is_in_flight_at_another_bank_is_taken(enrolling):
+    engine = await connect_banks(enrolling)
+    engine.begin([Request(payment("alice@ICICI", "carol@ICICI"), Mock())])
+    with pytest.raises(FailedPrecondition, match="carol is taken"):
+        await enrolling.enrol("HDFC", carol="1")
+
+
+@pytest.mark.parametrize("has_failed_over", [False, True])
+async def test_an_enrolled_name_neither_pays_nor_receives_nor_shows_a_balance_at_another_bank(
+    enrolling, has_failed_over
+):
+    await enrolling.enrol("HDFC", carol="1")
+    await enrolling.remove("HDFC", "carol")
+    if has_failed_over:
+        await enrolling.start()
+    engine = await connect_banks(enrolling)
+    deposit = {"kind": Kind.DEPOSIT, "other_initiator": BY_OPERATOR}
+    for transaction, reason in [
+        (payment("carol@ICICI", "carol@HDFC"), Reason.PAYER_ACCOUNT_NOT_FOUND),
+        (payment("carol@ICICI", "alice@ICICI", kind=Kind.AUTHORIZATION), Reason.PAYER_ACCOUNT_NOT_FOUND),
+        (payment("alice@ICICI", "carol@ICICI"), Reason.PAYEE_ACCOUNT_NOT_FOUND),
+        (payment("@ICICI", "carol@ICICI", **deposit), Reason.PAYEE_ACCOUNT_NOT_FOUND),
+    ]:
+        engine.begin([Request(transaction, Mock(), Consent("", 0, 0))])
+        stored = await engine.query(lambda state, key=transaction.key: state.store.load_decisions([key]))
+        assert [each.reason for each in stored.values()] == [reason]
+    [accounts], _ = await read_accounts(engine, "carol", "")
+    assert [each.account for each in accounts.balances] == ["carol@HDFC"]
+    with pytest.raises(NotFound):
+        await read_accounts(engine, "carol", "ICICI")
+    engine.banks.connections["ICICI"].get_balances.assert_not_called()
+
+
+async def test_a_restore_keeps_a_removal_and_never_merges_the_users_of_two_banks(enrolling):
+    await enrolling.enrol("HDFC", carol="1")
+    await enrolling.remove("HDFC", "carol")
+    await enrolling.enrol("ICICI", ivan="1")
+    *_, enrolled, removed, ivan = (call.args[1] for call in enrolling.administered.audit.record_user.mock_calls)
+    assert reconcile(removed, replace(enrolled, changed_at_us=removed.changed_at_us + 1)).is_unenrolled
+    assert [each.bank for each in reconcile(enrolled, replace(ivan, name="carol")).accounts] == ["ICICI"]
