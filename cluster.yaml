@@ -48,6 +48,8 @@ banks:
     #   net_debit_cap: 50,000.00
     # For payment files and statements, a bank may have a BIC, such as `bic: HDFCINBB`.
     # A bank may keep its money in a ledger of its own: see `ledger` in docs/own-ledger-operations.md.
+    # The OpenID provider at which the customers whom this bank enrols log in. See docs/bank-customers.md.
+    #   oidc: {issuer: "https://id.hdfc.example", client_id: payments, client_secret_file: certs/HDFC-oidc.secret}
   ICICI:
     address: localhost:60052
   SBI:
@@ -89,6 +91,8 @@ console:
 
 # The file that declares users, with their accounts, opening balances and limits.
 # users: users.json
+
+# Operators and auditors can log in at an OpenID provider too, under `staff_oidc`. See docs/bank-customers.md.
 
 # Whether the cluster may be exported, or accept logins from other hosts, while that file has demo passwords.
 # allow_demo_passwords: false

@@ -45,6 +45,7 @@ COMMANDS = {
     "export": ("export:export", "Write files for systemd, Compose, Kubernetes, Envoy or a remote bank."),
     "certs": ("security:certs", "List, replace and revoke certificates."),
     "user": ("users:user", "Add, list and disable users, and set their passwords and limits."),
+    "customer": ("customers:customer", "As a bank: enrol, list and remove its own customers."),
     "apply": ("apply:apply", "Give the gateway the users and banks that the files declare."),
     "bench": ("bench:bench", "Measure throughput, latency and CPU cost."),
     "doctor": ("monitoring:doctor", "Check the machine, the configuration and the nodes for problems."),

@@ -38,6 +38,13 @@ _accounts_option = click.option(
 )
 
 
+_subject_option = click.option(
+    "--subject",
+    metavar="SUB",
+    help="An operator or auditor logs in as this subject at `staff_oidc`, without a password.",
+)
+
+
 def _merchant_options(command: Any) -> Any:
     name_option = click.option(
         "--merchant", metavar="TEXT", help="Make the customer a merchant, whom payers see by this name."
@@ -143,6 +150,7 @@ def user_ls(*, prefix: str, output: str, folder: ClusterFolder) -> None:
 @click.option("--role", type=_ROLE, default="customer", show_default=True)
 @_accounts_option
 @_merchant_options
+@_subject_option
 @password_option
 @_change_options
 def user_add(
@@ -151,6 +159,7 @@ def user_add(
     accounts: tuple[str, ...],
     merchant: str | None,
     origins: tuple[str, ...],
+    subject: str | None,
     password: str | None,
     **options: Any,
 ) -> None:
@@ -160,10 +169,16 @@ def user_add(
     Examples:
       cluster user add frank --account HDFC --account SBI=500
       cluster user add grace --role auditor --password-file password.txt
+      cluster user add heidi --role operator --subject 00u1a2b3c
     """
     change = _Change(**options)
     config, opening = change.config, _parse_accounts(change.config, accounts)
     merchant_field = _parse_merchant(merchant, origins)
+    if subject is not None:
+        if password is not None or not subject:
+            raise click.UsageError("give either a --subject, which must not be empty, or a password")
+        change.make("added", {"role": role, "subject": subject, "accounts": opening, **merchant_field}, None)
+        return
     password_hash = _hash_new_password(password, [change.name, *map(str.lower, config.banks)])
     amounts = {bank: format_amount(minor, config.currency) for bank, minor in opening.items()}
     fields = {"role": role, "password_hash": password_hash, **merchant_field}
@@ -215,6 +230,8 @@ def user_passwd(*, password: str | None, **options: Any) -> None:
 @_accounts_option
 @_merchant_options
 @click.option("--no-merchant", is_flag=True, help="The user is no longer a merchant.")
+@_subject_option
+@click.option("--no-subject", is_flag=True, help="Undo --subject. Then give the user a password with `passwd`.")
 @click.option("--end-sessions", is_flag=True, help="Log the user out everywhere.")
 @_change_options
 def user_set(
@@ -226,10 +243,12 @@ def user_set(
     merchant: str | None,
     origins: tuple[str, ...],
     no_merchant: bool,
+    subject: str | None,
+    no_subject: bool,
     end_sessions: bool,
     **options: Any,
 ) -> None:
-    """Change a user's role, limits or merchant, open further accounts, or end the sessions.
+    """Change a user's role, limits, merchant or subject, open further accounts, or end the sessions.
 
     --merchant replaces the name and all origins. While the cluster is down, only the merchant can be changed.
 
@@ -250,6 +269,10 @@ def user_set(
                 raise click.BadParameter(str(error), param_hint=f"--{name.replace('_', '-')}") from None
     others = {"role": role, "accounts": _parse_accounts(change.config, accounts), "end_sessions": end_sessions}
     fields |= {name: value for name, value in others.items() if value}
+    if subject is not None or no_subject:
+        if bool(subject) == no_subject:
+            raise click.UsageError("give either a --subject, which must not be empty, or --no-subject")
+        fields["subject"] = subject or ""
     merchant_field = _parse_merchant(merchant, origins)
     if merchant_field and no_merchant:
         raise click.UsageError("give either --merchant or --no-merchant")
@@ -397,7 +420,8 @@ class _Change:
             write_user(config, name, in_file, is_new=is_new)
             notes = ["the cluster is not running here; the change takes effect at `cluster up`"]
         else:
-            raise CommandError(f"the cluster is not running: run `cluster up` first, or edit {config.users.name}")
+            alternative = "" if "subject" in fields else f", or edit {config.users.name}"
+            raise CommandError(f"the cluster is not running: run `cluster up` first{alternative}")
         print_result(self._output, "\n".join([f"{name}: {change}", *notes]), user=name, change=change, notes=notes)
 
     def _write_demo_user(self, fields: Mapping[str, object]) -> None:

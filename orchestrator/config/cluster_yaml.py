@@ -36,6 +36,7 @@ from interbank.names import (
 from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError
 from nodes.common.location import Location, PostgresLocation, parse_postgres_url
+from nodes.core.providers import IDENTIFIER_RULE, ISSUER_RULE, is_identifier, is_issuer
 from orchestrator.config.ledger import ExampleLedgerConfig, LedgerConfig, parse_ledger
 from orchestrator.config.paths import API, CONSOLE, LEDGER, POSTGRES, ClusterFolder, Deployment, ExampleLedger
 from orchestrator.config.strict_yaml import KeyPath, YamlDocument
@@ -271,6 +272,16 @@ class GatewayConfig(_NodeConfig):
     limits: LimitsConfig = LimitsConfig()
 
 
+class OidcConfig(_Section):
+    """An OpenID provider, and the client that is registered there for the cluster."""
+
+    issuer: Annotated[str, _require(is_issuer, ISSUER_RULE)]
+    client_id: Annotated[str, _require(is_identifier, f"must be {IDENTIFIER_RULE}")]
+    client_secret_file: Annotated[Path | None, BeforeValidator(_validate_path)] = None
+    ca: Annotated[Path | None, BeforeValidator(_validate_path)] = None
+    """The authorities of its TLS certificates, if they are not public ones."""
+
+
 class BankConfig(_NodeConfig):
     """Where a bank listens, whether this host starts it, and how much it may owe the other banks."""
 
@@ -278,6 +289,8 @@ class BankConfig(_NodeConfig):
     net_debit_cap: str | None = None
     """An amount in the cluster's currency, as written."""
     bic: Annotated[str, AfterValidator(normalize_bic)] = ""
+    oidc: OidcConfig | None = None
+    """Where the customers whom the bank enrols log in."""
     ledger: Annotated[LedgerConfig | None, BeforeValidator(parse_ledger)] = None
     """None also for a remote bank that has its own and keeps the settings to itself. Only the bank knows."""
 
@@ -429,6 +442,8 @@ class ClusterConfig(_Section):
     postgres: PostgresConfig | None = None
     api: ApiConfig | None = None
     console: ConsoleConfig | None = None
+    staff_oidc: OidcConfig | None = None
+    """Where the operators and auditors who have a subject log in."""
     clients: tuple[ClientName, ...] = ()
     users: Annotated[Path, BeforeValidator(_validate_path)] = Path("users.json")
     retention: Annotated[int | None, BeforeValidator(_parse_retention)] = None
@@ -703,6 +718,8 @@ def _suggest_key(key: tuple[str, ...]) -> str:
         API: ApiConfig,
         CONSOLE: ConsoleConfig,
         LEDGER: LedgerConfig,
+        "oidc": OidcConfig,
+        "staff_oidc": OidcConfig,
     }
     replica = {API: ServerConfig, CONSOLE: ConsoleReplicaConfig}.get(key[0], ReplicaConfig)
     if key[0] == "banks":
