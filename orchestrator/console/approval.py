@@ -19,6 +19,7 @@ from interbank import ClientError, NotStarted, PaymentView, Rejected, Unauthenti
 from interbank.models import Balances, describe_role, new_payment_id
 from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import payment_pb2
+from nodes.core.providers import STAFF
 from nodes.http_server.problems import to_problem
 from nodes.rpc.context import FORWARDED_FOR_KEY
 from orchestrator.console import attempts
@@ -30,6 +31,7 @@ from orchestrator.console.sessions import (
     Session,
     current_session,
     end_session,
+    list_providers,
     source_address,
     start_session,
 )
@@ -51,7 +53,7 @@ async def show(request: Request, console: CurrentConsole, link: _Link) -> Respon
         session = await current_session(request, console)
         if session.role == "customer":
             return await _show_to_customer(request, console, session, link)
-    return await _show_login(request, console, link)
+    return await show_login(request, console, link)
 
 
 @router.get("/status")
@@ -90,7 +92,7 @@ async def log_in(
     try:
         return await start_session(request, console, login, redirect(APPROVAL_PATH + link))
     except ClientError as error:
-        return await _show_login(request, console, link, user, to_problem(error).status)
+        return await show_login(request, console, link, to_problem(error).status, user=user)
 
 
 @router.post("/logout")
@@ -109,8 +111,13 @@ def respond_with_error(request: Request, error: Exception) -> Response:
     return _page(request, "waiting" if attempts.may_have_attempt(request) else "unavailable", link, code=code)
 
 
-async def _show_login(request: Request, console: Console, link: str, user: str = "", code: int = 200) -> Response:
-    """Show the request to somebody who is not logged in as a customer. ``code`` is that of a failed login."""
+async def show_login(
+    request: Request, console: Console, link: str, code: int = 200, error: str = "", *, user: str = ""
+) -> Response:
+    """Show the request to somebody who is not logged in as a customer.
+
+    ``code`` is the status of a failed login, and ``error`` says why one at a provider has failed.
+    """
     checkout = await _read_checkout(request, console, link)
     if checkout.status != _OPEN:
         return _page(request, "closed", link, checkout)
@@ -119,6 +126,8 @@ async def _show_login(request: Request, console: Console, link: str, user: str =
     offered = [each.name for each in working if describe_role(each.role) == "customer" and each.name != payee]
     context = {
         "user": user,
+        "error": error,
+        "providers": [each for each in await list_providers(request, console) if each != STAFF],
         "offered": offered[:_DEMO_USERS_MAX],
         "has_attempt": attempts.may_have_attempt(request),
     }

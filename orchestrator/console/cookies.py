@@ -36,19 +36,19 @@ class Cookie(NamedTuple):
         return hmac.digest(self.proof.signature, b"console csrf", "sha256").hex()
 
 
-def write_cookie(request: Request, response: Response, tls: Tls, token: str) -> Cookie:
-    """Give the browser ``token`` in a signed cookie."""
+def write_cookie(request: Request, response: Response, tls: Tls, token: str, page: str) -> Cookie:
+    """Give the browser ``token`` in a signed cookie, after a login on the page with the path ``page``."""
     proof = prove(tls, _statement(token))
     value = f"{token}.{urlsafe_b64encode(proof.SerializeToString()).decode().rstrip('=')}"
     is_secure = request.url.scheme == "https"
-    for name, path, same_site in _scopes(request, tls):
+    for name, path, same_site in _scopes(page, tls):
         response.set_cookie(name, value, path=path, secure=is_secure, httponly=True, samesite=same_site)
     return Cookie(token, proof)
 
 
 def read_cookie(request: Request, tls: Tls) -> Cookie:
     """Return the request's cookie. Raises `Unauthenticated` unless `write_cookie` made that, at any replica."""
-    name, _, _ = _scopes(request, tls)[0]
+    name, _, _ = _scopes(request.url.path, tls)[0]
     token, _, encoded = request.cookies.get(name, "").rpartition(".")
     try:
         proof = Proof.FromString(urlsafe_b64decode(f"{encoded}=="))
@@ -60,7 +60,7 @@ def read_cookie(request: Request, tls: Tls) -> Cookie:
 
 def delete_cookie(request: Request, response: Response, tls: Tls) -> None:
     """Tell the browser to delete what `write_cookie` would set."""
-    for name, path, _ in _scopes(request, tls):
+    for name, path, _ in _scopes(request.url.path, tls):
         response.delete_cookie(name, path)
 
 
@@ -68,10 +68,10 @@ def _statement(token: str) -> bytes:
     return f"session {token}".encode()
 
 
-def _scopes(request: Request, tls: Tls) -> list[tuple[str, str, Literal["strict", "lax"]]]:
-    """Return the name, the path and SameSite of each cookie that a login sets, the request's own first."""
+def _scopes(page: str, tls: Tls) -> list[tuple[str, str, Literal["strict", "lax"]]]:
+    """Return the name, the path and SameSite of each cookie that a login on ``page`` sets, its own first."""
     # Browsers do not separate cookies by port, and one host may run the consoles of several clusters.
     cluster = hashlib.sha256(tls.ca_pem).hexdigest()[:8]
-    if request.url.path.startswith(APPROVAL_PATH):
+    if page.startswith(APPROVAL_PATH):
         return [(f"checkout-{cluster}", APPROVAL_PATH, "lax")]
     return [(f"session-{cluster}", "/", "strict"), (f"checkout-{cluster}", APPROVAL_PATH, "lax")]

@@ -28,6 +28,7 @@ from orchestrator.console import (
     chaos,
     checkout,
     in_doubt,
+    oidc,
     overview,
     payments,
     security,
@@ -44,7 +45,7 @@ from orchestrator.console.pages import respond_with_error
 from orchestrator.console.state import Console
 from orchestrator.proxy.addresses import GATEWAY
 
-_CUSTOMER_SCREENS = (sessions, security, account, webhooks, api_keys, checkout, approval)
+_CUSTOMER_SCREENS = (sessions, oidc, security, account, webhooks, api_keys, checkout, approval)
 _OPERATOR_SCREENS = (overview, chaos, accounts, users, settlement, payments, in_doubt, audit_log)
 
 

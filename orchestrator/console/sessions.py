@@ -15,6 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Annotated, TypeVar
+from urllib.parse import urlencode
 
 from cachetools import LRUCache
 from fastapi import APIRouter, Depends, Form, Request, Response
@@ -23,7 +24,9 @@ from google.protobuf.message import Message
 from interbank import ClientError, OutcomeUnknown, Unauthenticated, Unavailable
 from interbank.connection import CALL_TIMEOUT_S
 from interbank.models import describe_role
+from interbank.v1 import oidc_pb2
 from interbank.v1 import payment_pb2 as pb
+from nodes.core.providers import STAFF
 from nodes.http_server.gateway import Stubs
 from nodes.http_server.problems import Problem, to_problem
 from nodes.rpc.context import FORWARDED_FOR_KEY
@@ -50,6 +53,8 @@ class Session:
     csrf_token: str
     user: str = ""
     role: str = ""
+    provider: str = ""
+    """Where the user logs in, if not with a password."""
     expires_at: float = 0.0
     host: str = ""
     """The IP address of the latest request."""
@@ -105,7 +110,7 @@ class Session:
                 pb.ListSessionsRequest(),
                 _CONFIRM_TIMEOUT_S,
             )
-            self.user, self.role = listed.user, describe_role(listed.role)
+            self.user, self.role, self.provider = listed.user, describe_role(listed.role), listed.provider
             self.expires_at = max(
                 (each.expires_at.seconds for each in listed.sessions if each.is_current), default=0
             )
@@ -157,13 +162,34 @@ async def start_session(
     with console.gateway.connect() as gateway:
         metadata = ((FORWARDED_FOR_KEY, source_address(request)),)
         started = await gateway.payments.Login(login, metadata=metadata, timeout=CALL_TIMEOUT_S)
+    return adopt_session(request, console, started, response, request.url.path)
+
+
+def adopt_session(
+    request: Request, console: Console, started: pb.LoginResponse, response: Response, path: str
+) -> Response:
+    """Return ``response`` with the cookie of a new session, for the page at ``path``. Raises `ClientError`."""
     if console.is_customers_only and describe_role(started.role) != "customer":
         _start_logout(console, Session(started.token, "", expires_at=started.expires_at.seconds))
         raise Unauthenticated("user or password is wrong")  # the gateway's words, which confirm no password
-    session = _find_session(cookies.write_cookie(request, response, console.server.tls, started.token))
+    session = _find_session(cookies.write_cookie(request, response, console.server.tls, started.token, path))
     session.user, session.role = started.user, describe_role(started.role)
     session.expires_at = started.expires_at.seconds
     return response
+
+
+async def list_providers(request: Request, console: Console) -> list[str]:
+    """Return the OpenID providers at which this console's audience can log in. Raises `ClientError`."""
+    with console.gateway.connect() as gateway:
+        metadata = ((FORWARDED_FOR_KEY, source_address(request)),)
+        query = oidc_pb2.ListProvidersRequest()
+        listed = await gateway.oidc.ListProviders(query, metadata=metadata, timeout=CALL_TIMEOUT_S)
+    return [each for each in listed.providers if each != STAFF or not console.is_customers_only]
+
+
+def local_target(target: str) -> str:
+    """Return the page to go to after a login: ``target``, unless that could lead to another site."""
+    return target if _LOCAL_PATH.fullmatch(target) else "/"
 
 
 @router.get("/")
@@ -175,17 +201,20 @@ async def home(session: CurrentSession) -> Response:
 @router.get("/login")
 async def login_form(request: Request, console: CurrentConsole) -> Response:
     """Show the form. The parameter ``next`` is the page to return to."""
-    return await _login_page(request, console)
+    return await login_page(request, console, request.query_params.get("next", ""))
 
 
-async def _login_page(
-    request: Request, console: Console, status: int = 200, error: str = "", user: str = ""
+async def login_page(
+    request: Request, console: Console, target: str, status: int = 200, error: str = "", *, user: str = ""
 ) -> Response:
-    offered = {}
+    """Respond with the form, after which the browser goes to ``target``."""
+    offered, providers = {}, []
     with suppress(ClientError):  # nobody can log in then
+        providers = await list_providers(request, console)
         working = await working_demo_users(console.gateway, console.demo_users)
         offered = {each.name: describe_role(each.role) for each in working}
-    return page(request, "login.html.j2", status, error=error, user=user, offered=offered, query=request.url.query)
+    context = {"offered": offered, "providers": providers, "query": urlencode({"next": target}) if target else ""}
+    return page(request, "login.html.j2", status, error=error, user=user, **context)
 
 
 @router.post("/login")
@@ -194,11 +223,11 @@ async def log_in(
 ) -> Response:
     """Start a session at the gateway. The check of Origin keeps other sites from logging a browser in."""
     target = request.query_params.get("next", "")
-    response = redirect(target if _LOCAL_PATH.fullmatch(target) else "/")
+    response = redirect(local_target(target))
     try:
         return await start_session(request, console, pb.LoginRequest(user=user, password=password), response)
     except ClientError as error:
-        return await _login_page(request, console, to_problem(error).status, error.message, user)
+        return await login_page(request, console, target, to_problem(error).status, error.message, user=user)
 
 
 @router.post("/logout")

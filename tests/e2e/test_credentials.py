@@ -117,6 +117,9 @@ def test_the_consoles_key_reads_the_status_and_exchanges_signed_lists_and_nothin
         }
     # The login page needs these two, and each takes a password or its hash.
     assert admitted - {"PaymentService/Login", "AdminService/MatchUsers"} == {
+        "OidcService/ListProviders",
+        "OidcService/BeginLogin",
+        "OidcService/CompleteLogin",  # it takes a code that only a provider can give
         "NodeService/GetStatus",
         "CertificateService/GetCertificate",
         "CertificateService/UpdateRevocations",

@@ -244,7 +244,7 @@ def test_a_console_session_alternates_between_replicas_across_a_rotation_and_end
 
     def sign_again(cookie, tls):
         token, response = cookie.partition("=")[2].rpartition(".")[0], Response()
-        write_cookie(Request({"type": "http", "path": "/", "headers": []}), response, tls, token)
+        write_cookie(Request({"type": "http", "path": "/", "headers": []}), response, tls, token, "/")
         return cookie_of(response)
 
     older, stolen, before = log_in(urls[0]), steal_key(), replicated.serials()
