@@ -115,11 +115,10 @@ def test_the_consoles_key_reads_the_status_and_exchanges_signed_lists_and_nothin
         admitted = {
             rpc for rpc in rpcs if call(channel, rpc) not in (CODE.PERMISSION_DENIED, CODE.UNAUTHENTICATED)
         }
-    # The login page needs these two, and each takes a password or its hash.
-    assert admitted - {"PaymentService/Login", "AdminService/MatchUsers"} == {
-        "OidcService/ListProviders",
-        "OidcService/BeginLogin",
-        "OidcService/CompleteLogin",  # it takes a code that only a provider can give
+    # Pages need these before a login. Each is public, or takes a password, its hash, a link or a provider's code.
+    before_login = {"PaymentService/Login", "AdminService/MatchUsers", "CheckoutService/GetCheckout"}
+    before_login |= {f"OidcService/{each}" for each in ("ListProviders", "BeginLogin", "CompleteLogin")}
+    assert admitted - before_login == {
         "NodeService/GetStatus",
         "CertificateService/GetCertificate",
         "CertificateService/UpdateRevocations",

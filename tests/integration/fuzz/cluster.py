@@ -99,7 +99,8 @@ from nodes.rpc.server import ServiceRegistry
 from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
-from nodes.storage.interface import Counters
+from nodes.storage.interface import Counters, GatewayChanges
+from nodes.storage.registry import RegistryWrites
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
@@ -391,6 +392,7 @@ class FuzzCluster:
             [replace(alice, api_keys=(API_KEY,)), logins.CUSTOMER],
         )
         complete(store_registry_change(self.store, state.chain, change, users))
+        complete(self.store.commit(GatewayChanges(registry=RegistryWrites(opened=[("carol", "HDFC")]))))
         complete(self._access.put_into_force(state))
         self.banks = {name: LocalBank(name, self.gateway, issuer) for name in BANKS}
         for bank in self.banks.values():
