@@ -2,7 +2,7 @@
 
 import threading
 from collections.abc import Sequence
-from dataclasses import astuple
+from operator import attrgetter
 from typing import Any
 
 import psycopg
@@ -27,6 +27,7 @@ CREATE TABLE transfers (
 );
 """
 _FIELDS = "id, debit, credit, amount_minor, currency, reference"
+_values_of = attrgetter(*_FIELDS.split(", "))
 _LOCK = """
 SELECT user_name, balance, status FROM accounts WHERE user_name = ANY (%s)
 ORDER BY starts_with(user_name, '@'), id FOR NO KEY UPDATE
@@ -64,7 +65,7 @@ class PlainLedger:
                         balances[each.debit] -= each.amount_minor
                         balances[each.credit] += each.amount_minor
                     answered[each.id] = each, refusal
-                    new.append((*astuple(each), refusal))
+                    new.append((*_values_of(each), refusal))
                 elif answered[each.id][0] != each:
                     raise ValueError(f"transfer {each.id} was first sent with other content")
             if new:
@@ -104,4 +105,6 @@ class PlainLedger:
         connection: psycopg.Connection[Any] | None = getattr(self._thread, "connection", None)
         if connection is None or connection.closed:
             connection = self._thread.connection = psycopg.connect(self._dsn, autocommit=True, connect_timeout=5)
+            # A plan that was prepared while the tables were small would go on reading all of their rows.
+            connection.execute("SET enable_seqscan = off")
         return connection
