@@ -31,7 +31,7 @@ from orchestrator.chaos.harness.cluster import ClusterHandle, ClusterSpec, TempC
 from orchestrator.chaos.harness.generator import SLOTS_PER_S, CallStyle, GeneratorConfig, LoadGenerator, Window
 from orchestrator.chaos.harness.report import percentile, render_page
 from orchestrator.chaos.harness.workload import COMMITTED
-from orchestrator.config.paths import POSTGRES, WEB, ClusterFolder
+from orchestrator.config.paths import LEDGER, POSTGRES, WEB, ClusterFolder
 from orchestrator.config.users import read_users
 from orchestrator.ops.admin_client import connect_member
 from orchestrator.ops.audit import audit_files, audit_running, bank_databases
@@ -179,7 +179,7 @@ def _preload(cluster: TempCluster, load: BenchLoad) -> None:
 
 @dataclass(frozen=True, slots=True)
 class ProcessCost:
-    """The resources that one process has used; ``role`` is gateway, bank, postgres or generator."""
+    """The resources that one process has used; ``role`` is gateway, bank, postgres, ledger or generator."""
 
     name: str
     role: str
@@ -286,7 +286,7 @@ class _CostMeter:
                 process = psutil.Process(pid)
                 cpu, memory, written = process.cpu_times(), process.memory_info(), written_bytes(pid)
                 cpu_s = cpu.user + cpu.system
-                for backend in process.children(recursive=True) if role == POSTGRES else ():
+                for backend in process.children(recursive=True) if role in (POSTGRES, LEDGER) else ():
                     with suppress(psutil.NoSuchProcess):
                         cpu_s += sum(backend.cpu_times()[:2])
             except psutil.NoSuchProcess as error:

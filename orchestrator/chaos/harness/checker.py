@@ -123,7 +123,8 @@ def check_databases(
     told = history.transactions if history else []
     with read_stopped(gateway_at, banks_at) as (gateway, banks):
         report = audit(gateway, banks, receipts)
-        overdrafts = [line for bank in banks for line in _overdrafts(bank)]
+        # A bank with its own ledger has only net flows, which may be negative.
+        overdrafts = [line for bank in banks if not bank.has_own_ledger for line in _overdrafts(bank)]
         holds = [f"still held: {h.amount_minor} of {h.debit_account} at {b.name}" for b in banks for h in b.holds]
         checkout = CheckoutModel(history.checkout, chain.from_iterable(gateway.decisions())) if history else None
         requested = checkout.requested_keys() if checkout else set()
