@@ -54,7 +54,7 @@ from orchestrator.supervisor import postgres
 from orchestrator.supervisor.control import SupervisorNotRunning, SupervisorTimeout
 
 BANKS = ("HDFC", "ICICI", "SBI")
-_TRANSFER_USERS = tuple(f"transfer-{number}" for number in range(4))
+TRANSFER_USERS = tuple(f"transfer-{number}" for number in range(4))
 _READER_USERS = ("reader-0", "reader-1")
 OUTBOX_USERS = ("outbox-0", "outbox-1")
 HOT_USER, _HOT_WORKERS = "hot", 3
@@ -249,7 +249,7 @@ class RunResult:
 
 def cluster_spec(banks: Sequence[str], *, is_replicated: bool = False) -> ClusterSpec:
     """Return the temporary cluster for a run, which has a user for each kind of worker."""
-    users = (*_TRANSFER_USERS, *_READER_USERS, *OUTBOX_USERS, _DUPLICATE_USER)
+    users = (*TRANSFER_USERS, *_READER_USERS, *OUTBOX_USERS, _DUPLICATE_USER)
     balances = {**dict.fromkeys(users, _OPENING_MINOR), HOT_USER: _HOT_OPENING_MINOR}
     # Not even a slow machine leaves a node silent for so long, so a node that counts as hung has a bug.
     settings = "profile: test\nliveness: {hung_after: 30s}"
@@ -343,7 +343,7 @@ def make_workers(
 
     def pay_anybody(payer: str, payer_banks: Sequence[str], random: Random) -> PaymentRequest:
         account = f"{payer}@{random.choice(payer_banks)}"
-        payees = [f"{payee}@{bank}" for payee in _TRANSFER_USERS for bank in banks]
+        payees = [f"{payee}@{bank}" for payee in TRANSFER_USERS for bank in banks]
         return request(
             account, random.choice([each for each in payees if each != account]), random.randint(1, 500)
         )
@@ -359,7 +359,7 @@ def make_workers(
         )
     if user:
         return workers
-    for name in _TRANSFER_USERS:
+    for name in TRANSFER_USERS:
         generate = partial(pay_anybody, name, banks, Random(f"{seed}/{name}"))
         workers.append(TransferWorker(name, name, connect, history, generate))
     for name in _READER_USERS:

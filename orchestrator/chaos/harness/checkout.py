@@ -128,6 +128,7 @@ class CheckoutWorker(Worker):
         """Create a request. ``terms`` are more arguments of `Client.create_payment_request`."""
         limits_minor = (mandate.per_charge_minor, mandate.per_period_minor) if mandate else (0, 0)
         call = CheckoutCall("create", MERCHANT, new_payment_id(), payee_account, amount_minor, limits_minor)
+        call = replace(call, is_manual=terms.get("capture") == "manual")
         terms |= {"amount_minor": amount_minor or None, "currency": CURRENCY, "idempotency_key": call.request_id}
         return self._ask(call, lambda c: c.create_payment_request(payee_account, mandate=mandate, **terms))
 

@@ -132,6 +132,8 @@ class CheckoutCall:
     outcome: str = UNKNOWN
     """That of an approval or a charge. For the other actions, the status of the request or the mandate."""
     reason: str = ""
+    is_manual: bool = False
+    """Whether an approval only authorizes the amount."""
 
 
 class History:
