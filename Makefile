@@ -139,6 +139,13 @@ year: setup ## an operator's year with the systemd export on separate hosts, und
 torture: setup ## 500 kills under load, each round checked; resumes where it stopped; CYCLES=n, SEED=n
 	nice $(PY) -m tests.crashes.soak --cycles $(or $(CYCLES),500) --seed $(or $(SEED),1) --report $(or $(REPORT),torture)
 
+.PHONY: torture-own-ledger bench-own-ledger
+torture-own-ledger: setup ## 200 kills of a bank, its own ledger and the gateway; KILLS=n, SEED=n, OPTIONS=--replicated
+	$(PY) -m tests.crashes.own_ledger --kills $(or $(KILLS),200) --seed $(or $(SEED),1) $(OPTIONS)
+
+bench-own-ledger: setup ## the rate of a bank with its own ledger, fast and slow; OPTIONS="--rounds 10 --slice 2"
+	$(PY) -m tests.benchmarks.own_ledger $(OPTIONS)
+
 soak: setup ## an hour of all faults under load, with a report; SEED=n
 	nice $(PY) -m orchestrator chaos run --for 1h --every 8s --seed $(or $(SEED),1) --report $(or $(REPORT),soak)
 

@@ -71,6 +71,19 @@ def test_postgresql_is_compared_with_sqlite_with_and_without_replicas():
     assert messages.count("money OK") == 3
 
 
+def test_own_ledgers_are_compared_with_the_built_in_one():
+    if not HAS_POSTGRES:
+        skip_for_lack_of("PostgreSQL")
+    titles, messages = run(sys.executable, "own_ledger", "")
+    assert titles == [
+        "built-in ledger",
+        "plain table",
+        "plain table, 50 ms added",
+        "built-in ledger, beside those",
+    ]
+    assert messages.count("money OK") == 2
+
+
 def test_each_feature_is_measured_beside_a_paying_client():
     titles, messages = run(sys.executable, "features", "--payments 1000 --authorizations 20 --watchers 3")
     parts = {title.partition(":")[0] for title in titles}
