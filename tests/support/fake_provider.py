@@ -37,7 +37,10 @@ def sign(claims: dict[str, Any], key: str = "first", kid: str = "") -> str:
 
 
 class FakeProvider(ThreadingHTTPServer):
-    """Serves ``documents`` by path: JSON, bytes or a status. It responds only while ``may_respond`` is set."""
+    """Serves ``documents`` by path: JSON, bytes, a status, or a whole response as a bytearray.
+
+    It responds only while ``may_respond`` is set.
+    """
 
     def __init__(self, tls: ssl.SSLContext | None) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
@@ -94,6 +97,9 @@ class _Handler(BaseHTTPRequestHandler):
         found = self.server.documents.get(self.path)
         status, body = self.server.redeem(form) if found is None else (200, found)
         with suppress(OSError):
+            if isinstance(body, bytearray):
+                self.wfile.write(body)
+                return
             self.send_response(body if isinstance(body, int) else status)
             self.send_header("location", "/keys")
             self.end_headers()

@@ -2,6 +2,7 @@
 
 import asyncio
 import hmac
+import json
 import ssl
 import time
 from base64 import b64encode, urlsafe_b64encode
@@ -35,6 +36,7 @@ from tests.unit.gateway.administered import BANKS, entry, hash_cheaply
 from tests.unit.gateway.enrolling import CONSOLE, CONTEXT, USERS
 
 DISCOVERY = "/.well-known/openid-configuration"
+CHUNKED = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n"
 
 
 @pytest.fixture
@@ -230,6 +232,8 @@ async def test_keys_are_cached_and_follow_a_rotation_but_unknown_ones_cause_no_f
         (DISCOVERY, 302, "has sent the status 302"),
         pytest.param("/keys", b" " * 70_000, "has sent more than 64 KiB", id="long"),
         pytest.param("/keys", b'{"keys": [{"a":' + b"[" * 60_000, "has sent an invalid key set", id="deep"),
+        ("/token", bytearray(b"nonsense\r\n\r\n"), "cannot be reached"),
+        ("/token", bytearray(), "cannot be reached"),
         ("/token", b"\xff", "has sent an invalid token response"),
         ("/token", {}, "has sent no ID token"),
     ],
@@ -239,6 +243,22 @@ async def test_a_provider_that_sends_nonsense_is_unavailable(gateway, path, docu
     gateway.provider.documents[path] = gateway.provider.discovery | document if is_change else document
     with pytest.raises(Unavailable, match=f"^the login provider of HDFC {problem}"):
         await gateway.log_in("HDFC", "1")
+
+
+@pytest.mark.parametrize(
+    "response", [b"HTTP/1.1 100\r\n\r\n" * 60_000, CHUNKED + b"1\r\n \r\n" * 60_000], ids=["interim", "chunks"]
+)
+async def test_a_response_in_countless_pieces_does_not_occupy_the_event_loop(gateway, response):
+    gateway.provider.documents[DISCOVERY] = bytearray(response)
+    with pytest.raises(Unavailable, match="too many pieces"):
+        await gateway.begin("HDFC")
+
+
+async def test_a_response_may_be_chunked_and_follow_an_interim_one(gateway):
+    body = json.dumps(gateway.provider.discovery).encode()
+    chunks = b"".join(b"%x\r\n%b\r\n" % (len(each), each) for each in (body[:9], body[9:], b""))
+    gateway.provider.documents[DISCOVERY] = bytearray(b"HTTP/1.1 103 Early Hints\r\n\r\n" + CHUNKED + chunks)
+    await gateway.log_in("HDFC", "1")
 
 
 async def test_a_stalled_provider_delays_only_its_own_logins(gateway, monkeypatch):
