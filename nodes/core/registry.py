@@ -455,8 +455,9 @@ def reconcile(one: User, other: User) -> User:
     An API key that either has as revoked stays so.
     """
     older, newer = sorted((one, other), key=lambda user: (bool(user.set_at_us), user.changed_at_us))
-    if older.enrolled_by != newer.enrolled_by:  # two people, of whom one got the name while the other was lost
-        return newer
+    if older.enrolled_by != newer.enrolled_by:
+        # One got the name while the gateway had lost the other, to whom its history and its accounts belong.
+        return min(one, other, key=lambda user: user.changed_at_us)
     later = {name: at_us for name, at_us in older.set_at_us.items() if at_us > newer.set_at_us.get(name, 0)}
     fields = {name: getattr(older, name) for name in (*ACCESS_FIELDS, "credential_digest") if name in later}
     last, earlier = (older, newer) if "api_keys" in later else (newer, older)

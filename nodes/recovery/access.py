@@ -73,6 +73,7 @@ async def restore_access(
         if users := [user for user in merged if user != known.get(user.name)]:
             passwords = _find_passwords(users, stored, replaced.passwords)
             await store_registry_change(store, hash_chain, change, users, passwords)
+            await _forget_displaced(store, [(known[each.name], each) for each in users if each.name in known])
             result.changed += len(users)
             result.without_password += [
                 user.name
@@ -87,6 +88,15 @@ async def restore_access(
         await store.commit(GatewayChanges(registry=RegistryWrites(passwords=dict(page))))
     await store.commit(GatewayChanges(registry=RegistryWrites(notes={USERS_NOTE: ""})))
     return result
+
+
+async def _forget_displaced(store: GatewayStore, pairs: Iterable[tuple[User, User]]) -> None:
+    """Remove from the indexes what belonged to a user whose name has gone back to its first owner."""
+    for old, new in pairs:
+        if old.enrolled_by != new.enrolled_by:
+            dropped = [(old.name, each.bank) for each in old.accounts if not new.account_at(each.bank)]
+            writes = RegistryWrites(opened=dropped, without_identity=[] if new.identity else [new.name])
+            await store.commit(GatewayChanges(registry=writes))
 
 
 def _find_passwords(users: Iterable[User], *sources: Mapping[str, StoredPassword]) -> dict[str, StoredPassword]:

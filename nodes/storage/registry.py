@@ -72,6 +72,8 @@ class RegistryWrites(Record, frozen=True):
     """The (user, bank) of accounts that are no longer pending. None may be in ``accounts_of``."""
     passwords: Mapping[str, StoredPassword] = {}
     notes: Mapping[str, str] = {}
+    without_identity: Sequence[str] = ()
+    """The names that a recovery has taken from an enrolled customer. None may be in ``accounts_of``."""
 
     def inserts(self) -> Iterator[tuple[str, Sequence[Any], str]]:
         """Yield the table, the rows and the ``ON CONFLICT`` clause of each insert."""
@@ -85,6 +87,7 @@ class RegistryWrites(Record, frozen=True):
             for user in self.accounts_of
             if (each := user.identity)
         ]
+        identities += [IdentityRow(name, "", "") for name in self.without_identity]
         inserts: list[tuple[str, Sequence[Any], str]] = [
             ("registry_change", [ChangeRow(c.entry, c.banks is not None, c.action) for c in self.changes], ""),
             ("user_record", self.users, ""),
@@ -200,7 +203,8 @@ class RegistryReader:
 
     async def read_enrolled(self) -> dict[str, str]:
         """Return the bank of every user whom a bank has enrolled."""
-        rows = await self._query('SELECT "user", provider FROM user_identity WHERE provider <> $1', STAFF)
+        select = "SELECT \"user\", provider FROM user_identity WHERE provider NOT IN ($1, '')"
+        rows = await self._query(select, STAFF)
         return {user: intern(bank) for user, bank in rows}
 
     async def load_pending(self, names: Collection[str]) -> dict[str, list[str]]:

@@ -11,9 +11,10 @@ from interbank.v1 import customer_pb2 as pb
 from nodes.core import enrolment
 from nodes.core.coordinator import Request
 from nodes.core.models import BY_OPERATOR, Consent, Decision, Kind, Outcome, Reason, Transaction
-from nodes.core.registry import check_users, reconcile
+from nodes.core.registry import check_users, new_user, reconcile, stamp
 from nodes.core.roles import Role
 from nodes.gateway.services.balances import read_accounts
+from nodes.recovery.access import restore_access
 from nodes.rpc.errors import (
     FailedPrecondition,
     InvalidArgument,
@@ -227,4 +228,21 @@ async def test_a_restore_keeps_a_removal_and_never_merges_the_users_of_two_banks
     await enrolling.enrol("ICICI", ivan="1")
     *_, enrolled, removed, ivan = (call.args[1] for call in enrolling.administered.audit.record_user.mock_calls)
     assert reconcile(removed, replace(enrolled, changed_at_us=removed.changed_at_us + 1)).is_unenrolled
-    assert [each.bank for each in reconcile(enrolled, replace(ivan, name="carol")).accounts] == ["ICICI"]
+    assert [each.bank for each in reconcile(enrolled, replace(ivan, name="carol")).accounts] == ["HDFC"]
+
+
+async def test_a_recovery_takes_back_a_name_that_a_bank_enrolled_while_the_gateway_had_lost_its_user(enrolling):
+    gateway = enrolling.administered
+    frank = stamp(None, new_user(entry("frank", accounts={"ICICI": 5}), "hash", "dave"), "dave", 1)
+    await enrolling.enrol("HDFC", frank="1")
+    await enrolling.remove("HDFC", "frank")
+    await enrolling.enrol("HDFC", frank="1")
+    logged = [frank, *(call.args[1] for call in gateway.audit.record_user.mock_calls)]
+    logs = Mock(users=lambda: logged, audit_period=lambda: None)
+    await restore_access(gateway.store, logs, "dave", 0)
+    await enrolling.start()
+    assert (await gateway.store.registry.load_users(["frank"]))["frank"].password_digest == frank.password_digest
+    assert "frank" not in gateway.engine.coordinator.enrolled
+    assert "HDFC" not in await gateway.store.registry.count_pending()
+    with pytest.raises(Unauthenticated, match="not a user here"):
+        await enrolling.log_in("HDFC", "1")
