@@ -369,10 +369,12 @@ def check_accounts(
         held[hold.debit_account] += hold.held_minor
         missing.add(hold.debit_account)
         (opening if hold.kind is _OPEN else missing).add(hold.credit_account)
-    totals = dict(omitted_totals)
+    totals, first_customers = dict(omitted_totals), dict[bool, str]()
     for account in accounts:
         name = account.name
         missing.discard(name)
+        if account.is_customer:
+            first_customers.setdefault(account.is_external, name)
         if name in opening:
             yield f"account {name} exists, but a hold is about to open it"
         totals[account.currency] = totals.get(account.currency, 0) + account.posted
@@ -390,6 +392,8 @@ def check_accounts(
                 " / ".join(format_amount(n, account.currency) for n in each) for each in (actual, expected)
             )
             yield f"account {name} has posted / held {found}; journal and holds give {due}"
+    if len(first_customers) > 1:  # The mark is in no hash chain, and would allow any overdraft.
+        yield f"account {first_customers[True]} is marked as external, but account {first_customers[False]} is not"
     for name in sorted(missing):
         yield f"account {name} is missing, but the journal or a hold names it"
     for currency, posted in totals.items():

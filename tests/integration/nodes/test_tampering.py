@@ -19,6 +19,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster]
             "UPDATE account SET posted = posted + 5 WHERE name = 'bob'",
             "account bob has posted / held",
         ),
+        ("HDFC", "UPDATE account SET is_external = 1 WHERE name = 'bob'", "account bob is marked as external"),
         ("gateway", "UPDATE counters SET committed = 1", "1 decisions were counted"),
     ],
 )

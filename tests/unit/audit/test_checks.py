@@ -79,6 +79,7 @@ TAMPERINGS = [
     ("balance", "HDFC", "UPDATE account SET posted = posted + 5 WHERE name = 'bob'", "double entry: HDFC: account bob has posted / held 11.05 / 0.00; journal and holds give 11.00 / 0.00"),
     ("money created", "HDFC", "UPDATE account SET posted = posted + 5 WHERE name = 'bob'", "money: INR: customers own ₹60.05, ₹0.00 is in transit, and ₹60.00 was paid in: ₹0.05 too much"),
     ("two balances that cancel out", "HDFC", "UPDATE account SET posted = posted + iif(name = 'bob', 5, -5) WHERE name IN ('alice', 'bob')", "double entry: HDFC: account alice has posted / held 9.95"),
+    ("allowed an overdraft", "HDFC", "UPDATE account SET is_external = 1 WHERE name = 'bob'", "double entry: HDFC: account bob is marked as external, but account alice is not"),
     ("account deleted", "SBI", "DELETE FROM account WHERE name = 'bob'", "double entry: SBI: account bob is missing"),
     ("entry deleted", "HDFC", "DELETE FROM journal WHERE sequence = 3", "chain: HDFC: records 3 to 3: 0 found, 1 expected (chain entry 2)"),
     ("entry deleted: which", "HDFC", "DELETE FROM journal WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: committed by the gateway in epoch 1; neither posted nor held here"),
