@@ -7,7 +7,7 @@ ticket and the page to return to. It is SameSite=Lax, because the browser return
 
 import re
 from typing import Annotated
-from urllib.parse import quote, unquote
+from urllib.parse import quote, unquote, urlencode
 
 from fastapi import APIRouter, Path, Request, Response
 
@@ -35,6 +35,9 @@ router = APIRouter(prefix="/login/{provider}")
 async def begin(request: Request, console: CurrentConsole, provider: _Provider) -> Response:
     """Send the browser to the provider. The parameter ``next`` is the page to return to."""
     target = local_target(request.query_params.get("next", ""))
+    # A hostile provider needs no click to complete a login, so a link from elsewhere leads to the buttons.
+    if request.headers.get("sec-fetch-site", "same-origin") != "same-origin":
+        return redirect(target if _APPROVAL.fullmatch(target) else f"/login?{urlencode({'next': target})}")
     order = pb.BeginLoginRequest(provider=provider, redirect_uri=_redirect_uri(request, provider))
     try:
         _require_audience(console, provider)

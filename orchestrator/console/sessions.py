@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Annotated, TypeVar
-from urllib.parse import urlencode
+from urllib.parse import unquote, urlencode
 
 from cachetools import LRUCache
 from fastapi import APIRouter, Depends, Form, Request, Response
@@ -39,6 +39,8 @@ _CONFIRM_INTERVAL_S = 2.0
 _CONFIRM_TIMEOUT_S = 1.0
 _LOCAL_PATH = re.compile(r"/(?![/\\])[!-~]*")
 """Browsers take //host and /\\host for another site, and ignore tabs and line breaks within them."""
+_PROVIDER_PATH = re.compile(r"[/\\]login[/\\]")
+"""Such a page leads to a bank's provider, which could ask for the password again, or replace the session."""
 
 _Response = TypeVar("_Response")
 
@@ -189,7 +191,7 @@ async def list_providers(request: Request, console: Console) -> list[str]:
 
 def local_target(target: str) -> str:
     """Return the page to go to after a login: ``target``, unless that could lead to another site."""
-    return target if _LOCAL_PATH.fullmatch(target) else "/"
+    return target if _LOCAL_PATH.fullmatch(target) and not _PROVIDER_PATH.search(unquote(target)) else "/"
 
 
 @router.get("/")

@@ -11,6 +11,7 @@ from pathlib import Path
 from uuid import uuid4
 
 import grpc
+import httpx
 import pytest
 from playwright.sync_api import expect
 
@@ -126,6 +127,22 @@ def test_the_approval_page_says_why_a_login_has_failed(cluster, open_page, link)
     assert_finished(page)
     other = open_page(cluster, "", page.url)
     expect(other.get_by_text("was not begun here")).to_be_visible()
+
+
+def test_another_site_cannot_begin_a_login_which_a_hostile_provider_would_complete_unseen(cluster, open_page):
+    page = open_page(cluster, "", "/login")
+    link = f'<a href="{cluster.console_url}/login/ICICI?next=/account">Win</a>'
+    page.route("http://shop.example/", lambda route: route.fulfill(content_type="text/html", body=link))
+    page.goto("http://shop.example/")
+    go_to_provider(page, "Win")
+    expect(page).to_have_url(f"{cluster.console_url}/login?next=%2Faccount")
+
+
+@pytest.mark.parametrize("target", ["/login/ICICI", "/a/../%6cogin%2fICICI", "/a\\..\\login\\ICICI"])
+def test_the_page_after_a_login_is_never_a_provider(cluster, target):
+    form, url = {"user": "bob", "password": "bob123"}, cluster.console_url
+    response = httpx.post(f"{url}/login", params={"next": target}, data=form, headers={"origin": url})
+    assert response.headers["location"] == "/"
 
 
 @slow
