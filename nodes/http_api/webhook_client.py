@@ -6,6 +6,7 @@ client certificate, and shares its connection with no other request.
 """
 
 import asyncio
+import os
 import socket
 import ssl
 from collections.abc import Iterable, Mapping
@@ -16,12 +17,13 @@ from weakref import WeakValueDictionary
 
 import httpx
 
+from nodes.common.outgoing_http import InvalidResponse, send
+
 REQUESTS_MAX = 512
 """How many requests a caller may have in flight."""
 REQUESTS_PER_USER = 24
 """How many of them may be for one user. The same goes for lookups, which can outlast their requests."""
-_CONNECT_TIMEOUT_S = 5
-"""For each address, so that one that drops packets leaves time for the next."""
+_CHECK_TIMEOUT_S = 5
 _GLOBAL_UNICAST = ip_network("2000::/3")
 _NOT_PUBLIC = [
     ip_network("168.63.129.16/32"),  # Azure's platform services
@@ -64,30 +66,28 @@ class WebhookClient:
     async def check(self, url: str, user: str = "") -> None:
         """Raise `ForbiddenUrl` if `post` would refuse the URL now. A name that does not resolve yet passes."""
         try:
-            await asyncio.wait_for(self._resolve(_parse(url), user), _CONNECT_TIMEOUT_S)
+            await asyncio.wait_for(self._resolve(_parse(url), user), _CHECK_TIMEOUT_S)
         except OSError:
             return
 
     async def post(self, url: str, headers: Mapping[str, str], body: bytes, user: str = "") -> Reply:
-        """Send one request. The response's body is never read, and httpx limits the size of its headers."""
+        """Send one request. The response's body is never read."""
         try:
             async with asyncio.timeout(self._timeout_s):
                 target = _parse(url)
-                *others, last = await self._resolve(target, user)
-                for address in others:
-                    try:
-                        return await self._post_to(address, target, headers, body)
-                    except (httpx.ConnectError, httpx.ConnectTimeout):
-                        continue
-                return await self._post_to(last, target, headers, body)
-        except (TimeoutError, httpx.TimeoutException):
+                request = httpx.Request("POST", target, headers={**headers, "connection": "close"}, content=body)
+                response, _ = await send(request, await self._resolve(target, user), self._tls)
+                return Reply(
+                    response.status_code, dict(response.headers).get(b"retry-after", b"").decode("latin-1")
+                )
+        except TimeoutError:
             return Reply(None, error="timed out")
-        except httpx.RemoteProtocolError:  # its message quotes what the peer sent
-            return Reply(None, error="no valid HTTP response")
+        except InvalidResponse as error:
+            return Reply(None, error=str(error))
         except ForbiddenUrl as error:
             return Reply(None, error=f"the URL {error}")
         except Exception as error:  # whatever a hostile receiver provokes is only a failed attempt
-            return Reply(None, error=f"connection failed: {str(error) or 'closed by the receiver'}")
+            return Reply(None, error=f"connection failed: {_describe(error) or 'closed by the receiver'}")
 
     async def _resolve(self, url: httpx.URL, user: str) -> list[str]:
         """Return the permitted addresses of the host, at least one. Raises `ForbiddenUrl` and `OSError`."""
@@ -109,18 +109,11 @@ class WebhookClient:
             raise ForbiddenUrl("must be https:// with a public address, or in a network of api.webhooks.allow")
         return permitted
 
-    async def _post_to(self, address: str, url: httpx.URL, headers: Mapping[str, str], body: bytes) -> Reply:
-        request = httpx.Request(
-            "POST",
-            url.copy_with(host=address),
-            headers={**headers, "host": url.netloc.decode(), "connection": "close"},
-            content=body,
-            extensions={"sni_hostname": url.raw_host.decode(), "timeout": {"connect": _CONNECT_TIMEOUT_S}},
-        )
-        # Unlike a client, a transport knows nothing of redirects, cookies, or proxies in the environment.
-        async with httpx.AsyncHTTPTransport(verify=self._tls) as transport:
-            response = await transport.handle_async_request(request)
-            return Reply(response.status_code, response.headers.get("retry-after", ""))
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError | socket.gaierror):
+        return os.strerror(error.errno)  # asyncio's own message reveals the address
+    return str(error)
 
 
 def _parse(text: str) -> httpx.URL:

@@ -12,23 +12,19 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from typing import Any, Generic, TypeVar
 from urllib.parse import quote_plus
 
-import h11
 import httpx
 from msgspec import Struct, json
 
+from nodes.common.outgoing_http import InvalidResponse, send
 from nodes.core.providers import Provider, is_endpoint
 
 _Value = TypeVar("_Value")
 
 TIMEOUT_S = 4.0
 _RESPONSE_BYTES_MAX = 64 * 1024
-_PIECES_MAX = 256
-"""Of one response: its interim responses and its chunks, each of which takes the event loop's time."""
-_READ_BYTES = 4096
 _HEADERS = {"accept": "application/json", "accept-encoding": "identity", "user-agent": "interbank"}
 _CACHED_S = 300.0
 """Also how long a key is still accepted after the provider has withdrawn it."""
@@ -130,19 +126,15 @@ class ProviderClient:
                 request = httpx.Request("POST" if form else "GET", url, data=form, headers=_HEADERS)
                 if auth:
                     request = next(httpx.BasicAuth(*auth).auth_flow(request))
-                target = request.url
                 # On a thread of its own: a name server that stalls must not occupy those that others share.
-                tls, addresses = await asyncio.wrap_future(self._thread.submit(self._prepare, target))
-                for address in addresses[:-1]:
-                    with suppress(OSError):
-                        connection = await _connect(target, address, tls)
-                        break
-                else:
-                    connection = await _connect(target, addresses[-1], tls)
-                return await _exchange(*connection, request)
+                tls, addresses = await asyncio.wrap_future(self._thread.submit(self._prepare, request.url))
+                response, body = await send(request, addresses, tls, _RESPONSE_BYTES_MAX)
+                return response.status_code, body
+        except InvalidResponse as error:
+            raise ProviderError(f"has sent {error}") from None
         except TimeoutError:
             raise ProviderError(f"did not respond within {TIMEOUT_S:g} s") from None
-        except (h11.ProtocolError, httpx.InvalidURL, OSError, UnicodeError) as error:
+        except (httpx.InvalidURL, OSError, UnicodeError) as error:
             is_untrusted = "CERTIFICATE_VERIFY_FAILED" in str(error)
             problem = "has a TLS certificate that is not trusted" if is_untrusted else "cannot be reached"
             raise ProviderError(problem) from None
@@ -153,37 +145,6 @@ class ProviderClient:
             pem = self.provider.ca_pem
             self._tls = ssl.create_default_context(cadata=pem) if pem else httpx.create_ssl_context()
         return self._tls, [str(each[4][0]) for each in socket.getaddrinfo(url.host, None, type=socket.SOCK_STREAM)]
-
-
-async def _connect(
-    url: httpx.URL, address: str, tls: ssl.SSLContext
-) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    if url.scheme == "http":
-        return await asyncio.open_connection(address, url.port or 80)
-    return await asyncio.open_connection(address, url.port or 443, ssl=tls, server_hostname=url.raw_host.decode())
-
-
-async def _exchange(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, request: httpx.Request
-) -> tuple[int, bytes]:
-    """Send a request, and close the connection. httpx would parse interim responses without end or pause."""
-    http, status, body = h11.Connection(h11.CLIENT), 0, b""
-    try:
-        head = h11.Request(method=request.method, target=request.url.raw_path, headers=request.headers.raw)
-        writer.write(http.send(head) + http.send(h11.Data(request.read())))
-        for _ in range(_PIECES_MAX):
-            while (event := http.next_event()) is h11.NEED_DATA:
-                http.receive_data(await reader.read(_READ_BYTES))
-            if isinstance(event, h11.Response):
-                status = event.status_code
-            elif isinstance(event, h11.EndOfMessage):
-                return status, body
-            elif isinstance(event, h11.Data) and len(body := body + event.data) > _RESPONSE_BYTES_MAX:
-                raise ProviderError(f"has sent more than {_RESPONSE_BYTES_MAX // 1024} KiB")
-            await asyncio.sleep(0)  # reading what is buffered does not let payments run
-        raise ProviderError("has sent its response in too many pieces")
-    finally:
-        writer.transport.abort()
 
 
 def _decode(status: int, body: bytes, kind: type[_Value], what: str) -> _Value:

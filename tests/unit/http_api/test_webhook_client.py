@@ -133,7 +133,7 @@ async def test_tls_verifies_the_name_of_the_url_at_the_checked_address(dns, tmp_
         assert "CERTIFICATE_VERIFY_FAILED" in (await untrusting.post(url, {}, b"")).error
     (request,) = receiver.requests()
     assert (names[0], request["path"]) == ("shop.test", "/a?b=c")
-    assert request["headers"]["host"] == f"shop.test:{receiver.port}"
+    assert request["headers"]["Host"] == f"shop.test:{receiver.port}"
 
 
 async def test_neither_a_redirect_nor_a_proxy_in_the_environment_is_followed(receiver, monkeypatch):
@@ -150,6 +150,9 @@ async def test_neither_a_redirect_nor_a_proxy_in_the_environment_is_followed(rec
         pytest.param(b"HTTP/1.1 200 OK\r\n\r\n", b"x" * 9999, 60, Reply(200), id="body"),
         pytest.param(
             b"HTTP/1.1 200 OK\r\nX: ", b"x" * 9999, 60, Reply(None, "", "no valid HTTP response"), id="head"
+        ),
+        pytest.param(
+            b"", b"HTTP/1.1 100\r\n\r\n" * 999, 60, Reply(None, "", "a response in too many pieces"), id="interim"
         ),
         pytest.param(b"HTTP/1.1 200 OK\r\nX: ", b"x", 0.5, Reply(None, "", "timed out"), id="trickle"),
     ],
