@@ -1,0 +1,189 @@
+// The books, and the rules of docs/own-ledger.md.
+//
+// Nothing here is async, and that is the lock: no other call can run between a check and its debit (rule 4), or between
+// looking up an id and answering it (rule 2). Memory changes at once and the disk follows, so pass no result on before
+// `durable()` has resolved.
+import { Journal } from "./journal.mjs";
+
+const OWN = ["@suspense", "@clearing", "@settlement", "@unapplied"];
+const MAY_BE_NEGATIVE = ["@clearing", "@settlement", "@unapplied"];
+const MAX = 2n ** 63n - 1n;
+const FIELDS = {
+  id: /^[0-9a-f]{32}$/,
+  debit: /^/, // any text: a strange name is not found, and is no error
+  credit: /^/,
+  amount_minor: /^[1-9][0-9]{0,18}$/,
+  currency: /^[A-Z]{3}$/,
+  reference: /^[ -~]{1,255}$/,
+};
+
+/** The caller's mistake, with its HTTP status. */
+export class Rejected extends Error {
+  constructor(status, message) {
+    super(message);
+    this.status = status;
+  }
+}
+
+export function check(condition, message, status = 400) {
+  if (!condition) throw new Rejected(status, message);
+}
+
+export const matches = (pattern, value) => typeof value === "string" && pattern.test(value);
+
+function parseTransfer(sent) {
+  const transfer = {};
+  for (const [field, pattern] of Object.entries(FIELDS)) {
+    check(matches(pattern, sent?.[field]), `a transfer has no valid ${field}`);
+    transfer[field] = sent[field];
+  }
+  check(transfer.debit !== transfer.credit, "debit and credit are the same account");
+  return transfer;
+}
+
+export class Ledger {
+  // Maps and not objects, in which a user named `constructor` or `__proto__` would be found.
+  #byNumber = new Map(); // every account, by the bank's own number
+  #byName = new Map(); // the linked and the own accounts: all that the connector knows (rule 5)
+  #answers = new Map(); // id -> { transfer, refusal }, for ever (rule 2)
+  #applied = []; // position n is at index n - 1. That is the journal's order, so a replay gives the same (rule 7)
+  #journal;
+
+  /** The currency is that of the accounts which are opened from now on. */
+  constructor(file, currency) {
+    this.currency = currency;
+    this.#journal = new Journal(file, (record) => this.#apply(record));
+    for (const name of OWN.filter((name) => !this.#byName.has(name))) {
+      this.#record({ kind: "open", number: name, currency });
+      this.#record({ kind: "link", number: name, name });
+    }
+  }
+
+  durable() {
+    return this.#journal.durable();
+  }
+
+  // The connector's three calls.
+
+  transfer(list) {
+    return list.map(parseTransfer).map((transfer) => {
+      // The id comes before any check: a repeat gets its first answer, although the money may be gone by now.
+      if (!this.#answers.has(transfer.id)) this.#record({ kind: "answer", transfer, refusal: this.#refusal(transfer) });
+      const first = this.#answers.get(transfer.id);
+      const same = Object.keys(FIELDS).every((field) => first.transfer[field] === transfer[field]);
+      check(same, `${transfer.id} has been sent with other content`, 409);
+      return { id: transfer.id, refusal: first.refusal };
+    });
+  }
+
+  accounts(names) {
+    return names.flatMap((name) => {
+      const account = this.#byName.get(name);
+      if (!account) return [];
+      const { currency, status, balance } = account;
+      return { name, currency, status, balance_minor: String(balance), available_minor: String(balance) };
+    });
+  }
+
+  transfers(after, limit) {
+    return this.#applied.slice(after, after + limit).map((transfer, i) => ({ position: String(after + i + 1), transfer }));
+  }
+
+  #refusal(transfer) {
+    const debit = this.#byName.get(transfer.debit);
+    const credit = this.#byName.get(transfer.credit);
+    const amount = BigInt(transfer.amount_minor);
+    if (!debit || !credit) return "account_not_found";
+    if (debit.currency !== transfer.currency || credit.currency !== transfer.currency) return "currency_mismatch";
+    if (debit.status === "closed" || credit.status === "closed") return "account_closed";
+    if (debit.status === "frozen") return "account_frozen";
+    if (debit.balance < amount && !MAY_BE_NEGATIVE.includes(transfer.debit)) return "insufficient_funds";
+    if (debit.balance - amount < -MAX || credit.balance + amount > MAX) return "declined";
+    return null;
+  }
+
+  // The bank's other business. It names an account by its number, or by the user that it is linked to.
+
+  open(number) {
+    check(matches(/^[0-9]{1,20}$/, number), "an account's number is up to 20 digits");
+    check(!this.#byNumber.has(number) && !this.#byName.has(number), `${number} is taken`);
+    this.#record({ kind: "open", number, currency: this.currency });
+  }
+
+  link(number, name) {
+    check(matches(/^[a-z0-9._-]{1,64}$/, name), "that is not a user's name");
+    check(!this.#byName.has(name) && !this.#byNumber.has(name), `${name} is taken`);
+    const account = this.#customer(number);
+    check(!account.name, `${number} is linked already`);
+    this.#record({ kind: "link", number: account.number, name });
+  }
+
+  status(who, status) {
+    const account = this.#customer(who);
+    check(["active", "frozen", "closed"].includes(status), "a status is active, frozen or closed");
+    check(account.status !== "closed", `${who} is closed`);
+    check(status !== "closed" || account.balance === 0n, `${who} is not empty`);
+    this.#record({ kind: "status", number: account.number, status });
+  }
+
+  deposit(who, amount) {
+    this.#cash(who, amount, 1n);
+  }
+
+  withdraw(who, amount) {
+    this.#cash(who, amount, -1n);
+  }
+
+  #cash(who, amount, sign) {
+    const account = this.#customer(who);
+    check(matches(FIELDS.amount_minor, amount), "an amount is a positive integer");
+    check(account.status === "active", `${who} is ${account.status}`);
+    const change = sign * BigInt(amount);
+    check(account.balance + change >= 0n, "insufficient funds", 409);
+    check(account.balance + change <= MAX, "the balance would be too large", 409);
+    this.#record({ kind: "cash", number: account.number, change: String(change) });
+  }
+
+  #customer(who) {
+    const account = this.#byName.get(who) ?? this.#byNumber.get(who);
+    check(account && !OWN.includes(who), `no customer has the account ${who}`, 404);
+    return account;
+  }
+
+  #record(record) {
+    this.#apply(record);
+    this.#journal.append(record);
+  }
+
+  // The only place where the books change, live and in a replay. It decides nothing, so new rules cannot change old answers.
+  // One record is both an answer and its two bookings, so a crash cannot part them (rules 1 and 2).
+  #apply(record) {
+    const account = this.#byNumber.get(record.number);
+    switch (record.kind) {
+      case "open":
+        this.#byNumber.set(record.number, { number: record.number, currency: record.currency, status: "active", balance: 0n });
+        break;
+      case "link":
+        account.name = record.name;
+        this.#byName.set(record.name, account);
+        break;
+      case "status":
+        account.status = record.status;
+        break;
+      case "cash":
+        account.balance += BigInt(record.change);
+        break;
+      case "answer": {
+        const { transfer, refusal } = record;
+        this.#answers.set(transfer.id, record);
+        if (refusal !== null) break;
+        this.#byName.get(transfer.debit).balance -= BigInt(transfer.amount_minor);
+        this.#byName.get(transfer.credit).balance += BigInt(transfer.amount_minor);
+        this.#applied.push(transfer);
+        break;
+      }
+      default:
+        throw new Error(`the journal has a record of the unknown kind ${record.kind}`);
+    }
+  }
+}

@@ -1,0 +1,83 @@
+// Serves the ledger in the current folder: to the node over mutual TLS, and to `bank` on a Unix socket. Run it with `bank start`.
+import fs from "node:fs";
+import http from "node:http";
+import https from "node:https";
+import { Ledger, Rejected, check, matches } from "./ledger.mjs";
+
+const { HOST = "127.0.0.1", PORT = "8443", CURRENCY = "INR" } = process.env;
+const MAX_BODY = 4 * 1024 * 1024;
+const ledger = new Ledger("journal.jsonl", CURRENCY);
+
+function list(items) {
+  check(Array.isArray(items) && items.length >= 1 && items.length <= 1000, "a list has 1 to 1,000 items");
+  return items;
+}
+
+function connector(method, url, body) {
+  switch (`${method} ${url.pathname}`) {
+    case "POST /v1/transfers":
+      return { answers: ledger.transfer(list(body?.transfers)) };
+    case "POST /v1/accounts/lookup":
+      return { accounts: ledger.accounts(list(body?.names)) };
+    case "GET /v1/transfers": {
+      const [after, limit] = [url.searchParams.get("after"), url.searchParams.get("limit")];
+      check(matches(/^[0-9]{1,19}$/, after) && matches(/^([1-9][0-9]{0,2}|1000)$/, limit), "after or limit is not valid");
+      // Number rounds an `after` above 2^53, but that is beyond the end of the list either way.
+      return { postings: ledger.transfers(Number(after), Number(limit)) };
+    }
+    default:
+      throw new Rejected(404, "no such call");
+  }
+}
+
+function counter(method, url, body) {
+  const [command, ...args] = list(body);
+  check(["open", "link", "status", "deposit", "withdraw"].includes(command), "no such command");
+  ledger[command](...args);
+  return {};
+}
+
+async function readJson(request) {
+  const chunks = [];
+  let size = 0;
+  for await (const chunk of request) if ((size += chunk.length) <= MAX_BODY) chunks.push(chunk);
+  check(size <= MAX_BODY, "the body is too large", 413);
+  try {
+    return size ? JSON.parse(Buffer.concat(chunks).toString()) : null;
+  } catch {
+    throw new Rejected(400, "the body is not JSON");
+  }
+}
+
+const serve = (route) => async (request, response) => {
+  let status = 200;
+  let result;
+  try {
+    const body = await readJson(request);
+    result = route(request.method, new URL(request.url, "https://localhost"), body);
+  } catch (error) {
+    // An error stays an error, which the node repeats. It never becomes a refusal, which would be final.
+    if (!(error instanceof Rejected)) console.error(error);
+    status = error.status ?? 500;
+    result = { error: error.message };
+  }
+  // Every response waits, also a repeat, a lookup or a page: it may show what another call has not yet got onto the disk.
+  await ledger.durable();
+  response.writeHead(status, { "Content-Type": "application/json" }).end(JSON.stringify(result));
+};
+
+const tls = {
+  key: fs.readFileSync("server.key"),
+  cert: fs.readFileSync("server.crt"),
+  ca: fs.readFileSync("ca.crt"), // in place of the public CAs
+  requestCert: true, // without this, Node asks for no certificate and lets everybody in
+  rejectUnauthorized: true,
+};
+const server = https.createServer(tls, serve(connector));
+server.keepAliveTimeout = 0; // Node would close an idle connection after five seconds, perhaps just as it is reused
+server.listen(Number(PORT), HOST, () => {
+  // The other business is not on the node's port. Only this Unix user can reach it.
+  process.umask(0o077);
+  fs.rmSync("counter.sock", { force: true });
+  http.createServer(serve(counter)).listen("counter.sock");
+});
