@@ -3,6 +3,7 @@
 A mistake in locking shows only if calls overlap at the right moment, so each race is run many times.
 """
 
+import secrets
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -10,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
+from itertools import zip_longest
 from typing import TypeVar
 
 from interbank.connector import CLEARING, SETTLEMENT, SUSPENSE, UNAPPLIED, Posting
@@ -164,8 +166,9 @@ def paging_under_load(probe: Probe) -> None:
 @case(
     "rules 1, 2 and 7",
     "Kills during calls lose no answer, and leave no transfer half done.",
-    "Answers or the counter of positions are in memory, the answer and the balances are committed separately, or"
-    " the commit is asynchronous. If calls keep failing, the connector does not connect to its database again.",
+    "Answers or the counter of positions are in memory, the answer and the balances are committed separately, the"
+    " commit is asynchronous, or a repeat or a page shows what is not yet committed. If calls keep failing, the"
+    " connector does not connect to its database again.",
 )
 def kills(probe: Probe) -> None:
     probe.command("restart")
@@ -173,30 +176,104 @@ def kills(probe: Probe) -> None:
     start, sent = probe.begin_list(), ["lists of transfers on 4 connections, during the command `restart`"]
     probe.expect((short := probe.new(probe.second, SUSPENSE, 10), "insufficient_funds"))
     probe.set_balances({probe.second: 10})
-    probe.may_be_down, listed = True, list[Posting]()
+    listed = list[Posting]()
 
-    def write(source: str, name: str) -> None:
-        probe.insist(probe.round_trips(source, name, 5))
+    def follow() -> None:
+        listed.extend(probe.page(listed[-1].position if listed else start))
 
-    pairs = [(source, name) for source in (CLEARING, SETTLEMENT) for name in (probe.first, SUSPENSE)]
     for _ in range(_KILLS):
-        _race(writers := [partial(write, *pair) for pair in pairs])
-        known, errors = len(probe.answered), len(probe.errors)
-        with repeating(writers):
-            probe.run_command("restart")
-            last = len(probe.answered)
-        _race(writers)
-        if len(probe.errors) == errors:
-            raise CannotRun("no call failed during `commands.restart`, which must kill the connector's server too")
+        known, last = _restart_under_load(probe, probe.first, follow)
         probe.check_balances(sent)
-        earlier, listed = listed, probe.check_list(start)
-        if listed[: len(earlier)] != earlier:
-            raise Failure("positions have changed", sent, ["other positions than before for the same transfers"])
+        _expect_unchanged(listed, now := probe.check_list(start))
+        listed[:] = now
         transfers = [transfer for transfer, _ in probe.answered.values()]
         for repeated in ([short], transfers[max(0, known - 20) : known], transfers[max(0, last - 200) : last]):
             probe.send(repeated)
         probe.check_balances(["transfers from before the command `restart`, again"])
     probe.errors.clear()
+
+
+@case(
+    "rules 2, 3, 4 and 7",
+    "A restart changes nothing: no position, stored field, refusal, status or withdrawal.",
+    "Something is only in memory, or is rebuilt differently: positions are counted again, amounts are read back as"
+    " floating-point numbers, or a failed call keeps in memory what it has not written.",
+)
+def recovery(probe: Probe) -> None:
+    for name in ("restart", "withdraw", "freeze", "unfreeze"):
+        probe.command(name)
+    probe.begin(100)
+    start, first = probe.begin_list(), probe.first
+    # A refusal or a failed call may use up a position, and a ledger that counts again closes those gaps.
+    short, unknown = probe.new(first, SUSPENSE, 101), probe.new(CLEARING, f"nobody-{secrets.token_hex(8)}", 1)
+    credit = probe.new(CLEARING, first, 10, reference=' "Quoted", \\n; and\'|%20 ')
+    probe.expect((short, "insufficient_funds"), (unknown, "account_not_found"), (credit, APPLIED))
+    probe.attempt([other := probe.new(CLEARING, first, 7), replace(credit, amount_minor=11)])
+    probe.apply(other)
+    if probe.send([probe.new(SETTLEMENT, first, 2**53 + 1)]) == [APPLIED]:
+        probe.apply(probe.new(first, SETTLEMENT, 2**53 + 1))
+    probe.run_command("withdraw", ACCOUNT=first, AMOUNT_MINOR=5)
+    probe.balances[first] -= 5
+    earlier, listed = [transfer for transfer, _ in probe.answered.values()], probe.check_list(start)
+    probe.run_command("freeze", ACCOUNT=first)
+    try:
+        _restart_under_load(probe, probe.second)
+        if (account := probe.accounts([first]).get(first)) is None or account.status != "frozen":
+            raise Failure("expected a frozen account", ["the commands `freeze` and `restart`"], [str(account)])
+    finally:
+        probe.run_command("unfreeze", ACCOUNT=first)
+    probe.check_balances(["transfers, a failed call, and the commands `withdraw` and `restart`"])
+    _expect_unchanged(listed, probe.check_list(start))
+    probe.send(earlier)
+    probe.may_be_down = False  # or the errors that are due now would be repeated
+    for each in (credit, short, unknown):
+        probe.attempt([replace(each, amount_minor=2)])
+        probe.attempt([replace(each, reference="other")])
+    probe.may_be_down = True
+    probe.check_balances(["transfers from before the command `restart`, again"])
+    probe.errors.clear()
+
+
+@case(
+    "rule 2",
+    "The oldest transfers of the ledger, also those of earlier runs, are still known when they come again.",
+    "Ids are in a cache with a limit or an expiry, a start reads only the end of a log, or a job deletes them.",
+)
+def old_ids(probe: Probe) -> None:
+    probe.begin()
+    # In a whole run, the other cases have already put many more behind the oldest.
+    probe.insist(probe.round_trips(CLEARING, probe.first, 250))
+    for posting in probe.page(0, 10):
+        probe.answered[posting.transfer.id] = posting.transfer, APPLIED
+        probe.insist([posting.transfer])
+        probe.check_balances([f"again, from position {posting.position}:", *describe([posting.transfer])])
+
+
+def _restart_under_load(probe: Probe, customer: str, *readers: Callable[[], object]) -> tuple[int, int]:
+    """Return how many transfers had been answered before the command, and how many at its end."""
+
+    def write(source: str, name: str) -> None:
+        probe.insist(probe.round_trips(source, name, 5))
+
+    probe.may_be_down = True
+    writers = [partial(write, source, name) for source in (CLEARING, SETTLEMENT) for name in (customer, SUSPENSE)]
+    _race(writers)
+    known, errors = len(probe.answered), len(probe.errors)
+    with repeating([*writers, *readers]):
+        probe.run_command("restart")
+        last = len(probe.answered)
+    _race(writers)
+    if len(probe.errors) == errors:
+        raise CannotRun("no call failed during `commands.restart`, which must kill the connector's server too")
+    return known, last
+
+
+def _expect_unchanged(earlier: Sequence[Posting], now: Sequence[Posting]) -> None:
+    for before, after in zip_longest(earlier, now[: len(earlier)]):
+        if before != after:
+            got = [f"first {before.transfer.id} at {before.position}"]
+            got += [f"then  {after.transfer.id} at {after.position}" if after else "then  the end of the list"]
+            raise Failure("the list has changed", ["transfers(), before and after the command `restart`"], got)
 
 
 def _race(calls: Sequence[Callable[[], _Result]]) -> list[_Result]:

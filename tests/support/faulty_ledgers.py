@@ -416,6 +416,80 @@ class CommitsAsynchronously(Correct):
         del self.answered[lost.id]
 
 
+@fails("kills")
+class ListsBeforeTheCommit(Correct):
+    """Lists a transfer that is under way when the ledger dies, and that is lost."""
+
+    under_way = None
+
+    def transfer(self, transfers):
+        if self.is_down:
+            self.under_way = transfers[-1]
+        return super().transfer(transfers)
+
+    def transfers(self, after, limit):
+        self.wait()
+        with self.lock:
+            everything = [*self.applied, *([self.under_way] if self.is_down and self.under_way else [])]
+        return [Posting(*each) for each in enumerate(everything[after : after + limit], after + 1)]
+
+
+@fails("recovery")
+class CountsPositionsAgain(Correct):
+    """A refusal uses up a position, but only until the next start."""
+
+    forgotten = 0
+
+    def transfers(self, after, limit):
+        with self.lock:
+            answers = [each for n, each in enumerate(self.answered.values()) if n >= self.forgotten or not each[1]]
+        postings = [Posting(n, transfer) for n, (transfer, refusal) in enumerate(answers, 1) if not refusal]
+        return [each for each in postings if each.position > after][:limit]
+
+    def recover(self):
+        self.forgotten = len(self.answered)
+
+
+@fails("recovery")
+class RecoversOnlyTheIds(Correct):
+    recovered = frozenset()
+
+    def _answer(self, transfer):
+        return self.answered[transfer.id][1] if transfer.id in self.recovered else super()._answer(transfer)
+
+    def recover(self):
+        self.recovered = set(self.answered)
+
+
+@fails("recovery")
+class RecoversDoubles(Correct):
+    def recover(self):
+        self.applied = [replace(each, amount_minor=int(float(each.amount_minor))) for each in self.applied]
+
+
+@fails("recovery")
+class KeepsFreezesInMemory(Correct):
+    def recover(self):
+        self.statuses = {"carol": "closed"}
+
+
+@fails("recovery")
+class KeepsWithdrawalsInMemory(Correct):
+    def recover(self):
+        self.balances = dict.fromkeys(self.balances, 0)
+        for each in self.applied:
+            self.balances[each.debit] -= each.amount_minor
+            self.balances[each.credit] += each.amount_minor
+
+
+@fails("old-ids")
+class KeepsOnlyRecentIds(Correct):
+    def _answer(self, transfer):
+        if len(self.answered) > 400:
+            del self.answered[next(iter(self.answered))]
+        return super()._answer(transfer)
+
+
 class BooksReleasesTwice(Correct):
     """Reads meaning into references, which only a node's own transfers show. For the case ``cluster``."""
 
