@@ -118,9 +118,20 @@ export class Ledger {
     this.#record({ kind: "link", number: account.number, name });
   }
 
-  status(who, status) {
+  freeze(who) {
+    this.#setStatus(who, "frozen");
+  }
+
+  unfreeze(who) {
+    this.#setStatus(who, "active");
+  }
+
+  close(who) {
+    this.#setStatus(who, "closed");
+  }
+
+  #setStatus(who, status) {
     const account = this.#customer(who);
-    check(["active", "frozen", "closed"].includes(status), "a status is active, frozen or closed");
     check(account.status !== "closed", `${who} is closed`);
     check(status !== "closed" || account.balance === 0n, `${who} is not empty`);
     this.#record({ kind: "status", number: account.number, status });

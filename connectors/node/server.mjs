@@ -32,7 +32,7 @@ function connector(method, url, body) {
 
 function counter(method, url, body) {
   const [command, ...args] = list(body);
-  check(["open", "link", "status", "deposit", "withdraw"].includes(command), "no such command");
+  check(["open", "link", "freeze", "unfreeze", "close", "deposit", "withdraw"].includes(command), "no such command");
   ledger[command](...args);
   return {};
 }
@@ -74,7 +74,6 @@ const tls = {
   rejectUnauthorized: true,
 };
 const server = https.createServer(tls, serve(connector));
-server.keepAliveTimeout = 0; // Node would close an idle connection after five seconds, perhaps just as it is reused
 server.listen(Number(PORT), HOST, () => {
   // The other business is not on the node's port. Only this Unix user can reach it.
   process.umask(0o077);
