@@ -1,7 +1,8 @@
-"""Each reference connector (connectors/README.md) passes the whole conformance kit on PostgreSQL."""
+"""Each reference connector (connectors/README.md) passes the whole conformance kit."""
 
 import json
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -18,7 +19,7 @@ from orchestrator.example.plain_ledger import SCHEMA
 from orchestrator.supervisor.postmaster import find_programs
 from tests.support.postgres import PASSWORD, Postgres
 from tests.support.timing import wait_until
-from tests.support.tools import skip_for_lack_of
+from tests.support.tools import require_programs, skip_for_lack_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -70,12 +71,7 @@ class Institution:
         (thread := threading.Thread(target=supervise)).start()
         try:
             wait_until(is_listening, "the connector listens")
-            yield {
-                "url": f"https://127.0.0.1:{port}",
-                "ca": "ca.crt",
-                "certificate": "node.crt",
-                "key": "node.key",
-            }
+            yield served_at(port)
         finally:
             with lock:
                 stop.set()
@@ -83,14 +79,20 @@ class Institution:
             thread.join()
 
     def assert_conforms(self, ledger, **commands):
-        settings = {"ledger": ledger, "currency": "INR", "accounts": ACCOUNTS, "commands": commands}
-        (self.folder / "conform.yaml").write_text(json.dumps(settings))
-        command = [sys.executable, "-P", "-m", "orchestrator", "conform", "--junit", "results.xml"]
-        done = subprocess.run(
-            command, cwd=self.folder, env=self.environment, capture_output=True, text=True, check=False
-        )
-        assert done.returncode == 0, done.stdout + done.stderr
-        assert ElementTree.parse(self.folder / "results.xml").find(".//testcase[@name='cluster']") is not None
+        assert_conforms(self.folder, self.environment, ledger, ACCOUNTS, commands)
+
+
+def assert_conforms(folder, environment, ledger, accounts, commands):
+    settings = {"ledger": ledger, "currency": "INR", "accounts": accounts, "commands": commands}
+    (folder / "conform.yaml").write_text(json.dumps(settings))
+    command = [sys.executable, "-P", "-m", "orchestrator", "conform", "--junit", "results.xml"]
+    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert ElementTree.parse(folder / "results.xml").find(".//testcase[@name='cluster']") is not None
+
+
+def served_at(port):
+    return {"url": f"https://127.0.0.1:{port}", "ca": "ca.crt", "certificate": "node.crt", "key": "node.key"}
 
 
 @pytest.fixture
@@ -155,3 +157,61 @@ def test_the_connector_of_hordak_conforms(institution):
             restart=f"{CRASH} $(cat server.pid)",
             **status_commands("connector_link"),
         )
+
+
+class NodeBank:
+    """A copy of connectors/node in a folder with test certificates, as its README makes one."""
+
+    def __init__(self, folder):
+        self.folder, self.port = folder, reserve_port()
+        self.environment = os.environ | {
+            "HOST": "127.0.0.1",
+            "PORT": str(self.port),
+            "CURRENCY": "INR",
+            "PYTHONPATH": f"{ROOT}:{ROOT / 'client'}",
+        }
+        create_folder(folder)
+        shutil.copytree(ROOT / "connectors/node", folder, dirs_exist_ok=True)
+
+    def run(self, *lines, code=0):
+        for line in lines:
+            options = {"cwd": self.folder, "env": self.environment, "capture_output": True, "timeout": 60}
+            done = subprocess.run(["./bank", *line.split()], check=False, **options)
+            assert done.returncode == code, (line, done.stderr)
+
+
+@pytest.fixture
+def node_bank(tmp_path):
+    require_programs("node", "flock")
+    bank = NodeBank(tmp_path / "kit")
+    try:
+        bank.run("start")
+        yield bank
+    finally:
+        bank.run("stop")
+
+
+def test_the_connector_in_node_conforms(node_bank):
+    node_bank.run("open 1", "link 1 alice", "open 2", "link 2 bob", "open 3", "link 3 carol", "close carol")
+    node_bank.run("open 4", "deposit 4 500")
+    commands = {
+        "withdraw": './bank withdraw "$ACCOUNT" "$AMOUNT_MINOR"',
+        "freeze": './bank freeze "$ACCOUNT"',
+        "unfreeze": './bank unfreeze "$ACCOUNT"',
+        "restart": "./bank crash",
+    }
+    accounts = ACCOUNTS | {"unlinked": "4"}
+    assert_conforms(node_bank.folder, node_bank.environment, served_at(node_bank.port), accounts, commands)
+
+
+def test_the_journal_in_node_has_one_writer_drops_half_a_line_and_stops_at_a_damaged_one(node_bank):
+    """The kit cannot try these."""
+    journal = node_bank.folder / "journal.jsonl"
+    node_bank.run("start", code=1)
+    node_bank.run("open 1", "deposit 1 500", "deposit 1 70", "stop")
+    journal.write_bytes(journal.read_bytes()[:-5])
+    node_bank.run("start", "deposit 1 3", "crash", "withdraw 1 503")
+    node_bank.run("withdraw 1 1", code=1)
+    node_bank.run("stop")
+    journal.write_bytes(b"x" + journal.read_bytes())
+    node_bank.run("start", code=1)
