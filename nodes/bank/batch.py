@@ -220,7 +220,7 @@ async def _apply_with_own_ledger(
     """Return the late votes and then the responses, the last of which may be for a barrier, and the calls."""
     completions = [event for event in events if isinstance(event, Completion)]
     (prepares, attempts), overdue = participant.records_to_load(completions), participant.overdue(now_us)
-    aborts = [DecisionMessage(*each.key, each.epoch, commit=False) for each in (*attempts, *overdue)]
+    aborts = [DecisionMessage(*each.key, each.epoch, commit=False) for each in attempts]
     messages = [event for event in events if isinstance(event, Received)]
     await _load(state, [*messages, Received(prepares, [], aborts, None)], now_us)
     responses = []

@@ -7,7 +7,8 @@ own transactions. A prepare that passes the node's checks *waits* for the ledger
     waiting    otherwise          -> debited: its debit goes into the outbox (`nodes.core.outbox`), and is sent
     debited    applied            -> the checks run again; hold and vote yes, or else reverse the debit
     debited    refused            -> vote no
-    either     abort, restart     -> aborted; a debit that turns out to be applied is reversed
+    either     abort, restart, or a prepare of a newer epoch
+                                  -> aborted; a debit that turns out to be applied is reversed
 
 **A hold exists only once its debit is known to be applied.** So inquiries, heuristic decisions, backups and
 recoveries may go on taking every hold for a yes vote. An answer is committed together with all that follows from
@@ -17,6 +18,7 @@ it, and the vote comes after that commit, later than the acknowledgement of its 
 from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from interbank import connector
 from interbank.connector import Answer, Posting, Transfer
@@ -25,7 +27,7 @@ from nodes.core.models import (
     AttemptKey,
     Contradiction,
     DecisionMessage,
-    Outcome,
+    IdempotencyKey,
     Prepare,
     Reason,
     Record,
@@ -101,8 +103,8 @@ class OwnLedgerParticipant(Participant):
     def __init__(self, bank: str, ledger: Ledger, outbox: Outbox) -> None:
         super().__init__(bank, ledger, has_own_ledger=True)
         self.outbox = outbox
-        self._waiting: dict[AttemptKey, _Waiting] = {}
-        """Oldest first."""
+        self._waiting: dict[IdempotencyKey, _Waiting] = {}
+        """Oldest first. Such a transaction has no hold, and no entry of that epoch or a newer one."""
         self._cleared: AttemptKey | None = None
         """The attempt for which the ledger has just answered."""
         self._calls = dict.fromkeys((list, Lookup), 0)
@@ -110,7 +112,8 @@ class OwnLedgerParticipant(Participant):
 
     def is_waiting(self, attempt: AttemptKey) -> bool:
         """Return whether a vote on this attempt may still come."""
-        return attempt in self._waiting
+        waiting = self._waiting.get(attempt.key)
+        return waiting is not None and waiting.hold.epoch == attempt.epoch
 
     def records_to_load(self, completions: Sequence[Completion]) -> tuple[list[Prepare], list[AttemptKey]]:
         """Return the prepares that these completions may repeat, and the attempts that they may abort."""
@@ -122,7 +125,7 @@ class OwnLedgerParticipant(Participant):
             ids = (each.transfer.id if isinstance(each, Posting) else each.id for each in _answers(completion))
             rows = filter(None, map(self.outbox.unanswered.get, ids))
             attempts += [row.hold.attempt for row in rows if row.hold]
-        return [self._waiting[each].prepare for each in attempts if each in self._waiting], attempts
+        return [self._waiting[each.key].prepare for each in attempts if self.is_waiting(each)], attempts
 
     def backlog_age_us(self, now_us: int) -> int:
         """Return how long the oldest row has been without an answer."""
@@ -134,11 +137,15 @@ class OwnLedgerParticipant(Participant):
     def prepare(
         self, prepare: Prepare, *, has_consent: bool, is_replay: bool = False
     ) -> Vote | Contradiction | None:
-        """Like `Participant.prepare`. The hold of an older epoch is aborted, so that its debit is reversed."""
+        """Like `Participant.prepare`. An older attempt is aborted, so that its debit is reversed."""
         key = prepare.transaction.key
-        if self._cleared is None and AttemptKey(*key, prepare.epoch) in self._waiting:
-            return None
-        if (hold := self.ledger.holds.get(key)) is not None and hold.epoch < prepare.epoch:
+        if waiting := self._waiting.get(key):
+            is_repeated = replace(self._hold_for(prepare), at_us=waiting.hold.at_us) == waiting.hold
+            if is_repeated or waiting.hold.epoch > prepare.epoch:
+                return None
+            # Also if only its fields differ, because a yes would be taken for a vote on the new ones.
+            self.decide(DecisionMessage(*key, waiting.hold.epoch, commit=False))
+        elif (hold := self.ledger.holds.get(key)) is not None and hold.epoch < prepare.epoch:
             self.decide(DecisionMessage(*key, hold.epoch, commit=False))
         return super().prepare(prepare, has_consent=has_consent, is_replay=is_replay)
 
@@ -146,15 +153,17 @@ class OwnLedgerParticipant(Participant):
         """Like `Participant.decide`, and order the transfers that follow."""
         hold = self.ledger.holds.get(message.key)
         contradiction = super().decide(message)
-        if not message.commit:
-            self._waiting.pop(message.attempt, None)
+        waiting = self._waiting.get(message.key)
+        if waiting and not message.commit and message.epoch >= waiting.hold.epoch:
+            del self._waiting[message.key]
         if hold is not None and message.key not in self.ledger.holds:
             self._order((on_commit if message.commit else on_abort)(hold, self.outbox.link.generation))
         return contradiction
 
     def _place(self, prepare: Prepare, hold: Hold, debit: Account, credit: Account) -> Vote | None:
         to_look_up, outbox = accounts_to_look_up(hold), self.outbox
-        if hold.attempt == self._cleared or not (to_look_up or is_debited_first(hold)):
+        is_cleared = hold.attempt == self._cleared and not outbox.link.stopped
+        if is_cleared or not (to_look_up or is_debited_first(hold)):
             return super()._place(prepare, hold, debit, credit)
         is_behind = (
             len(outbox.unanswered) >= BACKLOG_MAX or self.backlog_age_us(self._now_us) >= BACKLOG_AGE_MAX_US
@@ -162,7 +171,7 @@ class OwnLedgerParticipant(Participant):
         # A debit from before a restart is reversed whatever happens, so its attempt cannot go on.
         if outbox.link.stopped or is_behind or debit_of(hold, outbox.link.generation).id in outbox.unanswered:
             return self._vote_no(prepare, Reason.BANK_UNAVAILABLE)
-        self._waiting[hold.attempt] = _Waiting(prepare, hold, self._now_us, outbox.last_number, to_look_up)
+        self._waiting[hold.key] = _Waiting(prepare, hold, self._now_us, outbox.last_number, to_look_up)
         return None
 
     # -- the ledger's answers ---------------------------------------------------
@@ -191,8 +200,9 @@ class OwnLedgerParticipant(Participant):
                 self._use_answer(answered, answer.refusal)
 
     def _use_accounts(self, attempt: AttemptKey, accounts: Mapping[str, connector.Account] | None) -> None:
-        if (waiting := self._waiting.get(attempt)) is None:
+        if not self.is_waiting(attempt):
             return
+        waiting = self._waiting[attempt.key]
         waiting.is_called = False
         if accounts is None:
             return
@@ -215,7 +225,7 @@ class OwnLedgerParticipant(Participant):
                 self.outbox.stop(f"the ledger has refused transfer {refused} ({refusal}), which it must accept")
             return
         attempt = row.hold.attempt
-        if attempt not in self._waiting:
+        if not self.is_waiting(attempt):
             # The tombstone keeps a repeated prepare from getting a yes for a debit that has been reversed.
             self.decide(DecisionMessage(*attempt.key, attempt.epoch, commit=False))
         elif refusal is not None:
@@ -228,21 +238,14 @@ class OwnLedgerParticipant(Participant):
     def _vote_now(self, attempt: AttemptKey) -> bool:
         """Vote on an attempt that the ledger allows, and return whether it has its hold."""
         self._cleared = attempt
-        vote = self.prepare(self._waiting.pop(attempt).prepare, has_consent=True)
+        vote = self.prepare(self._waiting.pop(attempt.key).prepare, has_consent=True)
         self._cleared = None
         if isinstance(vote, Vote):
             self._votes.append(vote)
         return isinstance(vote, Vote) and vote.kind is VoteKind.YES
 
     def _decline(self, attempt: AttemptKey, reason: Reason) -> None:
-        """Vote no, unless the transaction has moved on while this attempt waited. Its entry must be loaded."""
-        prepare = self._waiting.pop(attempt).prepare
-        entry = self._recorded.get(attempt.key)
-        is_superseded = attempt.key in self.ledger.holds or (
-            entry is not None and (entry.epoch >= attempt.epoch or entry.outcome is Outcome.COMMITTED)
-        )
-        vote = Vote(*attempt.key, attempt.epoch, VoteKind.NO, reason)
-        self._votes.append(vote if is_superseded else self._vote_no(prepare, reason))
+        self._votes.append(self._vote_no(self._waiting.pop(attempt.key).prepare, reason))
 
     def _order(self, transfers: Sequence[Transfer]) -> None:
         for transfer in transfers:
@@ -251,18 +254,18 @@ class OwnLedgerParticipant(Participant):
     # -- the end of a batch -----------------------------------------------------
 
     def overdue(self, now_us: int) -> list[AttemptKey]:
-        """Return the attempts that have waited too long without a debit. Load their entries, and `shed` them."""
+        """Return the attempts that have waited too long without a debit, to `shed` after the batch's events."""
         is_stopped = bool(self.outbox.link.stopped)
         return [
-            attempt
-            for attempt, each in self._waiting.items()
+            each.hold.attempt
+            for each in self._waiting.values()
             if not each.is_debited and (is_stopped or not 0 <= now_us - each.since_us < WAIT_MAX_US)
         ]
 
     def shed(self, attempts: Sequence[AttemptKey]) -> None:
         """Vote no on those of the `overdue` attempts that still wait."""
         for attempt in attempts:
-            if attempt in self._waiting:
+            if self.is_waiting(attempt):
                 self._decline(attempt, Reason.BANK_UNAVAILABLE)
 
     def begin_generation(self, generation: str) -> None:
