@@ -21,7 +21,7 @@ from nodes.core.followups import capture_of, refund_of, void_of
 from nodes.core.models import DecisionMessage, Kind, Prepare, Reason, Transaction, VoteKind
 from nodes.storage import database_at
 from nodes.wire.codec import decisions_to_proto, prepares_to_proto, votes_from_proto
-from tests.support.every_kind import order
+from tests.support.every_kind import opening, order
 from tests.support.memory_ledger import MemoryLedger
 
 PATIENCE_S = 30
@@ -228,6 +228,45 @@ async def test_a_newer_epoch_reverses_the_debit_of_the_older_one(node, ledger):
     await node.decide(paid, True, epoch=2)
     await node.drain()
     assert balances(ledger) == {"alice": 40, CLEARING: 60}
+
+
+async def test_a_newer_epoch_aborts_an_attempt_that_waits(node, ledger):
+    with ledger.lock:
+        await node.begin(paid := payment(5, "carol@SBI", "bob@COOP"))
+        await node.begin(paid, epoch=2)
+    assert (await node.vote(paid, epoch=2)).kind is VoteKind.YES
+    assert (*paid.key, 1) not in node.votes
+
+
+async def test_other_fields_under_an_attempt_that_waits_get_no_yes(node, ledger):
+    with ledger.lock:
+        await node.begin(paid := payment(1))
+        await node.begin(replace(paid, amount_minor=99))
+    assert (await node.vote(paid)).kind is VoteKind.ABORTED
+    await node.drain()
+    assert balances(ledger) == {"alice": 100}
+
+
+async def test_a_debit_on_which_the_connector_always_raises_is_no_difference_and_a_correction_drops_it(
+    node, ledger
+):
+    await node.pay(payment(1))
+    transfer = ledger.transfer
+    ledger.transfer = lambda items: (
+        lose(items) if any(each.amount_minor == 13 for each in items) else transfer(items)
+    )
+    await node.begin(payment(13))
+    await until(lambda: node.status.error)
+    assert await node.reconcile() == await node.reconcile(correct=True) == {}
+    await node.pay(payment(2))
+    assert balances(ledger) == {"alice": 97, CLEARING: 3}
+
+
+@pytest.mark.parametrize(
+    ("amount_minor", "reason"), [(0, Reason.ACCOUNT_EXISTS), (5, Reason.OPENING_BALANCE_DIFFERS)]
+)
+async def test_the_switch_opens_no_account(node, amount_minor, reason):
+    assert (await node.vote(opening("erin", amount_minor, "COOP"))).reason is reason
 
 
 async def test_a_credit_that_a_closed_account_refuses_goes_to_unapplied(node, ledger):
