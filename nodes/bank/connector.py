@@ -125,7 +125,7 @@ class LedgerClient:
         for transfer in (each.transfer for each in page):
             texts = transfer.id, transfer.debit, transfer.credit, transfer.reference
             is_text = all(text.isascii() and text.isprintable() and 0 < len(text) <= 255 for text in texts)
-            if not (is_text and 0 < transfer.amount_minor <= BALANCE_MAX):
+            if not (is_text and transfer.currency in EXPONENTS and 0 < transfer.amount_minor <= BALANCE_MAX):
                 raise LedgerError("transfers: one has an amount or a text that no node sends")
         return page
 
