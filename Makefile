@@ -64,8 +64,9 @@ test: setup ## the rules, and each feature once with real processes
 test-slow: setup ## all other tests: faults, variants, the guides, and short versions of the long runs
 	$(PYTEST) -m slow
 
-simulate: setup ## 10,000 simulated schedules; SCHEDULES=n, SEED=n, JOBS=n
+simulate: setup ## 10,000 simulated schedules, and a fifth as many with own ledgers; SCHEDULES=n, SEED=n, JOBS=n
 	$(PY) -m tests.simulation.simulator --schedules $(or $(SCHEDULES),10000) --seed $(or $(SEED),0) --jobs $(or $(JOBS),1)
+	$(PY) -m tests.simulation.simulator --schedules $$((($(or $(SCHEDULES),10000) + 4) / 5)) --seed $$((9000000 + $(or $(SEED),0) / 5)) --jobs $(or $(JOBS),1)
 
 .PHONY: model
 model: setup ## check every state of small clusters within bounds; BOUNDS="--payments 2 --epochs 2 --streams 1 --inquiries 0"

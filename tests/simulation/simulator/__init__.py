@@ -20,7 +20,7 @@ WHAT FAILS. Each schedule picks its own rate for each of these faults:
 - shells are killed during a call; users cancel payments, reuse ids and are suspended
 - the gateway sends a prepare that nobody authorized, or a follow-up that breaks a rule
 - limits and caps change at any time; the clock reaches midnight, or any deadline; a mandate's payer is disabled
-- a limit in the real code is tiny (`World._vary`)
+- a limit in the real code is tiny (`World.vary`)
 
 Half of the schedules run the *real streams*, from the gateway's `BankConnection` to the bank's `Transact`, over a
 network that delivers in order, as TCP does. Those schedules also take snapshots. The other half have no streams:
@@ -34,7 +34,15 @@ In one out of four, each node has two replicas over a shared database, with thes
 - a write is lost, arrives late, or is visible without being acknowledged; that includes taking the lease
 - a failover takes back unacknowledged writes, and the old primary may keep answering reads
 
-WHAT IS CHECKED. Invariants I1 to I14 and I17 to I27, listed in invariants.py. Each batch of a node is checked
+From seed 9,000,000 on, one or more banks have their *own ledger*, with these faults as well:
+
+- calls are slow, overtake each other, are lost, lose their answer, or take effect after their timeout
+- the ledger crashes within a call; one of its three calls keeps failing; its connector breaks the contract
+- other business moves cash, and freezes or closes accounts, also between a vote and its decision
+- the ledger is restored from a backup; the node loses its outbox; an operator reconciles at any time
+- after the schedule, the node starts from an old copy of its disk
+
+WHAT IS CHECKED. Invariants I1 to I14 and I17 to I32, listed in invariants.py. Each batch of a node is checked
 before its messages are sent, each reader against the disk, and the disks after each phase. At the end no client
 may be waiting, no money may be held, no request may be open, and the banks must know of every revocation.
 
@@ -42,6 +50,7 @@ HOW TO RUN IT. The same seed gives exactly the same events. The simulator must c
 bug), and reach every row of the protocol's state tables, every kind of commit and every reason for a decline.
 
     python -m tests.simulation.simulator --schedules 10000 --jobs 2    search for violations
+    python -m tests.simulation.simulator --seed 9000000 --schedules 9  the same with own ledgers
     python -m tests.simulation.simulator --seed 37 --log               print every event of one schedule
     python -m tests.simulation.simulator --schedules 3000 --rows       count how often each row is reached
     python -m tests.simulation.simulator.mutation                      show how each mutant is caught
@@ -55,6 +64,8 @@ WHERE TO READ. nodes/core/__init__.py explains the protocol. Then, in this order
     replica_faults.py                   the same for schedules with replicas
     stream_faults.py                    the same for schedules with real streams
     kinds.py, checkout.py               the events of mixed schedules, and of those with checkout
+    own_ledger_faults.py                the same for schedules with own ledgers, and their end
+    institution.py, own_ledger_bank.py  such a ledger with its calls; its node, and a reconciliation
     world.py, network.py, disk.py       the state of a schedule: processes, messages in transit, disks
     process.py                          a node's queue, its step in progress, and the store that suspends
     replicas.py, database.py            the competition for a lease, and the shared database with its failovers
@@ -69,6 +80,7 @@ WHERE TO READ. nodes/core/__init__.py explains the protocol. Then, in this order
     stream_checks.py                    what the gateway's engine must send, and what it must withhold
     snapshot_checks.py                  what a consistent snapshot must contain
     told_checks.py                      what a deposed leader or a follower may still say
+    own_ledger_checks.py                each transfer, call and vote of a bank with its own ledger
     store_checks.py                     the stores' query results, and the detection of stale copies
     coverage.py                         the rows of the state tables
     mutants.py, mutation.py             the deliberate bugs, and the code that applies them
@@ -90,6 +102,7 @@ The rest has a stand-in, and is tested in tests/unit and tests/integration:
     taking a snapshot           `Gateway.start_snapshot` replaces `SnapshotManager`; the barrier is real
     a bank's handshake          `Gateway.start_handshake` and `bank.compare` replace CompareHeads
     when a bank inquires        `Bank.ask` replaces `nodes.bank.gateway_client`
+    a connector, its threads    institution.py replaces `nodes.bank.connector`
     PostgreSQL and its store    database.py, over the SQLite store; the lease's timer is real
     the election, forwarding    replicas.py; a forwarded call is a message that is delayed or lost
 
@@ -123,6 +136,9 @@ HOW TO READ THE LOG. Each line of ``--log`` has the time in ms, the event and it
     wake NODE; down deposed NODE   a leader that has lost the lease continues; it notices, and its term ends
     write NODE HOW; late write     a write to a shared database fails; a late one arrives
     failover NODE WHAT STALE       the standby is promoted; STALE is whether the old primary stays up
+    call, answer, fail BANK ...    BANK calls its own ledger; the call ends with a result, or with an error
+    transfer BANK ...              that ledger applies or refuses a transfer for the first time
+    reconcile BANK CORRECT         an operator begins to reconcile, and CORRECT is whether to correct
     faults stop                    the liveness phase begins
 
 HOW TO EXTEND IT. A new invariant is a function in invariants.py, listed in `SAFETY` or `LIVENESS`, or a check of

@@ -210,7 +210,7 @@ class Bank(Process):
         world.maybe_crash(self.name, "before answering")
         if stream.write is not None:
             self._engine._send(replace(response, stream=stream.write))
-        elif response.number == 0:
+        elif response.number == 0 and not response.votes:
             world.network.send(self.name, GATEWAY, "receive_opening", (stream.epoch, response.in_doubt))
         else:
             answer = stream.epoch, self.state.chain.head, response.votes, response.contradictions

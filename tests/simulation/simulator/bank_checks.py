@@ -88,7 +88,7 @@ class BankBatchChecks(NamedTuple):
     def _check_durable(self) -> None:
         """Check that the disk has everything that the responses may rest on."""
         bank, disk = self.bank, self.world.disks[self.bank.name]
-        head, kept = read_head(disk), read_holds(disk)
+        head, kept = read_head(disk, bank.name), read_holds(disk)
         is_durable = head == bank.state.chain.head and head.last_sequence == bank.ledger.last_sequence
         require(is_durable, f"I17 {bank.name} responds only when its journal is durable", head)
         is_durable = len(kept) == len(bank.ledger.holds) and {*kept} == {*bank.ledger.holds.values()}
@@ -135,7 +135,7 @@ class BankBatchChecks(NamedTuple):
     def _is_within_limits(self, account: Account | None) -> bool:
         assert account is not None, "the accounts of a hold stay cached"
         balance_max = self.world.balance_max
-        floor = 0 if account.is_customer else -balance_max
+        floor = 0 if account.is_customer and not account.is_external else -balance_max
         incoming = self.bank.ledger.incoming.get(account.name, 0)
         return (
             floor <= account.posted - account.held - account.reserved and account.posted + incoming <= balance_max

@@ -99,6 +99,19 @@ class BaseEvents:
         self._world.start(node)
         self.deliver_in_order("open", "receive_opening")
 
+    def settle(self) -> None:
+        """Start the nodes that have no leader, and complete the handshakes."""
+        for node in NODES:
+            if self._world.process(node) is None:
+                self._world.start(node)
+        for bank in BANKS:
+            if (gateway := self._world.gateway) and not gateway.connections[bank].is_connected:
+                self._world.open_stream(bank)
+        for _ in range(2):
+            self.deliver_in_order("open", "receive_opening")
+            for node in self._world.list_busy():
+                self._world.process_batch(node)
+
     def break_stream(self) -> None:
         """Break a bank's stream: messages in transit are lost, and the gateway notices."""
         world, bank = self._world, self._rng.choice(BANKS)

@@ -236,17 +236,17 @@ class GatewayBatchChecks(NamedTuple):
         )
         is_dated = decision.decided_at_us == self.before.now_ms * 1000
         require(is_dated, "I9 each decision records its time", decision)
+        vetoes = [observer.no.get((bank, attempt)) for bank in banks]
         if decision.is_committed:
             have_agreed = all((bank, attempt) in observer.yes for bank in banks)
             require(have_agreed, "I2 a commit has a yes vote from every bank", decision)
-        elif decision.reason is Reason.BANK_UNAVAILABLE:
+        elif decision.reason is Reason.BANK_UNAVAILABLE and decision.reason not in vetoes:
             waited_us = decision.decided_at_us - decision.created_at_us
             require(waited_us >= TIMEOUT_MS * 1000, "I10 the gateway waits for votes until the deadline", decision)
             is_late = decision.created_at_us / 1000 + TIMEOUT_MS > self.world.faults_end_ms
             require(not is_late, "I10 no payment times out once the faults have stopped", decision)
         elif self._was_prepared(key) and decision.reason not in _OWN_REASONS:
-            is_rejected = decision.reason in [observer.no.get((bank, attempt)) for bank in banks]
-            require(is_rejected, "I10 a decline has the reason of a bank's no vote", decision)
+            require(decision.reason in vetoes, "I10 a decline has the reason of a bank's no vote", decision)
         transaction, times = decision.transaction, (decision.payer_voted_at_us, decision.payee_voted_at_us)
         arrived = tuple(
             observer.voted_at_us.get((bank, attempt), 0)

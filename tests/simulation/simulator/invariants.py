@@ -39,6 +39,16 @@ checks of I4.
     I27  a request, a cancellation, an expiry of a request and a revocation need no bank and reach none, and are
          recorded only if they commit
 
+These are about a bank with its own ledger, and are checked in own_ledger_checks.py:
+
+    I28  a transfer is stored before it is sent, and its id has one content; money moves on only after a commit,
+         and back only otherwise; nothing leaves suspense that was not put there for that attempt
+    I29  no hold and no yes vote exists without its applied debit and its active accounts; no vote is forgotten
+    I30  calls and the outbox are bounded; nothing is debited late; a debit follows the credits ordered before it
+    I31  the node stops only after a restore, a correction or a breach of the contract, and then orders nothing
+         and votes no; one correction suffices; a reconciliation finds no difference without such a cause
+    I32  in the end the outbox is empty, and every account of the ledger is exact, so no restore goes unnoticed
+
 Approvals and charges are follow-ups, so the checks of I19 on each start and each vote apply I25 and I26 too.
 
 The checks in `SAFETY` hold at every moment, and those in `LIVENESS` once faults have stopped and everything is
@@ -46,7 +56,7 @@ delivered. test_invariants.py shows that each of them can fail.
 """
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -89,6 +99,8 @@ class Evidence(NamedTuple):
     balance_max: int
     observer: Observer
     windows: Sequence[Window] = ()
+    own_ledgers: Collection[str] = ()
+    """The banks whose accounts have only net flows."""
 
     def list_committed(self, after: int = 0, until: int | None = None) -> list[Transaction]:
         """Return the payments that committed with a sequence in (after, until]."""
@@ -110,7 +122,7 @@ def _check(world: World, invariants: "tuple[Invariant, ...]") -> None:
     banks = {name: read_ledger(world.disks[name]) for name in BANKS}
     outbox = {saved[:2]: saved for saved in read_outbox(world.disks[OUTBOX])}
     windows = finish(open_store(GATEWAY, world.disks[GATEWAY]).windows()) if world.is_mixed else ()
-    evidence = Evidence(decisions, banks, outbox, world.balance_max, world.observer, windows)
+    evidence = Evidence(decisions, banks, outbox, world.balance_max, world.observer, windows, world.institutions)
     for invariant in invariants:
         invariant(evidence)
 
@@ -136,10 +148,10 @@ def i1_money_is_conserved(evidence: Evidence) -> None:
                 sign = has_left - was_received
             in_transit[decision.transaction.currency] += decision.transaction.amount_minor * sign
     for currency, (users, banks) in CURRENCIES.items():
-        owned = sum(evidence.banks[bank].accounts[user][0] for bank in banks for user in users)
+        owned = sum(evidence.banks[bank].accounts.get(user, (0, 0))[0] for bank in banks for user in users)
         if currency == "INR":
             owned += sum(evidence.banks[bank].accounts.get(NEW_USER, (0, 0))[0] for bank in banks)
-        paid_in = OPENING_MINOR * len(users) * len(banks)
+        paid_in = OPENING_MINOR * len(users) * len({*banks}.difference(evidence.own_ledgers))
         found = currency, owned, in_transit[currency], paid_in
         require(owned + in_transit[currency] == paid_in, "I1 money is conserved", found)
 
@@ -195,7 +207,7 @@ def i5_balances_stay_within_their_limits(evidence: Evidence) -> None:
         incoming = sum_incoming(ledger_rows.holds)
         for account, (posted, held) in ledger_rows.accounts.items():
             if not account.startswith("@paid-in"):
-                floor = -evidence.balance_max if account.startswith("@") else 0
+                floor = -evidence.balance_max if account.startswith("@") or name in evidence.own_ledgers else 0
                 is_within = floor <= posted - held and posted + incoming[account] <= evidence.balance_max
                 found = account, posted, held, incoming[account]
                 require(is_within, f"I5 balances at {name} stay within their limits", found)
@@ -374,7 +386,8 @@ def i24_accounts_exist_once_opened(evidence: Evidence) -> None:
             rules.list_opened(each for each in ledger_rows.journal if each.outcome == Outcome.COMMITTED)
         )
         stored = sorted(account for account in ledger_rows.accounts if not account.startswith("@"))
-        require(stored == opened, f"I24 {name} has exactly the accounts that it has opened", (stored, opened))
+        is_right = stored == opened or name in evidence.own_ledgers
+        require(is_right, f"I24 {name} has exactly the accounts that it has opened", (stored, opened))
 
 
 def i25_requests_end_at_most_once(evidence: Evidence) -> None:

@@ -29,7 +29,8 @@ class KindEvents:
         self._world = world
         self._rng = world.rng
         self._base = base
-        self._accounts = [(user, world.rng.choice(BANKS)) for user in world.rng.sample(USERS, 2)]
+        banks = *BANKS, *[*world.institutions][:1] * 4
+        self._accounts = [(user, world.rng.choice(banks)) for user in world.rng.sample(USERS, 2)]
         if world.has_opens:
             self._accounts[1] = NEW_USER, world.rng.choice(BANKS)
 
@@ -157,7 +158,7 @@ class KindEvents:
         account = user, bank = self._rng.choice(self._accounts)
         self._world.trace("scenario: empty and close", user, bank)
         stored = read_accounts(self._world.disks[bank]).get(user)
-        if available_minor := stored.available if stored else 0:
+        if available_minor := max(0, stored.available) if stored else 0:
             self._world.callers.submit(self._by_operator(Kind.WITHDRAWAL, account, available_minor))
             self._base.deliver_in_order(*STAGES)
         other = self._rng.choice((self._draw_original, self._draw_funding, self._draw_status_change))

@@ -1,8 +1,8 @@
 """The mutants: deliberate bugs, one per line. In ``owner.function``, the text ``right`` becomes ``wrong``.
 
 A test names any mutant whose text is no longer there. Move it to where the rule is now, with an equivalent bug.
-Give a new mutant the seed 0, or 1 if payments alone cannot reveal it, or 5 if it needs a payment request, and run
-`make mutants OPTIONS="--update-seeds NAME"`.
+Give a new mutant the seed 0, or 1 if payments alone cannot reveal it, or 5 if it needs a payment request, or
+9000000 if it needs a bank's own ledger, and run `make mutants OPTIONS="--update-seeds NAME"`.
 
 Some reproduce bugs of other systems: Seata#152 and #3220 (no tombstone), #4073 (an abort of an unknown
 transaction is not recorded), #3387 (off by one), #2848 (restores the earlier state); dtm#453 (a duplicate
@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 from interbank import Outbox, OutboxSender, PaymentView, outbox_sender
 from nodes.bank import batch as bank_batch
+from nodes.bank import reconciliation
 from nodes.bank import service as bank_service
 from nodes.bank.engine import BankEngine
 from nodes.bank.service import BankService
@@ -30,16 +31,20 @@ from nodes.core import (
     heuristic,
     ledger,
     mandates,
+    own_ledger,
     participant,
     payment_requests,
     settlement,
+    transfers,
 )
+from nodes.core import outbox as ledger_outbox
 from nodes.core.coordinator import Coordinator
 from nodes.core.hash_chain import HashChain
 from nodes.core.lease import LeaseTimer
 from nodes.core.ledger import Ledger
 from nodes.core.limits import Limiter
 from nodes.core.models import Decision
+from nodes.core.own_ledger import OwnLedgerParticipant
 from nodes.core.participant import Participant
 from nodes.core.settlement import Debt, Window, Windows
 from nodes.core.totals import Totals
@@ -225,7 +230,7 @@ MUTANTS = [
     Mutant(0, "lets no bank owe another", participant, "_check_funds", "-BALANCE_MAX", "0"),
     Mutant(2979, "ignores incoming in the balance limit", participant, "_check_funds", "credit.posted + incoming_minor", "credit.posted"),
     Mutant(21, "declines a payment that reaches the balance limit", participant, "_check_funds", "amount_minor > BALANCE_MAX", "amount_minor >= BALANCE_MAX"),
-    Mutant(3, "assumes that every payer has an account", Participant, "_vote_first", "if hold.debit_account[:1] != \"@\":", "if False:"),
+    Mutant(3, "assumes that every payer has an account", Participant, "_vote_first", "self._new_account(hold.debit_account, hold.currency)", "Account(hold.debit_account, hold.currency)"),
     Mutant(813, "debits an account in another currency", participant, "_check_funds", "debit.currency != hold.currency or ", ""),
     Mutant(450, "credits an account in another currency", participant, "_check_funds", " or credit.currency != hold.currency", ""),
     Mutant(570, "lets incoming money be spent", Participant, "_vote_first", "_check_funds(hold, debit,", "_check_funds(hold, debit and replace(debit, posted=debit.posted + ledger.incoming.get(debit.name, 0)),"),
@@ -490,8 +495,8 @@ MUTANTS = [
     Mutant(496, "lets a follow-up name other accounts", Participant, "_check_reference", " or accounts != [original.debit_account, original.credit_account]", ""),
     Mutant(338, "accepts an early expiry", Participant, "_check_reference", "if hold.kind is Kind.EXPIRY and", "if False and"),
     Mutant(599, "does not load the follow-ups of a journal", bank_batch, "_load", "await state.store.load_followups(references.union(map(end_key, mandates)))", "{}"),
-    Mutant(278, "lets a refund overdraw", participant, "_check_funds", "if not debit.is_customer:", "if not debit.is_customer or hold.kind is Kind.REFUND:"),
-    Mutant(13, "lets a withdrawal overdraw", participant, "_check_funds", "if not debit.is_customer:", "if not debit.is_customer or hold.kind is Kind.WITHDRAWAL:"),
+    Mutant(278, "lets a refund overdraw", participant, "_check_funds", "if not debit.is_customer or", "if not debit.is_customer or hold.kind is Kind.REFUND or"),
+    Mutant(13, "lets a withdrawal overdraw", participant, "_check_funds", "if not debit.is_customer or", "if not debit.is_customer or hold.kind is Kind.WITHDRAWAL or"),
     Mutant(14, "lets reserved money be spent", participant, "_check_funds", "else debit.available", "else debit.posted - debit.held"),
     Mutant(13, "pays a capture from the available balance", participant, "_check_funds", "debit.reserved if hold.kind in ENDINGS else ", ""),
     Mutant(28, "keeps the rest of a partial capture reserved", ledger, "post_to", " + record.released_minor", ""),
@@ -702,5 +707,91 @@ MUTANTS = [
     Mutant(65, "lets a merchant grant itself a mandate", consent, "_may_order", "return not other_initiator", "return not other_initiator or transaction.kind is Kind.MANDATE"),
     Mutant(25, "lets a bank vote on what needs no bank", consent, "_may_order", "return False", "return True"),
     Mutant(5, "omits the mandate from the fingerprint", consent, "fingerprint", "if mandate else", "if False else"),
+    # -- a bank's own ledger: the transfers of each kind
+    Mutant(9000000, "does not look up the payee", own_ledger, "accounts_to_look_up", "[hold.credit_account] if hold.kind", "[] if hold.kind"),
+    Mutant(9000005, "does not look up the payer of a capture", own_ledger, "accounts_to_look_up", "[hold.debit_account, hold.credit_account]", "[hold.credit_account]"),
+    Mutant(9000034, "looks up the accounts of a void", own_ledger, "accounts_to_look_up", "hold.kind in RELEASES or ", ""),
+    Mutant(9000000, "looks up the accounts of a termination", own_ledger, "accounts_to_look_up", " or hold.kind is Kind.TERMINATION", ""),
+    Mutant(9000005, "does not debit a refund first", own_ledger, "is_debited_first", "hold.kind in _DEBITED_FIRST", "hold.kind in _DEBITED_FIRST - {Kind.REFUND}"),
+    Mutant(9000020, "does not debit a charge first", own_ledger, "is_debited_first", "hold.kind in _DEBITED_FIRST", "hold.kind in _DEBITED_FIRST - {Kind.CHARGE}"),
+    Mutant(9000001, "does not debit an authorization", own_ledger, "is_debited_first", "hold.kind in _DEBITED_FIRST", "hold.kind in _DEBITED_FIRST - {Kind.AUTHORIZATION}"),
+    Mutant(9000016, "debits a capture again", own_ledger, "is_debited_first", "hold.kind in _DEBITED_FIRST", "hold.kind in {*_DEBITED_FIRST, Kind.CAPTURE}"),
+    Mutant(9000005, "leaves a voided authorization in suspense", own_ledger, "on_commit", "if is_payers_bank else []", "if False else []"),
+    Mutant(9000005, "releases an authorization at the payee's bank too", own_ledger, "on_commit", "SUSPENSE, payer, hold.amount_minor)] if is_payers_bank else []", "SUSPENSE, ledger_name(payer), hold.amount_minor)]"),
+    Mutant(9000002, "pays out an authorization", own_ledger, "on_commit", "not in TRANSFERS", "not in {*TRANSFERS, Kind.AUTHORIZATION}"),
+    Mutant(9000000, "pays an incoming payment out of suspense", own_ledger, "on_commit", "SUSPENSE if is_payers_bank else ledger_name(payer)", "SUSPENSE"),
+    Mutant(9000000, "leaves the rest of a capture in suspense", own_ledger, "on_commit", "if hold.released_minor and is_payers_bank", "if False"),
+    Mutant(9000000, "gives both transfers of a capture one id", own_ledger, "on_commit", "\"rest\"", "\"end\""),
+    Mutant(9000002, "does not reverse the debit of an abort", own_ledger, "on_abort", "if not is_debited_first(hold)", "if True"),
+    Mutant(9000000, "returns the money of an aborted capture", own_ledger, "on_abort", "if not is_debited_first(hold)", "if not (is_customer(hold.debit_account) and hold.amount_minor)"),
+    Mutant(9000007, "settles clearing against itself", transfers, "ledger_name", "CLEARING if counterparty_bank(name) else SETTLEMENT", "CLEARING"),
+    Mutant(9000002, "uses one id in every epoch", transfers, "_transfer", "sha256(reference.encode())", "sha256(str(reference.split()[:2] + reference.split()[3:]).encode())"),
+    Mutant(9000000, "uses one id in every generation", transfers, "_transfer", "sha256(reference.encode())", "sha256(str(reference.split()[:-1]).encode())"),
+    Mutant(9000007, "redirects a transfer under its refused id", own_ledger, "redirected", "f\"{refused.reference}{_IN_PLACE_OF}{customer}\"", "refused.reference"),
+    # -- its votes
+    Mutant(9000000, "votes yes without asking the ledger", OwnLedgerParticipant, "_place", "if is_cleared or", "if True or"),
+    Mutant(9000000, "votes yes after the lookup, without the debit", OwnLedgerParticipant, "_use_accounts", "elif is_debited_first(waiting.hold)", "elif False"),
+    Mutant(9000005, "debits before the lookup", OwnLedgerParticipant, "_take_transfers", "each.is_debited or each.to_look_up", "each.is_debited"),
+    Mutant(9000001, "takes a refused debit for applied", OwnLedgerParticipant, "_use_answer", "elif refusal is not None", "elif False"),
+    Mutant(9000001, "reverses a refused debit", OwnLedgerParticipant, "_use_answer", "    if refusal is None:\n        self._order", "    if True:\n        self._order"),
+    Mutant(9000002, "keeps a debit that nothing waits for", OwnLedgerParticipant, "_use_answer", "    if refusal is None:\n        self._order", "    if False:\n        self._order"),
+    Mutant(9000020, "leaves no tombstone for a reversed debit", OwnLedgerParticipant, "_use_answer", "self.decide(DecisionMessage(*attempt.key, attempt.epoch, commit=False))", "pass"),
+    Mutant(9000000, "keeps the debit if the second check fails", OwnLedgerParticipant, "_vote_now", "return isinstance(vote, Vote) and vote.kind is VoteKind.YES", "return True"),
+    Mutant(9000001, "does not record a late no", OwnLedgerParticipant, "_decline", "self._vote_no(self._waiting.pop(attempt.key).prepare, reason)", "self._waiting.pop(attempt.key) and Vote(*attempt.key, attempt.epoch, VoteKind.NO, reason)"),
+    Mutant(9000000, "forgets a late vote", OwnLedgerParticipant, "_vote_now", "self._votes.append(vote)", "pass"),
+    Mutant(9000010, "takes a frozen account for active", own_ledger, "_check_account", "== \"active\"", "!= \"closed\""),
+    Mutant(9000024, "takes an account that is not linked for active", own_ledger, "_check_account", "return Reason.PAYER_ACCOUNT_NOT_FOUND if is_payer else Reason.PAYEE_ACCOUNT_NOT_FOUND", "return Reason.NONE"),
+    Mutant(9000005, "takes a failed lookup for a missing account", OwnLedgerParticipant, "complete", "None if error else accounts", "accounts"),
+    Mutant(9000002, "goes on waiting after an abort", OwnLedgerParticipant, "decide", "del self._waiting[message.key]", "pass"),
+    Mutant(9000006, "stops waiting at the abort of an older epoch", OwnLedgerParticipant, "decide", " and message.epoch >= waiting.hold.epoch", ""),
+    Mutant(9000002, "aborts an attempt whose prepare is repeated", OwnLedgerParticipant, "prepare", "if is_repeated or ", "if "),
+    Mutant(9000000, "lets an older epoch abort an attempt that waits", OwnLedgerParticipant, "prepare", " or waiting.hold.epoch > prepare.epoch", ""),
+    Mutant(9000016, "replaces a hold without reversing its debit", OwnLedgerParticipant, "prepare", "self.decide(DecisionMessage(*key, hold.epoch, commit=False))", "pass"),
+    Mutant(9000000, "takes an older epoch's answer for the newer one's", OwnLedgerParticipant, "is_waiting", " and waiting.hold.epoch == attempt.epoch", ""),
+    Mutant(9000000, "orders a debit from before a restart again", OwnLedgerParticipant, "_place", " or debit_of(hold, outbox.link.generation).id in outbox.unanswered", ""),
+    Mutant(9000007, "does not load what a late vote needs", bank_batch, "_apply_with_own_ledger", "Received(prepares, [], aborts, None)", "Received([], [], aborts, None)"),
+    Mutant(9000002, "does not load the entry of a reversed debit", bank_batch, "_apply_with_own_ledger", "Received(prepares, [], aborts, None)", "Received(prepares, [], [], None)"),
+    Mutant(9000012, "votes late on the stream that asked first", bank_batch, "_apply_with_own_ledger", "state.voters |= dict.fromkeys(prepared, message.stream)", "state.voters = dict.fromkeys(prepared, message.stream) | state.voters"),
+    Mutant(9000007, "accepts a deposit although the ledger is the bank's own", participant, "_check_managed", "(Kind.DEPOSIT, Kind.WITHDRAWAL)", "(Kind.WITHDRAWAL,)"),
+    Mutant(9000002, "refuses a vote that comes after its acknowledgement", stream.InFlightWindow, "acknowledge", "min(unanswered, _LATE_VOTES_MAX)", "0"),
+    # -- its outbox
+    Mutant(9000000, "calls without storing the outbox", bank_batch, "commit", "if state.own_ledger:", "if False:"),
+    Mutant(9000016, "never repeats a failed call", OwnLedgerParticipant, "complete", "outbox.mark_sent(call, is_sent=False)", "error or outbox.mark_sent(call, is_sent=False)"),
+    Mutant(9000007, "drops a credit that an account has refused", OwnLedgerParticipant, "_use_answer", "self.outbox.replace_refused(row, transfer)", "pass"),
+    Mutant(9000000, "ignores a refusal among its own accounts", OwnLedgerParticipant, "_use_answer", "self.outbox.stop(", "str("),
+    Mutant(9000002, "ignores the answer that the list gives", OwnLedgerParticipant, "complete", "self._use_answer(row, None)", "pass"),
+    Mutant(9000000, "lets a debit overtake a credit", OwnLedgerParticipant, "_take_transfers", "if is_ready and not", "if is_ready or False and not"),
+    Mutant(9000005, "debits however long an attempt has waited", OwnLedgerParticipant, "shed", "if self.is_waiting(attempt)", "if False"),
+    Mutant(9000002, "sheds an attempt that has not waited", OwnLedgerParticipant, "overdue", "< WAIT_MAX_US", "< 1"),
+    Mutant(9000002, "votes with any backlog", OwnLedgerParticipant, "_place", "len(outbox.unanswered) >= BACKLOG_MAX or ", ""),
+    Mutant(9000005, "votes however old the backlog is", OwnLedgerParticipant, "_place", " or self.backlog_age_us(self._now_us) >= BACKLOG_AGE_MAX_US", ""),
+    Mutant(9000000, "makes any number of calls", OwnLedgerParticipant, "_take_transfers", "self._calls[list] >= CALLS_MAX", "False"),
+    Mutant(9000002, "puts any number of rows into a call", ledger_outbox.Outbox, "unsent", "len(rows) == PAGE or ", ""),
+    Mutant(9000002, "forgets the applied rows at a restart", ledger_outbox.Outbox, "__init__", "for row in rows if row.is_applied}", "for row in rows if False}"),
+    # -- following its list, and reconciling
+    Mutant(9000000, "orders before it has read the list", ledger_outbox.Outbox, "__init__", "self.is_verified = False", "self.is_verified = True"),
+    Mutant(9000005, "orders after a failure without reading the list", ledger_outbox.Outbox, "note_result", "= False, _BACKOFF_US", "= self.is_verified, _BACKOFF_US"),
+    Mutant(9000005, "trusts a list that it asked for before a failure", ledger_outbox.Outbox, "_reach_end", "elif call.failures == self._failures", "else"),
+    Mutant(9000002, "takes a full page for the end of the list", ledger_outbox.Outbox, "follow", "if len(page) < PAGE:", "if True:"),
+    Mutant(9000000, "expects an answer in a list that is older", ledger_outbox.Outbox, "_reach_end", " and count <= call.applied", ""),
+    Mutant(9000000, "does not miss an applied transfer", ledger_outbox.Outbox, "_reach_end", "if oldest is not None and", "if False and"),
+    Mutant(9000000, "does not miss the last transfer that it saw", ledger_outbox.Outbox, "follow", "if link.position and [", "if False and ["),
+    Mutant(9000002, "skips a transfer that it did not order", ledger_outbox.Outbox, "follow", "if row is None or row.transfer != transfer:", "if row is None:\n            continue\n        if row.transfer != transfer:"),
+    Mutant(9000000, "accepts a transfer with another amount", ledger_outbox.Outbox, "follow", " or row.transfer != transfer", ""),
+    Mutant(9000000, "uses a page of an earlier generation", ledger_outbox.Outbox, "follow", " or call.generation != link.generation", ""),
+    Mutant(9000000, "resumes without its outbox", ledger_outbox.Outbox, "__init__", "_NO_LINK if has_journal else \"\"", "\"\""),
+    Mutant(9000000, "orders while it is stopped", OwnLedgerParticipant, "take_calls", "self.outbox.may_call", "self.outbox.is_verified"),
+    Mutant(9000000, "votes yes while it is stopped", OwnLedgerParticipant, "_place", " and not outbox.link.stopped", ""),
+    Mutant(9000013, "keeps its rows in a new generation", ledger_outbox.Outbox, "begin_generation", "self._changes |= dict.fromkeys([*self.unanswered, *self._applied])", "pass"),
+    Mutant(9000000, "keeps waiting in a new generation", OwnLedgerParticipant, "begin_generation", "self._waiting.clear()", "pass"),
+    Mutant(9000016, "counts an unanswered debit as a difference", ledger_outbox.Outbox, "transfers", " if row.hold is None", ""),
+    Mutant(9000000, "reconciles while calls are under way", reconciliation, "reconcile", "await engine.wait_for_calls()", "pass"),
+    Mutant(9000016, "reconciles beyond the cursor", reconciliation, "reconcile", " if each.position <= until", ""),
+    Mutant(9000000, "completes a correction that another has replaced", reconciliation, "_resume", "outbox.link.generation == begun.generation", "True"),
+    Mutant(9000002, "reconciles without the reservations", reconciliation, "add_expected", "account.held + account.reserved", "account.held"),
+    Mutant(9000002, "reconciles without the holds", reconciliation, "add_expected", "account.held + account.reserved", "account.reserved"),
+    Mutant(9000007, "pays a redirected credit again in a correction", reconciliation, "subtract_transfers", "customer if customer and name == UNAPPLIED else name", "name"),
+    Mutant(9000010, "pays out corrections before it refills suspense", reconciliation, "corrections", "each[1] > 0", "each[1] < 0"),
+    Mutant(9000000, "sends other rows while it refills suspense", ledger_outbox.Outbox, "unsent", " or (is_refilling and not refills_suspense(row.transfer))", ""),
 ]
 # fmt: on

@@ -16,7 +16,7 @@ import click
 
 from tests.simulation.simulator import mutants as mutants_module
 from tests.simulation.simulator.mutants import MUTANTS, Mutant
-from tests.simulation.simulator.schedule import PLAIN_EVERY, Result, has_checkout, run_schedule
+from tests.simulation.simulator.schedule import OWN_LEDGER_SEEDS, PLAIN_EVERY, Result, has_checkout, run_schedule
 
 SCHEDULES_MAX = 30_000
 
@@ -42,11 +42,13 @@ def applied(mutant: Mutant) -> Iterator[None]:
 def catch(mutant: Mutant, *, search: bool = False) -> Result | None:
     """Return the result of the mutant's known schedule if that fails with the bug, and otherwise None.
 
-    With ``search``, it goes on to the seeds below `SCHEDULES_MAX`, which can take minutes. It tries only schedules
-    of the known seed's sort: plain, mixed, or mixed with checkout.
+    With ``search``, it goes on to `SCHEDULES_MAX` more seeds, which can take minutes. It tries only schedules
+    of the known seed's sort: plain, mixed, mixed with checkout, or with own ledgers.
     """
-    others = range(SCHEDULES_MAX if search else 0)
-    seeds = [seed for seed in others if _sort_of(seed) == _sort_of(mutant.seed)]
+    count = SCHEDULES_MAX if search else 0
+    seeds = [seed for seed in range(count) if _sort_of(seed) == _sort_of(mutant.seed)]
+    if mutant.seed >= OWN_LEDGER_SEEDS:
+        seeds = [*range(OWN_LEDGER_SEEDS, OWN_LEDGER_SEEDS + count)]
     with applied(mutant):
         for seed in (mutant.seed, *seeds):
             result = run_schedule(seed)
@@ -66,7 +68,7 @@ def main(words: tuple[str, ...], update_seeds: bool) -> None:
     """Print how each mutant, or the named one, is caught. Exit with 1 if one survives."""
     name = " ".join(words)
     mutants = [mutant for mutant in MUTANTS if name in ("", mutant.name)]
-    print(f"{'SEED':>5}  {'MUTANT':<58}  CAUGHT BY")
+    print(f"{'SEED':>7}  {'MUTANT':<58}  CAUGHT BY")
     seeds: dict[str, int] = {}
     for mutant in mutants:
         result = catch(mutant, search=update_seeds)
@@ -82,7 +84,7 @@ def main(words: tuple[str, ...], update_seeds: bool) -> None:
 def _print_result(mutant: Mutant, result: Result | None, *, with_events: bool) -> None:
     seed, violation = (result.seed, result.violation) if result else ("-", "NOTHING")
     claim = violation.removeprefix("Violation: ").partition(": ")[0][:80]
-    print(f"{seed:>5}  {mutant.name:<58}  {claim}", flush=True)
+    print(f"{seed:>7}  {mutant.name:<58}  {claim}", flush=True)
     if with_events and result:
         log: list[str] = []
         with applied(mutant):

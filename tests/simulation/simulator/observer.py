@@ -37,6 +37,7 @@ from tests.simulation.simulator.oracle import (
     read_outbox,
     require,
 )
+from tests.simulation.simulator.own_ledger_checks import OwnLedgerBatchChecks
 from tests.simulation.simulator.process import finish
 from tests.simulation.simulator.snapshot_checks import SnapshotChecks
 from tests.simulation.simulator.told_checks import ToldChecks
@@ -171,7 +172,8 @@ class Observer:
                 self.snapshots.answer(bank.name, response.stream.epoch, response.snapshot)
                 is_known = response.snapshot.in_doubt == len(bank.ledger.holds)
                 require(is_known, f"I13 {bank.name} reports its number of holds at a snapshot", response.snapshot)
-        BankBatchChecks(bank, held, events, answers, now_us, self._world).check()
+        checks = OwnLedgerBatchChecks if bank.name in self._world.institutions else BankBatchChecks
+        checks(bank, held, events, answers, now_us, self._world).check()
 
     def head_received(self, peer: str, node: str, head: ChainHead) -> None:
         """Record a chain head that a node has received."""
@@ -202,13 +204,14 @@ class Observer:
         """Check what a reader of a bank sees: the accounts, ``loaded`` or cached, the holds and the chain head."""
         disk, ledger, claim = self._world.disks[bank.name], bank.ledger, f"I17 a reader of {bank.name} sees"
         stored = read_accounts(disk)
-        require({account.name for account in loaded} == {*USERS}, f"{claim} every account", loaded)
+        require({account.name for account in loaded} == {*USERS} & stored.keys(), f"{claim} every account", loaded)
         wrong = [
             account for account in (*loaded, *ledger.accounts.values()) if account != stored.get(account.name)
         ]
         require(not wrong, f"{claim} durable balances", wrong)
         require({*ledger.holds.values()} == {*read_holds(disk)}, f"{claim} durable holds", ledger.holds)
-        require(bank.state.chain.head == read_head(disk), f"{claim} a durable chain head", bank.state.chain.head)
+        head = bank.state.chain.head
+        require(head == read_head(disk, bank.name), f"{claim} a durable chain head", head)
 
     # -- clients ----------------------------------------------------------------
 

@@ -110,7 +110,7 @@ def read_holds(disk: Disk) -> list[Hold]:
 
 def read_accounts(disk: Disk) -> dict[str, Account]:
     """Return a bank's accounts by name."""
-    rows = disk.rows("SELECT name, currency, posted, held, reserved, status FROM account")
+    rows = disk.rows("SELECT name, currency, posted, held, reserved, status, is_external FROM account")
     return {row[0]: replace(Account(*row), status=AccountStatus(row[5])) for row in rows}
 
 
@@ -121,11 +121,11 @@ def read_ledger(disk: Disk) -> LedgerRows:
     return LedgerRows(read_journal(disk), read_holds(disk), sums, terms)
 
 
-def read_head(disk: Disk) -> ChainHead:
-    """Return the newest entry of a node's hash chain. Only the gateway's can be empty."""
+def read_head(disk: Disk, node: str = GATEWAY) -> ChainHead:
+    """Return the newest entry of a node's hash chain."""
     require(not disk.connection.in_transaction, "I17 a commit leaves no transaction open", "")
     rows = disk.rows("SELECT number, last_sequence, hash FROM chain_entry ORDER BY number DESC LIMIT 1")
-    return ChainHead(*rows[0]) if rows else genesis_head(GATEWAY)
+    return ChainHead(*rows[0]) if rows else genesis_head(node)
 
 
 def read_outbox(disk: Disk, users: Iterable[str] = USERS) -> list[SavedPayment]:

@@ -61,15 +61,16 @@ class SuspendingStore:
         world = self._world
         chance = world.suspension_rate * (1 if name == "commit" else _READ_FACTOR)
         if world.happens(chance):
-            await _suspend(f"before {name}")
+            await suspend(f"before {name}")
         result = await method(*arguments)
         if world.happens(chance):
-            await _suspend(f"after {name}")
+            await suspend(f"after {name}")
         return result
 
 
 @coroutine
-def _suspend(where: str) -> Generator[str, None, None]:
+def suspend(where: str) -> Generator[str, None, None]:
+    """Hand control back to the schedule."""
     yield where
 
 

@@ -7,7 +7,7 @@ from nodes.core.lease import Lease
 from nodes.storage.interface import LeaseLost
 from tests.simulation.simulator.events import ALWAYS, SOMETIMES, BaseEvents, WeightedEvent
 from tests.simulation.simulator.gateway import Call, Gateway
-from tests.simulation.simulator.network import BANKS, CALLERS, GATEWAY, NODES, Message
+from tests.simulation.simulator.network import BANKS, CALLERS, GATEWAY, Message
 from tests.simulation.simulator.oracle import read_holds
 from tests.simulation.simulator.process import finish
 from tests.simulation.simulator.replicas import LEASE_MS, ReplicaSet
@@ -206,7 +206,7 @@ class ReplicaFaults:
         for process in replicas.list_deposed():
             self._world.end_process(process)
         with self._calm():
-            self._settle()
+            self._base.settle()
             for _ in range(3):
                 self._base.deliver_as_batches()
 
@@ -236,7 +236,7 @@ class ReplicaFaults:
         """Connect the new leader, and give it payments. They end, stay in flight, or fail to commit."""
         world = self._world
         with self._calm():
-            self._settle()
+            self._base.settle()
             if not world.callers.retry_unanswered() or self._rng.random() < 0.3:
                 world.callers.request_from(self._bank)
             self._base.deliver_in_order("pay", "receive")
@@ -244,19 +244,6 @@ class ReplicaFaults:
             with self._calm(failing=failing):
                 self._base.deliver_as_batches()
                 self._base.deliver_as_batches()
-
-    def _settle(self) -> None:
-        """Start the nodes that have no leader, and complete the handshakes."""
-        for node in NODES:
-            if self._world.process(node) is None:
-                self._world.start(node)
-        for bank in BANKS:
-            if (gateway := self._world.gateway) and not gateway.connections[bank].is_connected:
-                self._world.open_stream(bank)
-        for _ in range(2):
-            self._base.deliver_in_order("open", "receive_opening")
-            for node in self._world.list_busy():
-                self._world.process_batch(node)
 
     @contextmanager
     def _calm(self, *, suspension_rate: float = 0, failing: ReplicaSet | None = None) -> Iterator[None]:

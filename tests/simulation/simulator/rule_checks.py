@@ -13,7 +13,17 @@ from msgspec.structs import replace
 
 from nodes.core.coordinator import Coordinator, Effects
 from nodes.core.ledger import Entry, Hold
-from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Prepare, Reason, Transaction, Vote
+from nodes.core.models import (
+    AttemptKey,
+    Decision,
+    IdempotencyKey,
+    Kind,
+    Outcome,
+    Prepare,
+    Reason,
+    Transaction,
+    Vote,
+)
 from nodes.core.settlement import window_number
 from nodes.core.validation import validate_prepares
 from tests.simulation.simulator import checkout_rules, rules
@@ -213,7 +223,9 @@ class GatewayRuleChecks:
         observer, reference = self._world.observer, decision.transaction.reference
         if not self._world.has_streams or reference is None or reference in observer.forged_references:
             return
-        is_right = decision.reason not in _VETOES
+        attempt = AttemptKey(*decision.transaction.key, decision.epoch)
+        is_interrupted = any(attempt in each.checks.interrupted for each in self._world.institutions.values())
+        is_right = decision.reason not in _VETOES or is_interrupted
         require(is_right, "I10 no bank rejects a follow-up that the gateway has rightly started", decision)
 
     def _check_totals(self) -> None:
@@ -235,6 +247,7 @@ class BankRuleChecks:
     def __init__(self, bank: str, held: Mapping[IdempotencyKey, Hold], length: int, world: "World") -> None:
         self._bank = bank
         self._held = held
+        self._has_own_ledger = bank in world.institutions
         self._journal = read_journal(world.disks[bank])
         self._moments = range(length, len(self._journal) + 1)
 
@@ -255,7 +268,8 @@ class BankRuleChecks:
             original = [(each.debit_account, each.credit_account) for each in posted if each.key == key]
             if original != [accounts[:: -1 if transaction.kind is Kind.REFUND else 1]]:
                 found.add(Reason.NOT_AUTHORIZED)
-        found |= rules.find_existence_objections(transaction, *accounts, posted)
+        if not self._has_own_ledger:
+            found |= rules.find_existence_objections(transaction, *accounts, posted)
         return found | rules.find_status_objections(transaction.kind, *accounts, posted)
 
     def check_yes(self, prepare: Prepare) -> None:

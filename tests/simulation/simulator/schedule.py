@@ -24,6 +24,12 @@ from tests.simulation.simulator.kinds import KindEvents
 from tests.simulation.simulator.network import BANKS, GATEWAY, USERS
 from tests.simulation.simulator.node_faults import NodeFaults
 from tests.simulation.simulator.oracle import Violation, require
+from tests.simulation.simulator.own_ledger_faults import (
+    OwnLedgerFaults,
+    check_ledgers,
+    correct_stopped_banks,
+    list_unfinished,
+)
 from tests.simulation.simulator.replica_faults import ReplicaFaults
 from tests.simulation.simulator.rules import list_open
 from tests.simulation.simulator.shell_faults import ShellFaults
@@ -31,6 +37,8 @@ from tests.simulation.simulator.store_checks import check_stores
 from tests.simulation.simulator.stream_faults import StreamFaults
 from tests.simulation.simulator.world import World, make_readable
 
+OWN_LEDGER_SEEDS = 9_000_000
+"""From this seed on, one or more banks have their own ledger."""
 PLAIN_EVERY = 3
 """One schedule in this many has only payments, which is the fastest way to a bug of two-phase commit."""
 _OPENS_EVERY = 13
@@ -73,7 +81,8 @@ def run_schedule(seed: int, log: list[str] | None = None, *, is_observed: bool =
     is_mixed = seed % PLAIN_EVERY > 0
     number = seed if is_mixed else seed // PLAIN_EVERY
     is_replicated = number % _REPLICATED_EVERY == 2
-    has_opens = is_mixed and number % _OPENS_EVERY == 12
+    has_own_ledgers = seed >= OWN_LEDGER_SEEDS
+    has_opens = is_mixed and not has_own_ledgers and number % _OPENS_EVERY == 12
     world = World(
         number,
         log,
@@ -82,14 +91,16 @@ def run_schedule(seed: int, log: list[str] | None = None, *, is_observed: bool =
         is_mixed=is_mixed,
         has_opens=has_opens,
         has_checkout=has_checkout(seed),
+        has_own_ledgers=has_own_ledgers,
     )
     violation, noticed = "", 0
-    world.is_copied = number % _COPIED_EVERY == 0
+    world.is_copied = number % _COPIED_EVERY == 0 and not has_own_ledgers
     try:
         SafetyPhase(world).run()
         check_safety(world)
         LivenessPhase(world).run()
         check_liveness(world)
+        check_ledgers(world)
         noticed = check_stores(world)
         world.coverage.count_outcomes(world.observer.decided.values())
     except Exception as error:  # any exception from the real code is a finding
@@ -148,6 +159,10 @@ _MIXED_PROFILES = (
     Profile(steps=80, nodes=0.7, shells=0.3, users=3),
 )
 """So do these: most of their requests take a transaction through several stages."""
+_OWN_LEDGER_PROFILES = (
+    *[Profile(steps=25, nodes=0.5, shells=0, users=0)] * 6,
+    Profile(steps=80, nodes=0.5, shells=0, users=0),
+)
 
 
 class SafetyPhase:
@@ -157,7 +172,7 @@ class SafetyPhase:
         self._world = world
         rng = world.rng
         profiles = _MIXED_PROFILES if world.is_mixed else _REPLICATED_PROFILES if world.replicas else _PROFILES
-        profile = self._profile = profile or rng.choice(profiles)
+        profile = self._profile = profile or rng.choice(_OWN_LEDGER_PROFILES if world.institutions else profiles)
         world.network.loss_rate = rng.choice([0, 0.02, 0.2])
         world.network.duplication_rate = rng.choice([0, 0.05, 0.2, 0.5])
         world.network.reordering = rng.choice([1, 1, 3])
@@ -178,6 +193,7 @@ class SafetyPhase:
             (1, ReplicaFaults(world, base).weighted_events() if world.replicas else []),
             (1, kinds.weighted_events() if kinds else []),
             (world.has_streams, StreamFaults(world, base).weighted_events()),
+            (1, OwnLedgerFaults(world, base).weighted_events() if world.institutions else []),
         )
         weighted = [
             (event, share * weight * rng.choice(factors))
@@ -247,18 +263,25 @@ class LivenessPhase:
         world.network.heal()
         world.paused.clear()
         world.suspended.clear()
+        for institution in world.institutions.values():
+            institution.heal()
 
     def run(self) -> None:
         """Run until every client has an answer and nothing is in doubt. Raises `Violation` after too long."""
         world = self._world
         self._process_queues()
         self._reconnect()
+        if world.institutions:
+            # Each such node ends its backoff, and reads the ledger's list after the last restore.
+            world.faults_end_ms = world.now_ms = world.now_ms + 1000
+            world.tick()
         while True:
             for shell in world.shells.values():
                 shell.deliver()
             is_waiting = world.callers.retry_unanswered() | self._expire()
             while self._is_busy():
                 self.step()
+            is_waiting |= bool(list_unfinished(world))
             if not is_waiting and not any(bank and bank.ledger.holds for bank in world.banks.values()):
                 if not (requests := list_open_requests(world.observer.list_committed())):
                     self._take_last_snapshot()
@@ -321,11 +344,13 @@ class LivenessPhase:
                 world.deliver(message)
             self._process_queues()
             return
+        correct_stopped_banks(world)
         for bank in world.banks.values():
             if bank is not None:
                 bank.ask()
         world.now_ms += _PAUSE_MS
         world.process_batch(GATEWAY)
+        world.tick()
 
     def _is_busy(self) -> bool:
         return bool(self._world.network.in_transit or self._world.list_busy())
@@ -340,6 +365,7 @@ class LivenessPhase:
         return {
             "callers": world.callers.list_waiting(),
             "shells": [user for user, shell in world.shells.items() if shell.is_delivering],
+            "own ledgers": list_unfinished(world),
             "requests": list_open_requests(committed),
             "revocations": list_unterminated(committed),
             "banks": [(name, *key) for name, bank in world.banks.items() if bank for key in bank.ledger.holds],

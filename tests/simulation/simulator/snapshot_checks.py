@@ -171,7 +171,7 @@ def _check_settlement(positions: dict[str, dict[str, Clearing]]) -> None:
 def _check_paid_in(positions: dict[str, dict[str, Clearing]], journals: list[Entry]) -> None:
     found, folded = settlement.sum_paid_in(positions), fold(journals, ())
     expected = {name[-3:]: -posted for name, (posted, _) in folded.items() if name.startswith("@paid-in/")}
-    require(found == expected, "I13 a snapshot reports the money paid in", (found, expected))
+    require(Counter(found) == Counter(expected), "I13 a snapshot reports the money paid in", (found, expected))
 
 
 def _check_payments(name: str, bank: BankAtBarrier, before: Mapping[IdempotencyKey, Decision]) -> None:

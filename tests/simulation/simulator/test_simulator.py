@@ -9,14 +9,14 @@ from collections import Counter
 import pytest
 
 from tests.simulation.simulator.coverage import ROWS
-from tests.simulation.simulator.schedule import PLAIN_EVERY, run_schedule
+from tests.simulation.simulator.schedule import OWN_LEDGER_SEEDS, PLAIN_EVERY, run_schedule
 
 # Seconds of work, on a core that others may need as well.
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 _SEEDS = [seed for seed in range(6000) if seed < 750 or seed % PLAIN_EVERY == 0]
 """The rare rows of the state tables need many plain schedules."""
-_REPLAYED = 150
+_SEEDS += range(OWN_LEDGER_SEEDS, OWN_LEDGER_SEEDS + 200)
 _SITUATIONS = (
     "arm crash gateway",
     "arm crash alice",
@@ -70,6 +70,15 @@ _SITUATIONS = (
     "scenario: reach end of mandate",
     "scenario: refund and charge",
     "scenario: revoke among charges",
+    "crash HDFC before calling",
+    "crash ledger",
+    "restore ledger",
+    "lose outbox",
+    "restore node",
+    "connector HDFC",
+    "reference='correction",
+    " in place of ",
+    "scenario: interrupt debit",
 )
 """Each must occur in the log of some schedule."""
 
@@ -111,21 +120,24 @@ def test_every_row_of_the_state_tables_is_reached(results):
     assert set(reached) <= set(ROWS), "a row that only a lost disk can bring about"
 
 
-def test_the_same_seed_gives_the_same_events_in_other_processes(results):
+@pytest.mark.parametrize(("first", "count"), [(0, 150), (OWN_LEDGER_SEEDS, 40)])
+def test_the_same_seed_gives_the_same_events_in_other_processes(results, first, count):
     """This also holds where sets and dictionaries of strings are ordered differently."""
     command = [
         sys.executable,
         "-m",
         "tests.simulation.simulator",
         "--schedules",
-        str(_REPLAYED),
+        str(count),
+        "--seed",
+        str(first),
         "--digests",
         "--jobs",
         "2",
     ]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path), "PYTHONHASHSEED": "7"}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True, timeout=500)
-    assert done.stdout.split()[:_REPLAYED] == [result.digest for result in results[:_REPLAYED]]
+    assert done.stdout.split()[:count] == [result.digest for result in results if result.seed >= first][:count]
     assert len({result.digest for result in results}) == len(_SEEDS)
 
 

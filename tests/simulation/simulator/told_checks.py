@@ -99,7 +99,7 @@ class ToldChecks:
     def list_doubtful(self, bank: str, loaded: list[Account]) -> list[Account]:
         """Return those of the accounts that differ from what is durable."""
         durable = read_accounts(self._world.replicas[bank].primary.open_standby())
-        return [account for account in loaded if account != durable[account.name]]
+        return [account for account in loaded if account != durable.get(account.name)]
 
     def _list_durable(self) -> list[Decision]:
         return self._world.replicas[GATEWAY].primary.list_durable()

@@ -13,6 +13,7 @@ import apsw
 
 from interbank.outbox import IN_FLIGHT_MAX_S
 from nodes.bank import batch as bank_batch
+from nodes.bank import reconciliation
 from nodes.bank import snapshot as accounts_snapshot
 from nodes.core import ledger, participant
 from nodes.core.limits import UserLimits
@@ -28,10 +29,12 @@ from tests.simulation.simulator.callers import Callers
 from tests.simulation.simulator.coverage import Coverage
 from tests.simulation.simulator.disk import Disk, Killed, make_image
 from tests.simulation.simulator.gateway import BOOTED_MS, TIMEOUT_MS, Gateway
+from tests.simulation.simulator.institution import Institution
 from tests.simulation.simulator.loop import Loop
 from tests.simulation.simulator.network import BANKS, CALLERS, CURRENCIES, GATEWAY, NODES, USERS, Message, Network
 from tests.simulation.simulator.observer import Observer
 from tests.simulation.simulator.oracle import require
+from tests.simulation.simulator.own_ledger_bank import OwnLedgerBank, vary_constants
 from tests.simulation.simulator.process import Process, SuspendingStore, finish, open_store
 from tests.simulation.simulator.replicas import ReplicaSet
 from tests.simulation.simulator.shell import OUTBOX, OUTBOX_IMAGE, Shell
@@ -50,13 +53,13 @@ No mixed world does: a hold of the previous epoch would remain, and its bank the
 """
 
 
-def _make_bank_image(name: str) -> bytes:
+def _make_bank_image(name: str, *, has_accounts: bool = True) -> bytes:
     def fill(connection: apsw.Connection) -> None:
         migrate(connection, "bank")
         connection.execute("INSERT INTO bank VALUES (?)", (name,))
         state = finish(bank_batch.load_state(name, SqliteBankStore(connection)))
         for currency, (users, banks) in CURRENCIES.items():
-            if name in banks:
+            if name in banks and has_accounts:
                 finish(bank_batch.open_accounts(state, dict.fromkeys(users, OPENING_MINOR), currency, now_us=0))
 
     return make_image(fill)
@@ -65,6 +68,7 @@ def _make_bank_image(name: str) -> bytes:
 _IMAGES = {GATEWAY: make_image(lambda connection: migrate(connection, "gateway"))}
 _IMAGES |= {name: _make_bank_image(name) for name in BANKS}
 _IMAGES[OUTBOX] = OUTBOX_IMAGE
+_EMPTY_IMAGES = {name: _make_bank_image(name, has_accounts=False) for name in BANKS}
 SPARE_DISKS = {node: Disk(_IMAGES[node]) for node in NODES}
 """For a stale primary, and for checks that examine a copy of a node's disk."""
 _unused: list[dict[str, Disk]] = []
@@ -98,6 +102,7 @@ class World:
         is_mixed: bool = False,
         has_opens: bool = False,
         has_checkout: bool = False,
+        has_own_ledgers: bool = False,
     ) -> None:
         self.rng = Random(seed)
         self.is_mixed = is_mixed
@@ -106,6 +111,9 @@ class World:
         """Whether one of the accounts in a mixed world must be opened first."""
         self.has_checkout = has_checkout
         """Whether a mixed world is mostly about payment requests and mandates."""
+        own = self.rng.sample(BANKS, self.rng.choice((1, 1, 2, 3))) if has_own_ledgers else []
+        self.institutions = {name: Institution(name, OPENING_MINOR, self) for name in own}
+        """The ledgers of the banks that have their own."""
         self.phase: Phase
         self.now_ms = 1 if has_checkout else 0  # A bank declines a charge that was accepted at the time 0.
         self.faults_end_ms: float = inf
@@ -135,6 +143,8 @@ class World:
         self._observe(log, is_observed)
         self.disks = _unused.pop() if _unused else {name: Disk(image) for name, image in _IMAGES.items()}
         self.disks |= dict.fromkeys(USERS, self.disks[OUTBOX])
+        for name in own:
+            self.disks[name].restore(_EMPTY_IMAGES[name])
         self.is_copied = False
         self.copies: dict[str, bytes] = {}
         """The nodes' disks in the middle of the safety phase, if ``is_copied``."""
@@ -179,18 +189,20 @@ class World:
         self.midnight_s = self.rng.choice([1, 3, 40_000]) if self.is_mixed else 0
         """When the first day ends in the cluster's time zone."""
         # A paid-in account starts below the low limit, which would prevent deposits and settlements.
-        low_balance_max = ledger.BALANCE_MAX if self.is_mixed else _LOW_BALANCE_MAX
-        self.balance_max = self._vary(participant, "BALANCE_MAX", low_balance_max)
-        self._vary(bank_store, "_FULL_CHECK_ROWS_MAX", 0)
-        self._vary(history_index, "_MERGE_THRESHOLD", 2)
-        self._vary(history_index, "_SLICE_MIN", 1)
-        self._vary(history_index, "_SEQUENCES_PER_ROW", 1)
+        low_balance_max = ledger.BALANCE_MAX if self.is_mixed or self.institutions else _LOW_BALANCE_MAX
+        self.balance_max = self.vary(participant, "BALANCE_MAX", low_balance_max)
+        self.vary(bank_store, "_FULL_CHECK_ROWS_MAX", 0)
+        self.vary(history_index, "_MERGE_THRESHOLD", 2)
+        self.vary(history_index, "_SLICE_MIN", 1)
+        self.vary(history_index, "_SEQUENCES_PER_ROW", 1)
         # These run on the machine's clock: a schedule must not change if its process is stopped for a while.
         self.set_constant(accounts_snapshot, "_IDLE_TIMEOUT_S", inf)
         self.set_constant(accounts_snapshot, "_LINGER_S", inf)
         if self.is_mixed:
             self.set_constant(gateway_batch, "TOTALS_INTERVAL", self.rng.choice([-2, 1, 3]))
-            self._vary(gateway_batch, "RECORDS_PAGE", 2)
+            self.vary(gateway_batch, "RECORDS_PAGE", 2)
+        if self.institutions:
+            vary_constants(self)
 
     def _adapt_engine(self, *, has_grace: bool) -> None:
         clock = SimpleNamespace(
@@ -224,7 +236,7 @@ class World:
             self.disks[name].restore(image)
         _unused.append(self.disks)
 
-    def _vary(self, module: ModuleType, name: str, other: int) -> int:
+    def vary(self, module: ModuleType, name: str, other: int) -> int:
         """Set a constant of the real code to ``other`` in one world out of three; return its value in this one."""
         usual = getattr(module, name)
         chosen = self.rng.choice([usual, usual, other])
@@ -258,6 +270,14 @@ class World:
             self._calls_since_ms = self.now_ms
         self.trace("time")
         self.process_batch(GATEWAY)
+        self.tick()
+
+    def tick(self) -> None:
+        """Have each bank with its own ledger process a batch."""
+        for name, bank in self.banks.items():
+            if isinstance(bank, OwnLedgerBank):
+                bank.tick()
+                self.process_batch(name)
 
     # -- random faults ----------------------------------------------------------
 
@@ -311,6 +331,8 @@ class World:
                 self.loop.fire_timers()
                 for connection in self.gateway.connections.values() if self.gateway else ():
                     connection.check_lingering()
+        if node in self.institutions:
+            self.institutions[node].serve()
 
     def end_process(self, process: Gateway | Bank) -> None:
         """End the term of a process, which may be deposed."""
@@ -385,6 +407,9 @@ class World:
     async def boot(self, node: str, store: Any) -> Any:
         """Load the state of a node, and return its process."""
         suspending: Any = SuspendingStore(store, self)
+        if node in self.institutions:
+            state = await bank_batch.load_state(node, suspending, reconciliation.new_generation())
+            return OwnLedgerBank(state, store, self)
         if node != GATEWAY:
             return Bank(await bank_batch.load_state(node, suspending), store, self)
         limits = {"timeout_ms": TIMEOUT_MS, "capacity": self.capacity, "bank_capacity": self.bank_capacity}
@@ -404,6 +429,7 @@ class World:
             self.observer.gateway_started(process)
         else:
             self.observer.bank_started(process)
+        if isinstance(process, Bank) and node not in self.institutions:
             opened = finish(bank_batch.open_accounts(process.state, _OPENING_MINOR, "INR", self.now_ms * 1000))
             require(not opened, f"I1 {node} opens no account a second time", opened)
         # The gateway may learn of a bank's new leader only later.
