@@ -167,6 +167,11 @@ class CallChecks:
         self._streams: dict[AttemptKey, object] = {}
         self._earlier_credits: dict[AttemptKey, set[str]] = {}
         self._is_verified = self._is_follow_recent = False
+        self._applied: set[str] = set()
+        """The transfers of this generation that the node knows to be applied."""
+        self._followed: tuple[Follow, Books, set[str]] | None = None
+        """The latest call for the list, with the ledger and ``_applied`` of that moment."""
+        self._forgotten: set[str] = set()
         self._open = Counter[type]()
         self._now_us = 0
         self._messages: list[Received] = []
@@ -178,6 +183,7 @@ class CallChecks:
         participant, self._now_us = self._bank.participant, now_us
         self.was_stopped, self.rows = bool(participant.outbox.link.stopped), dict(participant.outbox.unanswered)
         if self.was_stopped:  # A correction drops all attempts that wait.
+            self._applied = set()
             self.since_us = {each: at_us for each, at_us in self.since_us.items() if participant.is_waiting(each)}
         self._messages = [each for each in messages if isinstance(each, Received)]
         for message in self._messages:
@@ -186,18 +192,27 @@ class CallChecks:
                 self._evidence.prepares[attempt], self._streams[attempt] = prepare, message.stream
         for each in completions:
             self._open[type(each.call)] -= 1
+            answers = [item for item in each.result if isinstance(item, connector.Answer)]
+            self._applied |= {answer.id for answer in answers if not answer.refusal and answer.id in self.rows}
             if each.error:
                 self._is_verified = self._is_follow_recent = False
             elif isinstance(each.call, Follow) and len(each.result) < outbox.PAGE:
                 self._is_verified |= self._is_follow_recent
+                assert self._followed is not None
+                call, books, applied = self._followed
+                if books is self._bank.institution.books and call.generation == participant.outbox.link.generation:
+                    self._forgotten = applied.difference(transfer.id for transfer in books.applied)
 
     def end_batch(self, responses: list[Response], calls: list[Call]) -> None:
         """Check a committed batch before it makes its calls."""
         bank, name = self._bank, self._bank.name
         link = bank.participant.outbox.link
+        forgotten, self._forgotten = self._forgotten, set()
+        require(link.stopped or not forgotten, f"I31 {name} stops once the list shows a restore", len(forgotten))
         for call in calls:
             self._open[type(call)] += 1
             if isinstance(call, Follow):
+                self._followed = call, bank.institution.books, set(self._applied)
                 self._is_follow_recent = True
                 continue
             require(not link.stopped, f"I31 {name} orders nothing while it is stopped", call)

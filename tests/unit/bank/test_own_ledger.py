@@ -3,10 +3,11 @@
 import asyncio
 import copy
 import shutil
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from types import SimpleNamespace
 from uuid import uuid4
 
+import apsw
 import pytest
 from msgspec.structs import replace
 
@@ -310,6 +311,18 @@ async def test_a_restored_node_stops_and_a_reversed_debit_does_not_count_again(s
         assert await node.reconcile(correct=True) == {"alice": 20, CLEARING: -20}
         await node.pay(reversed_once)
         assert balances(ledger) == {"alice": 60, CLEARING: 40}
+
+
+async def test_a_node_that_has_lost_its_outbox_stops_although_the_ledger_lists_nothing(start, ledger, tmp_path):
+    ledger.transfer = lose
+    async with start() as node:
+        await node.vote(paid := payment(5, "carol@SBI", "bob@COOP"))
+        await node.decide(paid, True)
+    with closing(apsw.Connection(str(tmp_path / "COOP.db"))) as connection:
+        connection.execute("DELETE FROM outbox")
+    async with start() as node:
+        assert node.status.stopped
+        assert await node.reconcile() == {"bob": 5, CLEARING: -5}
 
 
 async def test_reconciliation_finds_another_writer_in_suspense(node, ledger):
