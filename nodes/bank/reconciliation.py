@@ -70,7 +70,7 @@ async def reconcile(
     With a ``digest``, only the differences that have it are corrected. With a folder of ``approvals``, only those
     that the bank has approved there. Raises `LedgerError` and `NotApproved`.
     """
-    if not correct or not await engine.query(_is_stopped):
+    if not correct or not await engine.query(_is_stuck):
         response = (await _compare(engine, ledger, stop=False)).response
         if not (correct and (response.difference_count or response.stopped)):
             response.is_corrected = correct  # A repeated request must not stop a node that works.
@@ -108,6 +108,12 @@ def _outbox(state: BankState) -> Outbox:
 
 async def _is_stopped(state: BankState) -> bool:
     return bool(_outbox(state).link.stopped)
+
+
+async def _is_stuck(state: BankState) -> bool:
+    """Only a correction removes a row on which the connector always raises, although that is no difference."""
+    assert state.own_ledger is not None
+    return await _is_stopped(state) or state.own_ledger.is_behind(time.time_ns() // 1000)
 
 
 async def _compare(engine: BankEngine, ledger: LedgerClient, *, stop: bool) -> _Comparison:

@@ -132,6 +132,10 @@ class OwnLedgerParticipant(Participant):
         oldest = next(iter(self.outbox.unanswered.values()), None)
         return max(0, now_us - oldest.at_us) if oldest else 0
 
+    def is_behind(self, now_us: int) -> bool:
+        """Return whether the outbox is so long or so old that the node votes no."""
+        return len(self.outbox.unanswered) >= BACKLOG_MAX or self.backlog_age_us(now_us) >= BACKLOG_AGE_MAX_US
+
     # -- the gateway's messages -------------------------------------------------
 
     def prepare(
@@ -165,9 +169,7 @@ class OwnLedgerParticipant(Participant):
         is_cleared = hold.attempt == self._cleared and not outbox.link.stopped
         if is_cleared or not (to_look_up or is_debited_first(hold)):
             return super()._place(prepare, hold, debit, credit)
-        is_behind = (
-            len(outbox.unanswered) >= BACKLOG_MAX or self.backlog_age_us(self._now_us) >= BACKLOG_AGE_MAX_US
-        )
+        is_behind = self.is_behind(self._now_us)
         # A debit from before a restart is reversed whatever happens, so its attempt cannot go on.
         if outbox.link.stopped or is_behind or debit_of(hold, outbox.link.generation).id in outbox.unanswered:
             return self._vote_no(prepare, Reason.BANK_UNAVAILABLE)

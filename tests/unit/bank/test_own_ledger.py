@@ -249,13 +249,14 @@ async def test_other_fields_under_an_attempt_that_waits_get_no_yes(node, ledger)
 
 
 async def test_a_debit_on_which_the_connector_always_raises_is_no_difference_and_a_correction_drops_it(
-    node, ledger
+    node, ledger, monkeypatch
 ):
     await node.pay(payment(1))
     transfer = ledger.transfer
     ledger.transfer = lambda items: (
         lose(items) if any(each.amount_minor == 13 for each in items) else transfer(items)
     )
+    monkeypatch.setattr("nodes.core.own_ledger.BACKLOG_MAX", 1)
     await node.begin(payment(13))
     await until(lambda: node.status.error)
     assert await node.reconcile() == await node.reconcile(correct=True) == {}
@@ -263,9 +264,7 @@ async def test_a_debit_on_which_the_connector_always_raises_is_no_difference_and
     assert balances(ledger) == {"alice": 97, CLEARING: 3}
 
 
-@pytest.mark.parametrize(
-    ("amount_minor", "reason"), [(0, Reason.ACCOUNT_EXISTS), (5, Reason.OPENING_BALANCE_DIFFERS)]
-)
+@pytest.mark.parametrize(("amount_minor", "reason"), [(0, Reason.ACCOUNT_EXISTS), (5, Reason.MANAGED_BY_BANK)])
 async def test_the_switch_opens_no_account(node, amount_minor, reason):
     assert (await node.vote(opening("erin", amount_minor, "COOP"))).reason is reason
 
