@@ -244,6 +244,8 @@ class GatewayBatchChecks(NamedTuple):
             waited_us = decision.decided_at_us - decision.created_at_us
             require(waited_us >= TIMEOUT_MS * 1000, "I10 the gateway waits for votes until the deadline", decision)
             is_late = decision.created_at_us / 1000 + TIMEOUT_MS > self.world.faults_end_ms
+            # The correction of a ledger drops the attempts that wait for it.
+            is_late &= not any(each.checks.disturbances for each in self.world.institutions.values())
             require(not is_late, "I10 no payment times out once the faults have stopped", decision)
         elif self._was_prepared(key) and decision.reason not in _OWN_REASONS:
             require(decision.reason in vetoes, "I10 a decline has the reason of a bank's no vote", decision)

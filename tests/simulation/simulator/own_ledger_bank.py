@@ -93,6 +93,7 @@ class Reconciliation:
         if correct:
             institution.checks.disturb()
         self._disturbances = institution.checks.disturbances
+        self._has_stopped_node = False
         self._was_exact = not institution.checks.may_stop
         self._run: Coroutine[Any, None, pb.ReconcileResponse] = reconciliation.reconcile(
             cast(Any, self), cast(Any, self), correct=correct
@@ -116,10 +117,16 @@ class Reconciliation:
         if checks.disturbances != self._disturbances:
             return
         require(not response.findings, "I31 a reconciliation explains the ledger's own accounts", response)
-        if self._correct:
-            checks.may_stop = False
+        if self._has_stopped_node:
+            checks.may_stop = any(each._correct for each in self._institution.reconciliations if each is not self)
         elif self._was_exact:
             require(not response.differences, "I31 a reconciliation finds no difference without a cause", response)
+
+    @property
+    def is_transferring(self) -> bool:
+        """False, as for a ledger across a network. Only a correction that has stopped the node asks."""
+        self._has_stopped_node = True
+        return False
 
     async def query(self, function: Callable[[BankState], Awaitable[Result]]) -> Result:
         """Run a function between two batches."""
