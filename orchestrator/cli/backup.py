@@ -93,6 +93,7 @@ def restore(ctx: click.Context, *, source: Path, actor: str, output: str, folder
     """
     from msgspec import to_builtins
 
+    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.audit import describe_money
     from orchestrator.ops.restore import restore_backup
 
@@ -115,6 +116,12 @@ def restore(ctx: click.Context, *, source: Path, actor: str, output: str, folder
     if ClusterFolder(source).database(API).exists():
         lines.append("Webhook endpoints are those of the backup: users must repeat later deletions and rotations.")
     lines += (f"The previous data of {node} is in {place}." for node, place in previous_databases.items())
+    config = load_config(folder.config)
+    lines += (
+        _delivery_note(bank, folder.database(bank))
+        for bank in config.remote_banks
+        if not config.banks[bank].database
+    )
     lines.append(f"The previous files are in {previous_files}. {_next_step(folder)}")
     print_result(
         output,
@@ -189,11 +196,7 @@ def recover(
     if result.get("has_own_ledger"):
         lines.append(_reconciliation_note(node))
     if node in config.remote_banks and not config.nodes[node].database and not dry_run:
-        # SQLite would apply the old WAL to the new database.
-        lines.append(
-            f"{node} runs on another host: stop it, delete state/{node}.db-wal there if it exists, and move"
-            f" {files.get(node, folder.database(node))} to state/ there before you start it."
-        )
+        lines.append(_delivery_note(node, files.get(node, folder.database(node))))
     print_result(output, "\n".join(lines), **result)
 
 
@@ -204,6 +207,14 @@ def _next_step(folder: ClusterFolder) -> str:
         "The deployed nodes do not have the new SQLite files or settings yet. While they are stopped, move"
         " each state/NODE.db into its node's data folder, make the node's user its owner, and delete NODE.db-wal"
         " there. Export again, start them, and run `cluster apply`."
+    )
+
+
+def _delivery_note(bank: str, database: Path) -> str:
+    # SQLite would apply the old WAL to the new database.
+    return (
+        f"{bank} runs on another host: stop it, delete state/{bank}.db-wal there if it exists, and move"
+        f" {database} to state/ there before you start it."
     )
 
 

@@ -86,6 +86,13 @@ def test_a_restored_bank_is_stopped_and_the_command_says_so(folder, run, tmp_pat
     assert_intact(run)
 
 
+def test_a_restore_says_which_database_must_move_to_another_host(folder, run):
+    assert run("backup", "saved").code == 0
+    folder.config.write_text(folder.config.read_text().replace("SBI: {", "SBI: {runs: elsewhere, "))
+    (note,) = (line for line in run("restore", "saved").stderr.splitlines() if "another host" in line)
+    assert f"move {folder.database('SBI')} to state/ there" in note
+
+
 def test_a_lost_database_is_recovered_as_net_flows_and_is_stopped(folder, run):
     folder.database("SBI").unlink()
     assert "`cluster reconcile SBI --correct" in run("recover", "SBI", "--reason", "disk lost").stderr
