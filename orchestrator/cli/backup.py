@@ -259,6 +259,10 @@ def _gateway_recovery_notes(result: Mapping[str, Any]) -> Iterator[str]:
         )
     if not result["audit_logs"]:
         yield "There is no audit.log in logs/, so newer window reports and hashes of payment files are lost."
+        yield (
+            "So are newer enrolments and removals of customers: each bank must check `cluster customer ls`."
+            " See docs/bank-customers.md."
+        )
     for path, count in result["damaged_lines"].items():
         yield f"Lines of {path} that cannot be read, and are skipped: {count:,}."
     if result["files"]:

@@ -104,6 +104,11 @@ def test_a_recovery_refuses_a_kind_of_ledger_that_the_old_copy_contradicts(folde
     assert "HDFC has the built-in ledger" in run("recover", "HDFC", "--reason", "x", "--own-ledger").stderr
 
 
+def test_a_recovery_of_the_gateway_without_logs_says_that_enrolments_are_lost(folder, run):
+    folder.database("gateway").unlink()
+    assert "each bank must check `cluster customer ls`" in run("recover", "gateway", "--reason", "x").stderr
+
+
 def test_a_recovery_of_the_gateway_does_not_stop_the_bank(folder, run):
     folder.database("gateway").unlink()
     rebuild_gateway({node: folder.database(node) for node in ("gateway", *BANKS)})
