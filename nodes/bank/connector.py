@@ -200,7 +200,7 @@ def _read_options(file: Path) -> dict[str, Any]:
     try:
         options = json.loads(file.read_bytes())
     except OSError as error:
-        raise ConfigError(f"cannot read the connector's options in {file}: {error.strerror}") from None
+        raise ConfigError(f"cannot read the connector's options in {file.absolute()}: {error.strerror}") from None
     except ValueError:
         options = None
     if not isinstance(options, dict):
