@@ -80,6 +80,7 @@ def migrate_node(
                 _copy(node, database_at(file), staged, ZoneInfo(config.time_zone))
                 report = _audit({name: database_at(each) for name, each in locations.items()} | {node: staged})
                 require_clean(report, f"{node} was not moved, because the databases are inconsistent")
+                asyncio.run(_finish_copy(node, database_at(file), staged))
             target.replace_with(staged)
         atomic_write(folder.database_marker(node), f"{target}\n".encode())
         previous = file.rename(file.with_name(f"{file.name}.migrated"))
@@ -113,7 +114,6 @@ def _copy(node: str, source: Database, staged: Database, time_zone: ZoneInfo) ->
         if records.file_errors:
             raise CommandError(f"{source} is damaged: {records.file_errors[0]}; see `cluster recover --help`")
         asyncio.run(copy_node(records, staged, time_zone))
-    asyncio.run(_finish_copy(node, source, staged))
 
 
 async def _finish_copy(node: str, source: Database, staged: Database) -> None:
