@@ -19,6 +19,7 @@ from typing import Protocol, TypeVar
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.common.batch_queue import BatchQueue, PendingQuery
+from nodes.common.commit_delay import CommitDelay
 from nodes.common.failpoints import failpoint
 from nodes.core.coordinator import Answer, Request
 from nodes.core.heuristic import AttemptState, Resolution, ResolutionError
@@ -50,7 +51,6 @@ from nodes.gateway.batch import (
     Voted,
     process_batch,
 )
-from nodes.gateway.commit_delay import CommitDelay
 from nodes.gateway.snapshots import SnapshotManager
 from nodes.gateway.statistics import Statistics
 from nodes.storage import STORE_FAILURES

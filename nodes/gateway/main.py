@@ -272,7 +272,8 @@ class Gateway(Node[GatewayStore]):
         feed = FeedService(sessions, engine, audit, time_zone, registry, base_url)
         balance_monitor = BalanceMonitor(engine.snapshots, log)
         status = GatewayStatusReporter(engine, balance_monitor, access.describe)
-        term.describe = status.describe
+        # A span needs the context of its own call, so traced payments are not started in batches.
+        term.describe, self._forwarded.payments = status.describe, None if self._tracer else payments
         servicers = (
             payments,
             CheckoutService(engine, audit, submitter, access, time_zone=time_zone, base_url=base_url),

@@ -1,12 +1,10 @@
 """Forwarding from a follower to its leader.
 
-The follower is a reverse proxy. It passes on the caller's certificate and token, and the leader runs the call
-through all of its interceptors, so sessions and limits exist in one place. Payments share one stream, in batches,
-which spares the leader gRPC's cost per call. Other calls are forwarded one by one.
+The follower is a reverse proxy. It passes on the caller's certificate and token, and the leader checks both, so
+sessions and limits exist in one place. Payments share one stream, in batches. Other calls go one by one.
 """
 
 import asyncio
-import itertools
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -19,44 +17,26 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 from google.rpc.status_pb2 import Status
 
-from interbank.connection import REQUEST_BYTES_MAX, REQUEST_ID_KEY
+from interbank.connection import REQUEST_ID_KEY
 from interbank.tls import Tls, dial
-from interbank.v1 import replica_pb2 as pb
-from interbank.v1 import replica_pb2_grpc
-from nodes.common.batch_queue import BatchQueue
-from nodes.common.tasks import cancel_all, first_to_end
+from nodes.common.tasks import cancel_all
 from nodes.replica.router import Route, RouteLost, Router, idempotency_of
+from nodes.rpc.call_batcher import CallBatcher, StreamLost
 from nodes.rpc.context import FORWARDED_FOR_KEY, peer_host, select_traceparent
-from nodes.rpc.errors import STATUS_KEY, RpcError
+from nodes.rpc.errors import STATUS_KEY, LeaderError
 from nodes.rpc.interceptors.authentication import FENCING_TOKEN_KEY
 from nodes.rpc.interceptors.base import Call, find_method, require_decoded
 from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, encode_forwarded_certificate
 
 _REDIAL_INTERVAL_S = 0.05
-_BATCHED_BYTES_MAX = 8 * 1024
-"""A larger call is forwarded by itself."""
 _STREAMS_PER_CHANNEL = 64
-_CODES = {code.value[0]: code for code in grpc.StatusCode}
 _TRANSPORT_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
-
-
-class LeaderError(RpcError):
-    """The status with which the leader ended a forwarded call."""
-
-    def __init__(self, status: Status) -> None:
-        super().__init__(status.message)
-        self.code = _CODES[status.code]
-        self._status = status
-
-    def to_status(self) -> Status:
-        """Return the leader's status unchanged."""
-        return self._status
 
 
 async def forward_to(address: str, fencing_token: str, tls: Tls, router: Router) -> NoReturn:
     """Give ``router`` a route to the leader at ``address`` whenever that can be reached, until cancelled."""
     while True:
-        with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the latter from writing to an ended call
+        with suppress(grpc.aio.AioRpcError):
             async with dial(address, tls, tls.identity) as channel:
                 await _LeaderClient(channel, lambda: dial(address, tls, tls.identity), fencing_token).run(router)
         await asyncio.sleep(_REDIAL_INTERVAL_S)
@@ -71,17 +51,14 @@ class _LeaderClient:
         self._fencing_token = fencing_token
         self._channel = channel
         self._open_channel = open_channel
-        self._stream = replica_pb2_grpc.ReplicaServiceStub(channel).Forward()
+        self._batcher = CallBatcher(channel)
         self._stream_counts = Counter[grpc.aio.Channel]()
-        self._numbers = itertools.count()
-        self._queue: BatchQueue[tuple[Call, pb.ForwardedCall]] = BatchQueue()
-        self._results: dict[int, asyncio.Future[pb.ForwardedResult]] = {}
 
     async def run(self, router: Router) -> None:
         """Be the route until the stream ends."""
-        if await self._stream.read() is not grpc.aio.EOF:
+        if await self._batcher.open():
             with router.use(Route(self._forward)):
-                await first_to_end(self._write(), self._read())
+                await self._batcher.run()
 
     async def _forward(self, call: Call) -> Message | None:
         metadata = [*_forwarded_metadata(call), (FENCING_TOKEN_KEY, self._fencing_token)]
@@ -91,51 +68,19 @@ class _LeaderClient:
                 return None
             request = require_decoded(call.request).SerializeToString()
             if idempotency_of(call.method) == MethodOptions.IDEMPOTENT:
-                flat = itertools.chain.from_iterable(metadata)
-                item = pb.ForwardedCall(
-                    number=next(self._numbers), method=call.method, metadata=flat, request=request
+                result = await self._batcher.call(
+                    call.method, metadata, request, lambda: call.context.time_remaining() == 0
                 )
-                if item.ByteSize() <= _BATCHED_BYTES_MAX:
-                    return await self._forward_in_batch(call, item)
+                if result and result.HasField("status"):
+                    raise LeaderError(Status.FromString(result.status))
+                if result:
+                    return _decoder(call.method)(result.response)
             method: Any = self._channel.unary_unary(call.method, response_deserializer=_decoder(call.method))
             return cast(Message, await method(request, metadata=metadata, timeout=call.context.time_remaining()))
         except grpc.aio.AioRpcError as error:
             raise _translate(error) from None
-        except grpc.aio.UsageError:  # the channel is closed
+        except (grpc.aio.UsageError, StreamLost):  # the former if the channel is closed
             raise RouteLost from None
-
-    async def _forward_in_batch(self, call: Call, item: pb.ForwardedCall) -> Message:
-        future = self._results[item.number] = asyncio.get_running_loop().create_future()
-        self._queue.put((call, item))
-        try:
-            result = await future
-        finally:
-            del self._results[item.number]
-        if result.HasField("status"):
-            raise LeaderError(Status.FromString(result.status))
-        return _decoder(call.method)(result.response)
-
-    async def _write(self) -> None:
-        async for queued in self._queue.batches():
-            request, size = pb.ForwardRequest(), 0
-            for call, item in queued:
-                # This process may have been paused, and the caller may since have been told NOT_FOUND.
-                if item.number not in self._results or call.context.time_remaining() == 0:
-                    continue
-                request.calls.append(item)
-                size += item.ByteSize()
-                if size > REQUEST_BYTES_MAX - 2 * _BATCHED_BYTES_MAX:
-                    await self._stream.write(request)
-                    request, size = pb.ForwardRequest(), 0
-            if size:
-                await self._stream.write(request)
-
-    async def _read(self) -> None:
-        while isinstance(response := await self._stream.read(), pb.ForwardResponse):
-            for result in response.results:
-                future = self._results.get(result.number)
-                if future is not None and not future.done():
-                    future.set_result(result)
 
     async def _forward_stream(self, call: Call, metadata: list[tuple[str, str]]) -> None:
         options = {"metadata": metadata, "timeout": call.context.time_remaining()}

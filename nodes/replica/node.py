@@ -89,6 +89,7 @@ class Node(ABC, Generic[NodeStore]):
             name=name, role=role, instance=options.instance, describe=self._describe, server=server
         )
         self._forwarded = ReplicaService(server)
+        server.add(replica_pb2_grpc.add_ReplicaServiceServicer_to_server, self._forwarded)
         server.add(operator_pb2_grpc.add_NodeServiceServicer_to_server, self._status)
         self._certificates = CertificateService(server)
         server.add(certificate_pb2_grpc.add_CertificateServiceServicer_to_server, self._certificates)
@@ -162,6 +163,7 @@ class Node(ABC, Generic[NodeStore]):
                 yield
         finally:
             self._servicers.clear()
+            self._forwarded.payments = None
 
     async def _stop_server(self) -> None:
         """Refuse new calls, and let those in flight finish."""
@@ -189,7 +191,6 @@ class Node(ABC, Generic[NodeStore]):
 
     async def _replicate(self, database: Database, stop: asyncio.Event) -> None:
         self._router = router = Router(self._lease_duration_s + _TAKEOVER_S, self._server, self._own_files)
-        self._server.add(replica_pb2_grpc.add_ReplicaServiceServicer_to_server, self._forwarded)
         await self._server.start(router)
         self._link = _LeaderLink(self._server, router)
         try:

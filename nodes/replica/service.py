@@ -1,85 +1,204 @@
-"""ReplicaService: the leader runs the calls that its followers forward in batches."""
+"""ReplicaService: the leader runs the calls that followers and the HTTP API forward in batches.
+
+A payment takes a short way. The leader makes the interceptors' checks of its certificate, its session and its
+limits, and starts it together with the others of its batch. The forwarder has written its line of the request log.
+Any other call, and a payment that fails a check, passes through all interceptors in a task of its own, so that
+errors and denials are reported in one place.
+"""
 
 import asyncio
 import contextvars
-from collections.abc import AsyncIterator
-from typing import NoReturn, cast
+from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
+from typing import NoReturn, Protocol, cast
 
 import grpc
+from google.protobuf.descriptor_pb2 import MethodOptions
+from google.protobuf.message import DecodeError, Message
 from google.rpc.status_pb2 import Status
 
+from interbank.names import PeerKind
 from interbank.v1 import replica_pb2 as pb
 from interbank.v1 import replica_pb2_grpc
+from interbank.v1.payment_pb2 import PayRequest
 from nodes.common.batch_queue import BatchQueue
 from nodes.common.tasks import cancel_all
-from nodes.replica.forwarding import LeaderError
-from nodes.rpc.context import Context, Metadata, current_caller
-from nodes.rpc.errors import STATUS_KEY, PermissionDenied
+from nodes.core.models import Transaction
+from nodes.replica.router import idempotency_of
+from nodes.rpc.call_batcher import PAY
+from nodes.rpc.context import Caller, Context, Metadata
+from nodes.rpc.errors import (
+    STATUS_KEY,
+    InvalidArgument,
+    LeaderError,
+    PermissionDenied,
+    ResourceExhausted,
+    RpcError,
+)
+from nodes.rpc.interceptors.base import Call, current_call, find_method
 from nodes.rpc.server import NodeServer
+from nodes.security.tls import Peer
+
+_UNSENT_MAX = 8192
+"""With this many calls in flight or with unread results, a stream is not read."""
+
+Finish = Callable[[Message | RpcError], None]
+
+
+class BatchedPayments(Protocol):
+    """The method Pay, in two steps."""
+
+    def parse_payment(self, request: PayRequest, caller: Caller) -> Transaction:
+        """Validate a request, and change nothing. Raises `RpcError`."""
+
+    def start_payments(self, payments: Sequence[tuple[Transaction, PayRequest, Caller, Finish]]) -> None:
+        """Start payments, and later call the last item of each with its response."""
 
 
 class ReplicaService(replica_pb2_grpc.ReplicaServiceServicer):
-    """Implements replica.proto."""
+    """Implements replica.proto. Payments take the short way only while ``payments`` is set."""
 
     def __init__(self, server: NodeServer) -> None:
+        self.payments: BatchedPayments | None = None
         self._server = server
         self._readers: set[asyncio.Task[None]] = set()
 
     def close_streams(self) -> None:
-        """End the followers' streams, so that they repeat their calls at the next leader."""
+        """End each stream once its calls in flight have results. Its caller repeats later ones elsewhere."""
         for reader in self._readers:
             reader.cancel()
 
     async def Forward(
         self, request_iterator: AsyncIterator[pb.ForwardRequest], context: Context
     ) -> AsyncIterator[pb.ForwardResponse]:
-        """Run each call in a task of its own, and send the results in batches."""
-        if current_caller().identity != self._server.tls.identity:
-            raise PermissionDenied("only a replica of this node may forward calls to it")
-        results: BatchQueue[pb.ForwardedResult | None] = BatchQueue()
-        reader = asyncio.create_task(self._read(request_iterator, context, results))
-        reader.add_done_callback(lambda _: results.put(None))
+        """Run the calls, and send their results in batches."""
+        # Not the connection's certificate: a follower passes the API's stream on, and must not lend it its rights.
+        sender, own = current_call.get().peer, self._server.tls.identity
+        is_api = sender.identity is not None and sender.identity.kind is PeerKind.API
+        if sender.identity != own and not (is_api and own.kind is PeerKind.GATEWAY):
+            raise PermissionDenied("only a replica of this node, or the gateway's API, may forward calls to it")
+        stream = _Stream(self._server, sender)
+        reader = asyncio.create_task(self._read(request_iterator, stream))
+        reader.add_done_callback(lambda _: stream.results.put(None))
         self._readers.add(reader)
         try:
             yield pb.ForwardResponse()
-            async for queued in results.batches():
-                yield pb.ForwardResponse(results=[result for result in queued if result is not None])
-                if reader.done():
+            async for queued in stream.results.batches():
+                if results := [result for result in queued if result is not None]:
+                    yield pb.ForwardResponse(results=results)
+                stream.count_sent(len(results))
+                if reader.done() and not reader.cancelled():
+                    reader.result()
+                if reader.done() and not stream.unsent:
                     return
         finally:
             self._readers.discard(reader)
-            await cancel_all(reader)
+            stream.release_limits()
+            await cancel_all(reader, *stream.tasks)
 
-    async def _read(
-        self,
-        requests: AsyncIterator[pb.ForwardRequest],
-        context: Context,
-        results: BatchQueue[pb.ForwardedResult | None],
-    ) -> None:
-        auth_context = context.auth_context()
+    async def _read(self, requests: AsyncIterator[pb.ForwardRequest], stream: "_Stream") -> None:
+        async for request in requests:
+            stream.start(request.calls, self.payments)
+            await stream.has_room.wait()
 
-        async def run(item: pb.ForwardedCall) -> None:
-            metadata = list(zip(item.metadata[::2], item.metadata[1::2], strict=True))
+
+class _Stream:
+    """The calls that ``sender`` forwards on one stream."""
+
+    def __init__(self, server: NodeServer, sender: Peer) -> None:
+        self.results: BatchQueue[pb.ForwardedResult | None] = BatchQueue()
+        self.tasks: set[asyncio.Task[None]] = set()
+        self.unsent = 0
+        self.has_room = asyncio.Event()
+        self.has_room.set()
+        self._server = server
+        self._sender = sender
+        self._limit_keys: dict[Call, str] = {}
+        """Of the payments in flight that took the short way."""
+
+    def start(self, items: Sequence[pb.ForwardedCall], payments: BatchedPayments | None) -> None:
+        """Start a batch. Raises `InvalidArgument`, and starts nothing, if it is malformed."""
+        if any(len(item.metadata) % 2 for item in items) or not all(
+            map(_is_batchable, {each.method for each in items})
+        ):
+            raise InvalidArgument(
+                "a batch takes idempotent unary calls, with a value for each key of the metadata"
+            )
+        self.unsent += len(items)
+        if self.unsent >= _UNSENT_MAX:
+            self.has_room.clear()
+        accepted = []
+        for item in items:
+            flat = iter(item.metadata)
+            metadata = list(zip(flat, flat, strict=True))
+            context = cast(Context, _BatchedContext(self._sender, metadata))
             try:
-                response = await self._server.call(
-                    item.method, item.request, cast(Context, _BatchedContext(auth_context, metadata))
-                )
-                results.put(pb.ForwardedResult(number=item.number, response=response.SerializeToString()))
-            except LeaderError as error:
-                results.put(pb.ForwardedResult(number=item.number, status=error.to_status().SerializeToString()))
+                if payments and item.method == PAY:
+                    request = PayRequest.FromString(item.request)
+                    call = Call(PAY, context, self._sender, metadata, False, request, None)
+                    self._server.authorize(call)
+                    payment = payments.parse_payment(request, caller := call.authenticated_caller)
+                    self._limit_keys[call] = self._server.limits.acquire(call)
+                    accepted.append((payment, request, caller, partial(self._finish, item.number, call)))
+                    continue
+            except ResourceExhausted as error:  # the limits have counted it
+                self._finish(item.number, None, error)
+                continue
+            except (RpcError, DecodeError):
+                pass
+            self.tasks.add(task := asyncio.create_task(self._run(item, context), context=contextvars.Context()))
+            task.add_done_callback(self.tasks.discard)
+        if payments and accepted:
+            payments.start_payments(accepted)
 
-        async with asyncio.TaskGroup() as group:
-            async for request in requests:
-                for item in request.calls:
-                    group.create_task(run(item), context=contextvars.Context())
+    def count_sent(self, count: int) -> None:
+        """Note that this many results have been sent."""
+        self.unsent -= count
+        if self.unsent < _UNSENT_MAX:
+            self.has_room.set()
+
+    def release_limits(self) -> None:
+        """Count the payments in flight as ended, because after a lost lease they are never answered."""
+        while self._limit_keys:
+            self._server.limits.release(self._limit_keys.popitem()[1])
+
+    async def _run(self, item: pb.ForwardedCall, context: Context) -> None:
+        try:
+            self._finish(item.number, None, await self._server.call(item.method, item.request, context))
+        except RpcError as error:
+            self._finish(item.number, None, error)
+
+    def _finish(self, number: int, call: Call | None, outcome: Message | RpcError) -> None:
+        if call is not None:
+            self._server.limits.release(self._limit_keys.pop(call, ""))
+        if isinstance(outcome, RpcError):
+            self.results.put(pb.ForwardedResult(number=number, status=outcome.to_status().SerializeToString()))
+        else:
+            self.results.put(pb.ForwardedResult(number=number, response=outcome.SerializeToString()))
+
+
+def _is_batchable(method: str) -> bool:
+    try:
+        descriptor = find_method(method)
+    except (KeyError, TypeError):
+        return False
+    # The pool finds a method under several spellings, of which only one has an access rule.
+    is_unary = not (descriptor.client_streaming or descriptor.server_streaming)
+    is_exact = method == f"/{descriptor.containing_service.full_name}/{descriptor.name}"
+    return is_unary and is_exact and idempotency_of(method) == MethodOptions.IDEMPOTENT
 
 
 class _BatchedContext:
     """The part of gRPC's context that interceptors and unary methods use, for a call that came in a batch."""
 
-    def __init__(self, auth_context: object, metadata: Metadata) -> None:
-        self.auth_context = lambda: auth_context
-        self.invocation_metadata = lambda: metadata
+    def __init__(self, sender: Peer, metadata: Metadata) -> None:
+        self._sender, self._metadata = sender, metadata
+
+    def auth_context(self) -> dict[str, list[bytes]]:
+        return {"peer_spiffe_id": [self._sender.uri.encode()], "x509_pem_cert": [self._sender.certificate_pem]}
+
+    def invocation_metadata(self) -> Metadata:
+        return self._metadata
 
     def peer(self) -> str:
         return ""

@@ -13,6 +13,7 @@ STATUS_KEY = "grpc-status-details-bin"
 """The trailing metadata with the encoded google.rpc.Status."""
 RETRY_AFTER_S = 0.5
 """The usual delay that a caller is told to wait, where the end of the cause is unknown."""
+_CODES = {code.value[0]: code for code in grpc.StatusCode}
 
 
 class RpcError(Exception):
@@ -56,6 +57,19 @@ class RpcError(Exception):
             retry_info.retry_delay.FromMilliseconds(math.ceil(self.retry_after_s * 1000))
             status.details.add().Pack(retry_info)
         return status
+
+
+class LeaderError(RpcError):
+    """The status with which the leader ended a forwarded call."""
+
+    def __init__(self, status: Status) -> None:
+        super().__init__(status.message)
+        self.code = _CODES[status.code]
+        self._status = status
+
+    def to_status(self) -> Status:
+        """Return the leader's status unchanged."""
+        return self._status
 
 
 class InvalidArgument(RpcError):

@@ -23,6 +23,7 @@ from nodes.common.errors import ConfigError, TransientError
 from nodes.common.failpoints import failpoint
 from nodes.common.file_watch import POLL_INTERVAL_S, FileWatch
 from nodes.rpc.context import Context
+from nodes.rpc.errors import Unimplemented
 from nodes.rpc.health_service import HealthService
 from nodes.rpc.interceptors.access_control import AccessControlInterceptor, AccessRule, load_access_rules
 from nodes.rpc.interceptors.authentication import AdmitApiKey, Authenticate, AuthenticationInterceptor
@@ -92,10 +93,11 @@ class NodeServer:
         self._denied = denied
         self._on_console_call = on_console_call
         self._logging = LoggingInterceptor(log, _MONITORING_METHODS)
-        self._limits = LimitsInterceptor(limits or Limits())
+        self.limits = LimitsInterceptor(limits or Limits())
         self._max_message_bytes = max_message_bytes
         self._services = ServiceRegistry()
         self._authentication: AuthenticationInterceptor | None = None
+        self._access_control: AccessControlInterceptor | None = None
         self._interceptors: list[Interceptor] = []
         self._unary_handlers: dict[str, Any] = {}
         self._server: grpc.aio.Server | None = None
@@ -116,13 +118,14 @@ class NodeServer:
         rules = load_access_rules(self._services.names)
         require_free_address(self._listen)
         self._authentication = AuthenticationInterceptor(self.tls, rules, self._authenticate, self._admit_api_key)
+        self._access_control = AccessControlInterceptor(rules, self._on_console_call)
         self._interceptors = interceptors = [
             self._logging,
             ErrorInterceptor(self._log, self._denied),
             *filter(None, [router]),
             self._authentication,
-            AccessControlInterceptor(rules, self._on_console_call),
-            self._limits,
+            self._access_control,
+            self.limits,
         ]
         server = grpc.aio.server(
             handlers=self._services.handlers,
@@ -157,6 +160,16 @@ class NodeServer:
             self._unary_handlers[method] = (await find_handler(SimpleNamespace(method=method))).unary_unary
         return cast(Message, await self._unary_handlers[method](request, context))
 
+    def authorize(self, call: Call) -> None:
+        """Make the checks of authentication and access control for a call with a session. Raises `RpcError`.
+
+        Nothing is logged, so pass a call that fails to `call`.
+        """
+        assert self._authentication is not None
+        assert self._access_control is not None
+        self._authentication.authenticate(call)
+        self._access_control.check(call)
+
     def verify_certificate(self, call: Call) -> Identity:
         """Return who is calling. Raises `PermissionDenied`."""
         assert self._authentication is not None
@@ -185,7 +198,7 @@ class NodeServer:
     @property
     def rejections(self) -> Counter[tuple[str, str]]:
         """How many calls the limits have rejected, by client identity and name of the limit."""
-        return self._limits.rejections
+        return self.limits.rejections
 
     def renew(self, tls: Tls) -> None:
         """Present ``tls`` in later handshakes, apply its CAs and revocations, and end streams that they deny."""
@@ -235,8 +248,10 @@ class ServiceRegistry:
         return [handler.service_name() for handler in self.handlers]
 
     async def find_handler(self, details: grpc.HandlerCallDetails) -> object:
-        """Return the handler of a method, without interceptors."""
-        return next(filter(None, (service.service(details) for service in self.handlers)))
+        """Return the handler of a method, without interceptors. Raises `Unimplemented`."""
+        if handler := next(filter(None, (service.service(details) for service in self.handlers)), None):
+            return handler
+        raise Unimplemented("this node has no such method")
 
     def add_generic_rpc_handlers(self, handlers: Iterable[grpc.ServiceRpcHandler]) -> None:
         """Collect the handlers of a service."""

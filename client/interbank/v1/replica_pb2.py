@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from interbank.v1 import access_pb2 as interbank_dot_v1_dot_access__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ainterbank/v1/replica.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\"<\n\x0e\x46orwardRequest\x12*\n\x05\x63\x61lls\x18\x01 \x03(\x0b\x32\x1b.interbank.v1.ForwardedCall\"^\n\rForwardedCall\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x16\n\x08metadata\x18\x03 \x03(\tB\x04\xb0\xbb\x18\x01\x12\x15\n\x07request\x18\x04 \x01(\x0c\x42\x04\xb0\xbb\x18\x01\"A\n\x0f\x46orwardResponse\x12.\n\x07results\x18\x01 \x03(\x0b\x32\x1d.interbank.v1.ForwardedResult\"W\n\x0f\x46orwardedResult\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x18\n\x08response\x18\x02 \x01(\x0c\x42\x04\xb0\xbb\x18\x01H\x00\x12\x10\n\x06status\x18\x03 \x01(\x0cH\x00\x42\x08\n\x06result2f\n\x0eReplicaService\x12T\n\x07\x46orward\x12\x1c.interbank.v1.ForwardRequest\x1a\x1d.interbank.v1.ForwardResponse\"\x08\xaa\xbb\x18\x04\n\x02\x04\x03(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ainterbank/v1/replica.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\"<\n\x0e\x46orwardRequest\x12*\n\x05\x63\x61lls\x18\x01 \x03(\x0b\x32\x1b.interbank.v1.ForwardedCall\"^\n\rForwardedCall\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x16\n\x08metadata\x18\x03 \x03(\tB\x04\xb0\xbb\x18\x01\x12\x15\n\x07request\x18\x04 \x01(\x0c\x42\x04\xb0\xbb\x18\x01\"A\n\x0f\x46orwardResponse\x12.\n\x07results\x18\x01 \x03(\x0b\x32\x1d.interbank.v1.ForwardedResult\"W\n\x0f\x46orwardedResult\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x18\n\x08response\x18\x02 \x01(\x0c\x42\x04\xb0\xbb\x18\x01H\x00\x12\x10\n\x06status\x18\x03 \x01(\x0cH\x00\x42\x08\n\x06result2g\n\x0eReplicaService\x12U\n\x07\x46orward\x12\x1c.interbank.v1.ForwardRequest\x1a\x1d.interbank.v1.ForwardResponse\"\t\xaa\xbb\x18\x05\n\x03\x04\x03\x06(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,7 +39,7 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_FORWARDEDRESULT'].fields_by_name['response']._loaded_options = None
   _globals['_FORWARDEDRESULT'].fields_by_name['response']._serialized_options = b'\260\273\030\001'
   _globals['_REPLICASERVICE'].methods_by_name['Forward']._loaded_options = None
-  _globals['_REPLICASERVICE'].methods_by_name['Forward']._serialized_options = b'\252\273\030\004\n\002\004\003'
+  _globals['_REPLICASERVICE'].methods_by_name['Forward']._serialized_options = b'\252\273\030\005\n\003\004\003\006'
   _globals['_FORWARDREQUEST']._serialized_start=71
   _globals['_FORWARDREQUEST']._serialized_end=131
   _globals['_FORWARDEDCALL']._serialized_start=133
@@ -49,5 +49,5 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_FORWARDEDRESULT']._serialized_start=296
   _globals['_FORWARDEDRESULT']._serialized_end=383
   _globals['_REPLICASERVICE']._serialized_start=385
-  _globals['_REPLICASERVICE']._serialized_end=487
+  _globals['_REPLICASERVICE']._serialized_end=488
 # @@protoc_insertion_point(module_scope)

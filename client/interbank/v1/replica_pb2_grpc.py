@@ -45,9 +45,10 @@ class ReplicaServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Forward(self, request_iterator, context):
-        """Runs batches of idempotent unary calls, each as if it had arrived by itself. Only a replica
-        of the same node may call. The first response is empty, and means that this is the leader.
-        Calls without a result when the stream ends have an unknown outcome.
+        """Runs batches of idempotent unary calls, each as if the caller had sent it by itself. Only a replica
+        of the same node may call, and at the gateway also the HTTP API. The first response is empty, and
+        means that the stream has reached the leader. The leader does not write a payment that it accepts
+        to its request log: the caller does. Calls without a result when the stream ends have an unknown outcome.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -49,7 +49,8 @@ from nodes.gateway.services.history import list_payments
 from nodes.gateway.services.login import LoginMethods
 from nodes.gateway.services.subject import resolve_subject
 from nodes.gateway.services.transactions import Submitter, annotated, describe_payment
-from nodes.rpc.context import Context, Principal, current_caller, current_principal
+from nodes.replica.service import Finish
+from nodes.rpc.context import Caller, Context, Principal, current_caller, current_principal
 from nodes.rpc.errors import (
     RETRY_AFTER_S,
     NotFound,
@@ -90,24 +91,38 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
 
     async def Pay(self, request: pb.PayRequest, context: Context) -> pb.PayResponse:
         """Execute one payment, and respond once its outcome is durable."""
-        principal = current_principal()
-        payment = _parse_own_payment(request, principal, request.end_to_end_id)
-        self._audit.record_payments(current_caller(), [payment])
-        failpoint("gateway.pay.admitted")
-        consent = Consent(principal.bank_token, fingerprint(payment), time.time_ns() // 1000)
-        answer = await self._engine.pay(payment, consent)
-        failpoint("gateway.pay.before-response")
-        if not isinstance(answer, Decided):
-            raise rejection_error(answer)
-        decision = answer.decision
-        return pb.PayResponse(
-            payment_id=request.payment_id,
-            outcome=pb.Outcome.ValueType(decision.outcome),
-            reason=pb.DeclineReason.ValueType(decision.reason),
-            replayed=answer.replayed,
-            decided_at=timestamp_to_proto(decision.decided_at_us),
-            created_at=timestamp_to_proto(decision.created_at_us),
+        caller = current_caller()
+        payment = self.parse_payment(request, caller)
+        answer = await self._engine.pay(payment, self._admit(payment, caller))
+        if isinstance(response := _respond(request, answer), RpcError):
+            raise response
+        return response
+
+    def parse_payment(self, request: pb.PayRequest, caller: Caller) -> Transaction:
+        """Return the payment of a request to `Pay`. Raises `RpcError`."""
+        assert caller.principal is not None
+        return _parse_own_payment(request, caller.principal, request.end_to_end_id)
+
+    def start_payments(self, payments: Sequence[tuple[Transaction, pb.PayRequest, Caller, Finish]]) -> None:
+        """Do the rest of `Pay` for calls that were forwarded together (`nodes.replica.service`)."""
+
+        def reply(answers: list[tuple[Request, Answer]]) -> None:
+            for asked, answer in answers:
+                _, request, _, finish = payments[int(asked.label)]
+                finish(_respond(request, answer))
+
+        self._engine.begin(
+            [
+                Request(payment, reply, self._admit(payment, caller), str(index))
+                for index, (payment, _, caller, _) in enumerate(payments)
+            ]
         )
+
+    def _admit(self, payment: Transaction, caller: Caller) -> Consent:
+        assert caller.principal is not None
+        self._audit.record_payments(caller, [payment])
+        failpoint("gateway.pay.admitted")
+        return Consent(caller.principal.bank_token, fingerprint(payment), time.time_ns() // 1000)
 
     async def PayMany(
         self, request_iterator: AsyncIterator[pb.PayManyRequest], context: Context
@@ -388,6 +403,21 @@ def _parse_own_payment(
     if request.idempotency_key or request.metadata:
         return annotated(payment, request.metadata, request.idempotency_key)
     return payment
+
+
+def _respond(request: pb.PayRequest, answer: Answer) -> pb.PayResponse | RpcError:
+    failpoint("gateway.pay.before-response")
+    if not isinstance(answer, Decided):
+        return rejection_error(answer)
+    decision = answer.decision
+    return pb.PayResponse(
+        payment_id=request.payment_id,
+        outcome=pb.Outcome.ValueType(decision.outcome),
+        reason=pb.DeclineReason.ValueType(decision.reason),
+        replayed=answer.replayed,
+        decided_at=timestamp_to_proto(decision.decided_at_us),
+        created_at=timestamp_to_proto(decision.created_at_us),
+    )
 
 
 def _stopping_error() -> RpcError:

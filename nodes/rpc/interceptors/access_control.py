@@ -66,6 +66,11 @@ class AccessControlInterceptor(Interceptor):
 
     async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
         """Check the method's rule. Once is enough for a stream, because a change of role ends the session."""
+        self.check(call)
+        return await proceed(call)
+
+    def check(self, call: Call) -> None:
+        """Raise `PermissionDenied` unless the method's rule allows an authenticated call."""
         declared, caller = self._rules.get(call.method, DENY_ALL), call.authenticated_caller
         rule = declared.for_identity(caller.identity)
         kind = caller.identity.kind
@@ -85,7 +90,6 @@ class AccessControlInterceptor(Interceptor):
                 )
             if rule is declared.console:
                 self._on_console_call(call, rule)
-        return await proceed(call)
 
 
 def require_scope(principal: Principal, scopes: Collection[int], action: str) -> None:

@@ -82,6 +82,10 @@ class AuthenticationInterceptor(Interceptor):
             call.caller = self._identify(call, identity)
         return await (self._proceed_until_revoked(call, proceed) if call.is_streaming else proceed(call))
 
+    def authenticate(self, call: Call) -> None:
+        """Like `intercept`, for a unary call that needs a session. An API key must have been admitted before."""
+        self._verify_token(call, self.verify_certificate(call), _bearer_token(call.metadata))
+
     def update(self, tls: Tls) -> None:
         """Apply new revocations and CAs, and end the open streams whose certificates they invalidate."""
         self._has_ca_changed |= tls.ca_pem != self._tls.ca_pem

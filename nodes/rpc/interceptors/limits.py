@@ -72,11 +72,21 @@ class LimitsInterceptor(Interceptor):
 
     async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
         """Admit a client's call if it is within both limits."""
+        key = self.acquire(call)
+        try:
+            if key and self._rate:
+                _admit.set(partial(self._charge, call.authenticated_caller.identity.path, key))
+            return await proceed(call)
+        finally:
+            self.release(key)
+
+    def acquire(self, call: Call) -> str:
+        """Count a call towards both limits, and return the key for `release`. Raises `ResourceExhausted`."""
         caller = call.authenticated_caller
         identity = caller.identity
         api_key_id = caller.principal.api_key_id if caller.principal else ""
         if not (api_key_id or identity.kind is PeerKind.CLIENT) or call.method in self._exempt_methods:
-            return await proceed(call)
+            return ""
         client = key = identity.path
         if api_key_id:
             key = f"the API key {api_key_id}"
@@ -91,13 +101,14 @@ class LimitsInterceptor(Interceptor):
         except ResourceExhausted:
             self.rejections[client, "max_concurrent_calls"] += 1
             raise
-        try:
-            if self._rate:
-                if error := self._charge(client, key, 1).error:
-                    raise error
-                _admit.set(partial(self._charge, client, key))
-            return await proceed(call)
-        finally:
+        if self._rate and (error := self._charge(client, key, 1).error):
+            self.release(key)
+            raise error
+        return key
+
+    def release(self, key: str) -> None:
+        """Count the end of a call."""
+        if key:
             self._concurrency.release(key)
 
     def _charge(self, client: str, key: str, count: int) -> Admission:

@@ -3,7 +3,8 @@
 A unary call has one line, ``rpc``, written when it ends, with its request, response, status and duration. A stream
 has ``stream_opened`` and ``stream_closed``, and a ``stream_request`` or ``stream_response`` line with the item
 counts of each message that has items. Sensitive fields are masked (`nodes.telemetry.logs.describe`).
-A forwarded call has the proxy or replica that presented its certificate in ``via``.
+A forwarded call has the proxy or replica that presented its certificate in ``via``. A payment that was
+forwarded in a batch has its line only at the forwarder (`nodes.replica.service`).
 
 Lines are formatted and written every 20 ms, so that no caller waits for them. A process that crashes or is killed
 loses the lines of that time. ``ts`` is the time of the event, so a line may follow a younger one of another kind.

@@ -3,19 +3,24 @@
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from threading import Event
 from urllib.parse import quote
 
 import grpc
 import pytest
+from google.rpc.code_pb2 import Code
+from google.rpc.status_pb2 import Status
 
 from interbank import Client, InvalidArgument
 from interbank.names import PeerKind
 from interbank.v1 import (
+    admin_pb2,
     bank_pb2,
     bank_pb2_grpc,
     feed_pb2,
     feed_pb2_grpc,
     payment_pb2_grpc,
+    replica_pb2,
     replica_pb2_grpc,
     webhook_pb2,
     webhook_pb2_grpc,
@@ -180,6 +185,86 @@ def test_a_logout_and_the_login_throttle_hold_at_the_other_replica(nodes):
         guess = pb.LoginRequest(user="nobody", password="a wrong guess")
         wait_until(lambda: code_of(direct.stub.Login, guess) is grpc.StatusCode.RESOURCE_EXHAUSTED, "the throttle")
         assert code_of(forwarded.stub.Login, guess) is grpc.StatusCode.RESOURCE_EXHAUSTED
+
+
+def test_a_session_that_ends_while_its_payments_flow_through_a_follower_pays_no_more(nodes):
+    leader, follower = nodes.roles("gateway")
+    with nodes.client(at=leader) as owner, nodes.client(at=follower) as thief, ThreadPoolExecutor(16) as pool:
+        before, paid, has_ended = owner.balance("ICICI").posted_minor, [], Event()
+
+        def pay_until_refused():
+            while True:
+                was_ended = has_ended.is_set()
+                try:
+                    paid.append(thief.pay("bob@HDFC", 1, timeout=DEADLINE_S).outcome)
+                except grpc.RpcError as error:
+                    return error.code()
+                assert not was_ended
+
+        payers = [pool.submit(pay_until_refused) for _ in range(16)]
+        wait_until(lambda: len(paid) > 50, "payments")
+        owner.stub.Logout(pb.LogoutRequest(), metadata=thief.metadata)
+        has_ended.set()
+        assert {each.result() for each in payers} == {grpc.StatusCode.UNAUTHENTICATED}
+        assert owner.balance("ICICI").posted_minor == before - paid.count(pb.OUTCOME_COMMITTED)
+
+
+def test_a_forwarded_payment_has_the_same_audit_record_and_one_line_in_the_request_logs(nodes):
+    def lines(pattern, text):
+        return [
+            (path.stem, each)
+            for path in nodes.folder.glob(pattern)
+            for each in read_lines(path)
+            if text in str(each)
+        ]
+
+    leader, follower = nodes.roles("gateway")
+    with nodes.client(at=leader) as direct, nodes.client(at=follower) as forwarded:
+        forwarded.metadata = direct.metadata
+        ids = [each.pay("bob@HDFC", 1, timeout=DEADLINE_S).payment_id for each in (forwarded, direct)]
+    wait_until(lambda: all(lines("gateway-?.log", each) for each in ids), "the request logs")
+    assert [[name for name, _ in lines("gateway-?.log", each)] for each in ids] == [[follower], [leader]]
+    [(_, one)], [(_, other)] = (lines("gateway*audit.log", each) for each in ids)
+    assert {name for name in one | other if one.get(name) != other.get(name)} <= {"at", "payment_id"}
+
+
+@pytest.mark.parametrize("role", [0, 1], ids=["leader", "follower"])
+def test_the_api_can_do_no_more_in_a_batch_than_in_a_call_of_its_own(nodes, postgres, role):
+    def as_if(files):
+        return [("x-forwarded-client-cert", f'Cert="{quote(files.certificate.read_bytes())}"')]
+
+    def forward(name, *calls):
+        batch = replica_pb2.ForwardRequest()
+        for number, (method, request, metadata) in enumerate(calls):
+            flat = [text for pair in metadata for text in pair]
+            batch.calls.add(
+                number=number, method=f"/interbank.v1.{method}", metadata=flat, request=request.SerializeToString()
+            )
+        with nodes.channel(name, api, PeerKind.API) as channel:
+            responses = replica_pb2_grpc.ReplicaServiceStub(channel).Forward(iter([batch]), timeout=DEADLINE_S)
+            results = sorted((each for part in responses for each in part.results), key=lambda each: each.number)
+        return [Code.Name(Status.FromString(each.status).code) for each in results]
+
+    name, api = nodes.roles("gateway")[role], nodes.authority.leaf(nodes.authority.identity(PeerKind.API))
+    other = nodes.authority.leaf(nodes.authority.identity(PeerKind.CLIENT, "other"))
+    [lease] = [
+        ("x-fencing-token", *each) for each in postgres.sql("SELECT holder FROM lease", nodes.locations["gateway"])
+    ]
+    with nodes.client(at=name) as alice:
+        pay, own = "PaymentService/Pay", [*alice.metadata, *as_if(nodes.client_files)]
+        assert forward(
+            name,
+            (pay, alice.request("bob@HDFC", 1), own),
+            (pay, alice.request("bob@HDFC", 0), own),
+            (pay, alice.request("alice@HDFC", 1, payer="bob@HDFC"), own),
+            (pay, alice.request("bob@HDFC", 1), as_if(nodes.client_files)),
+            (pay, alice.request("bob@HDFC", 1), [*alice.metadata, *as_if(other)]),
+            (pay, alice.request("bob@HDFC", 1), alice.metadata),
+            ("AdminService/ApplyBanks", admin_pb2.ApplyBanksRequest(), [*as_if(nodes.operator_files), lease]),
+        ) == ["OK", "INVALID_ARGUMENT", "PERMISSION_DENIED", *["UNAUTHENTICATED"] * 2, *["PERMISSION_DENIED"] * 2]
+        for method in ("PaymentService/PayMany", "PaymentService/Login", "PaymentService.Pay", "Nothing/Pay"):
+            assert code_of(forward, name, (method, pb.PayRequest(), own)) is grpc.StatusCode.INVALID_ARGUMENT
+    assert code_of(forward, "SBI") is grpc.StatusCode.PERMISSION_DENIED
 
 
 def test_only_the_api_itself_watches_any_user_at_either_replica(nodes):

@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from interbank.v1 import bank_pb2 as pb
+from nodes.common.commit_delay import CommitDelay
 from nodes.common.tasks import cancel_all
 from nodes.core.coordinator import Request
 from nodes.core.hash_chain import ChainHead, PeerCheckpoint
@@ -27,7 +28,6 @@ from nodes.core.validation import ProtocolError
 from nodes.gateway import snapshots
 from nodes.gateway.banks.handshake import Challenge
 from nodes.gateway.batch import begin_epoch
-from nodes.gateway.commit_delay import CommitDelay
 from nodes.storage.interface import GatewayChanges
 from nodes.wire.codec import contradiction_to_proto, head_to_proto, key_to_proto, votes_to_proto
 from tests.support.timing import run_ready_tasks

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from nodes.gateway import commit_delay
-from nodes.gateway.commit_delay import CommitDelay
+from nodes.common import commit_delay
+from nodes.common.commit_delay import CommitDelay
 
 CALLERS = 24
 WINDOW_S = 0.13

@@ -9,6 +9,8 @@ The delay is measured in idle time. Time in which the gateway accepts further ca
 gateway forms large batches. A longer delay on the wall clock would feed itself under moderate load: it keeps more
 calls in flight, and they lengthen the next delay.
 
+A follower and the HTTP API wait in the same way before they forward a batch, and the leader then need not.
+
 Source: PostgreSQL's commit_delay and commit_siblings.
 """
 
@@ -31,7 +33,7 @@ class CommitDelay:
     def __init__(
         self,
         queue: Sized,
-        count_awaited_banks: Callable[[], int],
+        count_awaited_banks: Callable[[], int] = lambda: 0,
         clock: Callable[[], float] = time.monotonic,
         cpu_clock: Callable[[], float] = time.thread_time,
     ) -> None:
