@@ -38,8 +38,10 @@ class Caller:
         )
         if has_token:
             self.metadata += (("authorization", f"Bearer {token}"),)
-        if certificate := request.scope["state"].get("client_certificate"):
-            self.metadata += ((FORWARDED_CERTIFICATE_KEY, _encode_certificate(certificate)),)
+        self.certificate: bytes | None = request.scope["state"].get("client_certificate")
+        """As DER."""
+        if self.certificate:
+            self.metadata += ((FORWARDED_CERTIFICATE_KEY, _encode_certificate(self.certificate)),)
         elif not (has_token and token.startswith(API_KEY_PREFIX)):
             raise Problem(401, "unauthenticated", _NO_CREDENTIALS, headers={"WWW-Authenticate": "Bearer"})
 

@@ -18,6 +18,7 @@ from nodes.common.process import DatabaseOptions, database_options, exit_with_pa
 from nodes.common.tasks import first_to_end
 from nodes.http_api import accounts, api_keys, backup, checkout, payment_files, payments, webhooks
 from nodes.http_api.election import Election
+from nodes.http_api.forwarding import PaymentForwarder
 from nodes.http_api.openapi import add_documentation
 from nodes.http_api.webhook_client import WebhookClient
 from nodes.http_api.webhook_sender import Sender, Webhooks
@@ -109,6 +110,7 @@ async def _serve(options: ApiOptions, stop: asyncio.Event) -> None:
     database, client = database_at(options.location), WebhookClient(options.webhook_allow)
     async with (
         aclosing(Gateway(options.gateway, lambda: server.tls)) as gateway,
+        aclosing(PaymentForwarder(gateway, server.log)) as forwarder,
         aclosing(WebhookStore(database)) as store,
     ):
         election = Election(
@@ -116,5 +118,6 @@ async def _serve(options: ApiOptions, stop: asyncio.Event) -> None:
         )
         app = create_app(gateway)
         app.state.server, app.state.webhooks = server, Webhooks(store, gateway, client)
+        app.state.forwarder = forwarder
         server.describe = lambda status: election.describe(status, store)
         await first_to_end(server.serve(app, stop), store.monitor(), election.run(store))

@@ -15,6 +15,7 @@ from interbank.v1 import checkout_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.http_api import schemas
 from nodes.http_api.caller import Caller, CurrentCaller
+from nodes.http_api.forwarding import PaymentForwarder
 from nodes.http_api.openapi import IDEMPOTENT, KEY_HEADER, REPLAYED_HEADER
 from nodes.http_server.gateway import Stubs
 from nodes.http_server.problems import Problem, invalid_request
@@ -35,8 +36,8 @@ async def create_payment(request: Request, body: schemas.PaymentOrCharge) -> Res
         charge = checkout_pb2.ChargeRequest(mandate_id=fields.pop("mandate"), **fields)
         return await submit(request, lambda gateway: gateway.checkout.Charge, charge)
     caller, message = Caller(request), pb.PayRequest(**order_fields(request, body))
-    with caller.connect() as gateway:
-        result = await gateway.payments.Pay(message, metadata=caller.metadata, timeout=ATTEMPT_TIMEOUT_S)
+    forwarder: PaymentForwarder = request.app.state.forwarder
+    result = await forwarder.pay(message, caller)
     payer, payee = normalize_account(body.payer_account), normalize_account(body.payee_account)
     is_own = payer.partition("@")[0] == payee.partition("@")[0]
     # The gateway has recorded exactly this request, so a second call need not fetch it.

@@ -67,6 +67,19 @@ class Gateway:
     @contextmanager
     def connect(self) -> Iterator[Stubs]:
         """Provide the stubs for one call or stream. An error of gRPC leaves the block as a `ClientError`."""
+        try:
+            with self.borrow() as stubs:
+                yield stubs
+        except grpc.RpcError as error:
+            raise from_rpc_error(error) from None
+
+    def is_current(self, stubs: Stubs) -> bool:
+        """Return whether the channel of ``stubs`` has the current certificate and addresses."""
+        return (self._get_tls(), resolve(self._address)) == self._dialed_with and stubs in self._pool
+
+    @contextmanager
+    def borrow(self) -> Iterator[Stubs]:
+        """Like `connect`, but with the errors of gRPC."""
         tls = self._get_tls()
         if (current := (tls, resolve(self._address))) != self._dialed_with:
             self._dialed_with, self._pool = current, []  # an old channel ends with its last call
@@ -77,8 +90,6 @@ class Gateway:
         stubs.calls += 1
         try:
             yield stubs
-        except grpc.RpcError as error:
-            raise from_rpc_error(error) from None
         finally:
             stubs.calls -= 1
 

@@ -157,6 +157,7 @@ def read_forwarded_peer(value: str) -> Peer:
     return _read_pem_peer(unquote_to_bytes(encoded))
 
 
+@lru_cache(maxsize=_PEERS_CACHED)
 def read_der_peer(der: bytes) -> Peer:
     """Return the client certificate of a connection of the standard library."""
     return _read_pem_peer(ssl.DER_cert_to_PEM_cert(der).encode())

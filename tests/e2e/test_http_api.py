@@ -843,3 +843,20 @@ def test_without_the_gateway_the_outcome_is_unknown_and_the_same_key_pays_later(
     assert problem(alice.get("/v1/events/stream"))[0] == 503
     cluster.run("restart", "gateway")
     assert poll(lambda: pay(alice, "outage").status_code == 201, DEADLINE_S)
+
+
+def test_payments_reach_the_gateway_in_batches_and_the_api_logs_them(cluster, connect):
+    alice, logs = connect("alice"), cluster.folder / "logs"
+
+    def pay():
+        response = alice.post("/v1/payments", json=PAYMENT, headers={"Idempotency-Key": str(uuid4())})
+        payment_id = response.raise_for_status().json()["id"]
+        assert poll(lambda: payment_id in (logs / "api.log").read_text(), DEADLINE_S)
+        assert payment_id in (logs / "audit.log").read_text()
+        return payment_id
+
+    assert poll(lambda: pay() not in (logs / "gateway.log").read_text(), DEADLINE_S)
+    assert poll(
+        lambda: re.search("ReplicaService/Forward.*stream_request", (logs / "gateway.log").read_text()), DEADLINE_S
+    )
+    assert alice.headers["Authorization"].split()[1] not in (logs / "api.log").read_text()

@@ -1,0 +1,109 @@
+"""Hands payments to the gateway in batches, as a follower does, and writes their lines of the request log.
+
+The stream is opened by the first payment. While there is none, as with a gateway of release 1.0, each payment is
+a call of its own.
+"""
+
+import asyncio
+import contextvars
+import math
+import time
+from contextlib import suppress
+from typing import cast
+
+import grpc
+from google.rpc.status_pb2 import Status
+
+from interbank import errors
+from interbank.connection import ATTEMPT_TIMEOUT_S, REQUEST_ID_KEY
+from interbank.v1 import payment_pb2 as pb
+from nodes.common.tasks import cancel_all
+from nodes.http_api.caller import Caller
+from nodes.http_server.gateway import Gateway, Stubs
+from nodes.rpc.call_batcher import PAY, CallBatcher, StreamLost
+from nodes.rpc.context import Context
+from nodes.rpc.errors import STATUS_KEY, LeaderError
+from nodes.rpc.interceptors.base import Call, require_decoded
+from nodes.rpc.interceptors.logging import LoggingInterceptor
+from nodes.security.tls import Peer, read_der_peer
+from nodes.telemetry.logs import EventLog
+
+_REOPEN_INTERVAL_S = 1.0
+_NO_CERTIFICATE = Peer("", None, "", -math.inf)
+
+
+class PaymentForwarder:
+    """Makes the API's calls of Pay. Close it at the end."""
+
+    def __init__(self, gateway: Gateway, log: EventLog) -> None:
+        self._gateway = gateway
+        self._logging = LoggingInterceptor(log)
+        self._stream: tuple[Stubs, CallBatcher] | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._opened_at_s = -math.inf
+
+    async def pay(self, request: pb.PayRequest, caller: Caller) -> pb.PayResponse:
+        """Return the gateway's response. Raises `interbank.errors.ClientError`."""
+        peer = read_der_peer(caller.certificate) if caller.certificate else _NO_CERTIFICATE
+        call = Call(PAY, cast(Context, None), peer, caller.metadata, False, request, None)
+        return cast(pb.PayResponse, await self._logging.intercept(call, self._forward))
+
+    async def aclose(self) -> None:
+        """End the stream, and write the pending lines."""
+        await cancel_all(*self._tasks)
+        self._logging.close()
+
+    async def _forward(self, call: Call) -> pb.PayResponse:
+        request = cast(pb.PayRequest, require_decoded(call.request))
+        metadata = (*cast(tuple[tuple[str, str], ...], call.metadata), (REQUEST_ID_KEY, call.request_id))
+        may_have_run = False
+        try:
+            async with asyncio.timeout(ATTEMPT_TIMEOUT_S):
+                try:
+                    batcher = self._current_batcher()
+                    result = batcher and await batcher.call(PAY, metadata, request.SerializeToString())
+                except StreamLost:
+                    result, may_have_run = None, True
+                if result and result.HasField("status"):
+                    raise _to_grpc_error(result.status)
+                if result:
+                    return pb.PayResponse.FromString(result.response)
+                with self._gateway.borrow() as stubs:
+                    return await stubs.payments.Pay(request, metadata=metadata, timeout=ATTEMPT_TIMEOUT_S)
+        except TimeoutError:
+            call.error = LeaderError(Status(code=grpc.StatusCode.DEADLINE_EXCEEDED.value[0]))
+            raise errors.DeadlineExceeded("the gateway did not respond in time") from None
+        except grpc.aio.AioRpcError as error:
+            call.error = LeaderError(Status(code=error.code().value[0], message=error.details() or ""))
+            # The caller would conclude that nothing happened, because it knows of only one attempt.
+            if may_have_run:
+                raise errors.Unavailable("the gateway was lost during the call; retry with the same key") from None
+            raise errors.from_rpc_error(error) from None
+
+    def _current_batcher(self) -> CallBatcher | None:
+        """Return the stream if it is open, with the current certificate and addresses. Otherwise open one."""
+        if self._stream is not None:
+            stubs, batcher = self._stream
+            if batcher.is_open and self._gateway.is_current(stubs):
+                return batcher
+            self._stream = None
+            batcher.close()
+        if time.monotonic() - self._opened_at_s > _REOPEN_INTERVAL_S:
+            self._opened_at_s = time.monotonic()
+            self._tasks.add(task := asyncio.create_task(self._run_stream(), context=contextvars.Context()))
+            task.add_done_callback(self._tasks.discard)
+        return None
+
+    async def _run_stream(self) -> None:
+        with suppress(errors.ClientError, TimeoutError), self._gateway.connect() as stubs:
+            batcher = CallBatcher(stubs.channel)
+            if await asyncio.wait_for(batcher.open(), _REOPEN_INTERVAL_S):
+                if self._stream is not None:
+                    self._stream[1].close()
+                self._stream = stubs, batcher
+                await batcher.run()
+
+
+def _to_grpc_error(encoded: bytes) -> grpc.aio.AioRpcError:
+    error, details = LeaderError(Status.FromString(encoded)), grpc.aio.Metadata((STATUS_KEY, encoded))
+    return grpc.aio.AioRpcError(error.code, grpc.aio.Metadata(), details, error.message)
