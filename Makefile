@@ -120,6 +120,10 @@ bench-console: setup ## the time of each page with 1,000,000 payments, and what 
 bench-replicas: setup ## takeover times, rolling restarts, and the rate on PostgreSQL; OPTIONS="--only rate"
 	$(PY) -m tests.benchmarks.replicas $(OPTIONS)
 
+.PHONY: bench-forwarding
+bench-forwarding: setup ## the leader's CPU time for a payment through a follower or the API; OPTIONS="--callers 256"
+	$(PY) -m tests.benchmarks.forwarding $(OPTIONS)
+
 .venv-failover/.stamp: requirements/failover.txt
 	$$(./cluster --which-python) -m venv --clear .venv-failover
 	.venv-failover/bin/python -m pip install --quiet --disable-pip-version-check --require-hashes -r $<

@@ -26,7 +26,7 @@ from orchestrator.chaos.harness.workload import COMMITTED
 from orchestrator.config.ports import reserve_port
 from tests.benchmarks import slices
 
-GOAL = 0.5
+GOAL = 0.8
 LOAD = BenchLoad("unary", CallStyle.UNARY, callers=64)
 _START_TIMEOUT_S = 60.0
 _LENGTH = re.compile(rb"content-length: (\d+)")
@@ -118,7 +118,7 @@ def main(rounds: int, slice_s: float, scratch: Path) -> None:
     click.echo("| 64 callers | payments/s | median ms | CPU µs of the nodes |\n| --- | ---: | ---: | ---: |")
     for name, each in measured.items():
         click.echo("| {} | {:,.0f} | {:.1f} | {:,.0f} |".format(name, *slices.median(each)))
-    for label, one, other in (("ratio", "HTTP", "gRPC"), ("key to token", "HTTP, API key", "HTTP")):
+    for label, one, other in (("key to gRPC", "HTTP, API key", "gRPC"), ("key to token", "HTTP, API key", "HTTP")):
         ratios = slices.median_ratio(measured[one], measured[other])
         click.echo("| {} | {:.2f} | {:.2f} | {:.2f} |".format(label, *ratios))
     click.echo(
