@@ -8,7 +8,6 @@ import asyncio
 import contextvars
 import math
 import time
-from contextlib import suppress
 from typing import cast
 
 import grpc
@@ -28,7 +27,10 @@ from nodes.rpc.interceptors.logging import LoggingInterceptor
 from nodes.security.tls import Peer, read_der_peer
 from nodes.telemetry.logs import EventLog
 
+_OPEN_TIMEOUT_S = 1.0
 _REOPEN_INTERVAL_S = 1.0
+_DENIED_INTERVAL_S = 600.0
+"""A replica of release 1.0 denies the stream, and writes each denial to its audit log."""
 _NO_CERTIFICATE = Peer("", None, "", -math.inf)
 
 
@@ -40,7 +42,7 @@ class PaymentForwarder:
         self._logging = LoggingInterceptor(log)
         self._stream: tuple[Stubs, CallBatcher] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        self._opened_at_s = -math.inf
+        self._reopen_at_s = -math.inf
 
     async def pay(self, request: pb.PayRequest, caller: Caller) -> pb.PayResponse:
         """Return the gateway's response. Raises `interbank.errors.ClientError`."""
@@ -88,20 +90,25 @@ class PaymentForwarder:
                 return batcher
             self._stream = None
             batcher.close()
-        if time.monotonic() - self._opened_at_s > _REOPEN_INTERVAL_S:
-            self._opened_at_s = time.monotonic()
+        if time.monotonic() > self._reopen_at_s:
+            self._reopen_at_s = time.monotonic() + _REOPEN_INTERVAL_S
             self._tasks.add(task := asyncio.create_task(self._run_stream(), context=contextvars.Context()))
             task.add_done_callback(self._tasks.discard)
         return None
 
     async def _run_stream(self) -> None:
-        with suppress(errors.ClientError, TimeoutError), self._gateway.connect() as stubs:
-            batcher = CallBatcher(stubs.channel)
-            if await asyncio.wait_for(batcher.open(), _REOPEN_INTERVAL_S):
-                if self._stream is not None:
-                    self._stream[1].close()
-                self._stream = stubs, batcher
-                await batcher.run()
+        try:
+            with self._gateway.connect() as stubs:
+                batcher = CallBatcher(stubs.channel)
+                if await asyncio.wait_for(batcher.open(), _OPEN_TIMEOUT_S):
+                    if self._stream is not None:
+                        self._stream[1].close()
+                    self._stream = stubs, batcher
+                    await batcher.run()
+        except errors.PermissionDenied:
+            self._reopen_at_s = time.monotonic() + _DENIED_INTERVAL_S
+        except (errors.ClientError, TimeoutError):
+            pass
 
 
 def _to_grpc_error(encoded: bytes) -> grpc.aio.AioRpcError:
