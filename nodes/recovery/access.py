@@ -42,6 +42,33 @@ class RestoredAccess(Struct):
     gaps: list[tuple[int, int]]
 
 
+class _Owners:
+    """Merges the records of each name. It has two owners if one got it while the gateway had lost the other."""
+
+    def __init__(self) -> None:
+        self.records: dict[str, dict[str, User]] = {}
+        """By name, and then by `User.enrolled_by`."""
+        self._since_us: dict[tuple[str, str], int] = {}
+
+    def note(self, user: User) -> None:
+        key = user.name, user.enrolled_by
+        self._since_us[key] = min(self._since_us.get(key, user.changed_at_us), user.changed_at_us)
+
+    def add(self, user: User) -> None:
+        owners, bank = self.records.setdefault(user.name, {}), user.enrolled_by
+        owners[bank] = reconcile(owners[bank], user) if bank in owners else user
+        self.note(user)
+
+    def first_owner(self, name: str, known: User | None) -> User:
+        """Return the owner with the oldest record. Its newest record may be younger than all of the other's."""
+        owners = dict(self.records[name])
+        if known:
+            bank = known.enrolled_by
+            owners[bank] = reconcile(known, owners[bank]) if bank in owners else known
+            self.note(known)
+        return owners[min(owners, key=lambda bank: self._since_us[name, bank])]
+
+
 async def restore_access(
     store: GatewayStore,
     logs: GatewayLogs,
@@ -55,17 +82,19 @@ async def restore_access(
 
     ``has_old_file`` means that users.json is as old as the copy.
     """
-    later: dict[str, User] = {}
+    later = _Owners()
+    for row in replaced.users:
+        later.note(row.user)
     for user in chain(current_users(replaced.users), logs.users()):
-        later[user.name] = reconcile(later[user.name], user) if user.name in later else user
+        later.add(user)
     result = RestoredAccess(0, [], _find_gaps(logs, copied_at_us, replaced))
     hash_chain, change = (
         HashChain(await store.chain_head()),
         RegistryChange(0, actor, "restored", time.time_ns() // 1000),
     )
-    for names in pages(sorted(later)):
+    for names in pages(sorted(later.records)):
         known, stored = await store.registry.load_users(names), await store.registry.load_passwords(names)
-        merged = [reconcile(known[name], later[name]) if name in known else later[name] for name in names]
+        merged = [later.first_owner(name, known.get(name)) for name in names]
         if has_old_file:
             merged = [
                 declare_as(user, known[user.name].declared) if user.name in known else user for user in merged
@@ -84,7 +113,7 @@ async def restore_access(
                 and not (user.declared and user.declared.password_digest == user.password_digest)
             ]
     # Under release 1.0 there are no users, but chosen passwords.
-    for page in pages(each for each in replaced.passwords.items() if each[0] not in later):
+    for page in pages(each for each in replaced.passwords.items() if each[0] not in later.records):
         await store.commit(GatewayChanges(registry=RegistryWrites(passwords=dict(page))))
     await store.commit(GatewayChanges(registry=RegistryWrites(notes={USERS_NOTE: ""})))
     return result

@@ -246,3 +246,17 @@ async def test_a_recovery_takes_back_a_name_that_a_bank_enrolled_while_the_gatew
     assert "HDFC" not in await gateway.store.registry.count_pending()
     with pytest.raises(Unauthenticated, match="not a user here"):
         await enrolling.log_in("HDFC", "1")
+
+
+@pytest.mark.parametrize("order", [1, -1])
+async def test_a_later_recovery_leaves_a_name_with_its_first_owner_who_has_changed_since(enrolling, order):
+    gateway = enrolling.administered
+    frank = stamp(None, new_user(entry("frank", accounts={"ICICI": 5}), "hash", "dave"), "dave", 1)
+    await enrolling.enrol("HDFC", frank="1")
+    logged = [frank, gateway.audit.record_user.mock_calls[-1].args[1]]
+    logged.append(stamp(frank, replace(frank, is_disabled=True), "dave", logged[-1].changed_at_us + 1))
+    logs = Mock(users=lambda: logged[::order], audit_period=lambda: None)
+    for _ in range(2):
+        await restore_access(gateway.store, logs, "dave", 0)
+        restored = (await gateway.store.registry.load_users(["frank"]))["frank"]
+        assert (restored.enrolled_by, restored.is_disabled) == ("", True)
