@@ -10,6 +10,7 @@ from interbank.money import format_money
 from interbank.sanitize import escape_unprintable
 from interbank.v1.bank_pb2 import ReconcileResponse
 from nodes.audit.reconcile import Finding
+from nodes.core.own_ledger import BACKLOG_AGE_MAX_US
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.ops.admin_client import AdminClient, connect_bank
 from orchestrator.output.console import render_table
@@ -46,7 +47,7 @@ def correct_ledger(
     Raises `CommandError` and `interbank.ClientError`.
     """
     found = bank.reconcile()
-    if not (found.difference_count or found.stopped):
+    if not (found.difference_count or found.stopped or _has_old_outbox(bank)):
         return Correction(found, found)
     # A payment in doubt that ends, or an authorization that expires, changes them even while the node is stopped.
     for _ in range(_ATTEMPTS):
@@ -60,6 +61,11 @@ def correct_ledger(
         if found.is_corrected:
             return Correction(found, bank.reconcile())
     raise CommandError("the differences keep changing, so none was corrected, and the node is stopped: try again")
+
+
+def _has_old_outbox(bank: AdminClient) -> bool:
+    # A transfer on which the connector always raises is no difference, but only a correction removes it.
+    return bank.status().bank.own_ledger.oldest_ms * 1000 >= BACKLOG_AGE_MAX_US
 
 
 def audit_own_ledger(config: ClusterConfig, name: str) -> list[Finding]:

@@ -158,6 +158,15 @@ def test_differences_that_have_changed_are_shown_and_confirmed_again(bank):
     assert [call.kwargs.get("digest") for call in bank.reconcile.call_args_list] == [None, "1", "2", None]
 
 
+@pytest.mark.parametrize(("oldest_ms", "corrections"), [(100, 0), (60_000, 1)])
+def test_the_command_corrects_an_outbox_that_is_stuck_although_nothing_differs(bank, oldest_ms, corrections):
+    bank.status.return_value.bank.own_ledger.oldest_ms = oldest_ms
+    bank.reconcile.side_effect = lambda correct=False, **_: ReconcileResponse(is_corrected=correct)
+    shown = []
+    reconcile.correct_ledger(bank, shown.append, actor="eve", reason="stuck")
+    assert len(shown) == sum("correct" in call.kwargs for call in bank.reconcile.call_args_list) == corrections
+
+
 def test_an_amount_that_is_no_integer_is_rejected():
     with pytest.raises(ProtocolError):
         validate_reconciliation(ReconcileResponse(unapplied_minor={"bob": "1e9"}))
