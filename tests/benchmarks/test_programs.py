@@ -93,11 +93,19 @@ def test_each_feature_is_measured_beside_a_paying_client():
 
 def test_http_is_compared_with_grpc():
     titles, messages = run(sys.executable, "http_api", "")
-    assert titles == ["HTTP", "HTTP, API key", "gRPC", "ratio", "key to token"]
+    assert titles == ["HTTP", "HTTP, API key", "gRPC", "key to gRPC", "key to token"]
     assert "money OK" in messages
 
 
 def test_every_screen_of_the_console_is_timed_and_left_open_beside_a_paying_client():
     titles, messages = run(sys.executable, "console", "--payments 1000")
     assert {"/overview as operator", "/payments/ID as payer-0", "batches of 1,024"} <= set(titles)
+    assert "money OK" in messages
+
+
+def test_the_leaders_time_is_compared_for_each_way_that_a_payment_arrives():
+    if not HAS_POSTGRES:
+        skip_for_lack_of("PostgreSQL")
+    titles, messages = run(sys.executable, "forwarding", "")
+    assert titles == ["directly", "through a follower", "through the HTTP API"]
     assert "money OK" in messages
