@@ -269,11 +269,11 @@ def summarize(nodes: Nodes) -> str:
 
 def status_rows(nodes: Nodes) -> list[dict[str, str]]:
     """Return the cells of the table for each node, by column name and in column order."""
-    in_doubt = count_in_doubt(nodes)
-    return [_status_row(node, in_doubt) for node in nodes]
+    in_doubt, currency = count_in_doubt(nodes), _gateway_counters(nodes).get("currency", "")
+    return [_status_row(node, in_doubt, currency) for node in nodes]
 
 
-def _status_row(node: Node, in_doubt: int) -> dict[str, str]:
+def _status_row(node: Node, in_doubt: int, currency: str) -> dict[str, str]:
     days, has_process = _certificate_days(node), node["pid"] is not None
     validity = "-" if days is None else "expired" if days < 0 else f"{days}d"
     # Every route ends at the gateway, so its row would only repeat the banks' faults.
@@ -281,7 +281,7 @@ def _status_row(node: Node, in_doubt: int) -> dict[str, str]:
     role = "" if node["replica"] is None or node["reason"] else "leader" if is_leader(node) else "follower"
     info = [
         role,
-        _describe_node(node, in_doubt),
+        _describe_node(node, in_doubt, currency),
         *(f"{each['text']} ({each['left_s']:.0f} s left)" for each in faults),
     ]
     return {
@@ -302,7 +302,7 @@ def _status_row(node: Node, in_doubt: int) -> dict[str, str]:
     }
 
 
-def _describe_node(node: Node, in_doubt: int) -> str:
+def _describe_node(node: Node, in_doubt: int, currency: str) -> str:
     counters = node["counters"]
     if node["reason"]:
         next_start_s = node.get("next_start_in_s")
@@ -310,9 +310,10 @@ def _describe_node(node: Node, in_doubt: int) -> str:
     if "committed" in counters:
         return f"{counters['committed']:,} committed, {counters['declined']:,} declined, {in_doubt} in doubt"
     parts = [describe_own_ledger(counters["own_ledger"])] if "own_ledger" in counters else []
-    if "net_due_minor" in counters and counters["currency"]:
+    # A bank learns its currency from its first transaction.
+    if "net_due_minor" in counters and (currency := counters["currency"] or currency):
         net_minor = -counters["net_due_minor"]
-        parts.insert(0, f"net {'+' if net_minor > 0 else ''}{format_amount(net_minor, counters['currency'])}")
+        parts.insert(0, f"net {'+' if net_minor > 0 else ''}{format_amount(net_minor, currency)}")
     return "; ".join(parts)
 
 

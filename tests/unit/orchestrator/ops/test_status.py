@@ -89,6 +89,11 @@ def test_a_reason_is_shown_instead_of_the_counters():
     assert info() == ""
 
 
+def test_a_bank_that_knows_no_currency_yet_owes_nothing_in_the_gateways():
+    gateway = node("gateway", counters={"committed": 0, "declined": 0, "currency": "JPY"})
+    assert status_rows([gateway, node(counters={"net_due_minor": 0, "currency": ""})])[1]["info"] == "net 0"
+
+
 def test_the_gateways_row_counts_what_all_banks_hold_in_doubt():
     gateway = node("gateway", counters={"committed": 1204, "declined": 3})
     banks = [node("HDFC", counters={"in_doubt": 2}), node("SBI", counters={"in_doubt": 1})]
