@@ -137,11 +137,13 @@ class Windows:
 
     def open_position_minor(self, bank: str, totals: Totals) -> int:
         """Return what a bank has received in the open window, less what it has sent."""
-        return sum(
-            (total.gross_minor - self._gross[payer_bank, payee_bank])
-            * ((bank == payee_bank) - (bank == payer_bank))
-            for (payer_bank, payee_bank), total in _pairs(totals.flows)
+        received_minor = sum(
+            flows[bank].gross_minor - self._gross[other, bank]
+            for other, flows in totals.flows.items()
+            if bank in flows
         )
+        sent = totals.flows.get(bank, {}).items()
+        return received_minor - sum(flow.gross_minor - self._gross[bank, other] for other, flow in sent)
 
     def current(self, totals: Totals) -> Window:
         """Return the open window as of ``totals``: everything that no closed window has."""
@@ -184,15 +186,15 @@ Positions = Mapping[str, Mapping[str, Clearing]]
 
 def clearing_of(accounts: Iterable[Account]) -> dict[str, Clearing]:
     """Return a bank's position in each currency, given its clearing and paid-in accounts."""
-    positions: dict[str, Clearing] = {}
+    paid_in = Counter[str]()
+    due_to: dict[str, dict[str, int]] = {}
     for account in accounts:
-        paid_in, due_to = positions.get(account.currency) or Clearing(0, {})
+        debts = due_to.setdefault(account.currency, {})
         if account.name == paid_in_account(account.currency):
-            paid_in -= account.posted
+            paid_in[account.currency] -= account.posted
         else:
-            due_to = {**due_to, counterparty_bank(account.name): account.posted}
-        positions[account.currency] = Clearing(paid_in, due_to)
-    return positions
+            debts[counterparty_bank(account.name)] = account.posted
+    return {currency: Clearing(paid_in[currency], debts) for currency, debts in due_to.items()}
 
 
 def check_positions(positions: Positions) -> list[str]:

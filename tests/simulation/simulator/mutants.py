@@ -256,8 +256,8 @@ MUTANTS = [
     Mutant(6, "evicts accounts in the middle of a batch", Ledger, "cache", "self.accounts |= {", "self.accounts = {"),
     Mutant(9, "misses a negative imbalance", settlement, "check_positions", "        if gap\n", "        if gap > 0\n"),
     Mutant(9, "sums the paid-in money of one bank only", settlement, "sum_paid_in", "paid_in.get(currency, 0) + ", ""),
-    Mutant(9, "reports paid-in money with the wrong sign", bank_batch, "clearing_of", "paid_in -= ", "paid_in += "),
-    Mutant(9, "sums positions across currencies", bank_batch, "clearing_of", "positions.get(account.currency) or", "positions.get('INR') or"),
+    Mutant(9, "reports paid-in money with the wrong sign", bank_batch, "clearing_of", "] -= ", "] += "),
+    Mutant(9, "sums positions across currencies", bank_batch, "clearing_of", "setdefault(account.currency", "setdefault('INR'"),
     # -- a bank's batch
     Mutant(0, "votes before the hold is durable", bank_batch, "commit", "if not changes:", "if not changes.entries:"),
     Mutant(0, "posts in memory only", bank_batch, "commit", "if not changes:", "if not changes.holds:"),
