@@ -87,8 +87,8 @@ def begin_hold(cluster, threads):
 
 
 def assert_stopped(cluster):
-    with node(cluster) as bank:
-        wait_until(lambda: bank.status().bank.own_ledger.stopped, "the node to stop")
+    # Not the node itself: `status` shows the supervisor's last health check, which can be a second old.
+    wait_until(lambda: leader(cluster)["counters"].get("own_ledger", {}).get("stopped"), "the node to stop")
     before = changes(cluster)
     assert pay(cluster, "alice@HDFC", "bob@ICICI", "1") == "bank_unavailable"
     assert changes(cluster) == before
