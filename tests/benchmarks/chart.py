@@ -18,14 +18,13 @@ _STYLE = """
 _MARKS = {
     BARE: '<circle class="peer" cx="{x:.1f}" cy="{y}" r="4.5"/>',
     EMPTY: '<path class="peer" d="M{x:.1f} {y}m-6 0 6-6 6 6-6 6z"/>',
-    "target": '<path d="M{x:.1f} {y}m0-12v24" stroke="#0f172a" stroke-width="2" stroke-dasharray="3 2"/>',
 }
 
 
 def _speeds(row: Row) -> dict[str, float]:
-    """Return how many times as fast as the fair peer the others are, and the target is."""
-    ratios = {name: row.ratio(name, FAIR) for name in (OURS, BARE, EMPTY)} | {"target": row.goal.of_fair}
-    return {name: 1 / ratio if row.goal.is_latency else ratio for name, ratio in ratios.items()}
+    """Return how many times as fast as the fair peer the others are."""
+    ratios = {name: row.ratio(name) for name in (OURS, BARE, EMPTY)}
+    return {name: 1 / ratio if row.is_latency else ratio for name, ratio in ratios.items()}
 
 
 def draw_chart(rows: Sequence[Row]) -> str:
@@ -43,11 +42,11 @@ def draw_chart(rows: Sequence[Row]) -> str:
         f'<rect width="{_WIDTH}" height="{bottom + 40}" rx="12" fill="#fff"/>',
         f'<text x="24" y="28" font-size="16" font-weight="600">Speed relative to the {FAIR}</text>',
         '<text class="note" x="24" y="50">two-phase commit on PostgreSQL, behind gRPC</text>',
-        '<rect class="slower" x="414" y="22" width="10" height="12"/>',
-        '<rect class="faster" x="424" y="22" width="10" height="12"/>',
-        f'<text class="note" x="441" y="28">{OURS}</text>',
+        '<rect class="slower" x="514" y="22" width="10" height="12"/>',
+        '<rect class="faster" x="524" y="22" width="10" height="12"/>',
+        f'<text class="note" x="541" y="28">{OURS}</text>',
     ]
-    for x, (name, mark) in zip((545, 645, 780), _MARKS.items(), strict=True):
+    for x, (name, mark) in zip((645, 745), _MARKS.items(), strict=True):
         parts += [mark.format(x=x, y=28), f'<text class="note" x="{x + 12}" y="28">{name}</text>']
     for speed in (2.0**exponent for exponent in range(lowest, highest + 1)):
         label = f"{speed:g}" if speed >= 1 else f"1/{1 / speed:g}"
@@ -59,7 +58,7 @@ def draw_chart(rows: Sequence[Row]) -> str:
         y, end = _PLOT_TOP + number * _ROW_HEIGHT + _ROW_HEIGHT // 2, position(of_row[OURS])
         kind = "faster" if of_row[OURS] >= 1 else "slower"
         parts += [
-            f'<text x="24" y="{y}">{row.goal.title}</text>',
+            f'<text x="24" y="{y}">{row.title}</text>',
             f'<path class="{kind}" d="M{level:.1f} {y - 8}H{end:.1f}v16H{level:.1f}z"/>',
             *(mark.format(x=position(of_row[name]), y=y) for name, mark in _MARKS.items()),
             f'<text class="{kind}" x="756" y="{y}" font-weight="600" text-anchor="end">'

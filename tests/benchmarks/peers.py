@@ -21,7 +21,7 @@ from tests.benchmarks.postgres_2pc import Banks, BareCallers, Coordinator
 from tests.benchmarks.postgres_servers import read_version, run_server
 from tests.benchmarks.services import make_empty_server, run_service, tune_garbage_collector
 from tests.benchmarks.slices import Slice, System, alternate, audit, errors_as_messages, node_pids
-from tests.benchmarks.table import BARE, EMPTY, FAIR, OURS, Goal, Row, format_peers, put_between_marks
+from tests.benchmarks.table import BARE, EMPTY, FAIR, OURS, Row, format_peers, put_between_marks
 
 _ROOT = Path(__file__).parents[2]
 _CHART = "docs/images/benchmark.svg"
@@ -30,7 +30,7 @@ _CHART = "docs/images/benchmark.svg"
 class Case(NamedTuple):
     """A row to measure. The PostgreSQL peers have no client library, so they may get another load."""
 
-    goal: Goal
+    title: str
     load: BenchLoad
     postgres_load: BenchLoad | None = None
 
@@ -40,15 +40,13 @@ _UNARY = BenchLoad("unary", CallStyle.UNARY, callers=64)
 _LIBRARY = BenchLoad("callers", CallStyle.CLIENT, callers=128, payers=1)
 _BATCH = BenchLoad("batch", CallStyle.STREAM, callers=4, batch=1024)
 CASES = {
-    "one": Case(Goal("1 caller", 2.2, is_latency=True), _ONE),
-    "one-library": Case(
-        Goal("1 caller, client library", 1.8, is_latency=True), replace(_LIBRARY, callers=1), _ONE
-    ),
-    "16": Case(Goal("16 callers", 1.0), replace(_UNARY, callers=16)),
-    "64": Case(Goal("64 callers", 1.5, of_empty=0.6), _UNARY),
-    "library": Case(Goal("128 callers, client library", 11), _LIBRARY, _UNARY),
-    "batch-64": Case(Goal("batches of 64", 1.0), replace(_BATCH, batch=64)),
-    "batch-1024": Case(Goal("batches of 1,024", 1.0), _BATCH),
+    "one": Case("1 caller", _ONE),
+    "one-library": Case("1 caller, client library", replace(_LIBRARY, callers=1), _ONE),
+    "16": Case("16 callers", replace(_UNARY, callers=16)),
+    "64": Case("64 callers", _UNARY),
+    "library": Case("128 callers, client library", _LIBRARY, _UNARY),
+    "batch-64": Case("batches of 64", replace(_BATCH, batch=64)),
+    "batch-1024": Case("batches of 1,024", _BATCH),
 }
 
 
@@ -94,7 +92,7 @@ class Contestants:
                 self._systems[BARE].measure, lambda for_s: self._run(callers.pay(for_s)), slice_s
             )
             contestants[BARE]()  # its warm-up
-            return Row(case.goal, alternate(contestants, rounds))
+            return Row(case.title, alternate(contestants, rounds), is_latency=case.load.callers == 1)
 
     def check(self) -> str:
         """Check the peers' ledgers, then stop and audit the cluster; return a summary. Raises `CommandError`."""
@@ -131,7 +129,7 @@ def main(
         tune_garbage_collector()  # for the bare peer
         rows = []
         for name in names or CASES:
-            click.echo(f"measuring {CASES[name].goal.title}", err=True)
+            click.echo(f"measuring {CASES[name].title}", err=True)
             rows.append(contestants.measure(CASES[name], rounds, slice_s))
         click.echo(contestants.check(), err=True)
     protocol = "last agent" if last_agent else "decision log"

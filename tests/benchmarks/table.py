@@ -1,4 +1,4 @@
-"""Results against their targets, as tables in Markdown."""
+"""Results as tables in Markdown."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
@@ -9,34 +9,22 @@ BEGIN, END = "<!-- bench-peers -->", "<!-- /bench-peers -->"
 OURS, FAIR, BARE, EMPTY = "this project", "fair peer", "bare peer", "empty server"
 
 
-class Goal(NamedTuple):
-    """A load's target, as a ratio to the fair peer: the least rate, or with ``is_latency`` the greatest p50."""
+class Row(NamedTuple):
+    """One load, with the slices of `OURS`, `FAIR`, `BARE` and `EMPTY`. Its figure is the rate, or else the p50."""
 
     title: str
-    of_fair: float
-    is_latency: bool = False
-    of_empty: float | None = None
-    """A second target, as a ratio to the empty server."""
-
-    def select(self, figures: Slice) -> float:
-        """Return the figure that the target is about."""
-        return figures.p50_ms if self.is_latency else figures.payments_per_s
-
-
-class Row(NamedTuple):
-    """One load, with the slices of `OURS`, `FAIR`, `BARE` and `EMPTY`."""
-
-    goal: Goal
     slices: Mapping[str, Sequence[Slice]]
+    is_latency: bool = False
 
-    def ratio(self, name: str, to: str) -> float:
-        """Return the median of the rounds' ratios between two contestants."""
-        return self.goal.select(median_ratio(self.slices[name], self.slices[to]))
+    def ratio(self, name: str) -> float:
+        """Return the median of the rounds' ratios between a contestant and the fair peer."""
+        ratios = median_ratio(self.slices[name], self.slices[FAIR])
+        return ratios.p50_ms if self.is_latency else ratios.payments_per_s
 
     def format_figure(self, name: str) -> str:
         """Return a contestant's median with its unit."""
-        figure = self.goal.select(median(self.slices[name]))
-        return f"{figure:.2f} ms" if self.goal.is_latency else f"{figure:,.0f}/s"
+        figures = median(self.slices[name])
+        return f"{figures.p50_ms:.2f} ms" if self.is_latency else f"{figures.payments_per_s:,.0f}/s"
 
 
 def judge(value: float, target: float, *, is_maximum: bool) -> str:
@@ -52,25 +40,18 @@ def format_table(heading: Sequence[str], lines: Iterable[Sequence[str]]) -> str:
 
 
 def format_peers(rows: Sequence[Row]) -> str:
-    """Return the comparison with the peers, with a line for each target."""
-    lines = []
-    for row in rows:
-        goal, ratio = row.goal, row.ratio(OURS, FAIR)
-        lines.append(
-            [
-                goal.title + (", p50" if goal.is_latency else ""),
-                *map(row.format_figure, (OURS, FAIR)),
-                f"**{ratio:.2f}**",
-                judge(ratio, goal.of_fair, is_maximum=goal.is_latency),
-                *map(row.format_figure, (BARE, EMPTY)),
-                " / ".join(f"{median(row.slices[name]).cpu_us:,.0f}" for name in (OURS, FAIR)),
-            ]
-        )
-        if goal.of_empty is not None:
-            ratio = row.ratio(OURS, EMPTY)
-            verdict = judge(ratio, goal.of_empty, is_maximum=goal.is_latency)
-            lines.append([f"the same, to the {EMPTY}", "", "", f"**{ratio:.2f}**", verdict, "", "", ""])
-    return format_table(["load", OURS, FAIR, "ratio", "target", BARE, EMPTY, "CPU µs, ours / fair"], lines)
+    """Return the comparison with the peers, with a line for each load."""
+    lines = (
+        [
+            row.title + (", p50" if row.is_latency else ""),
+            *map(row.format_figure, (OURS, FAIR)),
+            f"**{row.ratio(OURS):.2f}**",
+            *map(row.format_figure, (BARE, EMPTY)),
+            " / ".join(f"{median(row.slices[name]).cpu_us:,.0f}" for name in (OURS, FAIR)),
+        ]
+        for row in rows
+    )
+    return format_table(["load", OURS, FAIR, "ratio", BARE, EMPTY, "CPU µs, ours / fair"], lines)
 
 
 def put_between_marks(text: str, table: str) -> str:

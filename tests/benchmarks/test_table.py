@@ -1,4 +1,4 @@
-"""The README's table and chart: ratios within each round, judged against their targets."""
+"""The README's table and chart, and the verdict on a target."""
 
 from xml.etree import ElementTree
 
@@ -6,48 +6,41 @@ import pytest
 
 from tests.benchmarks.chart import draw_chart
 from tests.benchmarks.slices import Slice
-from tests.benchmarks.table import BARE, BEGIN, EMPTY, END, FAIR, OURS, Goal, Row, format_peers, put_between_marks
-
-RATE, LATENCY = Goal("64 callers", 1.5), Goal("1 caller", 2.2, is_latency=True)
+from tests.benchmarks.table import BARE, BEGIN, EMPTY, END, FAIR, OURS, Row, format_peers, judge, put_between_marks
 
 
-def make_row(goal, ours, fair):
+def make_row(ours, is_latency=False):
     """Return a row of one round, in which a contestant's rate and latency are the same number."""
-    figures = {OURS: ours, FAIR: fair, BARE: 5, EMPTY: 8}
-    return Row(goal, {name: [Slice(figure, figure, 100)] for name, figure in figures.items()})
+    figures = {OURS: ours, FAIR: 2, BARE: 5, EMPTY: 8}
+    return Row("load", {name: [Slice(figure, figure, 100)] for name, figure in figures.items()}, is_latency)
 
 
-def read_table(row):
-    heading, _, *lines = ([cell.strip() for cell in line.split("|")] for line in format_peers([row]).splitlines())
-    return [dict(zip(heading, line, strict=True)) for line in lines]
+def test_the_table_has_each_figure_with_its_unit_and_the_ratio_to_the_fair_peer():
+    assert format_peers([make_row(3), make_row(4.4, is_latency=True)]).splitlines()[2:] == [
+        "| load | 3/s | 2/s | **1.50** | 5/s | 8/s | 100 / 100 |",
+        "| load, p50 | 4.40 ms | 2.00 ms | **2.20** | 5.00 ms | 8.00 ms | 100 / 100 |",
+    ]
 
 
 @pytest.mark.parametrize(
-    ("goal", "ours", "ratio", "target"),
+    ("value", "is_maximum", "verdict"),
     [
-        (RATE, 3.0, "**1.50**", "≥ 1.5: met"),
-        (RATE, 2.9, "**1.45**", "≥ 1.5: **missed**"),
-        (LATENCY, 4.4, "**2.20**", "≤ 2.2: met"),
-        (LATENCY, 4.6, "**2.30**", "≤ 2.2: **missed**"),
+        (2, False, "≥ 2: met"),
+        (1.9, False, "≥ 2: **missed**"),
+        (2, True, "≤ 2: met"),
+        (2.1, True, "≤ 2: **missed**"),
     ],
 )
-def test_a_rate_must_reach_its_target_and_a_latency_stay_within_it(goal, ours, ratio, target):
-    (line,) = read_table(make_row(goal, ours, fair=2))
-    assert (line["ratio"], line["target"]) == (ratio, target)
-
-
-def test_a_target_to_the_empty_server_has_its_own_line():
-    first, second = read_table(make_row(RATE._replace(of_empty=0.6), ours=4, fair=2))
-    assert first["target"] == "≥ 1.5: met"
-    assert (second["ratio"], second["target"]) == ("**0.50**", "≥ 0.6: **missed**")
+def test_a_figure_must_reach_a_minimum_and_stay_within_a_maximum(value, is_maximum, verdict):
+    assert judge(value, 2, is_maximum=is_maximum) == verdict
 
 
 @pytest.mark.parametrize(
-    ("goal", "ours", "kind", "label"),
-    [(RATE, 4, "faster", "2.00"), (RATE, 1, "slower", "0.50"), (LATENCY, 4, "slower", "0.50")],
+    ("is_latency", "ours", "kind", "label"),
+    [(False, 4, "faster", "2.00"), (False, 1, "slower", "0.50"), (True, 4, "slower", "0.50")],
 )
-def test_the_chart_shows_a_lower_rate_and_a_higher_latency_as_slower(goal, ours, kind, label):
-    chart = ElementTree.fromstring(draw_chart([make_row(goal, ours, fair=2)]))
+def test_the_chart_shows_a_lower_rate_and_a_higher_latency_as_slower(is_latency, ours, kind, label):
+    chart = ElementTree.fromstring(draw_chart([make_row(ours, is_latency)]))
     assert chart.findtext(f"{{*}}text[@class='{kind}']") == f"{label}\N{MULTIPLICATION SIGN}"
 
 
