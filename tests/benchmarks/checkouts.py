@@ -21,6 +21,7 @@ _ROOT = Path(__file__).parents[2]
 _IMPORT_FOLDERS = (".", "client", "nodes/client", "proto")
 """Where a checkout has its packages. Older ones have the generated stubs in proto/."""
 _LOADS = {
+    "one": ("1 caller", "--load one"),
     "64": ("64 callers", "--load unary --callers 64"),
     "batch-64": ("batches of 64", "--load batch --batch 64"),
     "batch-1024": ("batches of 1,024", "--load batch --batch 1024"),
