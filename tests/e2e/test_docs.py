@@ -29,7 +29,7 @@ from tests.support.tools import require_programs
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted(
-    [*ROOT.glob("*.md"), *ROOT.glob("*/README.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/*/README.md")]
+    {*ROOT.glob("*.md"), *ROOT.glob("*/README.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/*/README.md")}
 )
 PAGES = [page for page in PAGES if not page.parent.name.startswith(".")]
 VARIABLE = re.compile(
@@ -157,3 +157,9 @@ def test_every_link_and_source_path_exists(page):
         r"`((?:client/interbank|nodes|orchestrator|tests|proto|docs|requirements)/[\w/.]*)`", text
     ):
         assert (ROOT / path).exists(), path
+
+
+def test_the_index_lists_every_guide():
+    index = ROOT / "docs/README.md"
+    guides = {page.name for page in ROOT.glob("docs/*.md") if page != index}
+    assert guides <= set(re.findall(r"\]\(([^)#]+)", index.read_text()))
