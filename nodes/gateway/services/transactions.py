@@ -148,15 +148,8 @@ async def _find_original(
         raise invalid_fields(
             ("original_payer", f"is required, because {shown} was used by {', '.join(payers[:5])}")
         )
-    candidates = {
-        each.transaction.key for each in found if each.is_committed and each.transaction.kind in suitable
-    }
-    is_checkout = any(each.transaction.request_key or each.transaction.mandate for each in found)
-    if is_remainder and is_checkout and len(candidates) > 1:
-        problem = f"is required, because {shown} is the id of two payments from this payer"
-        raise invalid_fields(("amount_minor", problem))
     # The user's own capture first, as in GetPayment: the payer may have used the same id for a larger amount.
-    return max(
+    original = max(
         found,
         key=lambda each: (
             each.is_committed,
@@ -165,6 +158,20 @@ async def _find_original(
             -each.sequence,
         ),
     ).transaction
+    candidates = {
+        each.transaction.key: each.transaction.amount_minor
+        for each in found
+        if each.is_committed and each.transaction.kind in suitable
+    }
+    if is_remainder and len(candidates) > 1:
+        for refunded, refunds in (await store.load_followups(list(candidates))).items():
+            candidates[refunded] -= refunds.amount_minor
+        is_checkout = any(each.transaction.request_key or each.transaction.mandate for each in found)
+        # The user may mean the other one, so never return more than is left of that.
+        if is_checkout or candidates[original.key] > min(candidates.values()):
+            problem = f"is required, because {shown} is the id of two payments from this payer"
+            raise invalid_fields(("amount_minor", problem))
+    return original
 
 
 async def _earlier_reference(state: GatewayState, key: IdempotencyKey) -> IdempotencyKey | None:

@@ -93,6 +93,16 @@ def test_the_refund_of_a_capture_is_not_misdirected_to_an_authorization_with_the
     assert call(bob, "Refund", original_id=large.payment_id).amount_minor == 20
 
 
+@pytest.mark.parametrize("refunded_minor", [0, 980])
+def test_the_refund_of_a_payment_does_not_return_a_larger_capture_with_the_same_id(alice, bob, refunded_minor):
+    shared_id = alice.pay("bob@HDFC", refunded_minor + 20).payment_id
+    if refunded_minor:
+        call(bob, "Refund", original_id=shared_id, amount_minor=refunded_minor)
+    call(bob, "Capture", payment_id=shared_id, original_id=authorize(alice, amount_minor=900).payment_id)
+    assert rejection(bob, "Refund", original_id=shared_id) == (Code.INVALID_ARGUMENT, ["amount_minor"])
+    assert call(bob, "Refund", original_id=shared_id, amount_minor=20).outcome == pb.OUTCOME_COMMITTED
+
+
 @pytest.mark.parametrize("method", ["Refund", "Capture"])
 def test_an_amount_in_another_currency_is_refused(alice, bob, method):
     original = authorize(alice) if method == "Capture" else alice.pay("bob@HDFC", 100)
