@@ -113,7 +113,7 @@ async def capture_authorization(
     key: IdOrKey,
     body: schemas.CaptureRequest = schemas.CaptureRequest(),  # noqa: B008
 ) -> Response:
-    """As its payee, take all or a part of an authorization, and release the rest. `id` may be its request's."""
+    """As its payee, take all or a part of an authorization, and release the rest."""
     message = pb.CaptureRequest(**order_fields(request, body), original_id=to_id(key, "id"))
     return await submit(request, lambda gateway: gateway.payments.Capture, message)
 
@@ -124,7 +124,7 @@ async def void_authorization(
     key: IdOrKey,
     body: schemas.VoidRequest = schemas.VoidRequest(),  # noqa: B008
 ) -> Response:
-    """As its payee, release all of an authorization. `id` may be that of its payment request."""
+    """As its payee, release all of an authorization."""
     return await submit(
         request,
         lambda gateway: gateway.payments.Void,
