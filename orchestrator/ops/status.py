@@ -74,7 +74,8 @@ def is_down(nodes: Nodes) -> bool:
 def leaders(nodes: Nodes) -> list[Node]:
     """Return the process that speaks for each node. Followers have no counters, and a frozen leader old ones."""
     ranked = sorted(nodes, key=lambda node: (is_leader(node), bool(node["counters"]), node["is_responding"]))
-    return list({node["node"]: node for node in ranked}.values())
+    best = {node["node"]: node for node in ranked}
+    return [best[name] for name in dict.fromkeys(node["node"] for node in nodes)]  # a failure moves no node
 
 
 def _other_replicas(node: Node, nodes: Nodes) -> list[Node]:

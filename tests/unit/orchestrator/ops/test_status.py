@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 import click
 import pytest
 
-from orchestrator.ops.status import exit_code, hint, list_warnings, render_status, status_rows, summarize
+from orchestrator.ops.status import exit_code, hint, leaders, list_warnings, render_status, status_rows, summarize
 from tests.unit.orchestrator.described import node, stopped
 
 NOW = datetime(2026, 3, 1, 12, 0, 0, tzinfo=UTC)
@@ -316,3 +316,8 @@ def test_the_use_of_a_cap_has_a_line(used_minor, limit_minor, text):
     assert f"HDFC: {text}" in render_status(
         [node("gateway", counters={"currency": "INR", "net_debit_caps": caps})]
     )
+
+
+def test_a_node_that_is_down_keeps_its_place():
+    nodes = [node("HDFC"), stopped("ICICI"), node("SBI")]
+    assert leaders(nodes) == nodes
