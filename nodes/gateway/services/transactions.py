@@ -122,9 +122,10 @@ async def _find_original(
 ) -> Transaction:
     (_, user), (original_id, payer) = key, named
     store, shown = state.store, format_payment_id(original_id)
+    decisions = await store.decisions_of(original_id)
     visible = [
         each
-        for each in await store.decisions_of(original_id)
+        for each in decisions
         if (each.is_committed if user == BY_OPERATOR else each.is_visible_to(user))
         and each.transaction.kind not in WITHOUT_POSTING
         and payer in ("", each.transaction.payer)
@@ -148,6 +149,14 @@ async def _find_original(
         raise invalid_fields(
             ("original_payer", f"is required, because {shown} was used by {', '.join(payers[:5])}")
         )
+    # A merchant who names a request here by mistake must not get what a stranger has sent under its id.
+    requests = {each.transaction.key for each in decisions if each.transaction.kind is Kind.REQUEST}
+    if (original_id, user) in requests and not payer and not reference:
+        problem = (
+            f"{shown} is the id of your payment request, and also of a payment from {payers[0]}; give the payer"
+            " if you mean that payment, and otherwise name the request itself or the payment that it shows"
+        )
+        raise invalid_fields(("original_payer", problem))
     # The user's own capture first, as in GetPayment: the payer may have used the same id for a larger amount.
     original = max(
         found,

@@ -141,13 +141,25 @@ def test_a_payers_choice_of_ids_neither_pays_an_order_nor_redirects_a_refund(par
     assert refusal(bob, "Refund", payment_id=new_id(), request_id=dear.request_id).startswith("NOT_FOUND")
     alice.approve(dear, payment_id=cheap.request_id), alice.approve(cheap)
     originals = [
-        {"original_id": dear.request_id},
+        {"original_id": dear.request_id, "original_payer": "alice"},
         {"request_id": cheap.request_id},
         {"request_id": dear.request_id},
     ]
     refunds = [bob("Refund", payment_id=new_id(), **each).payment for each in originals]
     assert [(each.amount_minor, each.reason) for each in refunds] == [(each, Reason.NONE) for each in (1, 20, 500)]
     assert refusal(alice, "Refund", payment_id=new_id(), request_id=dear.request_id).startswith("NOT_FOUND")
+
+
+@pytest.mark.parametrize(("stray", "method"), [("Pay", "Refund"), ("Authorize", "Capture"), ("Authorize", "Void")])
+def test_a_requests_id_is_not_taken_for_a_strangers_payment_with_that_id(parties, stray, method):
+    bob, alice, charlie, _ = parties
+    alice.approve(created := bob.create(is_manual_capture=stray == "Authorize"))
+    accounts = {"payer_account": "charlie@ICICI", "payee_account": "bob@HDFC"}
+    charlie(stray, payment_id=created.request_id, amount_minor=1, currency="INR", **accounts)
+    followup = {"payment_id": new_id(), "original_id": created.request_id}
+    assert "is the id of your payment request" in refusal(bob, method, **followup)
+    assert bob(method, **followup, original_payer="charlie").payment.amount_minor == 1
+    assert bob(method, **followup).replayed
 
 
 def test_a_payer_who_reuses_the_id_of_a_charge_does_not_get_the_charge_refunded(parties):
