@@ -59,16 +59,17 @@ def make_plan(config: ClusterConfig) -> Plan:
 
 
 def cluster_settings(config: ClusterConfig) -> dict[str, Any]:
-    """Return the cluster-wide settings by key of cluster.yaml, without the nodes' addresses, caps and BICs."""
+    """Return the cluster-wide settings by key of cluster.yaml, without addresses, caps, BICs and providers."""
     settings = config.model_dump(
         mode="json",
         exclude={"banks": True, "clients": True, "gateway": {"address", "listen"}, API: True, CONSOLE: True},
     )
+    del settings["staff_oidc"]
     for name, server in config.web.items():
         settings[name] = server.model_dump(mode="json", exclude=None if server.replicas else {"address", "listen"})
     for name, bank in config.banks.items():
         settings[f"banks.{name}"] = bank.model_dump(
-            mode="json", exclude={"address", "listen", "runs", "net_debit_cap", "bic"}
+            mode="json", exclude={"address", "listen", "runs", "net_debit_cap", "bic", "oidc"}
         )
     return settings
 

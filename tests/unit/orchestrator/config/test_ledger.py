@@ -91,6 +91,12 @@ def test_only_the_bank_itself_gets_the_flags_of_its_ledger(read, tmp_path):
     assert f"--ledger-option key {tmp_path}/node.key" in command
 
 
+@pytest.mark.parametrize("key", ["    oidc", "staff_oidc"])
+def test_a_new_login_provider_is_not_drift(read, key):
+    provider = f"{key}: {{issuer: 'https://id.example', client_id: payments}}\n"
+    assert cluster_settings(read(PYTHON, more=provider)) == cluster_settings(read(PYTHON))
+
+
 def test_a_changed_ledger_is_drift_and_a_new_example_needs_a_restart(read):
     assert cluster_settings(read(PYTHON)) != cluster_settings(read(PYTHON.replace("INR", "EUR")))
     running = [{"node": "gateway", "role": "gateway"}, {"node": "SBI", "role": "bank"}]
