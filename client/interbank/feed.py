@@ -29,7 +29,7 @@ class Event:
     """A decision in a user's feed. ``type`` is its kind and outcome, such as ``refund.committed``.
 
     The types ``payment_request.*`` and ``mandate.*`` move no money of their own. One approval has up to three
-    events with the same ``payment``, so select by ``type`` before you add up amounts.
+    events with the same ``payment``, whose amount is 0 in ``mandate.created`` and ``payment_request.paid``.
     """
 
     event_id: str

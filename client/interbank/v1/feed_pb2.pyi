@@ -52,7 +52,7 @@ class Event(google.protobuf.message.Message):
     """Continues after this event."""
     @property
     def payment(self) -> interbank.v1.payment_pb2.Payment:
-        """The transaction. Every event has it."""
+        """The transaction. Every event has it. Its amount is 0 in mandate.created and payment_request.paid."""
 
     @property
     def payment_request(self) -> interbank.v1.checkout_pb2.PaymentRequest:

@@ -114,6 +114,9 @@ def _event_of(
         payment=payment_to_proto(decision, user),
         cursor=_cursor_of(position, user),
     )
+    if position.type in (_GRANTED, _PAID):
+        # The payment's own event has the amount. A program written for 1.0 adds up the events of every type.
+        event.payment.ClearField("amount_minor")
     if transaction.kind is Kind.REQUEST:
         event.payment.ClearField("metadata")  # The request has it, and a page must fit in a message.
         event.payment_request.CopyFrom(request_to_proto(decision, None, base_url))

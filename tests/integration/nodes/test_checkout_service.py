@@ -8,6 +8,7 @@ from uuid import uuid4
 import grpc
 import pytest
 
+from interbank.feed import Event
 from interbank.names import PeerKind, payment_id_from_key
 from interbank.v1 import checkout_pb2, checkout_pb2_grpc, feed_pb2, feed_pb2_grpc, payment_pb2, payment_pb2_grpc
 from nodes.core.models import Kind, Reason
@@ -130,6 +131,15 @@ def test_a_purchase_is_told_to_each_party_without_the_others_private_fields(part
     assert (seen.type, seen.payment.metadata, seen.HasField("payment_request")) == ("payment.committed", {}, False)
     assert [each.payment_id for each in bob("ListPayments", page_size=1).payments] == [paid.payment_id]
     assert bob("CancelPaymentRequest", request_id=created.request_id).payment_request == now
+
+
+def test_the_events_of_an_approval_count_its_money_once(parties):
+    bob, alice, _, _ = parties
+    starts = {each: each("ListEvents", after="now").cursor for each in (bob, alice)}
+    alice.approve(bob.create(mandate=MANDATE))
+    for party, start in starts.items():
+        moved = {each.type: Event.from_proto(each).payment.moved_minor for each in party.events(start)}
+        assert sum(moved.values()) == moved["payment.committed"] == 10
 
 
 def test_a_payers_choice_of_ids_neither_pays_an_order_nor_redirects_a_refund(parties):
