@@ -51,6 +51,8 @@ from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.process import Lifeline, run_command, trim_output
 
 _LOCK_TIMEOUT_S = 0.5
+_STARTS_MAX = 16
+_START_DELAY_MAX_S = 10.0
 _HOUSEKEEPING_INTERVAL_S = 2.0
 _RENEWAL_INTERVAL_S = 12 * 3600.0
 _CLOCK_CHECK_INTERVAL_S = 5.0
@@ -108,8 +110,11 @@ class Supervisor:
 
     async def _run_nodes(self) -> None:
         self._record("", "supervisor-started", f"process {os.getpid()}, {len(self._plan.nodes)} nodes")
-        for spec in self._plan.nodes:
-            self._add_node(spec)
+        nodes = [self._add_node(spec) for spec in self._plan.nodes]
+        for node in sorted(nodes, key=lambda node: node.spec.role not in (POSTGRES, LEDGER)):
+            await self._wait_for_fewer_starts()
+            if not self._stopping.is_set():
+                node.start()
         await self._stopping.wait()
         failpoint("supervisor.down.requested")
         # Callers first, so that payments in flight can finish while the gateway and the banks still respond.
@@ -124,13 +129,25 @@ class Supervisor:
     def _managed(self) -> list[ManagedNode]:
         return [node for node in self._nodes.values() if isinstance(node, ManagedNode)]
 
-    def _add_node(self, spec: NodeSpec) -> None:
+    def _add_node(self, spec: NodeSpec) -> ManagedNode | RemoteNode:
         if spec.command:
             kind = PostgresNode if spec.data else ManagedNode
             self._nodes[spec.name] = kind(spec, self._plan, self._monitor, self._record, self._lifeline.read_fd)
         else:
             self._nodes[spec.name] = RemoteNode(spec, self._monitor, self._record)
-        self._nodes[spec.name].start()
+        return self._nodes[spec.name]
+
+    async def _wait_for_fewer_starts(self) -> None:
+        """Wait until another node may start. A hundred at once would starve the gateway and this daemon.
+
+        The wait is limited, so that nodes which hang do not keep the others down.
+        """
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_START_DELAY_MAX_S):
+                while (
+                    sum(node.is_starting for node in self._managed) >= _STARTS_MAX and not self._stopping.is_set()
+                ):
+                    await self._changed.wait()
 
     async def _stop_nodes(self, *roles: str) -> None:
         nodes = [node for node in self._managed if node.spec.role in roles]
@@ -221,7 +238,7 @@ class Supervisor:
                 node.start()
             case "add":
                 if request["spec"]["name"] not in self._nodes:
-                    self._add_node(NodeSpec(**request["spec"]))
+                    self._add_node(NodeSpec(**request["spec"])).start()
             case "apply":
                 self._applier.request()
             case "kill":

@@ -19,7 +19,7 @@ import re
 import ssl
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Sized
 from contextlib import closing
 from pathlib import Path
 
@@ -39,9 +39,9 @@ from nodes.security.tls import diagnose_certificate, reload_server_tls
 from orchestrator.proxy.addresses import split_address
 from orchestrator.supervisor.control import Message
 
-_STARTUP_INTERVAL_S = 0.05
+_STARTUP_INTERVAL_PER_NODE_S = 0.0125
 _STARTUP_SHARE = 0.1
-"""The checks of a node that has not been ready yet are this share of its age apart, or the startup interval.
+"""The checks of a node that has not been ready yet are this share of its age apart, or more in a large cluster.
 
 On a busy machine, more checks would only take the processor from the nodes that are starting.
 """
@@ -262,7 +262,7 @@ async def check_once(target: Message, tls: Tls) -> Message:
         await probe.close()
 
 
-async def _poll(node: str, target: Message, get_tls: Callable[[], Tls], interval_s: float) -> None:
+async def _poll(node: str, target: Message, get_tls: Callable[[], Tls], interval_s: float, nodes: Sized) -> None:
     probe = (_HttpProbe if "url" in target else HealthProbe)(target, get_tls)
     first_s, is_starting = time.monotonic(), True
     try:
@@ -277,7 +277,9 @@ async def _poll(node: str, target: Message, get_tls: Callable[[], Tls], interval
             elif result["health"]["is_ready"] and not result["health"]["counters"].get("opening_banks"):
                 is_starting = False
             click.echo(json.dumps({"node": node, "instance": target["instance"], **result}))
-            startup_period_s = max(_STARTUP_INTERVAL_S, (started_s - first_s) * _STARTUP_SHARE)
+            startup_period_s = max(
+                _STARTUP_INTERVAL_PER_NODE_S * len(nodes), (started_s - first_s) * _STARTUP_SHARE
+            )
             period_s = min(startup_period_s, interval_s) if is_starting else interval_s
             await asyncio.sleep(started_s + period_s - time.monotonic())
     finally:
@@ -294,7 +296,7 @@ async def _run(get_tls: Callable[[], Tls], interval_s: float) -> None:
         if node in tasks:
             tasks.pop(node).cancel()
         if target is not None:
-            tasks[node] = asyncio.create_task(_poll(node, target, get_tls, interval_s))
+            tasks[node] = asyncio.create_task(_poll(node, target, get_tls, interval_s, tasks))
     await cancel_all(*tasks.values())
 
 

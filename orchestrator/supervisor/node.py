@@ -194,6 +194,11 @@ class ManagedNode:
         return self._node.state is ProcessState.RUNNING and self._health.is_ready
 
     @property
+    def is_starting(self) -> bool:
+        """Whether its process has yet to respond for the first time."""
+        return self._node.state is ProcessState.STARTING
+
+    @property
     def is_paused(self) -> bool:
         """Whether a chaos command has paused the process."""
         return bool(self._pause_reason)
@@ -264,7 +269,7 @@ class ManagedNode:
     def sample(self) -> None:
         """Measure the resource usage and trim the output file. Call this every few seconds."""
         self._usage = self._process.usage() if self._process else ProcessUsage()
-        if self._process and self._node.state is ProcessState.STARTING:
+        if self._process and self.is_starting:
             self._observe(self._process)  # on a slow machine, the health checker is still starting too
         trim_output(self._output)
 
@@ -278,7 +283,7 @@ class ManagedNode:
             "state": node.state.value,
             "is_ready": self.is_ready,
             # Not after a failure, or `up` would wait for a crash loop without end.
-            "is_progressing": node.state is ProcessState.STARTING and not node.failures and self._activity.is_busy,
+            "is_progressing": self.is_starting and not node.failures and self._activity.is_busy,
             "reason": self._reason(),
             "pid": process.pid if process else None,
             "started_at": started_at if process else None,

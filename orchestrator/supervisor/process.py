@@ -258,6 +258,7 @@ class HelperProcess:
                 self.send(message)
             while (line := await process.stdout.readline()).endswith(b"\n"):
                 on_message(json.loads(line))
+                await asyncio.sleep(0)  # a buffered line is read without suspending, and commands would wait
             return await process.wait()
         finally:
             if process.returncode is None:

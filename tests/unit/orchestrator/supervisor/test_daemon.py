@@ -45,6 +45,13 @@ def test_the_daemon_loads_no_grpc():
     assert not {"grpc", "cryptography", "pydantic", "yaml"} & set(modules)
 
 
+def test_a_large_cluster_does_not_start_all_its_nodes_at_once(make_cluster):
+    cluster = make_cluster(**{f"BANK{number}": [] for number in range(22)})
+    assert len(cluster.up()) == 24
+    events = [event for _, event, _ in cluster.events()]
+    assert events[: events.index("running")].count("started") < 24
+
+
 def test_nodes_are_added_while_the_others_keep_running(make_cluster):
     cluster = make_cluster(SBI=[], AXIS=None)
     cluster.plan = replace(cluster.plan, nodes=cluster.plan.nodes[:2])
