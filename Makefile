@@ -120,6 +120,10 @@ bench-console: setup ## the time of each page with 1,000,000 payments, and what 
 bench-replicas: setup ## takeover times, rolling restarts, and the rate on PostgreSQL; OPTIONS="--only rate"
 	$(PY) -m tests.benchmarks.replicas $(OPTIONS)
 
+.PHONY: bench-banks
+bench-banks: setup ## what grows with 3, 30 and 100 banks; needs 10 GB of memory; OPTIONS="--banks 3 --banks 30"
+	$(PY) -m tests.benchmarks.banks $(OPTIONS)
+
 .PHONY: bench-forwarding
 bench-forwarding: setup ## the leader's CPU time for a payment through a follower or the API; OPTIONS="--callers 256"
 	$(PY) -m tests.benchmarks.forwarding $(OPTIONS)

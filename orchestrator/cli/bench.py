@@ -43,7 +43,7 @@ _UP_TIMEOUT_S = 30.0
     default=(64, 256, 1024),
     help="Payments per message; may be repeated.",
 )
-@click.option("--banks", type=click.IntRange(2, 99), default=30, help="Number of banks in many-banks.")
+@click.option("--banks", type=click.IntRange(2, 200), default=30, help="Number of banks in many-banks.")
 @click.option("--accounts", type=click.IntRange(1001, 10**7), default=100_000, help="Payees in many-accounts.")
 @click.option(
     "--history",

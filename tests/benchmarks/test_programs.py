@@ -51,6 +51,12 @@ def test_a_history_is_compared_with_none_and_each_node_has_its_peak_memory():
     assert messages.count("money OK") == 2
 
 
+def test_payments_and_commands_are_compared_between_numbers_of_banks():
+    titles, messages = run(sys.executable, "banks", "--banks 2 --banks 3")
+    assert {"start, s", "64 callers: CPU µs of the gateway", "`settlement settle`, s"} <= set(titles)
+    assert messages.count("money OK") == 2
+
+
 def test_changes_of_users_are_timed_until_they_are_in_force():
     titles, messages = run(sys.executable, "users", "--users 1200", has_slices=False)
     assert {"`user add`, s", "`user disable`, s", "start of the gateway, s"} <= set(titles)
