@@ -173,7 +173,7 @@ __all__ = [
     "statements_to_csv",
 ]
 
-__version__ = "1.0.1"
+__version__ = "1.1.0"
 """The version of the library and of the server. Both builds read it here."""
 
 

@@ -38,14 +38,8 @@ def pay(customer: Customer, key: str):
     return customer.post("/v1/payments", json=body, headers={"Idempotency-Key": key}).raise_for_status()
 
 
-def connect(cluster: RunningCluster) -> interbank.Client:
-    client = interbank.Client(f"localhost:{cluster.gateway_port}", certs=cluster.folder / "certs", name="shell")
-    client.login("alice", "alice123")
-    return client
-
-
 def record(target: Path, buf: str, scratch: Path) -> None:
-    """Write a recording into ``target``. It has no certificate and no key."""
+    """Write a recording into ``target``. It has no certificate and no private key."""
     files = {"openapi.json.gz": json.dumps(current_document()).encode()}
     build = buf, "build", ROOT / "proto", "--exclude-source-info", "-o", "-"
     files["grpc.binpb.gz"] = subprocess.check_output(build)
@@ -89,7 +83,7 @@ def _make_history(cluster: RunningCluster) -> dict:
     assert stopped.submit(still_open).decision.is_committed
     stopped.stop()
     cluster.run("up", "--wait", "60s")
-    with Customer(cluster, "alice") as alice, Customer(cluster, "bob") as bob, connect(cluster) as client:
+    with Customer(cluster, "alice") as alice, Customer(cluster, "bob") as bob, cluster.client("alice") as client:
         assert alice.log_in()
         assert bob.log_in()
         endpoint = bob.register("http://127.0.0.1:9/")
@@ -106,10 +100,35 @@ def _make_history(cluster: RunningCluster) -> dict:
             assert client.pay_many([request])[0].outcome == "committed"
             if key == "known":
                 outbox.settle(item, OutboxState.COMMITTED, "")
+        checkout = _make_checkout(cluster, client)
         paths = "/v1/payments?limit=100", "/v1/balances", "/v1/events?limit=100", ENDPOINTS
         responses = {path: bob.call("GET", path) for path in paths}
     cluster.run("down")
-    return responses | {"open_authorization": str(UUID(bytes=still_open.payment_id))}
+    return responses | {"open_authorization": str(UUID(bytes=still_open.payment_id)), "checkout": checkout}
+
+
+def _make_checkout(cluster: RunningCluster, alice: interbank.Client) -> dict:
+    """Give the shop an active and a revoked API key and mandate, and a cancelled request. Return their names."""
+    keys, mandates = {}, {}
+    with cluster.client("shop") as shop:
+        for name in "active", "revoked":
+            keys[name] = shop.create_api_key(name, ["read", "charge"], password="shop123")
+            terms = interbank.MandateTerms(per_charge_minor=5, per_period_minor=100, period="month")
+            request = shop.create_payment_request(
+                "shop@HDFC", "0.10", "INR", idempotency_key=name, metadata={"plan": "café"}, mandate=terms
+            )
+            alice.approve(request.url, "alice@ICICI", grants_mandate=True)
+            mandates[name] = shop.payment_request(name).mandate_id
+        assert shop.charge(mandates["active"], "0.05", "INR", idempotency_key="charge").outcome == "committed"
+        alice.revoke_mandate(mandates["revoked"])
+        shop.revoke_api_key(keys["revoked"].key.id)
+        shop.create_payment_request("shop@HDFC", "0.10", "INR", idempotency_key="cancelled")
+        shop.cancel_payment_request("cancelled")
+    return {
+        "api_keys": {name: key.secret for name, key in keys.items()},
+        "mandates": mandates,
+        "link": request.url,
+    }
 
 
 def restore(recording: Path, cluster: RunningCluster, postgres: Postgres | None) -> None:

@@ -1,14 +1,15 @@
 """Today's nodes start on the files of each release, and carry on where that one stopped."""
 
 import json
+from functools import partial
 
 import pytest
 
-from interbank import IdempotencyConflict
+from interbank import Client, IdempotencyConflict, Unauthenticated
 from interbank.outbox import Outbox, OutboxState
 from nodes.security.passwords import hash_password
 from tests.compatibility import RECORDINGS
-from tests.compatibility.recording import PAYMENT_FILE, connect, pay, read, restore
+from tests.compatibility.recording import PAYMENT_FILE, pay, read, restore
 from tests.e2e.test_webhooks import ENDPOINTS, Customer
 from tests.support.databases import alter
 from tests.support.running_cluster import RunningCluster
@@ -25,6 +26,20 @@ def only_fields_of(recorded, value):
     return value
 
 
+def assert_checkout_continues(cluster, alice, api_keys, mandates, link):
+    connect = partial(Client, f"localhost:{cluster.gateway_port}", certs=cluster.folder / "certs", name="shell")
+    with connect(api_key=api_keys["active"]) as shop:
+        assert [each.status for each in shop.payment_requests()] == ["cancelled", "paid", "paid"]
+        assert shop.payment_request("active").metadata == {"plan": "café"}
+        assert shop.charge(mandates["active"], "0.05", "INR", idempotency_key="charge").replayed
+        assert shop.charge(mandates["active"], "0.05", "INR").outcome == "committed"
+        assert shop.charge(mandates["active"], "0.06", "INR").outcome == "declined"
+        assert shop.charge(mandates["revoked"], "0.05", "INR").reason == "mandate_revoked"
+    assert alice.approve(link, "alice@ICICI", grants_mandate=True).outcome == "declined"
+    with pytest.raises(Unauthenticated), connect(api_key=api_keys["revoked"]) as shop:
+        shop.balances()
+
+
 @pytest.mark.parametrize("store", ["sqlite", pytest.param("postgresql", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     "recording",
@@ -36,10 +51,15 @@ def test_an_upgraded_cluster_has_its_history_pays_nothing_twice_and_passes_the_a
 ):
     responses = json.loads(read(recording / "responses.json.gz"))
     capture = f"/v1/authorizations/{responses.pop('open_authorization')}/capture"
+    checkout = responses.pop("checkout", None)  # since release 1.1
     with RunningCluster(tmp_path, is_web=True) as cluster:
         restore(recording, cluster, request.getfixturevalue("postgres") if store == "postgresql" else None)
         cluster.run("up", "--wait", "60s")
-        with Customer(cluster, "alice") as alice, Customer(cluster, "bob") as bob, connect(cluster) as client:
+        with (
+            Customer(cluster, "alice") as alice,
+            Customer(cluster, "bob") as bob,
+            cluster.client("alice") as client,
+        ):
             assert alice.log_in()
             assert bob.log_in()
             for path, recorded in responses.items():
@@ -61,6 +81,8 @@ def test_an_upgraded_cluster_has_its_history_pays_nothing_twice_and_passes_the_a
             assert bob.call("GET", endpoint)["enabled"]
             assert bob.log_in(new_password="battery staple 2")
             assert bob.call("GET", endpoint)["disabled_reason"] == "suspended"
+            if checkout:
+                assert_checkout_continues(cluster, client, **checkout)
         assert cluster.run("audit").stdout.endswith("all records agree\n")
 
 
