@@ -11,6 +11,7 @@ from tests.simulation.simulator.bank import TOKEN_EXPIRES_US
 from tests.simulation.simulator.events import ALWAYS, SOMETIMES, BaseEvents, WeightedEvent
 from tests.simulation.simulator.gateway import TIMEOUT_MS
 from tests.simulation.simulator.network import BANKS, GATEWAY, NODES, USERS
+from tests.simulation.simulator.streams import StreamConnection
 from tests.simulation.simulator.world import World
 
 
@@ -22,8 +23,9 @@ def send_prepare(world: World, bank: str, transaction: Transaction, order: Conse
     batch = Batch([Prepare(transaction, epoch, order)], [], None)  # type: ignore[arg-type]
     gateway, is_plain = world.gateway, transaction.kind is Kind.PAYMENT and not transaction.other_initiator
     # A forgery of another kind may be malformed, for which a bank would end the stream before it checks consent.
-    if world.has_streams and is_plain and gateway and gateway.connections[bank].is_connected:
-        gateway.connections[bank].transmit(replace(batch, head=gateway.engine._durable_head))
+    connection = gateway.connections[bank] if gateway else None
+    if gateway and is_plain and isinstance(connection, StreamConnection) and connection.is_connected:
+        connection.transmit_forgery(replace(batch, head=gateway.engine._durable_head))
     else:
         world.network.send(GATEWAY, bank, "receive", (epoch, batch))
 

@@ -111,6 +111,10 @@ def test_a_deposed_bank_survives_reading_its_successors_entry_for_one_of_its_hol
     assert not run_schedule(7030).violation
 
 
+def test_a_forged_prepare_at_the_start_of_a_stream_is_not_blamed_on_the_engine():
+    assert not run_schedule(48872).violation
+
+
 def test_every_row_of_the_state_tables_is_reached(results):
     """What is never reached is not tested: a fault that never happens proves nothing."""
     reached: Counter[str] = Counter()
