@@ -1,4 +1,4 @@
-// The books, and the rules of docs/own-ledger.md.
+// The ledger, and the rules of docs/own-ledger.md.
 //
 // Nothing here is async, and that is the lock: no other call can run between a check and its debit (rule 4), or between
 // looking up an id and answering it (rule 2). Memory changes at once and the disk follows, so pass no result on before
@@ -166,7 +166,7 @@ export class Ledger {
     this.#journal.append(record);
   }
 
-  // The only place where the books change, live and in a replay. It decides nothing, so new rules cannot change old answers.
+  // The only place where the ledger changes, live and in a replay. It decides nothing, so new rules cannot change old answers.
   // One record is both an answer and its two bookings, so a crash cannot part them (rules 1 and 2).
   #apply(record) {
     const account = this.#byNumber.get(record.number);

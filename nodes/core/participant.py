@@ -77,7 +77,7 @@ class Participant:
     For each batch, cache the `missing_accounts` in the ledger and call `start_batch`. Then pass in the messages in
     order of arrival, and call ``ledger.take_changes``. Handle the result as `nodes.core` describes.
 
-    If the bank ``has_own_ledger``, this only books net flows. `nodes.core.own_ledger` asks that ledger first.
+    If the bank ``has_own_ledger``, this only posts net flows. `nodes.core.own_ledger` asks that ledger first.
     """
 
     def __init__(self, bank: str, ledger: Ledger, *, has_own_ledger: bool = False) -> None:

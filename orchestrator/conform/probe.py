@@ -1,4 +1,4 @@
-"""What a case works with: calls whose results are checked, and the books that the ledger must agree with."""
+"""What a case works with: calls whose results are checked, and the balances that the ledger must have."""
 
 import secrets
 import threading

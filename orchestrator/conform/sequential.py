@@ -53,7 +53,7 @@ def transfer(probe: Probe) -> None:
 @case(
     "rule 6",
     "Suspense and clearing start at 0, so each has the sum of its listed transfers.",
-    "One was given an opening balance, or something else books on it. If an earlier run has found a mistake, this"
+    "One was given an opening balance, or something else posts to it. If an earlier run has found a mistake, this"
     " may be its trace: start again with an empty test ledger.",
 )
 def totals(probe: Probe) -> None:

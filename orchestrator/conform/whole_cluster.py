@@ -124,7 +124,7 @@ def _reconcile(call: Callable[[], ReconcileResponse]) -> list[str] | None:
 
 
 def _await(running: TempCluster, condition: Callable[[BankStatus], bool], problem: str) -> None:
-    deadline_s, said = time.monotonic() + _TIMEOUT_S, ""
+    deadline_s, last_error = time.monotonic() + _TIMEOUT_S, ""
     while time.monotonic() < deadline_s:
         with suppress(ClientError):
             bank = running.leader_status(_OWN).bank
@@ -132,9 +132,9 @@ def _await(running: TempCluster, condition: Callable[[BankStatus], bool], proble
                 raise Failure("the node has stopped", _SENT, [bank.own_ledger.stopped])
             if condition(bank):
                 return
-            said = bank.own_ledger.error
+            last_error = bank.own_ledger.error
         time.sleep(0.1)
-    raise Failure(problem, _SENT, [said or "no error: the ledger refuses the transfers, or is too slow"])
+    raise Failure(problem, _SENT, [last_error or "no error: the ledger refuses the transfers, or is too slow"])
 
 
 class _Load:
