@@ -235,8 +235,11 @@ async def _apply_with_own_ledger(
         prepared = (AttemptKey(*each.transaction.key, each.epoch) for each in message.prepares)
         state.voters |= dict.fromkeys(prepared, message.stream)
     late: dict[StreamWriter | None, list[Vote]] = {}
+    # A prepare that was repeated after the ledger's answer has its vote. A second one would break the stream.
+    answered = {vote.attempt for response in responses for vote in response.votes}
     for vote in participant.take_votes():
-        late.setdefault(state.voters[vote.attempt], []).append(vote)
+        if vote.attempt not in answered:
+            late.setdefault(state.voters[vote.attempt], []).append(vote)
     state.voters = {attempt: stream for attempt, stream in state.voters.items() if participant.is_waiting(attempt)}
     return [*(Response(stream, 0, votes, [], []) for stream, votes in late.items()), *responses], calls
 

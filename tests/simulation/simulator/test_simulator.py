@@ -115,6 +115,10 @@ def test_a_forged_prepare_at_the_start_of_a_stream_is_not_blamed_on_the_engine()
     assert not run_schedule(48872).violation
 
 
+def test_a_prepare_that_is_repeated_just_as_the_ledger_answers_gets_one_vote():
+    assert not run_schedule(9002425).violation
+
+
 def test_every_row_of_the_state_tables_is_reached(results):
     """What is never reached is not tested: a fault that never happens proves nothing."""
     reached: Counter[str] = Counter()
