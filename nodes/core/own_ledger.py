@@ -115,6 +115,13 @@ class OwnLedgerParticipant(Participant):
         waiting = self._waiting.get(attempt.key)
         return waiting is not None and waiting.hold.epoch == attempt.epoch
 
+    def in_doubt(self) -> list[AttemptKey]:
+        """Like `Participant.in_doubt`, followed by the attempts that wait.
+
+        One that the gateway has given up would otherwise get a hold, and block other follow-ups until an inquiry.
+        """
+        return [*super().in_doubt(), *(each.hold.attempt for each in self._waiting.values())]
+
     def records_to_load(self, completions: Sequence[Completion]) -> tuple[list[Prepare], list[AttemptKey]]:
         """Return the prepares that these completions may repeat, and the attempts that they may abort."""
         attempts = []

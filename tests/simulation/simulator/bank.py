@@ -151,7 +151,7 @@ class Bank(Process):
         """Inquire about all in-doubt transactions."""
 
         async def list_in_doubt(state: BankState) -> list[AttemptKey]:
-            return state.participant.in_doubt()
+            return [hold.attempt for hold in state.participant.ledger.holds.values()]
 
         def inquire(in_doubt: list[AttemptKey]) -> None:
             if in_doubt:

@@ -752,6 +752,7 @@ MUTANTS = [
     Mutant(9000005, "does not load what a late vote needs", bank_batch, "_apply_with_own_ledger", "Received(prepares, [], aborts, None)", "Received([], [], aborts, None)"),
     Mutant(9000005, "does not load the entry of a reversed debit", bank_batch, "_apply_with_own_ledger", "Received(prepares, [], aborts, None)", "Received(prepares, [], [], None)"),
     Mutant(9002425, "votes twice on a repeated prepare", bank_batch, "_apply_with_own_ledger", "if vote.attempt not in answered:", "if True:"),
+    Mutant(9009530, "hides the attempts that wait from a new stream", OwnLedgerParticipant, "in_doubt", "self._waiting.values()", "()"),
     Mutant(9000005, "votes late on the stream that asked first", bank_batch, "_apply_with_own_ledger", "state.voters |= dict.fromkeys(prepared, message.stream)", "state.voters = dict.fromkeys(prepared, message.stream) | state.voters"),
     Mutant(9000011, "accepts a deposit although the ledger is the bank's own", participant, "_check_managed", "(Kind.DEPOSIT, Kind.WITHDRAWAL)", "(Kind.WITHDRAWAL,)"),
     Mutant(9000002, "refuses a vote that comes after its acknowledgement", stream.InFlightWindow, "acknowledge", "min(unanswered, _LATE_VOTES_MAX)", "0"),

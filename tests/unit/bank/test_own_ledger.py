@@ -21,7 +21,7 @@ from nodes.bank.service import BankService
 from nodes.core.followups import capture_of, refund_of, void_of
 from nodes.core.models import DecisionMessage, Kind, Prepare, Reason, Transaction, VoteKind
 from nodes.storage import database_at
-from nodes.wire.codec import decisions_to_proto, prepares_to_proto, votes_from_proto
+from nodes.wire.codec import decisions_to_proto, keys_from_proto, prepares_to_proto, votes_from_proto
 from tests.support.every_kind import opening, order
 from tests.support.memory_ledger import MemoryLedger
 
@@ -153,6 +153,16 @@ async def test_a_yes_vote_follows_the_debit_and_a_commit_moves_it_on(node, ledge
     await node.pay(payment(1, "bob@COOP", "alice@COOP"))
     assert balances(ledger) == {"alice": 71, "bob": 4, CLEARING: 25}
     assert await node.reconcile() == {}
+
+
+async def test_a_new_stream_is_told_of_an_attempt_that_still_waits_for_the_ledger(node, ledger):
+    held, waiting, openings = payment(10), payment(30), []
+    await node.vote(held)
+    with ledger.lock:
+        await node.begin(waiting)
+        node.engine.open_stream(openings.append)
+        await until(lambda: openings)
+    assert [each.key for each in keys_from_proto(openings[0].in_doubt)] == [held.key, waiting.key]
 
 
 async def test_authorizations_captures_voids_and_refunds_leave_suspense_empty(node, ledger):
