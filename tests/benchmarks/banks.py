@@ -4,6 +4,7 @@ The clusters run one after the other, because a hundred idle banks would slow th
 """
 
 import math
+import statistics
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -38,15 +39,18 @@ def _measure(banks: int, rounds: int, slice_s: float, scratch: Path) -> Iterator
         yield "start, s", time.monotonic() - started_s
         pids = slices.node_pids(cluster)
         system = slices.System(f"{banks} banks", list(pids.values()))
+        idle = system.measure_idle(rounds * slice_s)
+        yield "idle: CPU ms/s of all nodes", 1000 * sum(idle.values())
         for load in (_UNARY, _BATCH):
             with system.load(replace(load, banks=banks).generator_config(cluster), slice_s) as measure:
                 rate = slices.median([measure() for _ in range(rounds)]).payments_per_s
-            cpu_us = system.take_cpu_us()
+            # A hundred idle banks can fill a core, which would otherwise be charged to fewer and fewer payments.
+            cpu_us = {pid: total_us - idle[pid] * 1e6 / rate for pid, total_us in system.take_cpu_us().items()}
             yield f"{load.name}: payments/s", rate
             yield f"{load.name}: CPU µs of the gateway", cpu_us.pop(pids[GATEWAY])
             yield f"{load.name}: CPU µs of all banks", sum(cpu_us.values())
         with cluster.connect("payer-0") as client:
-            yield "all balances of a user, s", _time(client.balances)
+            yield "all balances of a user, s", statistics.median(_time(client.balances) for _ in range(rounds))
         for name, arguments in _COMMANDS.items():
             yield f"`{name}`, s", _time(partial(cluster.run, *name.split(), *arguments))
         yield "peak MB of the gateway", slices.peak_rss_mb(pids[GATEWAY])
@@ -75,8 +79,10 @@ def main(banks: tuple[int, ...], rounds: int, slice_s: float, scratch: Path) -> 
     *_, fewer, most = costs
     lines = []
     for title, cost in costs[most].items():
-        exponent, decimals = math.log(cost / costs[fewer][title], most / fewer), 2 * title.endswith(", s")
-        lines.append([title, *(f"{each[title]:,.{decimals}f}" for each in costs.values()), f"{exponent:.1f}"])
+        before, decimals = costs[fewer][title], 2 * title.endswith(", s")
+        # In a short slice, a cost can be below the resolution of the CPU clock.
+        exponent = f"{math.log(cost / before, most / fewer):.1f}" if min(cost, before) > 0 else ""
+        lines.append([title, *(f"{each[title]:,.{decimals}f}" for each in costs.values()), exponent])
     click.echo(format_table(["", *(f"{count} banks" for count in costs), "exponent"], lines))
 
 
