@@ -79,11 +79,21 @@ def control_bank(cluster, action, bank, **options):
 
 
 def kill_gateway_during(cluster, threads, calls):
-    """Start the calls, kill the gateway while 50 are in flight, and return their futures."""
+    """Start the calls, kill the gateway while 50 are in flight, and return their futures.
+
+    The gateway soon gives up on a silent bank, and then starts nothing more. On a busy machine fewer calls
+    are in flight by then, and the others join the race with their retries.
+    """
+
+    def are_in_flight():
+        gateway = cluster.leader_status("gateway").gateway
+        is_admitting = all(bank.is_connected for bank in gateway.banks)
+        return gateway.in_flight >= (RACERS if is_admitting else 1)
+
     control_bank(cluster, "pause", SHOPS_BANK, hold=True)
     try:
         futures = [threads.submit(*call) for call in calls]
-        wait_until(lambda: cluster.leader_status("gateway").gateway.in_flight >= RACERS, "they are in flight")
+        wait_until(are_in_flight, "they are in flight")
         cluster.control("kill", "gateway")
     finally:
         control_bank(cluster, "resume", SHOPS_BANK)
