@@ -1,6 +1,6 @@
 """The long tests of crash recovery on real clusters, built on `orchestrator.chaos.harness`.
 
-books        what the receipts and a teller's log say that the accounts must have
+balances     what the receipts and a teller's log say that the accounts must have
 matrix       ``make matrix``: a crash at every failpoint
 own_ledger   ``make torture-own-ledger``: kills of a bank, its own ledger and the gateway
 scenarios    how the matrix drives a process to each failpoint

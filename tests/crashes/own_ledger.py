@@ -1,7 +1,7 @@
 """``make torture-own-ledger``: kill a bank, its own ledger and the gateway under load, and check every balance.
 
 The load is that of ``cluster chaos run``, and a teller works on the ledger's table meanwhile. After each burst of
-kills, a payment at the bank must commit again. At the end, `tests.crashes.books` says what each account must have.
+kills, a payment at the bank must commit again. At the end, `tests.crashes.balances` computes every balance.
 """
 
 import sys
@@ -32,7 +32,7 @@ from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor import postgres
 from orchestrator.supervisor.control import all_ready
 from tests.benchmarks.slices import errors_as_messages
-from tests.crashes.books import Books, Database, Teller
+from tests.crashes.balances import Database, ExpectedBalances, Teller
 from tests.support.own_ledger import example_dsn
 
 BANK, _ = BANKS = "HDFC", "ICICI"
@@ -120,20 +120,20 @@ def prove(cluster: ClusterHandle, kills: int, seed: int) -> tuple[list[Verdict],
 
     # Each customer has the same opening balance at every bank.
     opening_minor = read_example_balances(cluster.config, BANK)
-    books = Books(
+    expected = ExpectedBalances(
         BANK, {f"{user}@{bank}": minor for user, minor in opening_minor.items() for bank in BANKS}, history
     )
     with psycopg.connect(dsn, autocommit=True) as ledger:
         # Expiries and the outbox need a moment. The comparison that counts comes once nothing is under way.
-        poll(lambda: not books.compare(ledger, _read_other_banks(cluster, opening_minor)), _TIMEOUT_S / 3)
+        poll(lambda: not expected.compare(ledger, _read_other_banks(cluster, opening_minor)), _TIMEOUT_S / 3)
         errors += checker.check_in_doubt(cluster, _TIMEOUT_S / 3)
         verdicts = [
             _check_node(cluster),
             _check_command(cluster, "audit"),
             _check_command(cluster, "reconcile", BANK),
         ]
-        verdicts += _check_books(books, ledger, _read_other_banks(cluster, opening_minor))
-        counts = {**killer.counts, **books.count(ledger)}
+        verdicts += _check_balances(expected, ledger, _read_other_banks(cluster, opening_minor))
+        counts = {**killer.counts, **expected.count(ledger)}
     cluster.down()
 
     with postgres.running(cluster.config):
@@ -155,19 +155,21 @@ def _read_other_banks(cluster: ClusterHandle, users: dict[str, int]) -> dict[str
     return {}
 
 
-def _check_books(books: Books, ledger: Database, elsewhere_minor: dict[str, int]) -> list[Verdict]:
+def _check_balances(
+    expected: ExpectedBalances, ledger: Database, elsewhere_minor: dict[str, int]
+) -> list[Verdict]:
     """Compare all accounts. Then do so with one minor unit too many in one of them, which must be noticed."""
-    findings, altered, unnoticed = books.compare(ledger, elsewhere_minor), (HOT_USER, *OWN_ACCOUNTS), []
+    findings, altered, unnoticed = expected.compare(ledger, elsewhere_minor), (HOT_USER, *OWN_ACCOUNTS), []
     for name in altered:
         with ledger.transaction(force_rollback=True):
             ledger.execute("UPDATE accounts SET balance = balance + 1 WHERE user_name = %s", [name])
-            if books.compare(ledger, elsewhere_minor) == findings:
+            if expected.compare(ledger, elsewhere_minor) == findings:
                 unnoticed.append(f"a change of {name} was not noticed")
     return [
         verdict(
             "balances",
             "suspense, clearing, settlement, unapplied and all balances are exact",
-            len(books),
+            len(expected),
             findings,
         ),
         verdict("control", "that check fails if a balance is changed by one minor unit", len(altered), unnoticed),

@@ -90,8 +90,8 @@ class Year:
                 click.echo(f"\n== {time.monotonic() - started_s:.0f} s: {step.__name__.replace('_', ' ')}")
                 step()
                 self.wait_for_payments()
-        click.echo(f"\n== {time.monotonic() - started_s:.0f} s: close the books")
-        self.close_the_books()
+        click.echo(f"\n== {time.monotonic() - started_s:.0f} s: audit the year")
+        self.audit_the_year()
 
     # -- the steps ----------------------------------------------------------------
 
@@ -186,7 +186,7 @@ class Year:
         self.operator.cluster("backup backups/tuesday")
         host.run("rm /var/lib/interbank/ballast")
 
-    def close_the_books(self) -> None:
+    def audit_the_year(self) -> None:
         self.wait_until_healthy()
         assert "0 in doubt | all records agree" in self.operator.cluster("audit").stdout
         _require_refusals(self.withdrawn)

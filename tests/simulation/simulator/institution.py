@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
 
 
-class Books(MemoryLedger):
+class SimulatedLedger(MemoryLedger):
     """All that a backup of the ledger contains. Positions have gaps if ``stride`` is above 1."""
 
     def __init__(self, opening_minor: int, stride: int) -> None:
@@ -33,7 +33,7 @@ class Books(MemoryLedger):
         """The accounts whose transfers are refused for a reason of the institution's own."""
         self._stride = stride
 
-    def copy(self) -> "Books":
+    def copy(self) -> "SimulatedLedger":
         """Return a backup."""
         return deepcopy(self, {id(self.lock): self.lock, **{id(each): each for each in self.applied}})
 
@@ -67,7 +67,7 @@ class Institution:
 
     def __init__(self, bank: str, opening_minor: int, world: "World") -> None:
         self.bank = bank
-        self.books = Books(opening_minor, world.rng.choice((1, 3)))
+        self.ledger = SimulatedLedger(opening_minor, world.rng.choice((1, 3)))
         self.checks = LedgerChecks(bank, world)
         self.calls: list[OpenCall] = []
         self.reconciliations: list[Reconciliation] = []
@@ -102,7 +102,7 @@ class Institution:
     def heal(self) -> None:
         """Stop failing, and end all calls."""
         self.failing, self.miscounts = set(), False
-        self.books.declining = {each for each in self.books.declining if each in USERS}
+        self.ledger.declining = {each for each in self.ledger.declining if each in USERS}
         while self.calls:
             self.answer(self.calls[0])
 
@@ -110,9 +110,9 @@ class Institution:
         """Execute a call that reads, or the next item of one that transfers."""
         call = each.call
         if isinstance(call, Follow):
-            each.result = self.books.transfers(call.after, outbox.PAGE)
+            each.result = self.ledger.transfers(call.after, outbox.PAGE)
         elif isinstance(call, Lookup):
-            each.result = self.books.accounts(call.names)
+            each.result = self.ledger.accounts(call.names)
             self.checks.looked_up(call, each.result)
         else:
             is_late = each.caller is None or each.caller.is_deposed
@@ -138,16 +138,16 @@ class Institution:
             self.calls.remove(each)
 
     def _transfer(self, transfer: Transfer, *, is_late: bool) -> Answer:
-        books = self.books
-        is_new = transfer.id not in books.answered
-        self.checks.check_content(transfer, books)
-        [answer] = books.transfer([transfer])
+        ledger = self.ledger
+        is_new = transfer.id not in ledger.answered
+        self.checks.check_content(transfer, ledger)
+        [answer] = ledger.transfer([transfer])
         if is_new:
             self._world.trace("transfer", self.bank, transfer, answer.refusal or "applied")
-            self.checks.answered(transfer, answer.refusal, books, is_late=is_late)
+            self.checks.answered(transfer, answer.refusal, ledger, is_late=is_late)
         if is_new and self.miscounts and not answer.refusal:
             self.miscounts = False
             self.checks.disturb()
-            books.move(transfer, 1)
-            books.applied[-1] = replace(transfer, amount_minor=transfer.amount_minor + 1)
+            ledger.move(transfer, 1)
+            ledger.applied[-1] = replace(transfer, amount_minor=transfer.amount_minor + 1)
         return answer

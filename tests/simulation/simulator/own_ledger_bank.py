@@ -146,12 +146,12 @@ class Reconciliation:
     async def transfers(self, after: int) -> list[connector.Posting]:
         """Read a page of the ledger's list."""
         await suspend("transfers")
-        return self._institution.books.transfers(after, outbox.PAGE)
+        return self._institution.ledger.transfers(after, outbox.PAGE)
 
     async def accounts(self, names: Sequence[str]) -> list[connector.Account]:
         """Read accounts."""
         await suspend("accounts")
-        return self._institution.books.accounts(names)
+        return self._institution.ledger.accounts(names)
 
 
 def check_restored_node(institution: "Institution", disk: Disk, now_us: int) -> None:
@@ -177,6 +177,6 @@ def check_restored_node(institution: "Institution", disk: Disk, now_us: int) -> 
             posted = [
                 (each, each.debit_account, each.credit_account) for each in read_journal(disk) if each.currency
             ]
-            check_balances(institution.bank, institution.books, posted, read_holds(disk))
+            check_balances(institution.bank, institution.ledger, posted, read_holds(disk))
             return
     require(False, "I31 a restored node resumes after a correction", state.own_ledger.outbox.link)

@@ -26,7 +26,7 @@ from tests.simulation.simulator.oracle import require
 from tests.simulation.simulator.rule_checks import BankRuleChecks
 
 if TYPE_CHECKING:
-    from tests.simulation.simulator.institution import Books
+    from tests.simulation.simulator.institution import SimulatedLedger
     from tests.simulation.simulator.own_ledger_bank import OwnLedgerBank
     from tests.simulation.simulator.world import World
 
@@ -111,12 +111,14 @@ class LedgerChecks:
         is_payer_due = transaction.payer_bank == self._bank and transaction.kind not in _DEBITED
         return [transaction.payer] * is_payer_due + [transaction.payee] * (transaction.payee_bank == self._bank)
 
-    def check_content(self, transfer: Transfer, books: "Books") -> None:
+    def check_content(self, transfer: Transfer, ledger: "SimulatedLedger") -> None:
         """Check a transfer that has reached the ledger."""
-        first, _ = books.answered.get(transfer.id, (transfer, None))
+        first, _ = ledger.answered.get(transfer.id, (transfer, None))
         require(first == transfer, "I28 an id always has the same content", (first, transfer))
 
-    def answered(self, transfer: Transfer, refusal: str | None, books: "Books", *, is_late: bool) -> None:
+    def answered(
+        self, transfer: Transfer, refusal: str | None, ledger: "SimulatedLedger", *, is_late: bool
+    ) -> None:
         """Check and record the first answer for a transfer. It ``is_late`` if no leader waits for it."""
         attempt, step = _read_reference(transfer)
         is_own = transfer.debit not in USERS and transfer.credit not in USERS and step != "hold"
@@ -130,15 +132,15 @@ class LedgerChecks:
             self.debited.add(attempt)
             self.in_suspense_minor[attempt] += transfer.amount_minor
         elif not (refusal or self.disturbances):
-            self._check_ending(transfer, attempt, books)
+            self._check_ending(transfer, attempt, ledger)
 
-    def _check_ending(self, transfer: Transfer, attempt: AttemptKey, books: "Books") -> None:
+    def _check_ending(self, transfer: Transfer, attempt: AttemptKey, ledger: "SimulatedLedger") -> None:
         transaction, decided = self.prepares[attempt].transaction, self._world.observer.decided
         decision = decided.get(attempt.key)
         is_committed = decision is not None and decision.is_committed and decision.epoch == attempt.epoch
         original, _, customer = transfer.reference.partition(_IN_PLACE_OF)
         if customer:
-            refused = [each.credit for each, no in books.answered.values() if no and each.reference == original]
+            refused = [each.credit for each, no in ledger.answered.values() if no and each.reference == original]
             require(refused == [customer], "I28 unapplied gets only what an account has refused", transfer)
         is_return = transfer.debit == SUSPENSE and (customer or transfer.credit) == transaction.payer
         is_reversal = is_return and transaction.kind in _DEBITED
@@ -169,7 +171,7 @@ class CallChecks:
         self._is_verified = self._is_follow_recent = False
         self._applied: set[str] = set()
         """The transfers of this generation that the node knows to be applied."""
-        self._followed: tuple[Follow, Books, set[str]] | None = None
+        self._followed: tuple[Follow, SimulatedLedger, set[str]] | None = None
         """The latest call for the list, with the ledger and ``_applied`` of that moment."""
         self._forgotten: set[str] = set()
         self._open = Counter[type]()
@@ -199,9 +201,12 @@ class CallChecks:
             elif isinstance(each.call, Follow) and len(each.result) < outbox.PAGE:
                 self._is_verified |= self._is_follow_recent
                 assert self._followed is not None
-                call, books, applied = self._followed
-                if books is self._bank.institution.books and call.generation == participant.outbox.link.generation:
-                    self._forgotten = applied.difference(transfer.id for transfer in books.applied)
+                call, ledger, applied = self._followed
+                if (
+                    ledger is self._bank.institution.ledger
+                    and call.generation == participant.outbox.link.generation
+                ):
+                    self._forgotten = applied.difference(transfer.id for transfer in ledger.applied)
 
     def end_batch(self, responses: list[Response], calls: list[Call]) -> None:
         """Check a committed batch before it makes its calls."""
@@ -212,7 +217,7 @@ class CallChecks:
         for call in calls:
             self._open[type(call)] += 1
             if isinstance(call, Follow):
-                self._followed = call, bank.institution.books, set(self._applied)
+                self._followed = call, bank.institution.ledger, set(self._applied)
                 self._is_follow_recent = True
                 continue
             require(not link.stopped, f"I31 {name} orders nothing while it is stopped", call)
@@ -272,7 +277,7 @@ class CallChecks:
     def _check_transfers(
         self, call: list[Transfer], stored: dict[str, Row], waited: dict[AttemptKey, int]
     ) -> None:
-        name, answered = self._bank.name, self._bank.institution.books.answered
+        name, answered = self._bank.name, self._bank.institution.ledger.answered
         for index, transfer in enumerate(call):
             row = stored.get(transfer.id)
             require(row and row.transfer == transfer, f"I28 {name} stores a transfer before it calls", transfer)
@@ -363,12 +368,12 @@ class OwnLedgerBatchChecks(BankBatchChecks):
 
 def check_balances(
     bank: str,
-    books: "Books",
+    ledger: "SimulatedLedger",
     committed: Sequence[tuple[Transaction | Entry, str, str]],
     holds: Iterable[Hold] = (),
 ) -> None:
     """Check every account of a ledger against the other business and the commits, each with its two accounts."""
-    expected = Counter(books.cash_minor)
+    expected = Counter(ledger.cash_minor)
 
     def move(debit: str, credit: str, amount_minor: int) -> None:
         for name, sign in ((debit, -1), (credit, 1)):
@@ -385,9 +390,9 @@ def check_balances(
     for hold in holds:
         if hold.kind in _DEBITED and hold.debit_account in USERS:
             move(hold.debit_account, SUSPENSE, hold.amount_minor)
-    for transfer in books.applied:
+    for transfer in ledger.applied:
         if customer := transfer.reference.partition(_IN_PLACE_OF)[2]:
             amount_minor = transfer.amount_minor * (1 if transfer.credit == UNAPPLIED else -1)
             expected.update({customer: -amount_minor, UNAPPLIED: amount_minor})
-    wrong = {name: (minor, expected[name]) for name, minor in books.balances.items() if minor != expected[name]}
+    wrong = {name: (minor, expected[name]) for name, minor in ledger.balances.items() if minor != expected[name]}
     require(not wrong, f"I32 every account in the ledger of {bank} is exact", wrong)

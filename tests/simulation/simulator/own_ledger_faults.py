@@ -35,7 +35,7 @@ class OwnLedgerFaults:
         self._world = world
         self._rng = world.rng
         self._base = base
-        self._backups = {name: each.books.copy() for name, each in world.institutions.items()}
+        self._backups = {name: each.ledger.copy() for name, each in world.institutions.items()}
         self._main = next(iter(world.institutions.values()))
 
     def weighted_events(self) -> list[WeightedEvent]:
@@ -115,35 +115,35 @@ class OwnLedgerFaults:
 
     def _move_cash(self) -> None:
         institution, user = self._choose(), self._rng.choice(USERS)
-        books = institution.books
-        amount_minor = self._rng.choice((100, -max(0, books.balances[user]), -max(0, books.balances[user]) // 2))
+        ledger = institution.ledger
+        amount_minor = self._rng.choice((100, -max(0, ledger.balances[user]), -max(0, ledger.balances[user]) // 2))
         self._world.trace("cash", institution.bank, user, amount_minor)
-        books.balances[user] += amount_minor
-        books.cash_minor[user] += amount_minor
+        ledger.balances[user] += amount_minor
+        ledger.cash_minor[user] += amount_minor
 
     def _change_status(self) -> None:
         institution, user = self._choose(), self._rng.choice(USERS)
-        books = institution.books
-        if (books.statuses or books.declining) and self._rng.random() < 0.6:
-            books.statuses, books.declining = {}, set()
+        ledger = institution.ledger
+        if (ledger.statuses or ledger.declining) and self._rng.random() < 0.6:
+            ledger.statuses, ledger.declining = {}, set()
         elif self._rng.random() < 0.2:
-            books.declining.add(user)
+            ledger.declining.add(user)
         else:
-            books.statuses[user] = self._rng.choice(_STATUSES)
-        self._world.trace("statuses", institution.bank, books.statuses, sorted(books.declining))
+            ledger.statuses[user] = self._rng.choice(_STATUSES)
+        self._world.trace("statuses", institution.bank, ledger.statuses, sorted(ledger.declining))
 
     # -- restores, and connectors that break the contract -----------------------
 
     def _back_up(self) -> None:
         institution = self._choose()
         self._world.trace("back up ledger", institution.bank)
-        self._backups[institution.bank] = institution.books.copy()
+        self._backups[institution.bank] = institution.ledger.copy()
 
     def _restore(self) -> None:
         """Restore a ledger. The node need not notice an outage, and calls may be under way."""
         institution = self._choose()
         self._world.trace("restore ledger", institution.bank)
-        institution.books = self._backups[institution.bank].copy()
+        institution.ledger = self._backups[institution.bank].copy()
         institution.checks.disturb()
 
     def _back_up_node(self) -> None:
@@ -163,14 +163,14 @@ class OwnLedgerFaults:
 
     def _break_contract(self) -> None:
         institution, how = self._choose(), self._rng.choice(("repeats", "miscounts", "refuses"))
-        books = institution.books
+        ledger = institution.ledger
         self._world.trace("connector", institution.bank, how)
-        if how == "repeats" and books.applied:
-            books.applied.append(transfer := self._rng.choice(books.applied))
-            books.move(transfer, transfer.amount_minor)
+        if how == "repeats" and ledger.applied:
+            ledger.applied.append(transfer := self._rng.choice(ledger.applied))
+            ledger.move(transfer, transfer.amount_minor)
             institution.checks.disturb()
         institution.miscounts = how == "miscounts"
-        books.declining = {self._rng.choice((SUSPENSE, CLEARING))} if how == "refuses" else set()
+        ledger.declining = {self._rng.choice((SUSPENSE, CLEARING))} if how == "refuses" else set()
 
     # -- the operator -----------------------------------------------------------
 
@@ -255,10 +255,10 @@ class OwnLedgerFaults:
         self._begin("close after vote")
         self._submit()
         self._advance(2)
-        self._main.books.statuses = dict.fromkeys(USERS, "closed")
+        self._main.ledger.statuses = dict.fromkeys(USERS, "closed")
         self._advance()
         if self._rng.random() < 0.7:
-            self._main.books.statuses = {}
+            self._main.ledger.statuses = {}
 
     def _pay_behind_decision(self) -> None:
         """Start payments while the transfers that follow from a decision are under way."""
@@ -363,7 +363,7 @@ def check_ledgers(world: World) -> None:
         committed = [
             (each, *list_accounts(each, name)) for each in world.observer.list_committed() if name in each.banks
         ]
-        check_balances(name, institution.books, committed)
+        check_balances(name, institution.ledger, committed)
         institution.checks.may_stop = False
         Reconciliation(world.banks[name], institution, correct=False)
         _finish_reconciling(world, institution)

@@ -45,7 +45,7 @@ def folder(tmp_path):
     cluster = InProcessCluster(folder.state)
     complete(cluster.banks["SBI"].store.close())
     cluster.paths["SBI"].unlink()
-    # It books net flows, as if its ledger had allowed everything.
+    # It posts net flows, as if its ledger had allowed everything.
     bank = cluster.banks["SBI"] = complete(
         load_state("SBI", complete(database_at(cluster.paths["SBI"]).open_bank("SBI")))
     )

@@ -93,7 +93,7 @@ def collect_receipts(history: History) -> list[Transaction]:
     return list({each.payment_id: each for each in sorted(told, key=lambda t: t.outcome == COMMITTED)}.values())
 
 
-class Books:
+class ExpectedBalances:
     """What follows from a complete ``history`` for a cluster in which ``bank`` has the example ledger.
 
     ``opening_minor`` has every customer's account.
