@@ -23,21 +23,21 @@ the key's scopes allow. `Client.create_api_key` makes one.
 Many payments. `Client.pay_many` sends batches, at about a tenth of the cost of separate calls. `AsyncClient` has
 the same methods for asyncio, and also batches concurrent calls of `pay`.
 
-    requests = [interbank.PaymentRequest.create(payer, payee, "9.50", "INR", idempotency_key=key) for ...]
-    answers = client.pay_many(requests)                 # a PaymentResult or a ClientError for each
+    orders = [interbank.PaymentOrder.create(payer, payee, "9.50", "INR", idempotency_key=key) for ...]
+    answers = client.pay_many(orders)                   # a PaymentResult or a ClientError for each
 
 Files. `Client.pay_file` pays an ISO 20022 pain.001 or a CSV once, however often it is called, and reports on it.
 
 Outages. An `Outbox` keeps payments on disk, and `OutboxSender` sends them in order until each has an outcome:
 
     outbox = interbank.Outbox("outbox.db")
-    outbox.save("alice", request)
+    outbox.save("alice", order)
     ended = interbank.OutboxSender(outbox, client, "alice").deliver_all()
 
 Refunds and authorizations. `Client.refund`, `authorize`, `capture` and `void` have keys and errors like `pay`.
 
 Checkout. A merchant asks for money and gets a link, which the payer approves on the cluster's page. Such a
-request is a `PaymentRequestView`; a `PaymentRequest`, as above, is a payment that a payer sends.
+request is a `PaymentRequestView`.
 
     link = shop.create_payment_request("shop@HDFC", "499.00", "INR", idempotency_key="order-1042").url
     is_paid = shop.payment_request("order-1042").status == "paid"
@@ -48,11 +48,13 @@ Receiving. A payee logs in as itself. It must check more than the outcome: anyon
 or only authorize it, which moves no money.
 
     view = client.payment("order-1042", payer="alice")  # NotFound: not paid so far
-    is_paid = view.outcome == "committed" and view.fulfills(request)
+    is_paid = view.outcome == "committed" and view.fulfills(order)
 """
 
 import importlib
 from typing import TYPE_CHECKING
+
+from interbank.deprecation import current_name
 
 if TYPE_CHECKING:
     from interbank.api_keys import ApiKey, NewApiKey
@@ -86,6 +88,7 @@ if TYPE_CHECKING:
         Balance,
         Balances,
         Page,
+        PaymentOrder,
         PaymentRequest,
         PaymentResult,
         PaymentView,
@@ -153,7 +156,8 @@ __all__ = [
     "OutcomeUnknown",
     "Page",
     "PaymentFile",
-    "PaymentRequest",
+    "PaymentOrder",
+    "PaymentRequest",  # deprecated
     "PaymentRequestView",
     "PaymentResult",
     "PaymentView",
@@ -178,6 +182,7 @@ __version__ = "1.1.0"
 
 
 def _load(name: str) -> object:
+    name = current_name(name)
     # Imported on first use, so that `interbank.money` and `interbank.names` do not load gRPC.
     if name in __all__:
         for module in (importlib.import_module(f"interbank.{each}") for each in _MODULES):

@@ -27,7 +27,7 @@ from interbank.errors import (
     Unavailable,
     from_rpc_error,
 )
-from interbank.models import PaymentRequest, PaymentResult, answer_from_proto, batched_size
+from interbank.models import PaymentOrder, PaymentResult, answer_from_proto, batched_size
 from interbank.session import Session, SessionState
 from interbank.v1 import payment_pb2 as pb
 
@@ -43,7 +43,7 @@ class _PendingCall:
 
     __slots__ = ("callers", "deadline", "is_sent", "message", "request", "size")
 
-    def __init__(self, request: PaymentRequest) -> None:
+    def __init__(self, request: PaymentOrder) -> None:
         self.request = request
         self.message = request.to_proto()
         self.size = batched_size(self.message)
@@ -79,7 +79,7 @@ class Batcher:
         self._expiry_timer: asyncio.TimerHandle | None = None
 
     def submit(
-        self, request: PaymentRequest, timeout_s: float, loop: asyncio.AbstractEventLoop
+        self, request: PaymentOrder, timeout_s: float, loop: asyncio.AbstractEventLoop
     ) -> asyncio.Future[PaymentResult]:
         """Queue a payment unless it is pending, and return a future of its result or its `ClientError`.
 
@@ -109,7 +109,7 @@ class Batcher:
 
     # Pending payments
 
-    def _enqueue(self, request: PaymentRequest) -> _PendingCall:
+    def _enqueue(self, request: PaymentOrder) -> _PendingCall:
         pending = _PendingCall(request)
         self._pending[request.payment_id] = pending
         self._queue.append(pending)

@@ -1,8 +1,4 @@
-"""Payment requests and mandates as callers see them, with their protobuf conversions.
-
-A merchant's request for money is a `PaymentRequestView`. `interbank.PaymentRequest` is something else: a payment
-that a payer is about to send, for `Client.pay_many` and `Outbox`.
-"""
+"""Payment requests and mandates as callers see them, with their protobuf conversions."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -83,7 +79,7 @@ class MandateTerms:
 
 @dataclass(frozen=True, slots=True)
 class PaymentRequestView(Amount):
-    """A merchant's request for money, as the merchant sees it. It is not a `PaymentRequest`, which a payer sends.
+    """A merchant's request for money, as the merchant sees it.
 
     ``status`` is open, or for good paid, cancelled or expired. With manual ``capture``, paid means authorized: no
     money has moved until `Client.capture`. Without an amount, it means that the mandate was granted.

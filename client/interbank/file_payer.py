@@ -17,7 +17,7 @@ from tenacity import AsyncRetrying
 from interbank import pain
 from interbank.connection import BATCH_MAX, PAY_TIMEOUT_S
 from interbank.errors import ClientError, FailedPrecondition, OutcomeUnknown, Rejected
-from interbank.models import PaymentRequest, PaymentResult
+from interbank.models import PaymentOrder, PaymentResult
 from interbank.names import fold_bank
 from interbank.payment_files import (
     DuplicateFile,
@@ -46,7 +46,7 @@ class FilePayer:
     user: str
     call: Callable[[str, Any], Awaitable[Any]]
     """Makes one attempt at the method of FileService with this name."""
-    send: Callable[[list[PaymentRequest]], Awaitable[list[Answer]]]
+    send: Callable[[list[PaymentOrder]], Awaitable[list[Answer]]]
     """Starts one attempt at a batch, which proceeds even before it is awaited."""
     sleep: Callable[[float], Awaitable[None]]
     offload: Callable[..., Awaitable[Any]]
@@ -147,10 +147,10 @@ class FilePayer:
 
     def _batches(
         self, file: PaymentFile, accounts: dict[str, file_pb2.ResolvedAccount]
-    ) -> Iterator[list[PaymentRequest]]:
+    ) -> Iterator[list[PaymentOrder]]:
         for start in range(0, file.count, _PREPARED_AT_ONCE):
             batches = split_batches(
-                PaymentRequest(
+                PaymentOrder(
                     file_payment_id(self.user, file.name, position),
                     accounts[each.payer].account or each.payer,
                     accounts[each.payee].account or each.payee,
@@ -162,9 +162,9 @@ class FilePayer:
                 )
                 for position, each in enumerate(file.instructions[start : start + _PREPARED_AT_ONCE], start)
             )
-            yield from cast("Iterator[list[PaymentRequest]]", batches)  # a valid file has none that is too large
+            yield from cast("Iterator[list[PaymentOrder]]", batches)  # a valid file has none that is too large
 
-    async def _settle(self, batch: list[PaymentRequest], attempt: Awaitable[list[Answer]]) -> list[Answer]:
+    async def _settle(self, batch: list[PaymentOrder], attempt: Awaitable[list[Answer]]) -> list[Answer]:
         """Retry until the timeout passes without an outcome. Under a rate limit, a batch may take much longer."""
         answers: dict[str, Answer] = {}
         remaining, deadline = batch, time.monotonic() + seconds(self.timeout)

@@ -9,11 +9,12 @@ from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from functools import partial
 from numbers import Integral
-from typing import Any, Literal, NamedTuple, Protocol, Self, TypedDict, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, Self, TypedDict, TypeVar, runtime_checkable
 from uuid import UUID
 
 from google.protobuf.message import Message
 
+from interbank.deprecation import current_name
 from interbank.errors import ClientError, InvalidArgument, from_pay_error, invalid_field
 from interbank.money import EXPONENTS, normalize_currency, parse_amount
 from interbank.names import is_key_text, normalize_account, payment_id_from_key
@@ -149,11 +150,8 @@ class Amount:
 
 
 @dataclass(frozen=True, slots=True)
-class PaymentRequest(Amount):
-    """A payment to make, for `Client.pay_many` and `Outbox`. Make one with `create`.
-
-    It is not a merchant's request for money, which is a `PaymentRequestView`.
-    """
+class PaymentOrder(Amount):
+    """A payment to make, for `Client.pay_many` and `Outbox`. Make one with `create`."""
 
     payment_id: str
     payer_account: str
@@ -249,7 +247,7 @@ class TransactionRequest(NamedTuple):
     """Whether the RPC is one of CheckoutService, and not of PaymentService."""
 
 
-def authorization_request(request: PaymentRequest, duration: timedelta | None) -> TransactionRequest:
+def authorization_request(request: PaymentOrder, duration: timedelta | None) -> TransactionRequest:
     """Return the request to authorize a payment. Raises `InvalidArgument`."""
     try:
         message = pb.AuthorizeRequest.FromString(request.to_proto().SerializeToString())  # the same field numbers
@@ -318,13 +316,13 @@ class PaymentResult(Amount):
     currency: str = ""
 
     @classmethod
-    def from_proto(cls, result: pb.PayResponse | pb.PayResult, request: PaymentRequest) -> Self:
+    def from_proto(cls, result: pb.PayResponse | pb.PayResult, request: PaymentOrder) -> Self:
         """Convert the response to `Pay`, or one result of `PayMany`."""
         outcome, reason = _OUTCOMES[result.outcome], _reason_name(result.reason)
         return cls(result.payment_id, outcome, reason, result.replayed, request.amount_minor, request.currency)
 
 
-def answer_from_proto(result: pb.PayResult, request: PaymentRequest) -> PaymentResult | ClientError:
+def answer_from_proto(result: pb.PayResult, request: PaymentOrder) -> PaymentResult | ClientError:
     """Convert one result of `PayMany`, which may be an error."""
     return from_pay_error(result.error) if result.HasField("error") else PaymentResult.from_proto(result, request)
 
@@ -435,7 +433,7 @@ class PaymentView(Amount):
         """The amount that this has moved from payer to payee: 0 unless it is committed and its kind moves any."""
         return self.amount_minor if self.outcome == "committed" and self.kind in _TRANSFERS else 0
 
-    def fulfills(self, request: PaymentRequest, kind: str = "payment") -> bool:
+    def fulfills(self, request: PaymentOrder, kind: str = "payment") -> bool:
         """Return whether this is of that ``kind`` and every field matches the request, regardless of the outcome.
 
         So by default an authorization or a refund with the key and the amount of an order does not fulfill it.
@@ -643,3 +641,15 @@ def _reason_name(reason: int) -> str:
     """Return the name of a decline reason, or ``reason_N`` for one that only a newer gateway knows."""
     name = _REASONS.get(reason)
     return f"reason_{reason}" if name is None else name
+
+
+if TYPE_CHECKING:
+    PaymentRequest = PaymentOrder
+    """Deprecated: use `PaymentOrder`."""
+else:
+
+    def __getattr__(name: str) -> object:
+        # Pickles of earlier releases, such as those in a task queue, look up the former name in this module.
+        if (current := current_name(name)) != name:
+            return globals()[current]
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -27,7 +27,7 @@ import apsw
 
 from interbank.errors import IdempotencyConflict
 from interbank.failpoints import failpoint
-from interbank.models import PaymentRequest, parse_key
+from interbank.models import PaymentOrder, parse_key
 from interbank.names import fold_user
 
 EXPIRES_AFTER_S = 24 * 3600
@@ -69,7 +69,7 @@ _UPGRADES = {
 }
 """From each version to the next."""
 _DETAILS = "payer_account, payee_account, amount_minor, currency, memo, end_to_end_id, creditor_reference"
-"""The fields of `PaymentRequest` between its id and its metadata, in its order."""
+"""The fields of `PaymentOrder` between its id and its metadata, in its order."""
 _COLUMNS = f"user, state, reason, saved_at, payment_id, idempotency_key, metadata, {_DETAILS}"
 _ONE = "WHERE user = ? AND payment_id = ?"
 
@@ -111,7 +111,7 @@ class OutboxItem:
     """A payment in the outbox. ``reason`` says why it was not committed; ``saved_at`` is Unix time."""
 
     user: str
-    request: PaymentRequest
+    request: PaymentOrder
     state: OutboxState
     reason: str
     saved_at: float
@@ -136,7 +136,7 @@ class Outbox:
         self._clock = clock
         self._uptime = uptime
 
-    def save(self, user: str, request: PaymentRequest) -> OutboxItem:
+    def save(self, user: str, request: PaymentOrder) -> OutboxItem:
         """Save a payment before its first attempt. Saving it again returns the existing item.
 
         Raises `IdempotencyConflict` if the user has saved a different payment with this id, and `InvalidArgument`
@@ -324,9 +324,9 @@ def _select_items(connection: apsw.Connection, clauses: str, bindings: tuple[Any
     ]
 
 
-def _request_from_columns(payment_id: str, key: str, metadata: str, *details: Any) -> PaymentRequest:
+def _request_from_columns(payment_id: str, key: str, metadata: str, *details: Any) -> PaymentOrder:
     arguments: tuple[Any, ...] = key or payment_id, *details, json.loads(metadata)
-    return PaymentRequest(*arguments)
+    return PaymentOrder(*arguments)
 
 
 def _connect(path: Path) -> apsw.Connection:

@@ -17,11 +17,11 @@ from interbank.errors import (
     ResourceExhausted,
     Unavailable,
 )
-from interbank.models import PaymentRequest, PaymentResult, TransactionRequest, TransactionResult, batched_size
+from interbank.models import PaymentOrder, PaymentResult, TransactionRequest, TransactionResult, batched_size
 from interbank.resolver import resolve
 
 Answer = PaymentResult | ClientError
-Request = TypeVar("Request", bound=PaymentRequest | TransactionRequest)
+Request = TypeVar("Request", bound=PaymentOrder | TransactionRequest)
 Result = TypeVar("Result", bound=PaymentResult | TransactionResult)
 
 _BACKOFF = wait_random_exponential(multiplier=0.1, max=1.0)
@@ -113,15 +113,15 @@ def unwrap(answer: Result | ClientError) -> Result:
     return answer
 
 
-def split_batches(requests: Iterable[PaymentRequest]) -> Iterator[list[PaymentRequest] | ClientError]:
+def split_batches(requests: Iterable[PaymentOrder]) -> Iterator[list[PaymentOrder] | ClientError]:
     """Yield batches that fit into one message, and in its place the error of a request that cannot be sent.
 
     Results are matched by id, so a repeated id starts a new batch.
     """
     listed = list(requests)  # if the iterable raises, nothing has been paid
-    if strangers := [each for each in listed if not isinstance(each, PaymentRequest)]:
-        raise InvalidArgument(f"{strangers[0]!r} is not a payment: make one with PaymentRequest.create(...)")
-    batch: dict[str, PaymentRequest] = {}
+    if strangers := [each for each in listed if not isinstance(each, PaymentOrder)]:
+        raise InvalidArgument(f"{strangers[0]!r} is not a payment: make one with PaymentOrder.create(...)")
+    batch: dict[str, PaymentOrder] = {}
     total = 0
     for request in listed:
         try:

@@ -17,8 +17,8 @@ from nodes.http_api.schemas import (
     AlreadyPaid,
     Declined,
     FileProblem,
+    FileResult,
     Payment,
-    PaymentFile,
     ProblemDocument,
     WebhookTestEvent,
 )
@@ -42,6 +42,8 @@ _SECURITY_SCHEMES = {
         "description": "From `create_api_key`, with a scope that allows the operation. It needs no certificate.",
     },
 }
+_RENAMED_SCHEMAS = {"PaymentRequest": "PaymentOrder", "PaymentFile": "FileResult"}
+"""Generated clients name their types after the schemas, so each former name remains as a deprecated alias."""
 _SESSION: dict[str, list[str]] = {"certificate": [], "token": []}
 SESSION_ONLY = {"security": [_SESSION]}
 """The ``openapi_extra`` of a route that no API key may call."""
@@ -110,14 +112,14 @@ CANCELLATION: dict[str, Any] = {
 }
 _FILE = {media_type: {"schema": {"type": "string"}} for media_type in ("application/xml", "text/csv")}
 PAYMENT_FILE: dict[str, Any] = {
-    "response_model": PaymentFile,
+    "response_model": FileResult,
     "responses": {
         200: {"description": "Every payment is paid, or a dry run found no mistake.", "content": _FILE},
         400: _problem(
             "The file is refused whole. `mistakes` has the `line`, `reason` and `message` of each.", "FileProblem"
         ),
         409: _problem(
-            "Some payments were declined, and all others are paid. `file` is the PaymentFile.", "FileProblem"
+            "Some payments were declined, and all others are paid. `file` is the FileResult.", "FileProblem"
         ),
         422: _problem(
             "The name belongs to a file with other content, or a recent file has the same payments.", "FileProblem"
@@ -189,6 +191,12 @@ def _describe(app: FastAPI) -> dict[str, Any]:
         # Generators take a member with a default for one that is always present, also in a request.
         if default := member.pop("default", None):
             member["description"] = f"{member.get('description', '')} By default, `{default}`.".lstrip()
+    for former, current in _RENAMED_SCHEMAS.items():
+        schemas[former] = {
+            "$ref": f"#/components/schemas/{current}",
+            "deprecated": True,
+            "description": f"Deprecated: this schema is now named `{current}`.",
+        }
     document["servers"] = [{"url": "https://localhost:5443"}]
     document["webhooks"] = {
         **_webhook("event", "Receive the decision on a transaction", "Event"),

@@ -13,7 +13,7 @@ from interbank import (
     FileResult,
     InvalidFile,
     OutcomeUnknown,
-    PaymentRequest,
+    PaymentOrder,
     ResourceExhausted,
 )
 from interbank.connection import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S
@@ -99,7 +99,7 @@ def _respond(result: FileResult, report_type: str) -> Response:
     if report_type and not result.pending:
         return Response(result.report(), status, media_type=report_type)
     outcomes = [*map(_describe, result.file.instructions, result.outcomes)]
-    file = schemas.PaymentFile(**summarize(result), outcomes=outcomes)
+    file = schemas.FileResult(**summarize(result), outcomes=outcomes)
     if problem is None:
         return Response(file.model_dump_json(), media_type="application/json")
     problem.members["file"] = file.model_dump(mode="json")
@@ -121,7 +121,7 @@ async def _call(caller: Caller, method: str, message: object) -> Any:
         return await getattr(gateway.files, method)(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
 
 
-async def _send(caller: Caller, batch: list[PaymentRequest]) -> list[Answer]:
+async def _send(caller: Caller, batch: list[PaymentOrder]) -> list[Answer]:
     results: dict[str, pb.PayResult] = {}
     failure: ClientError = OutcomeUnknown("the gateway ended the stream")
     message = pb.PayManyRequest(payments=[each.to_proto() for each in batch])

@@ -207,7 +207,7 @@ class _Asked(Resource):
     expires_at: datetime
 
 
-# Clients that were generated for release 1.0 know the body of a payment as PaymentRequest.
+# The name PaymentRequest is taken by a deprecated alias: see `_RENAMED_SCHEMAS` in openapi.py.
 class PaymentRequestResource(_Asked):
     """A merchant's request for money. It is `open` until it is `paid`, `cancelled` or `expired`, for good."""
 
@@ -410,7 +410,7 @@ class FileOutcome:
     reason: str | None
 
 
-class PaymentFile(Resource):
+class FileResult(Resource):
     """What became of a file. After a dry run, there are no outcomes and their counts are 0."""
 
     name: str
@@ -440,7 +440,7 @@ class FileProblem(ProblemDocument):
 
     mistakes: list[FileMistake] = Field(default_factory=list)
     """If the file is refused for its content."""
-    file: PaymentFile | None = None
+    file: FileResult | None = None
     """If some payments were declined, or have no outcome."""
 
 
@@ -604,7 +604,7 @@ class _Order(_Annotated):
     memo: Memo = ""
 
 
-class PaymentRequest(_Order):
+class PaymentOrder(_Order):
     """A payment from an account of the caller. Accounts are written `user@BANK`."""
 
     end_to_end_id: _EndToEndId = ""
@@ -623,13 +623,13 @@ class ChargeRequest(_Annotated):
     end_to_end_id: _EndToEndId = ""
 
 
-def _parse_payment(body: object, _: object) -> PaymentRequest | ChargeRequest:
+def _parse_payment(body: object, _: object) -> PaymentOrder | ChargeRequest:
     """Validate only the shape that is meant. A union would report the errors of both, under their class names."""
     is_charge = isinstance(body, dict) and ("mandate" in body or "mandate_id" in body)
-    return (ChargeRequest if is_charge else PaymentRequest).model_validate(body, from_attributes=True)
+    return (ChargeRequest if is_charge else PaymentOrder).model_validate(body, from_attributes=True)
 
 
-PaymentOrCharge = Annotated[PaymentRequest | ChargeRequest, WrapValidator(_parse_payment)]
+PaymentOrCharge = Annotated[PaymentOrder | ChargeRequest, WrapValidator(_parse_payment)]
 
 
 class AuthorizationRequest(_Order):

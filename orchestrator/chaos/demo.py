@@ -18,7 +18,7 @@ from typing import NamedTuple
 from interbank import (
     Client,
     ClientError,
-    PaymentRequest,
+    PaymentOrder,
     PaymentResult,
     Unauthenticated,
     Unavailable,
@@ -87,7 +87,7 @@ class Demo:
         self._log = log
         self._currency = cluster.config.currency
         payer, payee = f"{accounts.payer}@{accounts.payer_bank}", f"{accounts.payee}@{accounts.payee_bank}"
-        self._request = PaymentRequest(new_payment_id(), payer, payee, _AMOUNT_MINOR, self._currency, "demo")
+        self._request = PaymentOrder(new_payment_id(), payer, payee, _AMOUNT_MINOR, self._currency, "demo")
         self._started_s = time.monotonic()
 
     def run(self) -> None:
@@ -198,7 +198,7 @@ class Demo:
         self._step(f"the ledger's {report.transfers:,} transfers match the journal of {name}: {', '.join(own)}")
 
     def _pay_through_failover(self, client: Client) -> str:
-        def pay(request: PaymentRequest) -> PaymentResult:
+        def pay(request: PaymentOrder) -> PaymentResult:
             [answer] = client.pay_many([request])
             if isinstance(answer, ClientError):
                 raise answer
@@ -229,9 +229,7 @@ class Demo:
         return result.outcome
 
     @contextmanager
-    def _undecided_payment(
-        self, pay: Callable[[PaymentRequest], PaymentResult]
-    ) -> Iterator[Future[PaymentResult]]:
+    def _undecided_payment(self, pay: Callable[[PaymentOrder], PaymentResult]) -> Iterator[Future[PaymentResult]]:
         """Start the payment. During the block, the payer's bank holds the money and the payee's is paused."""
         payer, payer_bank, _, payee_bank = self._accounts
         key, paused_process = self._request.payment_id, self._cluster.leader(payee_bank)

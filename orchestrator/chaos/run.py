@@ -22,7 +22,7 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
-from interbank import PaymentRequest
+from interbank import PaymentOrder
 from orchestrator.chaos.harness import checker, checkout, kinds
 from orchestrator.chaos.harness.checker import Verdict
 from orchestrator.chaos.harness.cluster import ClusterHandle, ClusterSpec, poll
@@ -328,20 +328,20 @@ def make_workers(
     """Return the workers. With ``user``, only those that need no accounts of their own, all as that user."""
     hot_user, duplicate_user, connect = user or HOT_USER, user or _DUPLICATE_USER, cluster.connect
 
-    def request(payer: str, payee: str, amount_minor: int) -> PaymentRequest:
+    def request(payer: str, payee: str, amount_minor: int) -> PaymentOrder:
         return replace(new_request(payer, payee, amount_minor), currency=cluster.config.currency)
 
-    def spend_hot_account(random: Random) -> PaymentRequest:
+    def spend_hot_account(random: Random) -> PaymentOrder:
         """Spend from the hot account faster than the user's other accounts refill it."""
         accounts = [f"{hot_user}@{banks[0]}", f"{hot_user}@{random.choice(banks[1:])}"]
         payer, payee = accounts if random.random() < 0.6 else reversed(accounts)
         return request(payer, payee, random.randint(500, 2500))
 
-    def pay_own_account(random: Random) -> PaymentRequest:
+    def pay_own_account(random: Random) -> PaymentOrder:
         payer, payee = (f"{duplicate_user}@{bank}" for bank in random.sample(banks, 2))
         return request(payer, payee, random.randint(1, 99))
 
-    def pay_anybody(payer: str, payer_banks: Sequence[str], random: Random) -> PaymentRequest:
+    def pay_anybody(payer: str, payer_banks: Sequence[str], random: Random) -> PaymentOrder:
         account = f"{payer}@{random.choice(payer_banks)}"
         payees = [f"{payee}@{bank}" for payee in TRANSFER_USERS for bank in banks]
         return request(

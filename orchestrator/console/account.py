@@ -21,7 +21,7 @@ from interbank.feed import STATEMENT_TIMEOUT_S, statements_from_proto, statement
 from interbank.models import (
     Balances,
     Page,
-    PaymentRequest,
+    PaymentOrder,
     PaymentResult,
     PaymentView,
     filter_to_proto,
@@ -152,9 +152,7 @@ async def _send(console: Console, session: Session, order: _Order) -> tuple[Paym
     with console.gateway.connect() as gateway:
         if order.action == "pay":
             accounts = f"{session.user}@{order.bank}", order.payee.strip()
-            payment = PaymentRequest.create(
-                *accounts, order.amount, currency, idempotency_key=key, memo=order.memo
-            )
+            payment = PaymentOrder.create(*accounts, order.amount, currency, idempotency_key=key, memo=order.memo)
             result = PaymentResult.from_proto(await gateway.payments.Pay(payment.to_proto(), **options), payment)
             return result, f"pay {payment.payee_account} {result.amount} from {order.bank}"
         method: Any = order.action.title()

@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 
 from msgspec.structs import asdict, fields
 
-from interbank import ClientError, Outbox, OutboxState, PaymentRequest
+from interbank import ClientError, Outbox, OutboxState, PaymentOrder
 from interbank.money import format_amount
 from interbank.sanitize import escape_unprintable
 from nodes.audit.checks import AuditReport, audit
@@ -176,7 +176,7 @@ def read_receipts(outbox: Path) -> list[ClientReceipt]:
     return [make_receipt(item.user, item.request, _OUTCOMES.get(item.state)) for item in items]
 
 
-def make_receipt(user: str, request: PaymentRequest, outcome: Outcome | None) -> ClientReceipt:
+def make_receipt(user: str, request: PaymentOrder, outcome: Outcome | None) -> ClientReceipt:
     """Return the receipt of a user's payment. An ``outcome`` of None means that it was never started."""
     return ClientReceipt(
         key=(parse_payment_id(request.payment_id), user),

@@ -22,7 +22,7 @@ from interbank import (
     OutboxSender,
     OutboxState,
     OutcomeUnknown,
-    PaymentRequest,
+    PaymentOrder,
     PermissionDenied,
     Unauthenticated,
     Unavailable,
@@ -89,7 +89,7 @@ class PendingPayments:
             self._items.pop(payment_id, None)
         return item
 
-    def save_current(self, request: PaymentRequest) -> OutboxItem:
+    def save_current(self, request: PaymentOrder) -> OutboxItem:
         """Save a new payment in the outbox, and make it the current one."""
         self._current_id = request.payment_id
         failpoint("client.payment.before-save")

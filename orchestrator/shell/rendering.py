@@ -18,7 +18,7 @@ from interbank import (
     MandateTerms,
     OutboxItem,
     OutboxState,
-    PaymentRequest,
+    PaymentOrder,
     PaymentRequestView,
     PaymentView,
     SessionInfo,
@@ -31,7 +31,7 @@ from interbank.sanitize import quote
 from orchestrator.output.console import render_table
 from orchestrator.output.local_time import format_local, to_local
 
-_Record = ActiveSession | Mandate | MandateTerms | PaymentRequest | PaymentRequestView | PaymentView | SessionInfo
+_Record = ActiveSession | Mandate | MandateTerms | PaymentOrder | PaymentRequestView | PaymentView | SessionInfo
 _STATES = {
     OutboxState.NEVER_SENT: "never sent",
     OutboxState.UNKNOWN: "sent, outcome unknown",
@@ -250,7 +250,7 @@ def describe_conflict(key: str, known: OutboxItem) -> str:
     )
 
 
-def _describe_wait(request: PaymentRequest, wait_reason: str) -> str:
+def _describe_wait(request: PaymentOrder, wait_reason: str) -> str:
     match = _UNAVAILABLE.search(wait_reason)
     if match is None:
         return f"{relabel_fields(wait_reason) or 'other payments are ahead of it'}; it will be sent after that."

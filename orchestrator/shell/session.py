@@ -27,7 +27,7 @@ from interbank import (
     OutboxState,
     Page,
     PaymentFile,
-    PaymentRequest,
+    PaymentOrder,
     ResourceExhausted,
     SessionInfo,
     TransactionResult,
@@ -470,12 +470,12 @@ class ShellSession:
         request = self._build_request(command)
         return [item for item in items if replace(item.request, payment_id=request.payment_id) == request]
 
-    def _build_request(self, command: Pay, user: str = "") -> PaymentRequest:
+    def _build_request(self, command: Pay, user: str = "") -> PaymentOrder:
         accounts = f"{user or self._require_worker().user}@{command.from_bank}", command.payee_account
         key = command.key or new_payment_id()
         try:
             amount_minor = parse_amount(command.amount, self.currency)
-            request = PaymentRequest(key, *accounts, amount_minor, self.currency, command.memo)
+            request = PaymentOrder(key, *accounts, amount_minor, self.currency, command.memo)
             parse_payment(request.payment_id, accounts, amount_minor, self.currency, command.memo)
         except (ValueError, ValidationError) as error:
             raise CommandError(str(error)) from error

@@ -19,8 +19,11 @@ def breaking_changes(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
     A new shape beside a known one, such as a new type of event, is an addition, as a new value of an enum is.
     """
     known = {f"#/components/schemas/{name}" for name in old["components"]["schemas"]}
+    schemas = new["components"]["schemas"]
+    # A renamed schema is known through the alias that keeps its former name.
+    known |= {schemas[name]["$ref"] for name in old["components"]["schemas"] if "$ref" in schemas.get(name, ())}
     before, after = _describe(old, known), _describe(new, known)
-    found = []
+    found = [(("schema", name), "was removed") for name in old["components"]["schemas"] if name not in schemas]
     for place, was in before.items():
         if place not in after:
             if len(place) == 1 or place[:-1] in after:

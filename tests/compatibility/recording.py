@@ -93,7 +93,7 @@ def _make_history(cluster: RunningCluster) -> dict:
         assert client.pay_file(PAYMENT_FILE, "wages").outcomes[0].outcome == "committed"
         outbox = Outbox(folder.outbox)
         for key in "known", "unknown":
-            request = interbank.PaymentRequest.create(
+            request = interbank.PaymentOrder.create(
                 "alice@ICICI", "bob@HDFC", "0.10", "INR", idempotency_key=key, end_to_end_id=key
             )
             outbox.mark_sent(item := outbox.save("alice", request))

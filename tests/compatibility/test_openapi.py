@@ -8,7 +8,7 @@ from tests.compatibility import RECORDINGS
 from tests.compatibility.openapi import breaking_changes, current_document
 
 PAY = "paths", "/v1/payments", "post"
-REQUEST, PAYMENT = (("components", "schemas", name) for name in ("PaymentRequest", "Payment"))
+REQUEST, PAYMENT = (("components", "schemas", name) for name in ("PaymentOrder", "Payment"))
 TEXT = {"type": "string"}
 
 
@@ -40,6 +40,7 @@ def shapes_of(operation):
     ("path", "change", "expected"),
     [
         (PAY[:2], lambda each: each.pop("post"), "POST /v1/payments was removed"),
+        (REQUEST[:2], lambda schemas: schemas.pop("PaymentRequest"), "schema PaymentRequest was removed"),
         (PAY, lambda each: each.pop("parameters"), "header parameter Idempotency-Key was removed"),
         (PAY, lambda each: add_parameter(each, required=True), "query parameter new is now required"),
         (PAY, lambda each: add_parameter(each, required=False), None),

@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass
 
 import grpc
 
-from interbank import Outbox, PaymentRequest, new_payment_id
+from interbank import Outbox, PaymentOrder, new_payment_id
 from interbank.outbox_sender import lock_path
 from interbank.tls import TlsFiles, dial_blocking, load_tls
 from interbank.v1 import bank_pb2, bank_pb2_grpc, payment_pb2, payment_pb2_grpc, registry_pb2, registry_pb2_grpc
@@ -77,7 +77,7 @@ class ScenarioContext:
         """The shell's command for a payment."""
         return f'pay {PAYERS[0]}@{BANKS[1]} 1 from {BANKS[0]} memo "{self.memo}"'
 
-    def new_request(self) -> PaymentRequest:
+    def new_request(self) -> PaymentOrder:
         """Return the payment of `pay_command` with a new idempotency key."""
         return new_request(f"{SHELL_USER}@{BANKS[0]}", f"{PAYERS[0]}@{BANKS[1]}", 100, self.memo)
 

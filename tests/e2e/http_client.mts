@@ -1,10 +1,11 @@
 // Type-checked against the output of openapi-typescript, and never run. Each request has only what is required.
 import createClient from "openapi-fetch";
-import type { paths, webhooks } from "./api.js";
+import type { components, paths, webhooks } from "./api.js";
 
 const api = createClient<paths>();
 const header = { "Idempotency-Key": "order-1042" };
-const order = { payer_account: "alice@ICICI", payee_account: "bob@HDFC", amount_minor: "100", currency: "INR" };
+// The deprecated name of PaymentOrder must remain usable.
+const order: components["schemas"]["PaymentRequest"] = { payer_account: "alice@ICICI", payee_account: "bob@HDFC", amount_minor: "100", currency: "INR" };
 
 await api.POST("/v1/sessions", { body: { user: "alice", password: "alice123" } });
 // @ts-expect-error: the password is required

@@ -198,7 +198,7 @@ def test_the_daily_limit_covers_every_way_to_pay_and_a_retry_replays_under_any_c
     with connect(cluster, api_key=secret) as client:
         assert pay(http(secret), "first").status_code == 201
         assert client.authorize(*accounts, "1", "INR").outcome == "committed"
-        racing = client.pay_many([interbank.PaymentRequest.create(*accounts, "1", "INR") for _ in range(50)])
+        racing = client.pay_many([interbank.PaymentOrder.create(*accounts, "1", "INR") for _ in range(50)])
         assert sorted(each.reason or "" for each in racing) == [""] * 8 + [OVER] * 42
         assert client.authorize(*accounts, "0.01", "INR").reason == OVER
     headers = {"Content-Type": "text/csv", "Idempotency-Key": "file"}

@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 from click.testing import CliRunner
 
-from interbank import PaymentRequest, Unauthenticated, new_payment_id
+from interbank import PaymentOrder, Unauthenticated, new_payment_id
 from orchestrator.cli.security import certs
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
@@ -59,7 +59,7 @@ def test_certificates_and_then_the_authority_are_replaced_under_load(cluster):
 
 def test_an_old_client_loads_its_new_certificate_after_an_authority_rotation(cluster):
     folder = ClusterFolder(cluster.folder)
-    request = PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 1, "INR")
+    request = PaymentOrder(new_payment_id(), "alice@ICICI", "bob@HDFC", 1, "INR")
     with connect(load_config(folder.config)) as client:
         client.login("alice", "alice123", renew=False)
         cluster.run("certs", "rotate", "--ca")

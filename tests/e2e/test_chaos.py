@@ -9,7 +9,7 @@ import subprocess
 
 import pytest
 
-from interbank import PaymentRequest, new_payment_id
+from interbank import PaymentOrder, new_payment_id
 from orchestrator.chaos.nemesis import FaultStep, Schedule
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.shell.session import connect
@@ -50,7 +50,7 @@ def test_missing_votes_decline_only_the_payments_of_that_bank(cluster):
     with connect(load_config(cluster.folder / "cluster.yaml")) as client:
         # Logged in before, since the gateway soon rejects payments with a bank that does not answer.
         client.login("alice", "alice123")
-        request = PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 100, "INR")
+        request = PaymentOrder(new_payment_id(), "alice@ICICI", "bob@HDFC", 100, "INR")
         with LeasedFault(cluster, "cut", "HDFC->gateway") as lease:
             assert client.send(request).reason == "bank_unavailable"
             assert_only_hdfc_is_cut_off(cluster, lease.fault)

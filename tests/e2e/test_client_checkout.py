@@ -98,7 +98,7 @@ async def test_metadata_and_the_key_come_back_only_to_whoever_set_them(clients, 
 
     order = "alice@ICICI", "shop@HDFC", "2", "INR"
     await alice.pay(*order, **marked("pay"))
-    await alice.pay_many([interbank.PaymentRequest.create(*order, **marked(name)) for name in ("one", "two")])
+    await alice.pay_many([interbank.PaymentOrder.create(*order, **marked(name)) for name in ("one", "two")])
     await asyncio.gather(*(alice.authorize(*order, **marked(name)) for name in ("kept", "dropped")))
     await shop.refund(f"{key} pay", **marked("refund"))
     await shop.capture(f"{key} kept", **marked("capture"))

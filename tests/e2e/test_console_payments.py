@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from playwright.sync_api import expect
 
-from interbank import PaymentRequest
+from interbank import PaymentOrder
 from interbank.models import new_payment_id
 from orchestrator.chaos.failpoints import Crash, armed, get_failpoint
 from orchestrator.chaos.harness.cluster import ClusterHandle, poll
@@ -50,7 +50,7 @@ def ids(clients):
     """Alice and charlie have both used the key "rent"."""
     alice, bob = clients.alice, clients.bob
     declined = bob.pay("bob@HDFC", "alice@SBI", "9000.00", "INR").payment_id
-    alice.pay_many([PaymentRequest(new_payment_id(), "alice@ICICI", "alice@SBI", 1, "INR") for _ in range(30)])
+    alice.pay_many([PaymentOrder(new_payment_id(), "alice@ICICI", "alice@SBI", 1, "INR") for _ in range(30)])
     rent = alice.pay("alice@ICICI", "bob@HDFC", "12.00", "INR", idempotency_key="rent", memo=MEMO).payment_id
     clients.charlie.pay("charlie@SBI", "charlie@ICICI", "34.00", "INR", idempotency_key="rent", memo="private")
     authorization = alice.authorize("alice@ICICI", "bob@HDFC", "8.00", "INR").payment_id

@@ -12,7 +12,7 @@ import pytest
 from google.protobuf import descriptor_pool
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
-from interbank import PaymentRequest
+from interbank import PaymentOrder
 from interbank.v1 import (
     account_pb2,
     bank_pb2,
@@ -290,7 +290,7 @@ def test_nothing_that_a_bank_receives_opens_the_gateway_the_api_or_the_console(c
         threads.submit(bob.submit, "/account/transactions", **form)
         threads.submit(alice.pay, *order, "1", "INR")
         threads.submit(alice.authorize, *order, "1", "INR")
-        threads.submit(alice.pay_many, [PaymentRequest(str(uuid4()), *order, 1, "INR")])
+        threads.submit(alice.pay_many, [PaymentOrder(str(uuid4()), *order, 1, "INR")])
         assert bob.get("/account").is_success
         wait_until(lambda: bank.prepares >= 4, "the prepares")
         tokens = {each.decode() for each in re.findall(rb"eyJ[\w-]+\.[\w-]+\.[\w-]{86}", bank.received)}

@@ -17,7 +17,7 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_status import rpc_status
 
-from interbank import AsyncClient, Client, PaymentRequest, TlsError
+from interbank import AsyncClient, Client, PaymentOrder, TlsError
 from interbank.errors import from_rpc_error
 from interbank.names import Identity, PeerKind
 from interbank.tls import TlsFiles, dial_blocking, load_tls
@@ -128,7 +128,7 @@ def check(channel, *metadata):
 
 
 def payments(count):
-    return [PaymentRequest.create("alice@ICICI", "bob@HDFC", "0.01", "INR") for _ in range(count)]
+    return [PaymentOrder.create("alice@ICICI", "bob@HDFC", "0.01", "INR") for _ in range(count)]
 
 
 def test_envoy_validates_the_export_which_has_no_key_but_the_proxys(edge):

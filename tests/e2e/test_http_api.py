@@ -828,7 +828,7 @@ def test_the_documents_describe_every_operation_with_its_real_errors(alice):
         errors = [each for status, each in operation["responses"].items() if status >= "400"]
         assert {media for each in errors for media in each["content"]} == {"application/problem+json"}
     assert set(re.findall(r'#/components/schemas/([^"]+)', json.dumps(document))) == {
-        *document["components"]["schemas"]
+        name for name, schema in document["components"]["schemas"].items() if not schema.get("deprecated")
     }
     assert set(re.findall(r'href="#([^"]+)', page)) <= set(re.findall(r'id="([^"]+)', page))
     assert not re.search(r'&lt;code|<script|style=|(src|href)="(https?:)?//', page)

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from interbank import PaymentRequest, Unavailable, new_payment_id
+from interbank import PaymentOrder, Unavailable, new_payment_id
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.shell.session import connect
 from tests.support.databases import alter
@@ -92,7 +92,7 @@ def time_out_a_payment(cluster):
     with connect(load_config(cluster.folder / "cluster.yaml")) as client:
         client.login("alice", "alice123")
         for _ in range(10):
-            request = PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 600, "INR")
+            request = PaymentOrder(new_payment_id(), "alice@ICICI", "bob@HDFC", 600, "INR")
             cluster.run("chaos", "pause", "HDFC", "--hold")
             try:
                 with suppress(Unavailable):  # The gateway noticed the paused bank before the payment started.

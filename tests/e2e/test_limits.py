@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from interbank import AsyncClient, PaymentRequest, ResourceExhausted, new_payment_id
+from interbank import AsyncClient, PaymentOrder, ResourceExhausted, new_payment_id
 from interbank.names import PeerKind
 from interbank.tls import TlsFiles, load_tls
 from tests.support.running_cluster import RunningCluster
@@ -19,7 +19,7 @@ async def pay_until_rejected(cluster):
     files = TlsFiles(certs / "ca/ca.crt", certs / "client/shell.crt", certs / "client/shell.key")
     async with AsyncClient(f"localhost:{cluster.gateway_port}", load_tls(files, kind=PeerKind.CLIENT)) as client:
         await client.login("alice", "alice123")
-        payments = [PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 1, "INR") for _ in range(200)]
+        payments = [PaymentOrder(new_payment_id(), "alice@ICICI", "bob@HDFC", 1, "INR") for _ in range(200)]
         results = await asyncio.gather(*map(client.send, payments), return_exceptions=True)
         await client.logout()
     return [result for result in results if isinstance(result, ResourceExhausted)]

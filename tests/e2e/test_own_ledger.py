@@ -12,7 +12,7 @@ from datetime import timedelta
 
 import pytest
 
-from interbank import MandateTerms, PaymentRequest
+from interbank import MandateTerms, PaymentOrder
 from interbank.connector import CLEARING, SETTLEMENT, SUSPENSE
 from interbank.testing import write_ledger
 from tests.support.own_ledger import assert_reconciles, example_balances, execute
@@ -206,7 +206,7 @@ def test_a_ledger_that_does_not_answer_stops_only_the_payments_of_its_bank(on_sq
         cluster.run("chaos", "kill", "HDFC-ledger")
     pairs = [("alice@HDFC", "bob@ICICI"), ("alice@ICICI", "bob@HDFC")] * 250
     with ThreadPoolExecutor(1) as pool, cluster.client("alice") as other:
-        stuck = pool.submit(other.pay_many, [PaymentRequest.create(*each, "0.01", "INR") for each in pairs])
+        stuck = pool.submit(other.pay_many, [PaymentOrder.create(*each, "0.01", "INR") for each in pairs])
         while not stuck.done():
             committed(alice.pay("alice@ICICI", "alice@SBI", "0.01", "INR"))
     assert {each.reason for each in stuck.result()} == {"bank_unavailable"}

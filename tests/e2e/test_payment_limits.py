@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from interbank import PaymentRequest
+from interbank import PaymentOrder
 from orchestrator.chaos.harness.cluster import ClusterSpec, TempCluster
 from tests.support.timing import wait_until
 
@@ -67,7 +67,7 @@ def race(clients, payers, amount):
     """Let each client send 50 payments at once; return the reasons, as `pay` does."""
 
     def send(client, payer):
-        requests = [PaymentRequest.create(payer, "shop@B", amount, "INR") for _ in range(50)]
+        requests = [PaymentOrder.create(payer, "shop@B", amount, "INR") for _ in range(50)]
         return [result.reason for result in client.pay_many(requests)]
 
     with ThreadPoolExecutor() as pool:

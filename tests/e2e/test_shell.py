@@ -12,7 +12,7 @@ from urllib.request import urlopen
 import pytest
 from pycamt.parser import Camt053Parser
 
-from interbank import Outbox, OutboxState, PaymentRequest, new_payment_id
+from interbank import Outbox, OutboxState, PaymentOrder, new_payment_id
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
 from tests.support.running_cluster import DEADLINE_S
@@ -175,7 +175,7 @@ def test_pending_payments_survive_kill_9_of_shell_and_gateway_and_are_sent_once_
     with shell_with_unanswered_payment(cluster, "charlie", "pay bob@HDFC 1 from ICICI") as (_, outbox):
         for amount_minor in (200, 400, 800):
             outbox.save(
-                "charlie", PaymentRequest(new_payment_id(), "charlie@ICICI", "bob@HDFC", amount_minor, "INR")
+                "charlie", PaymentOrder(new_payment_id(), "charlie@ICICI", "bob@HDFC", amount_minor, "INR")
             )
     sent, first, cancelled, second = (item.request.payment_id for item in outbox.waiting("charlie"))
     cluster.run("chaos", "kill", "gateway")

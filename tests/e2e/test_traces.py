@@ -19,7 +19,7 @@ from opentelemetry import trace
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from opentelemetry.proto.trace.v1.trace_pb2 import Status
 
-from interbank import AsyncClient, Client, PaymentRequest
+from interbank import AsyncClient, Client, PaymentOrder
 from tests.support.replicated import ReplicatedCluster
 from tests.support.running_cluster import RunningCluster, environment
 from tests.support.timing import wait_until
@@ -162,7 +162,7 @@ def test_every_kind_that_a_customer_orders_is_traced(clients, receiver):
 @pytest.mark.slow
 def test_each_payment_of_a_batch_has_its_own_spans_in_the_callers_trace(clients, receiver):
     with current_span() as trace_id:
-        results = clients[0].pay_many([PaymentRequest.create(PAYER, PAYEE, "1.00", "INR") for _ in range(3)])
+        results = clients[0].pay_many([PaymentOrder.create(PAYER, PAYEE, "1.00", "INR") for _ in range(3)])
     assert len(receiver.find(trace_id, 18)) == 18
     assert [len(receiver.requests_of(each.payment_id)) for each in results] == [1, 1, 1]
 
@@ -273,7 +273,7 @@ def test_a_collector_that_never_answers_harms_neither_payments_nor_the_shutdown(
         cluster.run("up", OTEL_EXPORTER_OTLP_ENDPOINT=endpoint, OTEL_EXPORTER_OTLP_TIMEOUT="1000")
         with Client(f"localhost:{cluster.gateway_port}", tmp_path / "certs", "shell") as client:
             client.login("alice", "alice123")
-            results = client.pay_many([PaymentRequest.create(PAYER, PAYEE, "0.01", "INR") for _ in range(3000)])
+            results = client.pay_many([PaymentOrder.create(PAYER, PAYEE, "0.01", "INR") for _ in range(3000)])
         assert {each.outcome for each in results} == {"committed"}
         silent.settimeout(30)
         with silent.accept()[0]:

@@ -25,7 +25,7 @@ from typing import Self, TypeVar
 import grpc
 from uuid_utils import uuid7
 
-from interbank import AsyncClient, ClientError, PaymentRequest
+from interbank import AsyncClient, ClientError, PaymentOrder
 from interbank.names import Identity, PeerKind
 from interbank.tls import TlsFiles, dial, load_tls
 from interbank.v1 import payment_pb2 as pb
@@ -238,7 +238,7 @@ class _Callers:
         if config.style is CallStyle.CLIENT:
             client = await stack.enter_async_context(AsyncClient(config.address, self._tls))
             await client.login(payer, config.password)
-            requests = (PaymentRequest(str(uuid7()), *pair, 1, config.currency) for pair in pairs)
+            requests = (PaymentOrder(str(uuid7()), *pair, 1, config.currency) for pair in pairs)
             return lambda: self._pay_singly(partial(self._pay_by_client, client), requests)
         session = await self._stub.Login(
             pb.LoginRequest(user=payer, password=config.password), timeout=_CALL_TIMEOUT_S
@@ -272,7 +272,7 @@ class _Callers:
         except grpc.aio.AioRpcError as error:
             return f"{_FAILED}{error.code().name}"
 
-    async def _pay_by_client(self, client: AsyncClient, request: PaymentRequest) -> str:
+    async def _pay_by_client(self, client: AsyncClient, request: PaymentOrder) -> str:
         try:
             result = await client.send(request)
         except ClientError as error:

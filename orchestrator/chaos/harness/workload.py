@@ -23,7 +23,7 @@ from pathlib import Path
 from random import Random
 from typing import TypeVar
 
-from interbank import Client, ClientError, NotFound, PaymentRequest, Rejected, Unauthenticated, new_payment_id
+from interbank import Client, ClientError, NotFound, PaymentOrder, Rejected, Unauthenticated, new_payment_id
 from interbank.v1.settlement_pb2 import Window
 from orchestrator.chaos.harness.cluster import poll
 from orchestrator.output.errors import CommandError
@@ -50,7 +50,7 @@ class Attempt:
     """One payment request and its response. ``detail`` is the reason of a decline, or the error."""
 
     client: str
-    request: PaymentRequest
+    request: PaymentOrder
     sent_s: float
     ended_s: float
     outcome: str
@@ -176,9 +176,9 @@ class History:
         return max(first_commits.values())
 
 
-def new_request(payer_account: str, payee_account: str, amount_minor: int, memo: str = "") -> PaymentRequest:
+def new_request(payer_account: str, payee_account: str, amount_minor: int, memo: str = "") -> PaymentOrder:
     """Return a payment request with a new idempotency key."""
-    return PaymentRequest(new_payment_id(), payer_account, payee_account, amount_minor, CURRENCY, memo)
+    return PaymentOrder(new_payment_id(), payer_account, payee_account, amount_minor, CURRENCY, memo)
 
 
 class Worker:
@@ -228,7 +228,7 @@ class Worker:
                 if isinstance(error, Rejected) or self._closed.wait(_RETRY_INTERVAL_S):
                     raise
 
-    def attempt(self, request: PaymentRequest, *, is_conflict: bool = False) -> str:
+    def attempt(self, request: PaymentOrder, *, is_conflict: bool = False) -> str:
         """Send a payment once, record the response, and return its outcome."""
         sent_s = self.history.now_s()
         try:
@@ -242,7 +242,7 @@ class Worker:
         self.history.attempts.append(attempt)
         return attempt.outcome
 
-    def settle(self, request: PaymentRequest, *, is_conflict: bool = False) -> str:
+    def settle(self, request: PaymentOrder, *, is_conflict: bool = False) -> str:
         """Send a payment until its outcome is known, and return that; `UNKNOWN` only after `close`."""
         while not self._closed.is_set():
             if (outcome := self.attempt(request, is_conflict=is_conflict)) != UNKNOWN:
@@ -258,11 +258,11 @@ class TransferWorker(Worker):
     """
 
     def __init__(
-        self, name: str, user: str, connect: Connect, history: History, generate: Callable[[], PaymentRequest]
+        self, name: str, user: str, connect: Connect, history: History, generate: Callable[[], PaymentOrder]
     ) -> None:
         super().__init__(name, user, connect, history)
         self._generate = generate
-        self._pending: deque[PaymentRequest] = deque()
+        self._pending: deque[PaymentOrder] = deque()
         self._retry_at_s = 0.0
 
     def step(self) -> None:
@@ -285,12 +285,12 @@ class TransferWorker(Worker):
 class SharedRequests:
     """An endless sequence of payments from ``generate`` that several `DuplicateWorker` read, each at its pace."""
 
-    def __init__(self, generate: Callable[[], PaymentRequest]) -> None:
+    def __init__(self, generate: Callable[[], PaymentOrder]) -> None:
         self._generate = generate
-        self._requests: list[PaymentRequest] = []
+        self._requests: list[PaymentOrder] = []
         self._lock = threading.Lock()
 
-    def __getitem__(self, index: int) -> PaymentRequest:
+    def __getitem__(self, index: int) -> PaymentOrder:
         with self._lock:
             while len(self._requests) <= index:
                 self._requests.append(self._generate())
@@ -324,7 +324,7 @@ class ReadYourWritesWorker(Worker):
         user: str,
         connect: Connect,
         history: History,
-        generate: Callable[[], PaymentRequest],
+        generate: Callable[[], PaymentOrder],
         opening_minor: int,
     ) -> None:
         super().__init__(user, user, connect, history)

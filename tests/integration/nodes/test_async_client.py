@@ -20,7 +20,7 @@ from interbank import (
     OutboxSender,
     OutboxState,
     OutcomeUnknown,
-    PaymentRequest,
+    PaymentOrder,
     ResourceExhausted,
     new_payment_id,
 )
@@ -38,8 +38,8 @@ def connect(nodes, kind=AsyncClient):
     return kind(nodes.addresses["gateway"], load_tls(nodes.client_files, kind=PeerKind.CLIENT))
 
 
-def request(amount_minor=1, payee="bob@HDFC", payer="alice@ICICI", **fields) -> PaymentRequest:
-    return PaymentRequest(fields.pop("payment_id", new_payment_id()), payer, payee, amount_minor, "INR", **fields)
+def request(amount_minor=1, payee="bob@HDFC", payer="alice@ICICI", **fields) -> PaymentOrder:
+    return PaymentOrder(fields.pop("payment_id", new_payment_id()), payer, payee, amount_minor, "INR", **fields)
 
 
 USED = request(5)

@@ -11,7 +11,7 @@ from itertools import islice
 
 import pytest
 
-from interbank import AsyncClient, Client, NotStarted, PaymentRequest, Unavailable
+from interbank import AsyncClient, Client, NotStarted, PaymentOrder, Unavailable
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
@@ -22,7 +22,7 @@ def connect(nodes, kind=Client, **options):
 
 
 def request(amount="0.01", payee="bob@HDFC", **options):
-    return PaymentRequest.create("alice@ICICI", payee, amount, "INR", **options)
+    return PaymentOrder.create("alice@ICICI", payee, amount, "INR", **options)
 
 
 async def done(result):
@@ -90,7 +90,7 @@ address, ca, certificate, key = sys.argv[1:]
 client = interbank.Client(address, ca=ca, certificate=certificate, key=key)
 client.login("alice", "alice123")
 def pay(count=1):
-    requests = [interbank.PaymentRequest.create("alice@ICICI", "bob@HDFC", "0.01", "INR") for _ in range(count)]
+    requests = [interbank.PaymentOrder.create("alice@ICICI", "bob@HDFC", "0.01", "INR") for _ in range(count)]
     return {getattr(each, "outcome", None) or each.message for each in client.pay_many(requests)}
 """
 FORK = """

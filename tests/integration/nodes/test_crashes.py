@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 import grpc
 import pytest
 
-from interbank import AsyncClient, OutcomeUnknown, PaymentRequest, PaymentResult, Unavailable, new_payment_id
+from interbank import AsyncClient, OutcomeUnknown, PaymentOrder, PaymentResult, Unavailable, new_payment_id
 from interbank.names import PeerKind
 from interbank.tls import load_tls
 from interbank.v1 import payment_pb2 as pb
@@ -205,8 +205,8 @@ async def async_client(nodes):
         yield client
 
 
-def async_request(payer: str, payee: str) -> PaymentRequest:
-    return PaymentRequest(new_payment_id(), payer, payee, 1, "INR")
+def async_request(payer: str, payee: str) -> PaymentOrder:
+    return PaymentOrder(new_payment_id(), payer, payee, 1, "INR")
 
 
 def test_a_payment_to_an_unavailable_bank_is_rejected_at_once_and_not_started(nodes):

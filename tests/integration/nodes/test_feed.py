@@ -8,7 +8,7 @@ from itertools import islice
 import grpc
 import pytest
 
-from interbank import AsyncClient, InvalidArgument, PaymentRequest
+from interbank import AsyncClient, InvalidArgument, PaymentOrder
 from interbank.names import PeerKind
 from interbank.v1 import feed_pb2, feed_pb2_grpc
 from tests.integration.nodes.test_client import connect
@@ -30,7 +30,7 @@ def log_in(nodes):
 
 def pay(client, count=1, memo=""):
     """Pay bob, and return the ids of the payments."""
-    requests = [PaymentRequest.create("alice@ICICI", "bob@HDFC", "0.01", "INR", memo=memo) for _ in range(count)]
+    requests = [PaymentOrder.create("alice@ICICI", "bob@HDFC", "0.01", "INR", memo=memo) for _ in range(count)]
     assert {each.outcome for each in client.pay_many(requests)} == {"committed"}
     return [each.payment_id for each in requests]
 

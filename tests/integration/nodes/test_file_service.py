@@ -7,7 +7,7 @@ from functools import partial
 import grpc
 import pytest
 
-from interbank import IdempotencyConflict, PaymentRequest
+from interbank import IdempotencyConflict, PaymentOrder
 from interbank.names import PeerKind
 from interbank.v1 import feed_pb2, feed_pb2_grpc, file_pb2, file_pb2_grpc, payment_pb2, payment_pb2_grpc
 from nodes.core.registry import Bank
@@ -32,7 +32,7 @@ def call_files(nodes, token, request):
 
 def test_an_end_to_end_id_is_recorded_shown_to_the_payee_and_part_of_a_retry(nodes):
     terms, reference = ("alice@ICICI", "bob@HDFC", "1", "INR"), "é" * 35
-    request = PaymentRequest.create(*terms, end_to_end_id=reference)
+    request = PaymentOrder.create(*terms, end_to_end_id=reference)
     with connect(nodes) as alice, connect(nodes) as bob:
         alice.login("alice", "alice123")
         bob.login("bob", "bob123")

@@ -14,7 +14,7 @@ from interbank import (
     AsyncClient,
     Client,
     OutcomeUnknown,
-    PaymentRequest,
+    PaymentOrder,
     TlsError,
     new_payment_id,
 )
@@ -168,7 +168,7 @@ async def test_a_client_stops_waiting_for_a_revoked_gateway(nodes, trusting):
     tls, revoke_gateway = trusting
     async with AsyncClient(nodes.addresses["gateway"], tls) as client:
         await client.login("alice", "alice123")
-        request = PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 1, "INR")
+        request = PaymentOrder(new_payment_id(), "alice@ICICI", "bob@HDFC", 1, "INR")
         await client.send(request)
         nodes.kill("gateway", signal.SIGSTOP)
         try:

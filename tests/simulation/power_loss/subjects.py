@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 import apsw
 
-from interbank.models import PaymentRequest
+from interbank.models import PaymentOrder
 from interbank.outbox import CannotCancel, Outbox, OutboxItem, OutboxState
 from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Request
@@ -178,7 +178,7 @@ class OutboxSubject:
         """Save, mark, settle or cancel a payment."""
         if not self._items or random.random() < 0.4:
             payment_id = random.randbytes(16).hex()
-            request = PaymentRequest(payment_id, "alice@HDFC", "bob@ICICI", random.randrange(1, 10**6), "INR")
+            request = PaymentOrder(payment_id, "alice@HDFC", "bob@ICICI", random.randrange(1, 10**6), "INR")
             self._items.append(self._outbox.save("alice", request))
             return
         item = random.choice(self._items)

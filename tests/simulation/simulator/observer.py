@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from interbank.errors import NotStarted, PermissionDenied, TlsError, Unauthenticated
-from interbank.models import PaymentRequest, PaymentView
+from interbank.models import PaymentOrder, PaymentView
 from interbank.outbox import EXPIRES_AFTER_S, OutboxItem, OutboxState
 from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import BankUnknown, Decided, IdempotencyConflict
@@ -282,7 +282,7 @@ class Observer:
             require(item.reason == error, "I12 a user sees why a payment was declined", (item, error))
         return saved
 
-    def cannot_save(self, request: PaymentRequest, item: OutboxItem | None) -> None:
+    def cannot_save(self, request: PaymentOrder, item: OutboxItem | None) -> None:
         """Check that a shell rejects a payment only if its user has saved another one under that id."""
         is_used = item is not None and item.request != request
         require(is_used, "I7 only an id that the same user has used is rejected", (request, item))
@@ -293,7 +293,7 @@ class Observer:
         require(was_over or transaction in self._sent, "I12 an unsent payment can be cancelled", earlier)
 
 
-def payment_from_request(request: PaymentRequest) -> Transaction:
+def payment_from_request(request: PaymentOrder) -> Transaction:
     """Return the requested payment as the gateway reads it."""
     accounts = request.payer_account, request.payee_account
     return parse_payment(request.payment_id, accounts, request.amount_minor, request.currency, request.memo)

@@ -27,7 +27,7 @@ from interbank.errors import (
     Unauthenticated,
     Unavailable,
 )
-from interbank.models import OutcomeName, PaymentRequest, PaymentResult, PaymentView
+from interbank.models import OutcomeName, PaymentOrder, PaymentResult, PaymentView
 from interbank.outbox import EXPIRES_AFTER_S, CannotCancel, Outbox, OutboxState
 from interbank.outbox_sender import DeliveryError, OutboxSender
 from nodes.core.coordinator import (
@@ -114,7 +114,7 @@ class Shell(Client):
 
     # -- what the user does -----------------------------------------------------
 
-    def save(self, request: PaymentRequest) -> None:
+    def save(self, request: PaymentOrder) -> None:
         """Save a payment in the outbox, unless its id is already used."""
         self._has_saved = True
         with self._may_crash():
@@ -161,7 +161,7 @@ class Shell(Client):
 
     # -- what its sender calls ------------------------------------------------
 
-    def send(self, request: PaymentRequest, timeout: float | None = None, *, as_user: str = "") -> PaymentResult:
+    def send(self, request: PaymentOrder, timeout: float | None = None, *, as_user: str = "") -> PaymentResult:
         """Request a payment, and wait. The schedule decides when the call times out."""
         assert as_user == self.user, "the sender names the user of the item"
         payment = payment_from_request(request)

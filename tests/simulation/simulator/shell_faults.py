@@ -6,7 +6,7 @@ The schedule continues while a shell waits for an answer, so most of these event
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from interbank.models import PaymentRequest
+from interbank.models import PaymentOrder
 from nodes.core.validation import format_payment_id
 from tests.simulation.simulator.callers import draw_payment
 from tests.simulation.simulator.events import ALWAYS, SOMETIMES, BaseEvents, Event, WeightedEvent
@@ -69,7 +69,7 @@ class ShellFaults:
             ]  # as a program does that does not know whether it has saved it
         world.trace("save", payment)
         world.shells[payment.payer].save(
-            PaymentRequest(
+            PaymentOrder(
                 format_payment_id(payment.payment_id),
                 f"{payment.payer}@{payment.payer_bank}",
                 f"{payment.payee}@{payment.payee_bank}",

@@ -11,7 +11,7 @@ from interbank import (
     AsyncClient,
     InvalidArgument,
     OutcomeUnknown,
-    PaymentRequest,
+    PaymentOrder,
     Unauthenticated,
     async_connection,
     batcher,
@@ -122,11 +122,11 @@ async def client(gateway):
         yield client
 
 
-def request(amount_minor: int, payment_id: str = "", payee: str = "bob@HDFC") -> PaymentRequest:
-    return PaymentRequest(payment_id or new_payment_id(), "alice@ICICI", payee, amount_minor, "INR")
+def request(amount_minor: int, payment_id: str = "", payee: str = "bob@HDFC") -> PaymentOrder:
+    return PaymentOrder(payment_id or new_payment_id(), "alice@ICICI", payee, amount_minor, "INR")
 
 
-def begin(client: AsyncClient, asked: PaymentRequest, timeout_s: float = WITHIN_S):
+def begin(client: AsyncClient, asked: PaymentOrder, timeout_s: float = WITHIN_S):
     return asyncio.ensure_future(client.send(asked, timeout_s))
 
 

@@ -7,14 +7,14 @@ from uuid import uuid4
 
 import pytest
 
-from interbank import Client, InvalidArgument, MandateTerms, PaymentRequest, PaymentView, new_payment_id
+from interbank import Client, InvalidArgument, MandateTerms, PaymentOrder, PaymentView, new_payment_id
 from interbank.connection import REQUEST_BYTES_MAX
 from interbank.retry import split_batches
 from interbank.v1 import payment_pb2 as pb
 
 
 def payment(**options):
-    return PaymentRequest.create("alice@ICICI", "bob@HDFC", "1", "INR", **options)
+    return PaymentOrder.create("alice@ICICI", "bob@HDFC", "1", "INR", **options)
 
 
 def terms(**changed):

@@ -17,7 +17,7 @@ from interbank import (
     Client,
     InvalidArgument,
     OutcomeUnknown,
-    PaymentRequest,
+    PaymentOrder,
     PermissionDenied,
     Unavailable,
     connection,
@@ -56,7 +56,7 @@ class Renewed(Client):
 
 
 def request(**fields):
-    return PaymentRequest(
+    return PaymentOrder(
         **{
             "payment_id": new_payment_id(),
             "payer_account": "alice@ICICI",

@@ -10,7 +10,7 @@ from uuid import uuid4
 
 import pytest
 
-from interbank import AsyncClient, Client, Outbox, OutboxSender, PaymentRequest, TlsError, resolver
+from interbank import AsyncClient, Client, Outbox, OutboxSender, PaymentOrder, TlsError, resolver
 from interbank.errors import NotStarted
 from interbank.names import PeerKind
 from interbank.v1 import payment_pb2 as pb
@@ -138,7 +138,7 @@ def call(method, *args, **options):
 
 
 def payment():
-    return PaymentRequest.create("alice@A", "bob@B", "1", "INR")
+    return PaymentOrder.create("alice@A", "bob@B", "1", "INR")
 
 
 CALLS = {

@@ -10,7 +10,7 @@ from dataclasses import replace
 import apsw
 import pytest
 
-from interbank import CannotCancel, Outbox, OutboxError, OutboxState, PaymentRequest, new_payment_id
+from interbank import CannotCancel, Outbox, OutboxError, OutboxState, PaymentOrder, new_payment_id
 from interbank import outbox as outbox_module
 from interbank.errors import IdempotencyConflict, InvalidArgument
 from interbank.failpoints import set_failpoint_hook
@@ -18,7 +18,7 @@ from nodes.common.failpoints import Trigger, arm_failpoint, enable_failpoints, f
 
 
 def request(payment_id=""):
-    return PaymentRequest(payment_id or new_payment_id(), "alice@ICICI", "bob@HDFC", 100, "INR", "rent")
+    return PaymentOrder(payment_id or new_payment_id(), "alice@ICICI", "bob@HDFC", 100, "INR", "rent")
 
 
 @pytest.fixture
@@ -154,7 +154,7 @@ def test_an_item_expires_after_a_day_unless_it_was_sent(outbox):
 def test_a_saved_payment_survives_kill_9(outbox):
     program = (
         "import sys, time; from pathlib import Path; from interbank import *;"
-        "request = PaymentRequest(sys.argv[2], 'alice@ICICI', 'bob@HDFC', 1, 'INR');"
+        "request = PaymentOrder(sys.argv[2], 'alice@ICICI', 'bob@HDFC', 1, 'INR');"
         "Outbox(Path(sys.argv[1])).save('alice', request);"
         "print('saved', flush=True); time.sleep(60)"
     )

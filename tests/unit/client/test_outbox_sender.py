@@ -21,7 +21,7 @@ from interbank import (
     OutboxSender,
     OutboxState,
     OutcomeUnknown,
-    PaymentRequest,
+    PaymentOrder,
     PaymentResult,
     PaymentView,
     PermissionDenied,
@@ -81,7 +81,7 @@ def outbox(tmp_path, monkeypatch):
 
 
 def save(outbox, count=1):
-    requests = [PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 100, "INR") for _ in range(count)]
+    requests = [PaymentOrder(new_payment_id(), "alice@ICICI", "bob@HDFC", 100, "INR") for _ in range(count)]
     return [outbox.save("alice", each) for each in requests]
 
 
@@ -112,7 +112,7 @@ def test_an_item_stays_unknown_even_if_the_next_send_starts_nothing(outbox):
 
 def test_users_do_not_wait_for_the_items_of_others(outbox):
     save(outbox)
-    of_bob = outbox.save("bob", PaymentRequest(new_payment_id(), "bob@HDFC", "alice@ICICI", 100, "INR"))
+    of_bob = outbox.save("bob", PaymentOrder(new_payment_id(), "bob@HDFC", "alice@ICICI", 100, "INR"))
     gateway, ended = Gateway(COMMITTED), []
     gateway.meanwhile = lambda: ended.extend(
         OutboxSender(outbox, Gateway(COMMITTED), "bob").deliver_all(until=Event(), patience_s=0.0)
@@ -192,7 +192,7 @@ def test_a_rejection_after_an_unknown_send_is_looked_up_first(outbox, looked_up,
 
 def test_a_payment_whose_memo_the_gateway_has_lost_still_matches_its_request(outbox):
     """Such a payment was once reported as refused, and a shop took it for unpaid."""
-    request = PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 100, "INR", "order 17")
+    request = PaymentOrder(new_payment_id(), "alice@ICICI", "bob@HDFC", 100, "INR", "order 17")
     outbox.mark_sent(outbox.save("alice", request))
     [ended] = deliver(outbox, Gateway(PermissionDenied("an auditor now"), looked_up=recorded("committed")))
     assert ended.state is OutboxState.COMMITTED
@@ -420,8 +420,6 @@ def test_the_sender_waits_as_long_as_the_gateway_asks(outbox, monkeypatch):
 
 def test_an_outbox_takes_its_path_its_keys_and_its_users_as_text(tmp_path):
     outbox = Outbox(str(tmp_path / "outbox.db"))
-    item = outbox.save(
-        "Alice", PaymentRequest.create("Alice@icici", "bob@HDFC", "1", "INR", idempotency_key="tip")
-    )
+    item = outbox.save("Alice", PaymentOrder.create("Alice@icici", "bob@HDFC", "1", "INR", idempotency_key="tip"))
     assert outbox.find("alice", "tip") == outbox.find("ALICE", item.request.payment_id.upper()) == item
     assert outbox.cancel("Alice", "tip").state is OutboxState.CANCELLED

@@ -13,7 +13,7 @@ from interbank import (
     InvalidArgument,
     NotFound,
     OutcomeUnknown,
-    PaymentRequest,
+    PaymentOrder,
     PaymentView,
     describe_reason,
     retry,
@@ -124,7 +124,7 @@ async def test_an_invalid_request_is_not_sent(call, arguments, options):
 
 @pytest.mark.parametrize("kind", [*pb.TransactionKind.values(), 99])
 def test_only_a_payment_fulfills_an_order_and_only_transfers_move_money(kind):
-    order = PaymentRequest.create(*ACCOUNTS, "1", "INR")
+    order = PaymentOrder.create(*ACCOUNTS, "1", "INR")
     message = pb.Payment.FromString(order.to_proto().SerializeToString())
     message.kind, message.outcome = kind, pb.OUTCOME_COMMITTED
     view = PaymentView.from_proto(message)

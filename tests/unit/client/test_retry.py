@@ -18,7 +18,7 @@ from interbank import (
     InvalidArgument,
     NotStarted,
     OutcomeUnknown,
-    PaymentRequest,
+    PaymentOrder,
     PaymentResult,
     PermissionDenied,
     ResourceExhausted,
@@ -131,12 +131,12 @@ async def test_after_an_unknown_outcome_no_error_claims_that_nothing_moved(scrip
     ],
 )
 def test_an_amount_is_a_decimal_or_text_or_explicitly_in_minor_units(amount, currency, minor):
-    assert PaymentRequest.create(*ACCOUNTS, currency=currency, **amount).amount_minor == minor
+    assert PaymentOrder.create(*ACCOUNTS, currency=currency, **amount).amount_minor == minor
 
 
 def test_the_decimal_amount_is_exact_in_any_context():
     with localcontext(prec=3):
-        assert str(PaymentRequest.create(*ACCOUNTS, "123456.70", "INR").amount) == "123456.70"
+        assert str(PaymentOrder.create(*ACCOUNTS, "123456.70", "INR").amount) == "123456.70"
 
 
 @pytest.mark.parametrize(
@@ -163,7 +163,7 @@ def test_nothing_is_paid_on_a_guess(wrong, reason):
 
 
 def test_batches_fit_into_a_message_and_keep_the_order():
-    requests = [PaymentRequest.create(*ACCOUNTS, "1", "INR", memo="₹" * 140) for _ in range(600)]
+    requests = [PaymentOrder.create(*ACCOUNTS, "1", "INR", memo="₹" * 140) for _ in range(600)]
     batches = list(retry.split_batches(iter(requests)))
     assert [request for batch in batches for request in batch] == requests
     sizes = [pb.PayManyRequest(payments=[each.to_proto() for each in batch]).ByteSize() for batch in batches]

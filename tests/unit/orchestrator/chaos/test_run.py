@@ -6,7 +6,7 @@ from uuid import uuid4
 
 import pytest
 
-from interbank import PaymentRequest
+from interbank import PaymentOrder
 from orchestrator.chaos.harness.checker import Verdict
 from orchestrator.chaos.harness.workload import COMMITTED, DECLINED, UNKNOWN, Attempt, History
 from orchestrator.chaos.nemesis import KINDS, FaultEvent, FaultStep, Schedule
@@ -18,7 +18,7 @@ BAD = Verdict("money", "no money was created or lost", 1, ("INR: 5 was lost <scr
 
 
 def attempt(sent_s, ended_s, outcome=COMMITTED, key="", bank="HDFC", **fields):
-    request = PaymentRequest(key or str(uuid4()), f"alice@{bank}", f"bob@{bank}", 1, "INR")
+    request = PaymentOrder(key or str(uuid4()), f"alice@{bank}", f"bob@{bank}", 1, "INR")
     return Attempt("alice-0", request, sent_s, ended_s, outcome, **fields)
 
 

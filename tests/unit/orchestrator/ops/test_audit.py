@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from interbank import Outbox, PaymentRequest, Unavailable, new_payment_id
+from interbank import Outbox, PaymentOrder, Unavailable, new_payment_id
 from nodes.audit.checks import AuditReport, MoneyTotals
 from nodes.audit.reconcile import Finding
 from orchestrator.config.cluster_yaml import load_config
@@ -71,7 +71,7 @@ def test_a_read_only_folder_of_killed_nodes_can_be_audited_and_backed_up(config,
     live, state = tmp_path / "live", config.folder.state
     cluster = InProcessCluster(live)
     cluster.pay()
-    Outbox(live / "outbox.db").save("alice", PaymentRequest(WAITING_ID, "alice@SBI", "bob@SBI", 1, "INR"))
+    Outbox(live / "outbox.db").save("alice", PaymentOrder(WAITING_ID, "alice@SBI", "bob@SBI", 1, "INR"))
     shutil.copytree(live, state, dirs_exist_ok=True)
     cluster.stop()
 

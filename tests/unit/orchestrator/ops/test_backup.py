@@ -14,7 +14,7 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from interbank import Outbox, OutboxState, PaymentRequest, new_payment_id
+from interbank import Outbox, OutboxState, PaymentOrder, new_payment_id
 from nodes.common.errors import ConfigError
 from nodes.core.mandates import revocation_of, termination_of
 from nodes.core.models import Contradiction, Reason
@@ -172,7 +172,7 @@ def test_a_restore_keeps_the_pending_payments_and_drops_those_that_ended_after_t
     outbox = Outbox(folder.outbox)
 
     def queue():
-        return outbox.save("alice", PaymentRequest(new_payment_id(), "alice@HDFC", "bob@SBI", 100, "INR"))
+        return outbox.save("alice", PaymentOrder(new_payment_id(), "alice@HDFC", "bob@SBI", 100, "INR"))
 
     then = [queue(), queue(), queue()] if is_in_backup else []
     if then:
@@ -193,7 +193,7 @@ def test_a_restore_keeps_the_pending_payments_and_drops_those_that_ended_after_t
 def test_a_payment_cancelled_since_the_backup_stays_so_when_it_is_restored_twice(folder):
     """The first restore leaves an empty outbox, which must not pass for a lost one."""
     outbox = Outbox(folder.outbox)
-    item = outbox.save("alice", PaymentRequest(new_payment_id(), "alice@HDFC", "bob@SBI", 100, "INR"))
+    item = outbox.save("alice", PaymentOrder(new_payment_id(), "alice@HDFC", "bob@SBI", 100, "INR"))
     backup, _ = save(folder)
     outbox.cancel("alice", item.request.payment_id)
     for _ in range(2):
@@ -203,7 +203,7 @@ def test_a_payment_cancelled_since_the_backup_stays_so_when_it_is_restored_twice
 
 def test_the_backups_outbox_is_used_if_the_current_one_is_lost_or_corrupt(folder):
     outbox = Outbox(folder.outbox)
-    waited = outbox.save("alice", PaymentRequest(new_payment_id(), "alice@HDFC", "bob@SBI", 100, "INR"))
+    waited = outbox.save("alice", PaymentOrder(new_payment_id(), "alice@HDFC", "bob@SBI", 100, "INR"))
     backup, _ = save(folder)
     folder.outbox.write_text("no database" * 1000)
     restore_backup(folder, backup)

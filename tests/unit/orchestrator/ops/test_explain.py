@@ -6,7 +6,7 @@ import os
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from interbank import OutboxItem, OutboxState, PaymentRequest
+from interbank import OutboxItem, OutboxState, PaymentOrder
 from interbank.v1 import bank_pb2, operator_pb2, payment_pb2
 from nodes.core.models import Kind, Outcome, Reason
 from orchestrator.ops.explain import (
@@ -18,7 +18,7 @@ from orchestrator.ops.explain import (
 )
 
 ID = "01890a5d-ac96-774b-bcce-b302099a8057"
-REQUEST = PaymentRequest(ID, "alice@ICICI", "bob@HDFC", 100_000, "INR")
+REQUEST = PaymentOrder(ID, "alice@ICICI", "bob@HDFC", 100_000, "INR")
 HELD, POSTED, ABORTED = (
     bank_pb2.TRANSACTION_STATE_PREPARED,
     bank_pb2.TRANSACTION_STATE_COMMITTED,

@@ -12,7 +12,7 @@ from prompt_toolkit.input import create_pipe_input
 from prompt_toolkit.output import DummyOutput
 from prompt_toolkit.utils import get_cwidth
 
-from interbank import Outbox, OutboxError, OutcomeUnknown, PaymentRequest, new_payment_id
+from interbank import Outbox, OutboxError, OutcomeUnknown, PaymentOrder, new_payment_id
 from interbank.sanitize import MEMO_MAX
 from orchestrator.cli.shell import _prompt_password, _read_stdin
 from orchestrator.shell import commands, session
@@ -271,7 +271,7 @@ def test_a_long_memo_cannot_wrap_into_a_forged_payment(shell, capsys, monkeypatc
     shell.run("login alice")
     memos = [padding * count + forged for count in range(1, MEMO_MAX + 1 - len(forged))]
     for memo in memos:
-        shell.gateway.send(PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 1, "INR", memo))
+        shell.gateway.send(PaymentOrder(new_payment_id(), "alice@ICICI", "bob@HDFC", 1, "INR", memo))
     capsys.readouterr()
     shell.run("history -n 100")
     shown = click.unstyle(capsys.readouterr().out).splitlines()

@@ -19,7 +19,7 @@ from interbank import (
     OutboxItem,
     OutboxState,
     OutcomeUnknown,
-    PaymentRequest,
+    PaymentOrder,
     ResourceExhausted,
     Unauthenticated,
     Unavailable,
@@ -156,7 +156,7 @@ def test_a_user_without_accounts_gets_a_hint():
     ],
 )
 def test_a_payment_queued_behind_one_to_another_bank_gives_that_reason(bank, message):
-    request = PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 100, "INR")
+    request = PaymentOrder(new_payment_id(), "alice@ICICI", "bob@HDFC", 100, "INR")
     item = OutboxItem("alice", request, OutboxState.NEVER_SENT, "", 0.0)
     assert message in describe_item(item, f"Bank {bank} is unavailable. The payment was not started.")
 
@@ -291,7 +291,7 @@ def test_a_payment_saved_by_another_shell_is_not_shown_as_waiting_forever(alice)
     def deliver_and_be_late(**options):
         sender.deliver_all = deliver_all
         ended = deliver_all(**options)
-        alice.outbox.save("alice", PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 200, "INR"))
+        alice.outbox.save("alice", PaymentOrder(new_payment_id(), "alice@ICICI", "bob@HDFC", 200, "INR"))
         return ended
 
     sender.deliver_all = deliver_and_be_late

@@ -8,7 +8,7 @@ from uuid import uuid4
 
 import pytest
 
-from interbank import NotFound, OutboxItem, OutboxState, PaymentRequest, PaymentResult, Unavailable
+from interbank import NotFound, OutboxItem, OutboxState, PaymentOrder, PaymentResult, Unavailable
 from interbank.v1.bank_pb2 import CurrencyTotals, GetTotalsResponse
 from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.audit.checks import AuditReport
@@ -26,7 +26,7 @@ NO_FUNDS = "insufficient_funds"
 
 
 def request(payment_id, amount_minor=100):
-    return PaymentRequest(str(payment_id), "alice@ICICI", "bob@HDFC", amount_minor, "INR")
+    return PaymentOrder(str(payment_id), "alice@ICICI", "bob@HDFC", amount_minor, "INR")
 
 
 def attempt(request, outcome, detail="", *, client="alice-0", is_conflict=False):
