@@ -13,9 +13,9 @@ from pydantic import BaseModel, BeforeValidator
 
 from interbank import InvalidArgument, OutcomeUnknown, Unavailable
 from interbank.v1 import operator_pb2 as pb
-from orchestrator.console.pages import page
-from orchestrator.console.sessions import CurrentSession
-from orchestrator.console.state import CurrentConsole
+from orchestrator.console.state import CurrentStaffConsole
+from orchestrator.portal.pages import page
+from orchestrator.portal.sessions import CurrentSession
 
 _PAGE_SIZE = 50
 
@@ -41,7 +41,7 @@ class _Item(NamedTuple):
 
 @router.get("")
 async def show_log(
-    request: Request, console: CurrentConsole, session: CurrentSession, search: Annotated[_Search, Query()]
+    request: Request, console: CurrentStaffConsole, session: CurrentSession, search: Annotated[_Search, Query()]
 ) -> Response:
     """Show a page of records, newest first."""
     tokens = dict(each.partition(":")[::2] for each in search.before) or dict.fromkeys(console.replicas, "")

@@ -16,10 +16,10 @@ from interbank.v1.operator_pb2 import AuthorizeChaosRequest
 from nodes.http_server.problems import Problem, invalid_request
 from orchestrator.console.monitor import PAYMENT_ROLES
 from orchestrator.console.overview import show_cluster, stream_cluster
-from orchestrator.console.pages import toast
-from orchestrator.console.sessions import CurrentSession, Session
-from orchestrator.console.state import Console, CurrentConsole
+from orchestrator.console.state import CurrentStaffConsole, StaffConsole
 from orchestrator.output.errors import CommandError
+from orchestrator.portal.pages import toast
+from orchestrator.portal.sessions import CurrentSession, Session
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.proxy.faults import ANY, FaultKind
 from orchestrator.supervisor.control import (
@@ -40,14 +40,14 @@ router = APIRouter()
 
 
 @router.get("/chaos")
-async def chaos(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
+async def chaos(request: Request, console: CurrentStaffConsole, session: CurrentSession) -> Response:
     """Show the diagram with all controls, or how to enable them."""
     await _authorize(console, session)
     return show_cluster(request, console, "chaos")
 
 
 @router.get("/chaos/live")
-async def chaos_stream(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
+async def chaos_stream(request: Request, console: CurrentStaffConsole, session: CurrentSession) -> Response:
     """Keep it current."""
     await _authorize(console, session)
     return await stream_cluster(request, console, "chaos")
@@ -56,7 +56,7 @@ async def chaos_stream(request: Request, console: CurrentConsole, session: Curre
 @router.post("/chaos")
 async def act(
     request: Request,
-    console: CurrentConsole,
+    console: CurrentStaffConsole,
     session: CurrentSession,
     action: Annotated[str, Form(max_length=100)],
 ) -> Response:
@@ -72,14 +72,14 @@ async def act(
     return toast(request, text, command and f"./cluster chaos {command}")
 
 
-async def _authorize(console: Console, session: Session, action: str = "") -> None:
+async def _authorize(console: StaffConsole, session: Session, action: str = "") -> None:
     """Have the gateway authorize and record an action. Only what harms nothing is allowed without the gateway."""
     is_harmless = action in ("", "load off") or action.startswith(("resume ", "heal "))
     request, roles = AuthorizeChaosRequest(action=action), ("operator",) if is_harmless else ()
     await session.authorize(console, lambda gateway: gateway.operator.AuthorizeChaos, request, in_outage=roles)
 
 
-async def _perform(console: Console, action: str, user: str) -> tuple[str, str]:
+async def _perform(console: StaffConsole, action: str, user: str) -> tuple[str, str]:
     """Return what happened, and the arguments of `cluster chaos` that do the same."""
     processes = {node["name"]: node for node in console.monitor.nodes if node["role"] in PAYMENT_ROLES}
     match action.split():
@@ -110,7 +110,7 @@ async def _perform(console: Console, action: str, user: str) -> tuple[str, str]:
     raise invalid_request(("action", "not an action on a node of this cluster"))
 
 
-async def _kill(console: Console, process: Node) -> None:
+async def _kill(console: StaffConsole, process: Node) -> None:
     """Under the demo load, first pause the process until a payment waits: a commit is too brief to hit by luck."""
     is_follower = process["replica"] and not process["replica"]["is_leader"]
     if console.load.is_on and not is_follower:
@@ -124,11 +124,11 @@ async def _kill(console: Console, process: Node) -> None:
     await _send(console, {"do": "kill", "node": process["name"]})
 
 
-async def _send(console: Console, request: Message) -> Message:
+async def _send(console: StaffConsole, request: Message) -> Message:
     return await asyncio.to_thread(send_command, console.config.folder.control_socket, request)
 
 
-async def _lease(console: Console, request: Message) -> None:
+async def _lease(console: StaffConsole, request: Message) -> None:
     """Return once the fault is in force. A thread reads the heartbeats until it ends."""
     socket = console.config.folder.control_socket
     heartbeats = stream_command(socket, {**request, "for_s": _LEASE_S}, timeout_s=RESPONSE_TIMEOUT_S)

@@ -21,9 +21,9 @@ from nodes.core.ledger import counterparty_bank
 from nodes.core.models import Kind
 from nodes.core.validation import ValidationError, format_payment_id, parse_payment_id
 from nodes.http_server.problems import to_problem
-from orchestrator.console.pages import page, receipt
-from orchestrator.console.sessions import CurrentSession, Session
-from orchestrator.console.state import Console, CurrentConsole
+from orchestrator.portal.pages import page, receipt
+from orchestrator.portal.sessions import CurrentSession, Session
+from orchestrator.portal.state import Console, CurrentConsole
 
 router = APIRouter(prefix="/in-doubt")
 

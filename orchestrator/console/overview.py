@@ -9,10 +9,10 @@ from fastapi import APIRouter, Depends, Request, Response
 from interbank.v1.operator_pb2 import AuthorizeOverviewRequest
 from orchestrator.console.demo_load import DemoPayment
 from orchestrator.console.monitor import Fault
-from orchestrator.console.pages import live, page, render
-from orchestrator.console.sessions import CurrentSession
-from orchestrator.console.state import Console, CurrentConsole
+from orchestrator.console.state import CurrentStaffConsole, StaffConsole
 from orchestrator.ops.status import count_in_doubt, describe_own_ledger, leaders, list_warnings
+from orchestrator.portal.pages import live, page, render
+from orchestrator.portal.sessions import CurrentSession
 
 _REFRESH_INTERVAL_S = 0.3
 """A killed node is back within a second, and the outage must be seen."""
@@ -20,7 +20,7 @@ _CHART_MIN_S = 30
 _AFFECTED_MAX = 6
 
 
-async def _authorize(console: CurrentConsole, session: CurrentSession) -> None:
+async def _authorize(console: CurrentStaffConsole, session: CurrentSession) -> None:
     request, roles = AuthorizeOverviewRequest(), ("operator", "auditor")
     await session.authorize(console, lambda gateway: gateway.operator.AuthorizeOverview, request, in_outage=roles)
 
@@ -29,23 +29,23 @@ router = APIRouter(dependencies=[Depends(_authorize)])
 
 
 @router.get("/overview")
-async def overview(request: Request, console: CurrentConsole) -> Response:
+async def overview(request: Request, console: CurrentStaffConsole) -> Response:
     """Show the state of the cluster."""
     return show_cluster(request, console, "overview")
 
 
 @router.get("/overview/live")
-async def overview_stream(request: Request, console: CurrentConsole) -> Response:
+async def overview_stream(request: Request, console: CurrentStaffConsole) -> Response:
     """Keep it current."""
     return await stream_cluster(request, console, "overview")
 
 
-def show_cluster(request: Request, console: Console, screen: str) -> Response:
+def show_cluster(request: Request, console: StaffConsole, screen: str) -> Response:
     """Respond with the page of ``screen``, which is overview or chaos."""
     return page(request, "overview.html.j2", screen=screen, **_describe(console))
 
 
-async def stream_cluster(request: Request, console: Console, screen: str) -> Response:
+async def stream_cluster(request: Request, console: StaffConsole, screen: str) -> Response:
     """Respond with the stream of that page. It only reads the monitor."""
 
     async def fragment() -> str:
@@ -54,7 +54,7 @@ async def stream_cluster(request: Request, console: Console, screen: str) -> Res
     return await live(request, fragment, _REFRESH_INTERVAL_S)
 
 
-def _describe(console: Console) -> dict[str, Any]:
+def _describe(console: StaffConsole) -> dict[str, Any]:
     monitor, now = console.monitor, time.time()
     samples, check = monitor.samples, monitor.balance_check
     end = samples[-1].at if samples else now
@@ -84,7 +84,7 @@ def _describe(console: Console) -> dict[str, Any]:
     }
 
 
-def _list_affected(console: Console, now: float) -> list[tuple[DemoPayment, Fault]]:
+def _list_affected(console: StaffConsole, now: float) -> list[tuple[DemoPayment, Fault]]:
     """Pair each delayed payment with the first fault in its way. The latest fault's first victims come first."""
     # A busy machine misses many health checks, which would displace a kill. A node that hangs is soon down.
     faults = [each for each in console.monitor.faults if not each.label.endswith("unresponsive")][-_AFFECTED_MAX:]

@@ -1,4 +1,4 @@
-"""The Payments screen, and the page of one payment."""
+"""The Payments screen: a search of all payments, and its export."""
 
 import asyncio
 import csv
@@ -10,43 +10,30 @@ from typing import Annotated, Any, Literal
 from urllib.parse import urlencode
 from zoneinfo import ZoneInfo
 
-from fastapi import APIRouter, Depends, Query, Request, Response
+from fastapi import APIRouter, Query, Request, Response
 from pydantic import BaseModel, BeforeValidator, Field
 
-from interbank import NotFound, OutcomeUnknown, Unavailable
+from interbank import OutcomeUnknown, Unavailable
 from interbank.money import format_amount, parse_amount
 from interbank.names import fold_bank, fold_user, is_payment_id, is_user_name, payment_id_from_key, split_account
 from interbank.sanitize import escape_formula
 from interbank.v1 import operator_pb2
-from nodes.core.models import GATEWAY_ONLY, WITHOUT_POSTING, Kind, Outcome, Reason
+from nodes.core.models import Kind, Outcome
 from nodes.http_server.problems import invalid_request
-from orchestrator.console.diagram import make_diagram
-from orchestrator.console.pages import live, page, redirect, render
-from orchestrator.console.sessions import CurrentSession, Session
-from orchestrator.console.state import Console, CurrentConsole
-from orchestrator.ops.explain import Evidence, conclude, make_timeline, read_node_events
 from orchestrator.ops.payments import WITHOUT_PAYER
+from orchestrator.portal.account import Day
+from orchestrator.portal.pages import live, page, redirect, render
+from orchestrator.portal.payment import KINDS, NAMES, OUTCOMES, REASONS
+from orchestrator.portal.sessions import CurrentSession, Session
+from orchestrator.portal.state import Console, CurrentConsole
 
 _PAGE_SIZE = 25
 _EXPORT_PAGE_SIZE, _EXPORT_PAGES_MAX = 500, 20
 _CSV_HEADER = "time payment_id initiator kind outcome reason payer payee amount currency end_to_end_id memo"
-_KINDS, _OUTCOMES, _REASONS = (
-    {each.value: each.name.lower() for each in kind} for kind in (Kind, Outcome, Reason)
-)
-_NAMES = {"kinds": _KINDS, "outcomes": _OUTCOMES, "reasons": _REASONS, "without_payer": WITHOUT_PAYER}
 _Number = Annotated[int, BeforeValidator(lambda text: text or 0), Field(ge=0, lt=2**63)]
 _Text = Annotated[str, BeforeValidator(str.strip)]
-Day = Annotated[
-    Annotated[date, Field(ge=date(1970, 1, 1), lt=date(9999, 1, 1))] | None,
-    BeforeValidator(lambda text: text or None),
-]
 
 router = APIRouter(prefix="/payments")
-payment_router = APIRouter(prefix="/payments")
-"""The page of one payment, which customers see too. Include it after `router`."""
-
-
-# -- the list -------------------------------------------------------------------
 
 
 class Search(BaseModel):
@@ -57,7 +44,7 @@ class Search(BaseModel):
 
     q: _Text = ""
     outcome: Literal["", "committed", "declined"] = ""
-    kind: Annotated[str, Field(pattern=f"^({'|'.join(_KINDS.values())})?$")] = ""
+    kind: Annotated[str, Field(pattern=f"^({'|'.join(KINDS.values())})?$")] = ""
     bank: Annotated[str, BeforeValidator(fold_bank)] = ""
     window: _Number = 0
     first: Day = None
@@ -81,7 +68,7 @@ async def list_payments(
     try:
         return page(request, "payments.html.j2", error="", **await _search(console, session, search))
     except (Unavailable, OutcomeUnknown) as error:
-        return page(request, "payments.html.j2", 503, error=error.message, search=search, **_NAMES)
+        return page(request, "payments.html.j2", 503, error=error.message, search=search, **NAMES)
 
 
 @router.get("/live")
@@ -122,9 +109,9 @@ def _to_csv(rows: Iterable[operator_pb2.FoundPayment], zone: ZoneInfo, rest: str
     for row in rows:
         it = row.payment
         at = it.decided_at.ToDatetime(UTC).astimezone(zone).isoformat(timespec="seconds")
-        state = _KINDS[it.kind], _OUTCOMES[it.outcome], _REASONS[it.reason] if it.reason else ""
+        state = KINDS[it.kind], OUTCOMES[it.outcome], REASONS[it.reason] if it.reason else ""
         amount = format_amount(it.amount_minor, it.currency).replace(",", ""), it.currency
-        payer = "" if _KINDS[it.kind] in WITHOUT_PAYER else it.payer_account
+        payer = "" if KINDS[it.kind] in WITHOUT_PAYER else it.payer_account
         cells = at, it.payment_id, row.initiator, *state, payer, it.payee_account, *amount
         writer.writerow(map(escape_formula, (*cells, it.end_to_end_id, it.memo)))
     if rest:
@@ -180,69 +167,4 @@ async def _search(
     found = {it.sequence: it for each in pages for it in each.payments}
     # A match by key is shown at once, and again in its place if that is on a later page.
     rows = [found[sequence] for sequence in sorted(found, reverse=True)]
-    return {"search": search, "rows": rows, "next_before": next_before, **_NAMES}
-
-
-# -- one payment ----------------------------------------------------------------
-
-
-async def _valid_id(payment_id: str) -> str:
-    if not is_payment_id(payment_id.lower()):
-        raise invalid_request(("payment_id", "must be a UUID; the search box also takes an idempotency key"))
-    return payment_id.lower()
-
-
-PaymentId = Annotated[str, Depends(_valid_id)]
-
-
-@payment_router.get("/{payment_id}")
-async def show_payment(
-    request: Request, console: CurrentConsole, session: CurrentSession, payment_id: PaymentId, of: str = ""
-) -> Response:
-    """Show the payment that ``of`` ordered under this id, by default the user's own or else the first."""
-    return page(request, "payment.html.j2", **await _describe(console, session, payment_id, of))
-
-
-@payment_router.get("/{payment_id}/live")
-async def watch_payment(
-    request: Request, console: CurrentConsole, session: CurrentSession, payment_id: PaymentId, of: str = ""
-) -> Response:
-    """Keep a payment's page current."""
-
-    async def fragment() -> str:
-        return render(request, "payment_details.html.j2", **await _describe(console, session, payment_id, of))
-
-    return await live(request, fragment, interval_s=2)
-
-
-async def _describe(console: Console, session: Session, payment_id: str, of: str) -> dict[str, Any]:
-    """Return the context of a payment's page, with only what the session may see. Raises `ClientError`."""
-    request = operator_pb2.TracePaymentRequest(payment_id=payment_id)
-    traces = (await session.call(console, lambda gateway: gateway.operator.TracePayment, request)).traces
-    # A history does not say whether the payee or an operator ordered a void.
-    matching = [each for each in traces if of in ("", each.initiator)] or [
-        each for each in traces if Kind(each.kind) is Kind.VOID
-    ]
-    if not matching:
-        raise NotFound(f"{of} has no payment {payment_id}")
-    trace = min(matching, key=lambda each: (each.initiator != session.user, each.initiator))
-    evidence = Evidence(
-        trace=trace,
-        initiator=trace.initiator,
-        banks=[each for each in trace.banks if each.transactions],
-        errors={each.bank: each.error for each in trace.banks if each.error},
-        node_events=await asyncio.to_thread(read_node_events, console.config.folder.logs),
-    )
-    return {
-        "payment_id": payment_id,
-        "evidence": evidence,
-        "payment": trace.payment,
-        "has_banks": Kind(trace.kind) not in GATEWAY_ONLY,
-        "has_posting": Kind(trace.kind) not in WITHOUT_POSTING,
-        "settled_window": Kind(trace.kind) is Kind.SETTLEMENT and int.from_bytes(trace.reference.payment_id[:8]),
-        "others": sorted({each.initiator for each in traces} - {trace.initiator}),
-        "conclusion": conclude(evidence),
-        "diagram": make_diagram(evidence),
-        "timeline": [] if session.role == "customer" else make_timeline(evidence),
-        **_NAMES,
-    }
+    return {"search": search, "rows": rows, "next_before": next_before, **NAMES}

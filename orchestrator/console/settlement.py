@@ -9,10 +9,10 @@ from interbank.connection import PAY_TIMEOUT_S
 from interbank.v1 import operator_pb2
 from interbank.v1 import settlement_pb2 as pb
 from nodes.wire.codec import positions_from_proto
-from orchestrator.console.pages import live, load_page, page, render, toast
-from orchestrator.console.sessions import CurrentSession, Session
-from orchestrator.console.state import Console, CurrentConsole
+from orchestrator.console.state import CurrentStaffConsole, StaffConsole
 from orchestrator.ops.settlement import Settlement, describe_debt, report_to_json, summary_to_json
+from orchestrator.portal.pages import live, load_page, page, render, toast
+from orchestrator.portal.sessions import CurrentSession, Session
 
 _INTERVAL_S = 2.0
 _SNAPSHOT_TIMEOUT_S = 3.0
@@ -26,7 +26,7 @@ router = APIRouter(prefix="/settlement")
 
 @router.get("")
 async def settlement(
-    request: Request, console: CurrentConsole, session: CurrentSession, before: Before = 0
+    request: Request, console: CurrentStaffConsole, session: CurrentSession, before: Before = 0
 ) -> Response:
     """Show the caps and the windows below the number ``before``. The positions need every bank, and follow."""
     return page(request, "settlement.html.j2", **await _read_summary(console, session, before))
@@ -34,7 +34,7 @@ async def settlement(
 
 @router.get("/live")
 async def settlement_live(
-    request: Request, console: CurrentConsole, session: CurrentSession, before: Before = 0
+    request: Request, console: CurrentStaffConsole, session: CurrentSession, before: Before = 0
 ) -> Response:
     """Keep the screen current."""
 
@@ -45,7 +45,7 @@ async def settlement_live(
     return await live(request, fragment, _INTERVAL_S)
 
 
-async def _read_summary(console: Console, session: Session, before: int) -> dict[str, Any]:
+async def _read_summary(console: StaffConsole, session: Session, before: int) -> dict[str, Any]:
     listed = await session.call(
         console, lambda gateway: gateway.settlement.ListWindows, pb.ListWindowsRequest(before=before)
     )
@@ -56,7 +56,7 @@ async def _read_summary(console: Console, session: Session, before: int) -> dict
     }
 
 
-async def _read_positions(console: Console, session: Session) -> dict[str, Any]:
+async def _read_positions(console: StaffConsole, session: Session) -> dict[str, Any]:
     try:
         query = operator_pb2.CreateSnapshotRequest()
         snapshot = await session.call(
@@ -69,7 +69,9 @@ async def _read_positions(console: Console, session: Session) -> dict[str, Any]:
 
 
 @router.get("/{number}")
-async def window(request: Request, console: CurrentConsole, session: CurrentSession, number: Number) -> Response:
+async def window(
+    request: Request, console: CurrentStaffConsole, session: CurrentSession, number: Number
+) -> Response:
     """Show a window's report."""
     found = await session.call(
         console, lambda gateway: gateway.settlement.GetWindow, pb.GetWindowRequest(number=number)
@@ -78,7 +80,7 @@ async def window(request: Request, console: CurrentConsole, session: CurrentSess
 
 
 @router.post("/{number}/close")
-async def close(console: CurrentConsole, session: CurrentSession, number: Number) -> Response:
+async def close(console: CurrentStaffConsole, session: CurrentSession, number: Number) -> Response:
     """Close a window. The form names it, so that a repeat does not close the next one."""
     order = pb.CloseWindowRequest(number=number)
     await session.call(console, lambda gateway: gateway.settlement.CloseWindow, order)
@@ -88,7 +90,7 @@ async def close(console: CurrentConsole, session: CurrentSession, number: Number
 @router.post("/{number}/settle")
 async def settle(
     request: Request,
-    console: CurrentConsole,
+    console: CurrentStaffConsole,
     session: CurrentSession,
     number: Number,
     reference: Annotated[str, Form()],

@@ -23,10 +23,10 @@ from nodes.core.merchants import parse_merchant
 from nodes.core.registry import Merchant
 from nodes.http_server.problems import to_problem
 from nodes.security.passwords import hash_password, validate_new_password
-from orchestrator.console.demo_users import has_supplied_password
-from orchestrator.console.pages import load_page, page, receipt
-from orchestrator.console.sessions import CurrentSession, Session
-from orchestrator.console.state import Console, CurrentConsole
+from orchestrator.portal.demo_users import has_supplied_password
+from orchestrator.portal.pages import load_page, page, receipt
+from orchestrator.portal.sessions import CurrentSession, Session
+from orchestrator.portal.state import Console, CurrentConsole
 
 _PAGE_SIZE = 50
 
@@ -283,3 +283,21 @@ async def _refuse_demo_password(console: Console, name: str) -> None:
     is_allowed = config.allow_demo_passwords or (config.demo and not config.exposures)
     if not is_allowed and await has_supplied_password(console.gateway, name):
         raise InvalidArgument(f"{name} has a demo password, which everybody knows: reset the password first")
+
+
+@router.post("/{name}/api-keys/{key_id}/revoke")
+async def revoke_api_key(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    name: str,
+    key_id: str,
+    reason: Annotated[str, Form()] = "",
+) -> Response:
+    """Revoke a key of any user, as an operator."""
+    order = api_key_pb2.RevokeUserApiKeyRequest(user=name, id=key_id, reason=reason)
+    await session.call(console, lambda gateway: gateway.api_key_admin.RevokeUserApiKey, order)
+    command = shlex.join(
+        ["./cluster", "user", "revoke-key", name, key_id, "--reason", reason, "--by", session.user]
+    )
+    return receipt(request, "api_keys_revoked.html.j2", name=name, key_id=key_id, command=command)

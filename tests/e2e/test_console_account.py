@@ -21,8 +21,9 @@ from pycamt.parser import Camt053Parser
 from interbank.v1.admin_pb2 import AddUserRequest
 from nodes.security.passwords import hash_password
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.console.main import create_app
+from orchestrator.console.staff import ALL_SCREENS
 from orchestrator.ops.users import send_change
+from orchestrator.portal.app import create_app
 from tests.support.browser import assert_accessible, assert_finished, button, confirm
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
@@ -104,7 +105,7 @@ def fill_payment(page, amount, memo):
 
 
 def guarded_routes():
-    for route in iter_route_contexts(create_app(None).routes):
+    for route in iter_route_contexts(create_app(None, None, ALL_SCREENS).routes):
         if not route.path.startswith(("/login", "/static", "/pay/")):  # test_approval_page.py has the last
             yield from ((method, re.sub(r"{.*?}", "1", route.path)) for method in route.methods)
 

@@ -26,11 +26,11 @@ from interbank.tls import TlsFiles, load_tls
 from nodes.security.proofs import PROOF_HEADER, call_statement, prove
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
-from orchestrator.console.cookies import write_cookie
 from orchestrator.ops.admin_client import connect_member, load_operator_tls
 from orchestrator.ops.certificate_client import CallFailed, CertificateClient
 from orchestrator.ops.certificates import ask_processes
 from orchestrator.pki import certificates
+from orchestrator.portal.cookies import write_cookie
 from tests.support.running_cluster import DEADLINE_S, RunningCluster, call, environment
 from tests.support.timing import wait_until
 

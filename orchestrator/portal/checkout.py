@@ -1,6 +1,6 @@
 """A customer's mandates, and a merchant's payment requests and charges.
 
-As in `orchestrator.console.account`, a form contains its idempotency key, so sending it again does nothing twice.
+As in `orchestrator.portal.account`, a form contains its idempotency key, so sending it again does nothing twice.
 """
 
 from typing import Annotated, Literal
@@ -17,9 +17,9 @@ from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import payment_pb2
 from nodes.core.payment_requests import REQUEST_DEFAULT_S, REQUEST_MAX_S
 from nodes.http_server.problems import to_problem
-from orchestrator.console.pages import load_page, page, receipt, redirect
-from orchestrator.console.sessions import CurrentSession
-from orchestrator.console.state import CurrentConsole
+from orchestrator.portal.pages import load_page, page, receipt, redirect
+from orchestrator.portal.sessions import CurrentSession
+from orchestrator.portal.state import CurrentConsole
 
 router = APIRouter(prefix="/account")
 

@@ -10,8 +10,8 @@ from typing import NamedTuple
 from fastapi import Request, Response
 
 from nodes.security.tokens import LIFETIME_S_MAX
-from orchestrator.console.cookies import APPROVAL_PATH
-from orchestrator.console.sessions import Session
+from orchestrator.portal.cookies import APPROVAL_PATH
+from orchestrator.portal.sessions import Session
 
 _NAME = "attempt"
 

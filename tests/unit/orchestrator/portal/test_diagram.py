@@ -3,8 +3,8 @@
 import pytest
 
 from nodes.core.models import Outcome
-from orchestrator.console.diagram import make_diagram
 from orchestrator.ops.explain import Evidence, Step, TimelineEvent
+from orchestrator.portal.diagram import make_diagram
 from tests.unit.orchestrator.ops.test_explain import HELD, POSTED, bank, trace
 
 CRASHED, RESTARTED, PAUSED, RESUMED = Step.CRASHED, Step.RESTARTED, Step.PAUSED, Step.RESUMED

@@ -6,13 +6,13 @@ Sending a form again therefore never pays twice.
 
 import asyncio
 import shlex
-from datetime import datetime, time, timedelta
+from datetime import date, datetime, time, timedelta
 from typing import Annotated, Any, Literal
 from urllib.parse import urlencode
 from zoneinfo import ZoneInfo
 
 from fastapi import APIRouter, Form, Query, Request, Response
-from pydantic import BaseModel
+from pydantic import BaseModel, BeforeValidator, Field
 
 from interbank import ClientError, InvalidArgument, PermissionDenied, Unauthenticated, Unavailable
 from interbank.camt053 import Version, statements_to_camt053
@@ -32,10 +32,15 @@ from interbank.models import (
 from interbank.v1 import feed_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.http_server.problems import to_problem
-from orchestrator.console.pages import live, page, receipt, redirect, render
-from orchestrator.console.payments import Day
-from orchestrator.console.sessions import CurrentSession, Session
-from orchestrator.console.state import Console, CurrentConsole
+from orchestrator.portal.pages import live, page, receipt, redirect, render
+from orchestrator.portal.sessions import CurrentSession, Session
+from orchestrator.portal.state import Console, CurrentConsole
+
+Day = Annotated[
+    Annotated[date, Field(ge=date(1970, 1, 1), lt=date(9999, 1, 1))] | None,
+    BeforeValidator(lambda text: text or None),
+]
+"""A date field of a search form, which may be empty."""
 
 router = APIRouter(prefix="/account")
 

@@ -1,6 +1,5 @@
-"""API keys: the screen on which a customer manages them, and an operator's revocation."""
+"""The screen on which a customer manages their API keys."""
 
-import shlex
 from datetime import timedelta
 from typing import Annotated
 
@@ -12,16 +11,14 @@ from interbank.api_keys import creation_request
 from interbank.money import parse_amount
 from interbank.v1 import api_key_pb2 as pb
 from nodes.http_server.problems import to_problem
-from orchestrator.console.pages import load_page, page, receipt
-from orchestrator.console.sessions import CurrentSession
-from orchestrator.console.state import CurrentConsole
+from orchestrator.portal.pages import load_page, page, receipt
+from orchestrator.portal.sessions import CurrentSession
+from orchestrator.portal.state import CurrentConsole
 
-_SCREEN = "/account/api-keys"
-
-router = APIRouter()
+router = APIRouter(prefix="/account/api-keys")
 
 
-@router.get(_SCREEN)
+@router.get("")
 async def list_keys(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
     """Show the customer's keys, and the form for a new one."""
     listed = await session.call(console, lambda gateway: gateway.api_keys.ListApiKeys, pb.ListApiKeysRequest())
@@ -47,7 +44,7 @@ class _NewKey(BaseModel):
         return creation_request(self.password.get_secret_value(), self.name, self.scope, limit_minor, expires_in)
 
 
-@router.post(_SCREEN)
+@router.post("")
 async def create_key(
     request: Request, console: CurrentConsole, session: CurrentSession, form: Annotated[_NewKey, Form()]
 ) -> Response:
@@ -65,26 +62,8 @@ async def create_key(
     return receipt(request, "api_keys_created.html.j2", new=NewApiKey.from_proto(created))
 
 
-@router.post(f"{_SCREEN}/{{key_id}}/revoke")
+@router.post("/{key_id}/revoke")
 async def revoke_key(console: CurrentConsole, session: CurrentSession, key_id: str) -> Response:
     """Revoke one of the customer's keys."""
     await session.call(console, lambda gateway: gateway.api_keys.RevokeApiKey, pb.RevokeApiKeyRequest(id=key_id))
-    return load_page(_SCREEN)
-
-
-@router.post("/users/{name}/api-keys/{key_id}/revoke")
-async def revoke_key_of_user(
-    request: Request,
-    console: CurrentConsole,
-    session: CurrentSession,
-    name: str,
-    key_id: str,
-    reason: Annotated[str, Form()] = "",
-) -> Response:
-    """Revoke a key of any user, as an operator."""
-    order = pb.RevokeUserApiKeyRequest(user=name, id=key_id, reason=reason)
-    await session.call(console, lambda gateway: gateway.api_key_admin.RevokeUserApiKey, order)
-    command = shlex.join(
-        ["./cluster", "user", "revoke-key", name, key_id, "--reason", reason, "--by", session.user]
-    )
-    return receipt(request, "api_keys_revoked.html.j2", name=name, key_id=key_id, command=command)
+    return load_page(router.prefix)

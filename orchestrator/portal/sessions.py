@@ -30,10 +30,10 @@ from nodes.core.providers import STAFF
 from nodes.http_server.gateway import Stubs
 from nodes.http_server.problems import Problem, to_problem
 from nodes.rpc.context import FORWARDED_FOR_KEY
-from orchestrator.console import cookies
-from orchestrator.console.demo_users import working_demo_users
-from orchestrator.console.pages import page, redirect
-from orchestrator.console.state import Console, CurrentConsole
+from orchestrator.portal import cookies
+from orchestrator.portal.demo_users import working_demo_users
+from orchestrator.portal.pages import page, redirect
+from orchestrator.portal.state import Console, CurrentConsole
 
 _CONFIRM_INTERVAL_S = 2.0
 _CONFIRM_TIMEOUT_S = 1.0

@@ -5,7 +5,6 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from datetime import UTC, datetime
-from pathlib import Path
 from urllib.parse import urlencode, urlsplit
 from zoneinfo import ZoneInfo
 
@@ -19,7 +18,7 @@ from interbank import ClientError, PaymentView, PermissionDenied, Unauthenticate
 from interbank.models import describe_reason, describe_role
 from interbank.money import format_money
 from nodes.http_server.problems import to_problem
-from orchestrator.chaos.harness.report import template_environment
+from orchestrator.output.html import template_environment
 
 
 @jinja2.pass_context
@@ -44,15 +43,19 @@ def _enum_name(message: Message, field: str) -> str:
     return str(values.values_by_number[getattr(message, field)].name).rpartition("_")[2].lower()
 
 
-_TEMPLATES = template_environment(Path(__file__).parent / "templates")
-_TEMPLATES.filters.update(money=format_money, time=_format_time, reason=describe_reason, sentence=_to_sentence)
-_TEMPLATES.filters.update(view=PaymentView.from_proto, role=describe_role, enum=_enum_name)
+def load_templates(*packages: str) -> jinja2.Environment:
+    """Return the environment for `render`: each package's ``templates``, and the filters that pages use."""
+    templates = template_environment(*packages)
+    templates.filters.update(money=format_money, time=_format_time, reason=describe_reason, sentence=_to_sentence)
+    templates.filters.update(view=PaymentView.from_proto, role=describe_role, enum=_enum_name)
+    return templates
 
 
 def render(request: Request, template: str, **context: object) -> str:
     """Render a template, which also sees ``config``, ``demo_users``, ``path`` and any ``session``."""
     console, session = request.app.state.console, getattr(request.state, "session", None)
-    return _TEMPLATES.get_template(template).render(
+    templates: jinja2.Environment = request.app.state.templates
+    return templates.get_template(template).render(
         config=console.config, demo_users=console.demo_users, path=request.url.path, session=session, **context
     )
 

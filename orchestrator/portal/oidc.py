@@ -16,11 +16,11 @@ from interbank.v1 import oidc_pb2 as pb
 from nodes.core.providers import STAFF, TICKET_LIFETIME_S
 from nodes.http_server.problems import to_problem
 from nodes.rpc.context import FORWARDED_FOR_KEY
-from orchestrator.console import approval
-from orchestrator.console.cookies import APPROVAL_PATH
-from orchestrator.console.pages import page, redirect
-from orchestrator.console.sessions import adopt_session, local_target, login_page, source_address
-from orchestrator.console.state import Console, CurrentConsole
+from orchestrator.portal import approval
+from orchestrator.portal.cookies import APPROVAL_PATH
+from orchestrator.portal.pages import page, redirect
+from orchestrator.portal.sessions import adopt_session, local_target, login_page, source_address
+from orchestrator.portal.state import Console, CurrentConsole
 
 _Provider = Annotated[str, Path(pattern="^[A-Za-z0-9-]{1,32}$")]
 _COOKIE = "login"

@@ -7,9 +7,9 @@ from fastapi import APIRouter, Form, Request, Response
 from interbank import Unauthenticated
 from interbank.v1 import payment_pb2 as pb
 from nodes.http_server.problems import invalid_request
-from orchestrator.console.pages import load_page, page
-from orchestrator.console.sessions import CurrentSession, start_session
-from orchestrator.console.state import CurrentConsole
+from orchestrator.portal.pages import load_page, page
+from orchestrator.portal.sessions import CurrentSession, start_session
+from orchestrator.portal.state import CurrentConsole
 
 _Field = Annotated[str, Form(min_length=1)]
 

@@ -8,10 +8,10 @@ from fastapi import APIRouter, Path, Request, Response
 
 from interbank import Unavailable
 from nodes.http_server.problems import Problem
-from orchestrator.console.pages import load_page, page
-from orchestrator.console.sessions import CurrentSession, Session
-from orchestrator.console.state import Console, CurrentConsole
 from orchestrator.ops.api_client import request_api
+from orchestrator.portal.pages import load_page, page
+from orchestrator.portal.sessions import CurrentSession, Session
+from orchestrator.portal.state import Console, CurrentConsole
 
 _EndpointId = Annotated[str, Path(pattern="^[0-9A-Za-z_-]{1,64}$")]
 

@@ -1,7 +1,7 @@
 """The approval page, on which a payer sees and approves a payment request.
 
 The button does not call the gateway. It gives the browser an attempt with a new idempotency key
-(`orchestrator.console.attempts`), and leads back to the page, which sends that attempt until it has an outcome.
+(`orchestrator.portal.attempts`), and leads back to the page, which sends that attempt until it has an outcome.
 A reload, the back button and a second tab therefore all continue the same attempt. That at most one approval of a
 request commits is the gateway's rule, and depends on nothing here.
 """
@@ -22,11 +22,11 @@ from interbank.v1 import payment_pb2
 from nodes.core.providers import STAFF
 from nodes.http_server.problems import to_problem
 from nodes.rpc.context import FORWARDED_FOR_KEY
-from orchestrator.console import attempts
-from orchestrator.console.cookies import APPROVAL_PATH
-from orchestrator.console.demo_users import working_demo_users
-from orchestrator.console.pages import page, redirect
-from orchestrator.console.sessions import (
+from orchestrator.portal import attempts
+from orchestrator.portal.cookies import APPROVAL_PATH
+from orchestrator.portal.demo_users import working_demo_users
+from orchestrator.portal.pages import page, redirect
+from orchestrator.portal.sessions import (
     CurrentSession,
     Session,
     current_session,
@@ -35,7 +35,7 @@ from orchestrator.console.sessions import (
     source_address,
     start_session,
 )
-from orchestrator.console.state import Console, CurrentConsole
+from orchestrator.portal.state import Console, CurrentConsole
 
 _Link = Annotated[str, Path(pattern="^[A-Za-z0-9_-]{43}$")]
 _OPEN = pb.PAYMENT_REQUEST_STATUS_OPEN

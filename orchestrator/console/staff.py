@@ -1,0 +1,49 @@
+"""Adds the screens for operators and auditors, and their background tasks, to the pages for customers."""
+
+import asyncio
+from contextlib import AsyncExitStack, aclosing
+
+from nodes.common.tasks import first_to_end
+from nodes.http_server.gateway import Gateway
+from nodes.http_server.server import WebServer
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.console import accounts, audit_log, chaos, in_doubt, overview, payments, settlement, users
+from orchestrator.console.demo_load import DemoLoad
+from orchestrator.console.monitor import Monitor
+from orchestrator.console.state import StaffConsole
+from orchestrator.portal.app import CUSTOMER_SCREENS, Screens, create_app
+from orchestrator.portal.demo_users import read_demo_users
+from orchestrator.proxy.addresses import GATEWAY
+
+_STAFF_SCREENS = Screens(
+    "orchestrator.console",
+    [screen.router for screen in (overview, chaos, accounts, users, settlement, payments, in_doubt, audit_log)],
+)
+ALL_SCREENS = (_STAFF_SCREENS, CUSTOMER_SCREENS)
+"""In this order, because the customers' route /payments/{payment_id} would also match /payments/export."""
+
+
+async def serve_everyone(config: ClusterConfig, server: WebServer, gateway: Gateway, stop: asyncio.Event) -> None:
+    """Serve all screens and monitor the cluster, until ``stop`` is set."""
+    async with AsyncExitStack() as stack:
+
+        async def connect(address: str) -> Gateway:
+            return await stack.enter_async_context(aclosing(Gateway(address, lambda: server.tls)))
+
+        replicas = {
+            member.name: await connect(member.address) if member.is_replica else gateway
+            for member in config.members_of(GATEWAY)
+        }
+        demo_users = read_demo_users(config)
+        monitor, load = Monitor(config, lambda: server.tls), DemoLoad(config, gateway, demo_users)
+        console = StaffConsole(
+            config,
+            server,
+            gateway,
+            demo_users,
+            is_customers_only=False,
+            replicas=replicas,
+            monitor=monitor,
+            load=load,
+        )
+        await first_to_end(server.serve(create_app(console, stop, ALL_SCREENS), stop), monitor.run(), load.run())

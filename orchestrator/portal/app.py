@@ -1,0 +1,61 @@
+"""The web application: its routes, templates, static files and error pages."""
+
+import asyncio
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from fastapi import APIRouter, FastAPI, Request, Response
+from fastapi.staticfiles import StaticFiles
+
+from nodes.http_server.gateway import Gateway
+from nodes.http_server.problems import EXPECTED_ERRORS
+from nodes.http_server.server import WebServer
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.output.html import STATIC_FOLDER
+from orchestrator.portal import account, api_keys, approval, checkout, oidc, payment, security, sessions, webhooks
+from orchestrator.portal.cookies import APPROVAL_PATH
+from orchestrator.portal.pages import load_templates, respond_with_error
+from orchestrator.portal.state import Console
+
+
+class Screens(NamedTuple):
+    """The screens of one package, which contains their ``templates`` and ``static`` folders."""
+
+    package: str
+    routers: Sequence[APIRouter]
+
+
+CUSTOMER_SCREENS = Screens(
+    "orchestrator.portal",
+    [
+        screen.router
+        for screen in (sessions, oidc, security, account, webhooks, api_keys, checkout, approval, payment)
+    ],
+)
+
+
+async def serve_customers(config: ClusterConfig, server: WebServer, gateway: Gateway, stop: asyncio.Event) -> None:
+    """Serve only the pages for payers and customers, until ``stop`` is set."""
+    console = Console(config, server, gateway, demo_users=[], is_customers_only=True)
+    await server.serve(create_app(console, stop, [CUSTOMER_SCREENS]), stop)
+
+
+def create_app(console: Console, stop: asyncio.Event, groups: Sequence[Screens]) -> FastAPI:
+    """Return the application, whose streams end when ``stop`` is set. Routes of earlier groups match first."""
+    packages = [group.package for group in groups]
+    app = FastAPI(openapi_url=None, telemetry={"tracing": False})
+    app.state.console, app.state.stop, app.state.templates = console, stop, load_templates(*packages)
+    for group in groups:
+        for router in group.routers:
+            app.include_router(router)
+    app.mount("/static/shared", StaticFiles(directory=STATIC_FOLDER))
+    app.mount("/static", StaticFiles(packages=[(package, "static") for package in packages]))
+    for kind in (*EXPECTED_ERRORS, Exception):
+        app.add_exception_handler(kind, _respond_with_error)
+    return app
+
+
+async def _respond_with_error(request: Request, error: Exception) -> Response:
+    if request.url.path.startswith(APPROVAL_PATH):
+        return approval.respond_with_error(request, error)
+    return await respond_with_error(request, error)
