@@ -24,7 +24,7 @@ import click
 import pytest
 
 from orchestrator.cli.main import cluster as cluster_command
-from tests.support.running_cluster import RunningCluster, environment
+from tests.support.running_cluster import RunningCluster, environment, forked_command
 from tests.support.tools import require_programs
 
 ROOT = Path(__file__).parents[2]
@@ -66,7 +66,7 @@ class Reader:
         self.cluster = cluster
         self.functions = ""  # of the shell, for later blocks too
         launcher = cluster.folder / "cluster"
-        launcher.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -m orchestrator "$@"\n')
+        launcher.write_text(f'#!/bin/sh\nexec {shlex.join(forked_command())} "$@"\n')
         launcher.chmod(0o700)
 
     def run(self, *command, expect=0, stdin="", password=""):

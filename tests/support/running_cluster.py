@@ -15,6 +15,7 @@ from orchestrator.config.ports import reserve_port
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.postmaster import find_programs
 from orchestrator.supervisor.process import Lifeline
+from tests.support import fork_server
 from tests.support.tools import skip_for_lack_of
 
 ROOT = Path(__file__).parents[2]
@@ -32,7 +33,7 @@ def environment(password: str = "", **variables: str) -> dict[str, str]:
 
 
 def begin(folder: Path, *args: str, password: str = "", **options: Any) -> "subprocess.Popen[str]":
-    """Start a `cluster` command in a folder, with the options of `subprocess.Popen`."""
+    """Start a `cluster` command in a folder and in a new interpreter, with the options of `subprocess.Popen`."""
     return _handle(folder, password).spawn(*args, **{"env": _VARIABLES, **options})
 
 
@@ -40,8 +41,14 @@ def call(
     folder: Path, *args: str, password: str = "", stdin: str = "", within_s: float = DEADLINE_S, **variables: str
 ) -> "subprocess.CompletedProcess[str]":
     """Run a `cluster` command in a folder to completion, with additional environment ``variables``."""
-    env = {**_VARIABLES, **variables}
-    return _handle(folder, password).run(*args, check=False, stdin=stdin, timeout_s=within_s, env=env)
+    handle = _handle(folder, password)
+    handle.command = forked_command()
+    return handle.run(*args, check=False, stdin=stdin, timeout_s=within_s, env={**_VARIABLES, **variables})
+
+
+def forked_command() -> list[str]:
+    """Return a command line that runs `cluster` in the fork server, which saves most of its CPU time."""
+    return fork_server.cluster_command(_VARIABLES["PYTHONPATH"])
 
 
 def _handle(folder: Path, password: str = "") -> ClusterHandle:

@@ -97,6 +97,8 @@ class ClusterHandle:
         self.folder = folder
         self.password = password
         self.lifeline_fd = lifeline_fd
+        self.command = module_command("orchestrator")
+        """The command line that `spawn` and `run` use for `cluster`."""
 
     @cached_property
     def config(self) -> ClusterConfig:
@@ -170,7 +172,7 @@ class ClusterHandle:
         if self.password:
             environment["CLUSTER_PASSWORD"] = self.password
         fds = [self.lifeline_fd] if args[:1] == ("up",) and self.lifeline_fd is not None else []
-        command = [*module_command("orchestrator"), *args, *(f"--lifeline-fd={fd}" for fd in fds)]
+        command = [*self.command, *args, *(f"--lifeline-fd={fd}" for fd in fds)]
         options = {"cwd": self.folder.root, "text": True, **options}
         return subprocess.Popen(command, env={**environment, **(env or {})}, pass_fds=fds, **options)
 
