@@ -8,26 +8,14 @@ from msgspec.structs import replace
 from interbank.money import format_money
 from nodes.audit.reconcile import Finding, Reconciliation
 from nodes.core.followups import Followups, add_followup, check_followup
+from nodes.core.kinds import ENDINGS, FOLLOWUPS, GATEWAY_ONLY
 from nodes.core.ledger import Entry
 from nodes.core.mandates import end_key
-from nodes.core.models import (
-    APPROVALS,
-    ENDINGS,
-    GATEWAY_ONLY,
-    LOST_MEMO,
-    WITHOUT_POSTING,
-    Decision,
-    IdempotencyKey,
-    Kind,
-    Outcome,
-    Transaction,
-)
+from nodes.core.models import LOST_MEMO, Decision, IdempotencyKey, Kind, Outcome, Transaction
 from nodes.core.payment_requests import is_approval_of
 from nodes.core.records import GATEWAY, BankRecords, GatewayRecords
 from nodes.core.settlement import Debt, Window, Windows, window_number
 from nodes.core.totals import Totals
-
-_FOLLOWUPS = {Kind.REFUND, Kind.SETTLEMENT, Kind.CHARGE, *ENDINGS, *APPROVALS, *WITHOUT_POSTING} - {Kind.REQUEST}
 
 
 class DecisionLogChecker:
@@ -122,7 +110,7 @@ def _reserved_by(record: Transaction | Entry) -> int:
 def _check_followup(
     transaction: Transaction, original: Transaction | None, earlier: Followups | None, *, is_revoked: bool
 ) -> str | None:
-    if transaction.kind not in _FOLLOWUPS:
+    if transaction.kind not in FOLLOWUPS:
         return "its kind refers to no other transaction"
     # A recovery cannot order what it finds at the banks against what only the gateway had recorded.
     is_recovered = transaction.memo == LOST_MEMO

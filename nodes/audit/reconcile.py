@@ -8,17 +8,9 @@ from typing import NamedTuple
 from interbank.money import format_money
 from interbank.sanitize import escape_unprintable
 from nodes.audit.matching import Posting, actual_posting, expected_posting
+from nodes.core.kinds import TRANSFERS
 from nodes.core.ledger import Entry, Hold, counterparty_bank
-from nodes.core.models import (
-    TRANSFERS,
-    UNKNOWN_USER,
-    AttemptKey,
-    Decision,
-    IdempotencyKey,
-    Kind,
-    Outcome,
-    Transaction,
-)
+from nodes.core.models import UNKNOWN_USER, AttemptKey, Decision, IdempotencyKey, Kind, Outcome, Transaction
 from nodes.core.records import GATEWAY, BankRecords, ClientReceipt, GatewayRecords, last_gateway_recovery
 from nodes.core.validation import format_payment_id
 

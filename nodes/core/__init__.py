@@ -2,6 +2,7 @@
 
 The glossary in docs/architecture.md defines the terms. In reading order:
 
+    kinds           the kinds of transaction, and the table of their traits
     models          the messages and records that the gateway and the banks exchange
     coordinator     the gateway's side: idempotency, vote counting, timeouts, decisions
     participant     a bank's side: votes on prepares and applies decisions

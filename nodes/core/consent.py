@@ -23,19 +23,11 @@ from zlib import crc32
 from msgspec import msgpack
 
 from nodes.core.enrolment import check_accounts
-from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Consent, Kind, Record, Transaction
+from nodes.core.kinds import GATEWAY_ONLY, TRAITS
+from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Consent, Record, Transaction
 from nodes.core.roles import Scope
 
 _encode = msgpack.Encoder().encode
-_SCOPES = {
-    Kind.PAYMENT: Scope.PAY,
-    Kind.AUTHORIZATION: Scope.PAY,
-    Kind.REFUND: Scope.REFUNDS,
-    Kind.CAPTURE: Scope.REFUNDS,
-    Kind.VOID: Scope.REFUNDS,
-    Kind.CHARGE: Scope.CHARGE,
-}
-"""The scope with which an API key may order each kind. No key may order the others."""
 
 
 class TokenClaims(Record, frozen=True):
@@ -85,25 +77,25 @@ def has_consent(transaction: Transaction, consent: Consent, claims: TokenClaims 
 
 def _required_scope(transaction: Transaction) -> Scope | None:
     """Return None if no key may order it. Only a person approves a payment request or grants a mandate."""
-    return None if transaction.request_key or transaction.mandate_terms else _SCOPES.get(transaction.kind)
+    return None if transaction.request_key or transaction.mandate_terms else TRAITS[transaction.kind].api_key_scope
 
 
-def _may_order(transaction: Transaction) -> bool:
-    other_initiator = transaction.other_initiator
-    match transaction.kind:
-        case Kind.PAYMENT | Kind.REFUND | Kind.AUTHORIZATION | Kind.MANDATE:
+def _may_order(transaction: Transaction) -> bool:  # noqa: PLR0911 - one for each initiator
+    if transaction.kind in GATEWAY_ONLY:
+        return False
+    other_initiator, ordered_by = transaction.other_initiator, TRAITS[transaction.kind].ordered_by
+    match ordered_by:
+        case "payer":
             return not other_initiator
-        case Kind.CAPTURE | Kind.CHARGE:
+        case "payee":
             return other_initiator == transaction.payee
-        case Kind.VOID:
+        case "payer or payee":
+            return other_initiator in ("", transaction.payee)
+        case "payee or operator":
             return other_initiator in (transaction.payee, BY_OPERATOR)
-        case Kind.EXPIRY | Kind.TERMINATION:
-            return other_initiator == BY_GATEWAY
-        case (
-            Kind.DEPOSIT | Kind.WITHDRAWAL | Kind.SETTLEMENT | Kind.FREEZE | Kind.UNFREEZE | Kind.CLOSE | Kind.OPEN
-        ):
+        case "operator":
             return other_initiator == BY_OPERATOR
-        case Kind.REQUEST | Kind.CANCELLATION | Kind.REQUEST_EXPIRY | Kind.REVOCATION:
-            return False  # No bank takes part in these.
+        case "gateway":
+            return other_initiator == BY_GATEWAY
         case _:
-            assert_never(transaction.kind)
+            assert_never(ordered_by)

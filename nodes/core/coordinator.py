@@ -62,10 +62,10 @@ from nodes.core.heuristic import (
     check_resolution,
     in_doubt_status,
 )
+from nodes.core.kinds import GATEWAY_ONLY
 from nodes.core.limits import Limiter
 from nodes.core.mandates import end_key
 from nodes.core.models import (
-    GATEWAY_ONLY,
     LOST_MEMO,
     UNKNOWN_USER,
     AttemptKey,

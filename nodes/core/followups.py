@@ -15,9 +15,10 @@ from typing import assert_never
 
 from msgspec.structs import replace
 
+from nodes.core.kinds import MANDATE_ENDINGS, REFUNDABLE, TRAITS
 from nodes.core.ledger import Entry
 from nodes.core.mandates import check_charge, has_expired
-from nodes.core.models import BY_GATEWAY, REFUNDABLE, Kind, Reason, Record, Transaction, new_gateway_id
+from nodes.core.models import BY_GATEWAY, Kind, Reason, Record, Transaction, new_gateway_id
 from nodes.core.payment_requests import closed_reason
 
 AUTHORIZATION_DEFAULT_S = 7 * 86_400
@@ -53,21 +54,22 @@ def check_followup(
     transaction: Transaction, original: Transaction | Entry | None, earlier: Followups | None
 ) -> Reason:
     """Return any reason why ``transaction`` cannot follow a committed ``original`` and ``earlier`` follow-ups."""
-    match transaction.kind:
-        case Kind.SETTLEMENT:
+    refers_to = TRAITS[transaction.kind].refers_to
+    match refers_to:
+        case "debt":
             return Reason.ALREADY_SETTLED if earlier else Reason.NONE
-        case Kind.REFUND:
+        case "transfer":
             return _check_refund(transaction, original, earlier)
-        case Kind.CAPTURE | Kind.VOID | Kind.EXPIRY:
+        case "authorization":
             return _check_ending(transaction, original, earlier)
-        case Kind.PAYMENT | Kind.AUTHORIZATION | Kind.MANDATE | Kind.CANCELLATION | Kind.REQUEST_EXPIRY:
+        case "request" | "request, if any":
             return closed_reason(earlier.kind) if earlier else Reason.NONE  # Banks do not have the request.
-        case Kind.CHARGE | Kind.REVOCATION | Kind.TERMINATION:
+        case "allowance" | "end of mandate":
             return _check_mandate_use(transaction, original, earlier)
-        case Kind.DEPOSIT | Kind.WITHDRAWAL | Kind.FREEZE | Kind.UNFREEZE | Kind.CLOSE | Kind.OPEN | Kind.REQUEST:
-            return Reason.NOT_AUTHORIZED  # These kinds follow nothing.
+        case "nothing":
+            return Reason.NOT_AUTHORIZED
         case _:
-            assert_never(transaction.kind)
+            assert_never(refers_to)
 
 
 def _check_refund(refund: Transaction, original: Transaction | Entry | None, earlier: Followups | None) -> Reason:
@@ -107,7 +109,7 @@ def check_deadline(kind: Kind, original: Transaction | Entry | None, now_us: int
     if kind is Kind.CHARGE:
         is_over = original.mandate_terms and has_expired(original.mandate_terms, now_us)
         return Reason.MANDATE_EXPIRED if is_over else Reason.NONE
-    if original.kind not in _EXPIRIES or kind in (Kind.REVOCATION, Kind.TERMINATION):
+    if original.kind not in _EXPIRIES or kind in MANDATE_ENDINGS:
         return Reason.NONE
     expiry, too_late = _EXPIRIES[original.kind]
     if now_us >= original.expires_at_us:

@@ -17,10 +17,10 @@ from enum import IntEnum
 from msgspec.structs import replace
 
 from interbank.sanitize import escape_unprintable
+from nodes.core.kinds import ORDERED_BY_PAYER
 from nodes.core.ledger import Entry, Hold, counterparty_bank
 from nodes.core.models import (
     LOST_MEMO,
-    ORDERED_BY_PAYER,
     THE_BANK,
     UNKNOWN_USER,
     AttemptRecord,

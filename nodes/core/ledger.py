@@ -37,19 +37,8 @@ from types import MappingProxyType
 from msgspec import Struct
 
 from interbank.money import format_amount
-from nodes.core.models import (
-    ENDINGS,
-    RELEASES,
-    STATUS_CHANGES,
-    TRANSFERS,
-    AttemptRecord,
-    IdempotencyKey,
-    Kind,
-    MandateTerms,
-    Outcome,
-    Reason,
-    Record,
-)
+from nodes.core.kinds import ENDINGS, RELEASES, TRANSFERS
+from nodes.core.models import AttemptRecord, IdempotencyKey, Kind, MandateTerms, Outcome, Reason, Record
 
 BALANCE_MAX = 2**63 - 1
 """The largest balance that a database can store, in minor units."""
@@ -70,7 +59,6 @@ _STATUS_AFTER = {
     Kind.UNFREEZE: AccountStatus.ACTIVE,
     Kind.CLOSE: AccountStatus.CLOSED,
 }
-assert _STATUS_AFTER.keys() == STATUS_CHANGES
 
 
 class Account(Struct, gc=False):
@@ -114,7 +102,7 @@ class Hold(AttemptRecord, frozen=True):
     @property
     def held_minor(self) -> int:
         """What it holds in the debit account. Money that an authorization has reserved is not held again."""
-        if self.kind in RELEASES or (self.kind is Kind.CAPTURE and self.debit_account[:1] != "@"):
+        if self.kind in RELEASES or (self.kind in ENDINGS and self.debit_account[:1] != "@"):
             return 0
         return self.amount_minor
 

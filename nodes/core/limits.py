@@ -19,6 +19,7 @@ Source: Principles for Financial Market Infrastructures (2012), principle 4; Moj
 
 from collections.abc import Mapping
 
+from nodes.core.kinds import NEW_DEBITS, SPENDING, TRANSFERS
 from nodes.core.models import Kind, Reason, Record, Transaction
 from nodes.core.settlement import Windows
 from nodes.core.totals import Totals, api_key_spender
@@ -26,9 +27,8 @@ from nodes.core.totals import Totals, api_key_spender
 CAP_WARNING = 0.8
 """The share of a net debit cap from which the gateway's status warns."""
 
-_REFUND, _AUTHORIZATION, _NO_REASON = Kind.REFUND, Kind.AUTHORIZATION, Reason.NONE
-_LIMITED_TRANSFERS = frozenset({Kind.PAYMENT, Kind.REFUND, Kind.CHARGE})
-_LIMITED = _LIMITED_TRANSFERS | {Kind.AUTHORIZATION}
+_AUTHORIZATION, _NO_REASON = Kind.AUTHORIZATION, Reason.NONE
+_LIMITED_TRANSFERS = NEW_DEBITS & TRANSFERS
 
 
 class UserLimits(Record, frozen=True):
@@ -74,10 +74,10 @@ class Limiter:
 
     def admit(self, transaction: Transaction) -> Reason:  # noqa: PLR0911 - one for each limit
         """Return the limit that a transaction exceeds. Otherwise count it as in flight until `release`."""
-        if transaction.kind not in _LIMITED:
+        if transaction.kind not in NEW_DEBITS:
             return _NO_REASON
         amount_minor, payer, bank = transaction.amount_minor, transaction.payer, transaction.payer_bank
-        is_spending, is_outgoing = transaction.kind is not _REFUND, bank != transaction.payee_bank
+        is_spending, is_outgoing = transaction.kind in SPENDING, bank != transaction.payee_bank
         if payer in self.disabled and transaction.kind is Kind.CHARGE:
             return Reason.PAYER_DISABLED
         if is_spending and (limits := self.users.get(payer)):
@@ -104,12 +104,12 @@ class Limiter:
 
     def release(self, transaction: Transaction) -> None:
         """Stop counting an admitted transaction as in flight."""
-        if transaction.kind in _LIMITED:
+        if transaction.kind in NEW_DEBITS:
             if transaction.payer_bank != transaction.payee_bank:
                 self._sending[transaction.payer_bank] -= transaction.amount_minor
                 if transaction.kind is _AUTHORIZATION:
                     self._authorizing[transaction.payer_bank] -= transaction.amount_minor
-            if transaction.kind is not _REFUND:
+            if transaction.kind in SPENDING:
                 self._paying[transaction.payer] -= transaction.amount_minor
             if transaction.api_key_id:
                 self._paying[api_key_spender(transaction)] -= transaction.amount_minor

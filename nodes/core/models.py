@@ -14,6 +14,9 @@ from hashlib import sha256
 
 from msgspec import Struct, field
 
+from nodes.core.kinds import APPROVALS, GATEWAY_ONLY, HIDDEN
+from nodes.core.kinds import Kind as Kind  # noqa: PLC0414 - it is imported with the records that contain it
+
 PAYMENT_ID_BYTES = 16
 
 IdempotencyKey = tuple[bytes, str]
@@ -42,87 +45,6 @@ class Record(Struct, frozen=True, gc=False, omit_defaults=True):
     A record cannot be part of a reference cycle, so the garbage collector need not track it. Its encoding omits
     fields that have their default, which is how a new field leaves old hashes valid (`nodes.core.hash_chain`).
     """
-
-
-class Kind(IntEnum):
-    """What a transaction is for. The values are those of interbank.v1.TransactionKind.
-
-    ==============  ===============  ================  ====================================================
-    kind            initiator        refers to         effect
-    ==============  ===============  ================  ====================================================
-    PAYMENT         payer            a request, if any moves the amount
-    REFUND          payer            payment, capture, moves it back: its payer is the original's payee
-                                     charge
-    AUTHORIZATION   payer            a request, if any reserves the amount in the payer's account
-    CAPTURE         payee            authorization     moves the amount, and releases the rest
-    VOID            payee, operator  authorization     releases the reservation
-    EXPIRY          gateway          authorization     releases the reservation
-    DEPOSIT         operator                           moves the amount from `THE_BANK` to the payee
-    WITHDRAWAL      operator                           moves the amount from the payer to `THE_BANK`
-    SETTLEMENT      operator         a window's debt   cancels the debt: its payer is the creditor bank
-    FREEZE          operator                           changes the status of the payer's account; so do
-                                                       UNFREEZE and CLOSE. Their amount is 0.
-    OPEN            operator                           creates the payee's account, and moves the amount,
-                                                       which may be 0, from `THE_BANK` to it
-    MANDATE         payer            request           grants a mandate without a first payment
-    CHARGE          payee            an allowance      moves the amount, under a mandate
-    TERMINATION     gateway          a mandate's end   tells the banks that the mandate was revoked
-    REQUEST         merchant                           asks for the amount: the merchant is payer and payee
-    CANCELLATION    merchant         request           ends the request unpaid
-    REQUEST_EXPIRY  gateway          request           ends the request unpaid
-    REVOCATION      payer, payee     a mandate's end   makes the gateway decline the mandate's charges
-    ==============  ===============  ================  ====================================================
-    """
-
-    PAYMENT = 1
-    REFUND = 2
-    AUTHORIZATION = 3
-    CAPTURE = 4
-    VOID = 5
-    EXPIRY = 6
-    DEPOSIT = 7
-    WITHDRAWAL = 8
-    SETTLEMENT = 9
-    FREEZE = 10
-    UNFREEZE = 11
-    CLOSE = 12
-    OPEN = 13
-    MANDATE = 14
-    CHARGE = 15
-    TERMINATION = 16
-    REQUEST = 17
-    CANCELLATION = 18
-    REQUEST_EXPIRY = 19
-    REVOCATION = 20
-
-
-APPROVALS = frozenset({Kind.PAYMENT, Kind.AUTHORIZATION, Kind.MANDATE})
-"""The kinds that pay a payment request if they refer to one."""
-ORDERED_BY_PAYER = APPROVALS | {Kind.REFUND}
-GATEWAY_ONLY = frozenset({Kind.REQUEST, Kind.CANCELLATION, Kind.REQUEST_EXPIRY, Kind.REVOCATION})
-"""The kinds in which no bank takes part. They are recorded only if they commit."""
-RELEASES = frozenset({Kind.VOID, Kind.EXPIRY})
-ENDINGS = RELEASES | {Kind.CAPTURE}
-"""The kinds that end an authorization."""
-STATUS_CHANGES = frozenset({Kind.FREEZE, Kind.UNFREEZE, Kind.CLOSE})
-TRANSFERS = frozenset({
-    Kind.PAYMENT, Kind.REFUND, Kind.CAPTURE, Kind.CHARGE,
-    Kind.DEPOSIT, Kind.WITHDRAWAL, Kind.SETTLEMENT, Kind.OPEN,
-})  # fmt: skip
-"""The kinds that move their amount from the payer to the payee."""
-REFUNDABLE = frozenset({Kind.PAYMENT, Kind.CAPTURE, Kind.CHARGE})
-WITHOUT_POSTING = GATEWAY_ONLY | {Kind.MANDATE, Kind.TERMINATION}
-"""The kinds that change no account."""
-assert sorted([*TRANSFERS, *RELEASES, *STATUS_CHANGES, *WITHOUT_POSTING, Kind.AUTHORIZATION]) == [*Kind], (
-    "each kind has one effect"
-)
-
-
-def is_valid_amount(kind: Kind, amount_minor: int) -> bool:
-    """Return whether an amount is positive, except that some kinds have none, and an OPEN or a REQUEST may."""
-    if kind in (Kind.OPEN, Kind.REQUEST):
-        return amount_minor >= 0
-    return amount_minor == 0 if kind in STATUS_CHANGES or kind in WITHOUT_POSTING else amount_minor > 0
 
 
 class Outcome(IntEnum):
@@ -315,13 +237,11 @@ class Decision(Record, frozen=True):
     def is_visible_to(self, user: str) -> bool:
         """Return whether ``user`` sees it. Its initiator always does, and its payer and payee if it committed.
 
-        No customer sees an OPEN, whose amount is the balance with which the account's statements begin.
+        The payer and the payee do not see a kind that is `HIDDEN`.
         """
         transaction = self.transaction
         return user == transaction.initiator or (
-            self.is_committed
-            and user in (transaction.payer, transaction.payee)
-            and transaction.kind is not Kind.OPEN
+            self.is_committed and user in (transaction.payer, transaction.payee) and transaction.kind not in HIDDEN
         )
 
 

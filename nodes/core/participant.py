@@ -35,6 +35,14 @@ from types import MappingProxyType
 from msgspec.structs import replace
 
 from nodes.core.followups import Followups, add_followup, check_deadline, check_followup
+from nodes.core.kinds import (
+    ACCOUNT_OPERATIONS,
+    APPROVALS,
+    BLOCKED_ONLY_BY_CLOSURE,
+    ENDINGS,
+    NEVER_BLOCKED,
+    RELEASES,
+)
 from nodes.core.ledger import (
     BALANCE_MAX,
     Account,
@@ -47,10 +55,6 @@ from nodes.core.ledger import (
 )
 from nodes.core.mandates import ENDS_AT_MAX_US, allowance_key, end_key
 from nodes.core.models import (
-    APPROVALS,
-    ENDINGS,
-    RELEASES,
-    STATUS_CHANGES,
     THE_BANK,
     AttemptKey,
     AttemptRecord,
@@ -250,11 +254,11 @@ class Participant:
 
     def _check_status(self, kind: Kind, debit: Account, credit: Account) -> Reason:
         ledger = self.ledger
-        if kind in RELEASES or kind is Kind.TERMINATION:
+        if kind in NEVER_BLOCKED:
             return Reason.NONE
         if debit.status is AccountStatus.CLOSED or debit.name in ledger.closing:
             return Reason.ACCOUNT_CLOSED
-        if debit.status is AccountStatus.FROZEN and kind not in (Kind.FREEZE, Kind.UNFREEZE):
+        if debit.status is AccountStatus.FROZEN and kind not in BLOCKED_ONLY_BY_CLOSURE:
             return Reason.ACCOUNT_FROZEN
         if credit.status is not AccountStatus.ACTIVE or credit.name in ledger.closing:
             return Reason.PAYEE_CANNOT_RECEIVE
@@ -357,8 +361,7 @@ def _check_managed(hold: Hold) -> Reason:
     """Decline what an institution does in its own ledger. There, every account exists without an opening."""
     if hold.kind is _OPEN:
         return Reason.MANAGED_BY_BANK if hold.amount_minor else Reason.ACCOUNT_EXISTS
-    is_managed = hold.kind in STATUS_CHANGES or hold.kind in (Kind.DEPOSIT, Kind.WITHDRAWAL)
-    return Reason.MANAGED_BY_BANK if is_managed else _NO_REASON
+    return Reason.MANAGED_BY_BANK if hold.kind in ACCOUNT_OPERATIONS else _NO_REASON
 
 
 def _check_funds(hold: Hold, debit: Account, credit: Account, incoming_minor: int) -> Reason:

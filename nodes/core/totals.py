@@ -7,11 +7,11 @@ decisions that came after, so neither a restart nor the closing of a window read
 from collections import Counter
 from collections.abc import Iterable
 from datetime import datetime, time, timedelta, tzinfo
-from typing import assert_never
 
 from msgspec import Struct
 
-from nodes.core.models import ENDINGS, GATEWAY_ONLY, Decision, Kind, Transaction
+from nodes.core.kinds import CLEARED, CUSTOMER_TRANSFERS, ENDINGS, GATEWAY_ONLY, SPENDING
+from nodes.core.models import Decision, Kind, Transaction
 
 _PAYMENT = Kind.PAYMENT
 _DAY_MAX_US = 30 * 3600 * 1_000_000
@@ -88,16 +88,15 @@ class Totals(Struct):
                 self._reserve(transaction, -amount_minor - transaction.released_minor)
             elif kind in GATEWAY_ONLY:
                 self.has_checkout = True
-            # A tampered decision, which the audit must report, can have any number as its kind.
-            if not isinstance(kind, Kind) or not _is_cleared(kind):
+            if kind not in CLEARED:
                 return
         payer_bank, payee_bank, net_debit = transaction.payer_bank, transaction.payee_bank, self.net_debit
         if payer_bank != payee_bank:
             net_debit[payer_bank] = net_debit.get(payer_bank, 0) + amount_minor
             net_debit[payee_bank] = net_debit.get(payee_bank, 0) - amount_minor
-        if kind is _PAYMENT or kind in (Kind.CAPTURE, Kind.CHARGE):
+        if kind is _PAYMENT or kind in SPENDING:
             self.spent[transaction.payer] = self.spent.get(transaction.payer, 0) + amount_minor
-        elif kind is Kind.SETTLEMENT:
+        elif kind not in CUSTOMER_TRANSFERS:
             return
         try:
             flow = self.flows[payer_bank][payee_bank]
@@ -116,18 +115,3 @@ class Totals(Struct):
 def api_key_spender(transaction: Transaction) -> str:
     """Return the name under which the API key of a transaction is counted. No user can have it."""
     return f"{transaction.payer}/{transaction.api_key_id}"
-
-
-def _is_cleared(kind: Kind) -> bool:
-    """Return whether a kind changes what the payer's bank owes the payee's, if those are two banks."""
-    match kind:
-        case Kind.PAYMENT | Kind.REFUND | Kind.CAPTURE | Kind.CHARGE | Kind.SETTLEMENT:
-            return True
-        case Kind.AUTHORIZATION | Kind.VOID | Kind.EXPIRY | Kind.DEPOSIT | Kind.WITHDRAWAL:
-            return False
-        case Kind.FREEZE | Kind.UNFREEZE | Kind.CLOSE | Kind.OPEN | Kind.MANDATE | Kind.TERMINATION:
-            return False
-        case Kind.REQUEST | Kind.CANCELLATION | Kind.REQUEST_EXPIRY | Kind.REVOCATION:
-            return False
-        case _:
-            assert_never(kind)

@@ -24,26 +24,25 @@ from collections.abc import Iterable, Mapping
 from hashlib import sha256
 
 from interbank.connector import CLEARING, OWN_ACCOUNTS, SETTLEMENT, SUSPENSE, UNAPPLIED, Transfer
+from nodes.core.kinds import NEVER_BLOCKED, NEW_DEBITS, RELEASES, TRANSFERS
 from nodes.core.ledger import Account, Hold, counterparty_bank
-from nodes.core.models import RELEASES, TRANSFERS, Kind
 from nodes.core.validation import format_payment_id
 
-_DEBITED_FIRST = frozenset({Kind.PAYMENT, Kind.REFUND, Kind.CHARGE, Kind.AUTHORIZATION})
 _CORRECTION = "correction"
 _IN_PLACE_OF = " in place of "
 
 
 def accounts_to_look_up(hold: Hold) -> list[str]:
     """Return the customers whose accounts must be active for a yes vote, unless a debit will show that."""
-    if hold.kind in RELEASES or hold.kind is Kind.TERMINATION:
+    if hold.kind in NEVER_BLOCKED:
         return []
-    names = [hold.credit_account] if hold.kind in _DEBITED_FIRST else [hold.debit_account, hold.credit_account]
+    names = [hold.credit_account] if hold.kind in NEW_DEBITS else [hold.debit_account, hold.credit_account]
     return [name for name in names if is_customer(name)]
 
 
 def is_debited_first(hold: Hold) -> bool:
     """Return whether a yes vote needs `debit_of`."""
-    return hold.kind in _DEBITED_FIRST and is_customer(hold.debit_account)
+    return hold.kind in NEW_DEBITS and is_customer(hold.debit_account)
 
 
 def debit_of(hold: Hold, generation: str) -> Transfer:

@@ -25,23 +25,28 @@ from interbank.names import (
     split_account,
 )
 from interbank.sanitize import is_one_line, validate_memo
+from nodes.core.kinds import (
+    APPROVALS,
+    FROM_BANK,
+    GATEWAY_ONLY,
+    MANDATE_ENDINGS,
+    MANDATE_USES,
+    NEED_REFERENCE,
+    TO_BANK,
+    is_valid_amount,
+)
 from nodes.core.ledger import Entry, Hold
 from nodes.core.mandates import are_valid_terms, end_key
 from nodes.core.models import (
-    APPROVALS,
     BY_GATEWAY,
     BY_OPERATOR,
-    ENDINGS,
-    GATEWAY_ONLY,
     PAYMENT_ID_BYTES,
-    STATUS_CHANGES,
     THE_BANK,
     AttemptRecord,
     IdempotencyKey,
     Kind,
     Prepare,
     Transaction,
-    is_valid_amount,
 )
 
 EPOCH_MAX = 2**63 - 1
@@ -62,7 +67,6 @@ _TERMS = attrgetter(
     "reference", "other_initiator", "expires_at_us", "released_minor", "is_remainder", "mandate", "mandate_terms"
 )
 _NO_TERMS = None, "", 0, 0, False, None, None
-_FOLLOWUPS = ENDINGS | {Kind.REFUND, Kind.SETTLEMENT, Kind.MANDATE, Kind.CHARGE, Kind.TERMINATION}
 _NOT_USERS = frozenset({BY_OPERATOR, BY_GATEWAY})
 _CACHED_USERS_MAX = 100_000
 _valid_users: set[str] = set()
@@ -237,8 +241,7 @@ def validate_prepares(bank: str, prepares: Sequence[Prepare]) -> None:
 def _validate_terms(transaction: Transaction) -> None:
     """Require the fields of the transaction's kind, and no others."""
     kind, amount_minor, released_minor = transaction.kind, transaction.amount_minor, transaction.released_minor
-    is_from_bank = kind in (Kind.DEPOSIT, Kind.OPEN, Kind.SETTLEMENT)
-    is_to_bank = kind in (Kind.WITHDRAWAL, Kind.SETTLEMENT) or kind in STATUS_CHANGES
+    is_from_bank, is_to_bank = kind in FROM_BANK, kind in TO_BANK
     is_valid = (
         (transaction.payer == THE_BANK if is_from_bank else is_user_name(transaction.payer))
         and (transaction.payee == THE_BANK if is_to_bank else is_user_name(transaction.payee))
@@ -262,9 +265,9 @@ def has_references_of_kind(record: Transaction | Hold | Entry) -> bool:
     is_approval = kind in APPROVALS and reference is not None
     return (
         kind not in GATEWAY_ONLY
-        and (is_approval or (reference is not None) == (kind in _FOLLOWUPS))
-        and (mandate is not None) == (kind in (Kind.CHARGE, Kind.TERMINATION))
-        and (mandate is None or kind is Kind.CHARGE or reference == end_key(mandate))
+        and (is_approval or (reference is not None) == (kind in NEED_REFERENCE))
+        and (mandate is not None) == (kind in MANDATE_USES)
+        and (mandate is None or kind not in MANDATE_ENDINGS or reference == end_key(mandate))
         and (kind is not Kind.MANDATE if terms is None else is_approval and are_valid_terms(terms))
     )
 

@@ -18,6 +18,7 @@ from nodes.core.coordinator import (
     PendingAttempt,
     RecordConflict,
 )
+from nodes.core.kinds import FUNDING, TRAITS
 from nodes.core.models import BY_OPERATOR, LOST_MEMO, AttemptKey, Decision, IdempotencyKey, Kind, Transaction
 from nodes.core.validation import ProtocolError, ValidationError, format_payment_id, parse_payment_id
 from nodes.rpc.errors import (
@@ -64,8 +65,8 @@ def format_mandate_id(mandate: IdempotencyKey) -> str:
 
 
 def public_kind(transaction: Transaction) -> Kind:
-    """Return the kind that customers see. A charge is a payment, which clients of release 1.0 understand."""
-    return Kind.PAYMENT if transaction.kind is Kind.CHARGE else transaction.kind
+    """Return the kind that customers see."""
+    return TRAITS[transaction.kind].shown_as or transaction.kind
 
 
 def metadata_of(transaction: Transaction) -> dict[str, str]:
@@ -77,10 +78,7 @@ def payment_to_proto(record: Decision | PendingAttempt, user: str) -> payment_pb
     """Encode a decided or in-flight transaction, as ``user`` sees it, who may be `BY_OPERATOR`."""
     transaction = record.transaction
     # Why an account was frozen is not for its owner to read.
-    is_secret = transaction.other_initiator == BY_OPERATOR != user and transaction.kind not in (
-        Kind.DEPOSIT,
-        Kind.WITHDRAWAL,
-    )
+    is_secret = transaction.other_initiator == BY_OPERATOR != user and transaction.kind not in FUNDING
     kind = transaction.kind if user == BY_OPERATOR else public_kind(transaction)
     message = payment_pb2.Payment(
         payment_id=format_payment_id(transaction.payment_id),

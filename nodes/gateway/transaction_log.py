@@ -21,7 +21,8 @@ from typing import cast
 import msgspec
 
 from nodes.common.errors import ConfigError, print_error
-from nodes.core.models import GATEWAY_ONLY, Decision, IdempotencyKey, Kind, Outcome, Reason, Transaction
+from nodes.core.kinds import GATEWAY_ONLY
+from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Reason, Transaction
 from nodes.core.settlement import window_number
 from nodes.core.validation import ValidationError, format_payment_id, parse_payment_id
 from nodes.storage.interface import Follower, GatewayStore

@@ -13,7 +13,8 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from nodes.core.hash_chain import HashChain
-from nodes.core.models import GATEWAY_ONLY, Decision, Kind, Transaction
+from nodes.core.kinds import GATEWAY_ONLY
+from nodes.core.models import Decision, Kind, Transaction
 from nodes.core.payment_requests import is_approval_of
 from nodes.recovery.logs import GatewayLogs
 from nodes.storage.copy import pages

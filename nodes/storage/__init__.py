@@ -4,6 +4,8 @@ interface     what the nodes, audit, backup and recovery require of a database
 columns       how records become rows, in both implementations
 hold_batch    how a bank's holds do
 gateway_rows  how open authorizations, running totals and settlement windows do
+kind_conditions
+              the SQL conditions that select kinds of transaction
 registry      the tables of users and admitted banks, on either database; `registry_change` chains a change
 copy          writes a node's records into an empty store of any kind
 verify        checks a store of any kind at startup

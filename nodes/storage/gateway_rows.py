@@ -5,36 +5,37 @@ from zlib import crc32
 
 from msgspec import DecodeError, Struct, json
 
-from nodes.core.models import APPROVALS, ENDINGS, Decision, IdempotencyKey, Kind
+from nodes.core.kinds import ENDINGS, GATEWAY_ONLY, MANDATE_ENDINGS, REQUEST_ENDINGS
+from nodes.core.models import Decision, IdempotencyKey, Kind
 from nodes.core.settlement import Window
 from nodes.core.totals import Totals
+from nodes.storage.kind_conditions import sql_list
 
 _PAYMENT = Kind.PAYMENT
+_ENDS_A_ROW = REQUEST_ENDINGS | ENDINGS | (MANDATE_ENDINGS - GATEWAY_ONLY)
 
 READ_TOTALS = "SELECT sums, checksum, (SELECT coalesce(max(sequence), 0) FROM decision) FROM totals"
 READ_WINDOWS = "SELECT entry, number, record FROM settlement_window ORDER BY entry, number"
-COUNT_WRONG_DUE_ROWS = """
+COUNT_WRONG_DUE_ROWS = f"""
 SELECT count(*) FROM (
     SELECT 1 FROM (
         SELECT * FROM (
             SELECT payment_id, payer, sequence, expires_at_us, payer_bank, payee_bank FROM decision
-            WHERE kind = 3 AND outcome = 2
+            WHERE kind = {Kind.AUTHORIZATION} AND outcome = 2
             UNION ALL SELECT payment_id, payer, sequence, expires_at_us, '', '' FROM decision
-            WHERE kind = 17 AND outcome = 2 AND expires_at_us > 0
+            WHERE kind = {Kind.REQUEST} AND outcome = 2 AND expires_at_us > 0
             UNION ALL SELECT reference_id, reference_payer, sequence, 0, payer_bank, payee_bank FROM decision
-            WHERE kind = 20 AND outcome = 2
+            WHERE kind = {Kind.REVOCATION} AND outcome = 2
         ) AS original WHERE NOT EXISTS (
             SELECT 1 FROM decision WHERE reference_id = original.payment_id AND reference_payer = original.payer
-                AND outcome = 2 AND sequence > original.sequence AND kind IN (1, 3, 4, 5, 6, 14, 16, 18, 19)
+                AND outcome = 2 AND sequence > original.sequence AND kind IN {sql_list(_ENDS_A_ROW)}
         )
         UNION ALL SELECT * FROM open_authorization
     ) AS either GROUP BY payment_id, payer, sequence, expires_at_us, payer_bank, payee_bank HAVING count(*) <> 2
 ) AS wrong
-"""
+"""  # noqa: S608
 """The `DueRow` values that follow from the decisions or are in their table, but not both."""
 WRONG_DUE_ROWS = "its table open_authorization does not match the decisions"
-
-_ENDS_A_ROW = APPROVALS | ENDINGS | {Kind.TERMINATION, Kind.CANCELLATION, Kind.REQUEST_EXPIRY}
 
 
 class DueRow(Struct):

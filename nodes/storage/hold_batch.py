@@ -9,8 +9,9 @@ from zlib import crc32
 
 from msgspec import DecodeError, json
 
+from nodes.core.kinds import is_valid_amount
 from nodes.core.ledger import Hold
-from nodes.core.models import PAYMENT_ID_BYTES, is_valid_amount
+from nodes.core.models import PAYMENT_ID_BYTES
 
 _encode = json.Encoder().encode
 _decode = json.Decoder(list[Hold]).decode

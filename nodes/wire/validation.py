@@ -13,21 +13,22 @@ from interbank.money import EXPONENTS
 from interbank.names import is_bank_name, is_user_name
 from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import payment_pb2
+from nodes.core.kinds import ORDERED_BY_GATEWAY, ORDERED_BY_OPERATOR, TRAITS, is_valid_amount
 from nodes.core.ledger import Entry, Hold, clearing_account, counterparty_bank, paid_in_account
-from nodes.core.models import BY_GATEWAY, BY_OPERATOR, STATUS_CHANGES, Kind, Outcome, is_valid_amount
+from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Kind, Outcome
 from nodes.core.validation import ProtocolError, has_references_of_kind, validate_keys, validate_references
 from nodes.wire.codec import head_from_proto, hold_from_proto, keys_from_proto
 
 _COUNTERPARTIES_MAX = 1000
 _YEAR_9999_US = 253_370_764_800_000_000
 """Python cannot format the year 10000, which rounding or a time zone could reach from late in 9999."""
-_CUSTOMERS_SIDES = {("customer", "customer"), ("customer", "clearing"), ("clearing", "customer")}
-_OPERATORS_SIDES = {
-    **{kind: {("paid-in", "customer")} for kind in (Kind.DEPOSIT, Kind.OPEN)},
-    Kind.SETTLEMENT: {("paid-in", "clearing"), ("clearing", "paid-in")},
-    **{kind: {("customer", "paid-in")} for kind in (Kind.WITHDRAWAL, *STATUS_CHANGES)},
+_SIDES = {
+    "customer to customer": {("customer", "customer"), ("customer", "clearing"), ("clearing", "customer")},
+    "bank to customer": {("paid-in", "customer")},
+    "customer to bank": {("customer", "paid-in")},
+    "bank to bank": {("paid-in", "clearing"), ("clearing", "paid-in")},
 }
-"""The kinds that only an operator orders, with the types of account that they may (debit, credit)."""
+"""The types of account that a bank may (debit, credit), by the ``accounts`` trait of a kind."""
 
 
 def validate_bank_snapshot(bank: str, snapshot: pb.BankSnapshot) -> None:
@@ -141,7 +142,7 @@ def _validate_transfer(record: Entry | Hold) -> None:
         _account_type(record.debit_account, record.currency),
         _account_type(record.credit_account, record.currency),
     )
-    if sides not in _OPERATORS_SIDES.get(kind, _CUSTOMERS_SIDES):
+    if sides not in _SIDES.get(TRAITS[kind].accounts, ()):
         raise ProtocolError("transactions: must debit and credit the accounts of their kind")
     if not is_valid_amount(kind, record.amount_minor):
         raise ProtocolError("transactions: must have an amount, unless their kind has none")
@@ -151,8 +152,8 @@ def _validate_transfer(record: Entry | Hold) -> None:
         has_references_of_kind(record)
         and (record.expires_at_us > 0) == (kind is Kind.AUTHORIZATION)
         and (record.released_minor == 0 or (record.released_minor > 0 and kind is Kind.CAPTURE))
-        and (initiator == BY_GATEWAY) == (kind in (Kind.EXPIRY, Kind.TERMINATION))
-        and ((initiator == BY_OPERATOR) == (kind in _OPERATORS_SIDES) or kind is Kind.VOID)
+        and (initiator == BY_GATEWAY) == (kind in ORDERED_BY_GATEWAY)
+        and (kind in ORDERED_BY_OPERATOR if initiator == BY_OPERATOR else TRAITS[kind].ordered_by != "operator")
     )
     if not has_terms:
         raise ProtocolError("transactions: must have the initiator and the fields of their kind")

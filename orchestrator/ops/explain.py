@@ -21,16 +21,8 @@ from interbank.money import format_money
 from interbank.sanitize import escape_unprintable
 from interbank.v1 import bank_pb2, payment_pb2
 from interbank.v1.operator_pb2 import BankTrace, PaymentTrace
-from nodes.core.models import (
-    BY_OPERATOR,
-    GATEWAY_ONLY,
-    ORDERED_BY_PAYER,
-    STATUS_CHANGES,
-    TRANSFERS,
-    Kind,
-    Outcome,
-    Reason,
-)
+from nodes.core.kinds import GATEWAY_ONLY, ORDERED_BY_PAYER, STATUS_CHANGES, TRANSFERS
+from nodes.core.models import BY_OPERATOR, Kind, Outcome, Reason
 from nodes.core.records import GATEWAY
 from nodes.core.validation import format_payment_id
 from nodes.telemetry.archives import list_logs, read_log

@@ -10,7 +10,8 @@ from math import inf
 from operator import attrgetter
 
 from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, Payment
-from nodes.core.models import GATEWAY_ONLY, Kind, Reason
+from nodes.core.kinds import GATEWAY_ONLY
+from nodes.core.models import Kind, Reason
 from nodes.core.records import GATEWAY
 from orchestrator.ops.explain import CONTEXT_US, REPLICA_SUFFIX, Evidence, Step, TimelineEvent, record_events
 

@@ -8,7 +8,8 @@ from fastapi import APIRouter, Depends, Request, Response
 from interbank import NotFound
 from interbank.names import is_payment_id
 from interbank.v1 import operator_pb2
-from nodes.core.models import GATEWAY_ONLY, WITHOUT_POSTING, Kind, Outcome, Reason
+from nodes.core.kinds import GATEWAY_ONLY, WITHOUT_POSTING
+from nodes.core.models import Kind, Outcome, Reason
 from nodes.http_server.problems import invalid_request
 from orchestrator.ops.explain import Evidence, conclude, make_timeline, read_node_events
 from orchestrator.ops.payments import WITHOUT_PAYER

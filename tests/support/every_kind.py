@@ -10,8 +10,9 @@ from uuid import uuid4
 from msgspec.structs import replace
 
 from nodes.core.followups import capture_of, expiry_of, refund_of, void_of
+from nodes.core.kinds import WITHOUT_POSTING
 from nodes.core.ledger import AccountStatus
-from nodes.core.models import BY_OPERATOR, THE_BANK, WITHOUT_POSTING, Kind, Reason, Transaction
+from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Reason, Transaction
 from nodes.gateway.batch import close_window, store_window
 from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
 

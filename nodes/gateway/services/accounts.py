@@ -8,7 +8,8 @@ from interbank.v1 import account_pb2 as pb
 from interbank.v1 import account_pb2_grpc, payment_pb2
 from nodes.core.coordinator import BankUnknown
 from nodes.core.followups import void_of
-from nodes.core.models import BY_GATEWAY, BY_OPERATOR, STATUS_CHANGES, THE_BANK, Kind, Transaction
+from nodes.core.kinds import FROM_BANK, FUNDING, STATUS_CHANGES
+from nodes.core.models import BY_GATEWAY, BY_OPERATOR, THE_BANK, Kind, Transaction
 from nodes.core.validation import ValidationError, validate_followup
 from nodes.gateway.codec import payment_id_from_request, payment_to_proto, rejection_error
 from nodes.gateway.engine import PaymentEngine
@@ -16,7 +17,6 @@ from nodes.gateway.services.transactions import Submitter, actor_of
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import invalid_fields
 
-_FUNDING = frozenset({Kind.DEPOSIT, Kind.WITHDRAWAL})
 _PAGE_SIZE_MAX = 1000
 
 
@@ -84,10 +84,11 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
 
 def _parse_change(request: pb.ChangeAccountRequest) -> Transaction:
     """Return the transaction that a request describes. A bank would end its stream over a malformed one."""
-    if int(request.kind) not in _FUNDING | STATUS_CHANGES:
-        raise invalid_fields(("kind", "must be DEPOSIT, WITHDRAWAL, FREEZE, UNFREEZE or CLOSE"))
+    if int(request.kind) not in FUNDING | STATUS_CHANGES:
+        *others, last = (kind.name for kind in sorted(FUNDING | STATUS_CHANGES))
+        raise invalid_fields(("kind", f"must be {', '.join(others)} or {last}"))
     kind, account = Kind(request.kind), split_account(request.account)
-    payment_id = _parse_order(request, request.amount_minor if kind in _FUNDING else None)
+    payment_id = _parse_order(request, request.amount_minor if kind in FUNDING else None)
     if account is None:
         raise invalid_fields(("account", "must be an account written user@BANK, such as bob@HDFC"))
     if kind in STATUS_CHANGES and request.amount_minor:
@@ -95,7 +96,7 @@ def _parse_change(request: pb.ChangeAccountRequest) -> Transaction:
     if request.currency not in EXPONENTS:
         raise invalid_fields(("currency", "must be a current ISO 4217 code, such as INR"))
     bank = THE_BANK, account[1]
-    accounts = (*bank, *account) if kind is Kind.DEPOSIT else (*account, *bank)
+    accounts = (*bank, *account) if kind in FROM_BANK else (*account, *bank)
     amount = request.amount_minor, request.currency
     return Transaction(
         payment_id, *accounts, *amount, request.memo, kind, other_initiator=BY_OPERATOR, actor=request.actor

@@ -14,7 +14,8 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from interbank.names import normalize_account, normalize_user
 from interbank.sanitize import validate_memo
 from interbank.v1 import payment_pb2 as pb
-from nodes.core.models import WITHOUT_POSTING, Decision, Kind
+from nodes.core.kinds import FILTERABLE, LISTED
+from nodes.core.models import Decision
 from nodes.core.validation import ValidationError, format_payment_id, parse_payment_id
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import public_kind
@@ -28,8 +29,6 @@ FILTER_STEP = 500
 _STEPS_MAX = 5
 _PAGE_SIZE_DEFAULT, _PAGE_SIZE_MAX = 20, 500
 _SEQUENCE_MAX = 2**63 - 1
-
-_LISTED_KINDS = frozenset(Kind) - WITHOUT_POSTING
 
 _Condition = Callable[[Decision], bool]
 _Item = TypeVar("_Item")
@@ -47,7 +46,7 @@ async def list_payments(
     matches, page = _parse_filter(request.filter, user), pb.ListPaymentsResponse()
 
     async def choose(_: GatewayStore, read: Sequence[Decision]) -> list[Decision]:
-        return [each for each in read if each.transaction.kind in _LISTED_KINDS and matches(each)]
+        return [each for each in read if each.transaction.kind in LISTED and matches(each)]
 
     async def add(store: GatewayStore, found: Sequence[Decision]) -> None:
         page.payments.extend(await describe_payments(store, found, user))
@@ -118,7 +117,7 @@ async def parse_page_token(store: GatewayStore, page_token: str, user: str) -> i
 def _parse_filter(where: pb.PaymentFilter, user: str) -> _Condition:
     """Raise `RpcError` for an invalid condition, because an empty list would be taken to mean "not paid"."""
     kinds, outcome, end_to_end_id = set[int](where.kinds), where.outcome, where.end_to_end_id
-    if not kinds <= _LISTED_KINDS - {Kind.CHARGE}:
+    if not kinds <= FILTERABLE:
         raise invalid_fields(("kinds", "must have only known kinds of transaction that change an account"))
     if outcome not in (pb.OUTCOME_UNSPECIFIED, pb.OUTCOME_COMMITTED, pb.OUTCOME_DECLINED):
         raise invalid_fields(("outcome", "must be committed or declined: the list has no payments in flight"))

@@ -25,7 +25,8 @@ from nodes.core.coordinator import (
     Request,
 )
 from nodes.core.followups import AUTHORIZATION_DEFAULT_S, AUTHORIZATION_MAX_S, capture_of, refund_of, void_of
-from nodes.core.models import GATEWAY_ONLY, Consent, Kind, Transaction
+from nodes.core.kinds import APPROVALS, LISTED
+from nodes.core.models import Consent, Kind, Transaction
 from nodes.core.validation import (
     ValidationError,
     add_creditor_reference,
@@ -372,7 +373,7 @@ async def _find_payment(state: GatewayState, payment_id: bytes, user: str, payer
     for decision in sorted(
         await state.store.decisions_of(payment_id), key=lambda each: each.transaction.initiator != user
     ):
-        is_payment = decision.transaction.kind not in (*GATEWAY_ONLY, Kind.TERMINATION)
+        is_payment = decision.transaction.kind in LISTED | APPROVALS
         if is_payment and decision.is_visible_to(user) and payer in ("", decision.transaction.payer):
             return await describe_payment(state.store, decision, user)
     if (payment_id, user) in coordinator.contradicted:

@@ -17,7 +17,8 @@ from typing import NamedTuple
 from interbank.names import parse_time_zone
 from interbank.v1 import bank_pb2
 from interbank.v1 import feed_pb2 as pb
-from nodes.core.models import TRANSFERS, Decision
+from nodes.core.kinds import TRANSFERS
+from nodes.core.models import Decision
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import payment_to_proto, timestamp_to_proto
 from nodes.gateway.engine import PaymentEngine

@@ -7,16 +7,8 @@ from interbank.names import fold_user, is_user_name
 from interbank.v1 import payment_pb2 as pb
 from nodes.core.consent import fingerprint
 from nodes.core.coordinator import Answer, Decided
-from nodes.core.models import (
-    BY_OPERATOR,
-    REFUNDABLE,
-    WITHOUT_POSTING,
-    Consent,
-    Decision,
-    IdempotencyKey,
-    Kind,
-    Transaction,
-)
+from nodes.core.kinds import REFUNDABLE, RESERVATIONS, WITHOUT_POSTING
+from nodes.core.models import BY_OPERATOR, Consent, Decision, IdempotencyKey, Kind, Transaction
 from nodes.core.validation import ValidationError, annotate, format_payment_id
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.batch import GatewayState
@@ -138,7 +130,7 @@ async def _find_original(
             f"there is no payment {shown}" if user == BY_OPERATOR else f"{user} has received no payment {shown}"
         )
         raise not_found(state, "original_id", message)
-    suitable = REFUNDABLE if kind is Kind.REFUND else {Kind.AUTHORIZATION}
+    suitable = REFUNDABLE if kind is Kind.REFUND else RESERVATIONS
     if kind is Kind.REFUND:
         for authorization in [each.transaction for each in found if each.transaction.kind is Kind.AUTHORIZATION]:
             found += await store.read_followups(authorization.key, 1)

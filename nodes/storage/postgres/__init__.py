@@ -19,6 +19,7 @@ from typing import Self, cast
 from nodes.common.location import PostgresLocation
 from nodes.core.records import GATEWAY, BankRecords, GatewayRecords
 from nodes.storage.interface import BankStore, Database, DatabaseError, DatabaseInUse, GatewayStore, Store
+from nodes.storage.kind_conditions import IS_NOT_OPEN
 from nodes.storage.postgres import schema
 from nodes.storage.postgres.connection import Connection
 from nodes.storage.postgres.executor import PostgresExecutor
@@ -26,7 +27,7 @@ from nodes.storage.postgres.gateway import unknown_banks
 from nodes.storage.postgres.lease import FOLLOWER_TIMEOUT_S, PostgresFollower, await_expiry, in_use
 from nodes.storage.postgres.reader import bank_records, block_on, gateway_records
 
-_HAS_PAYMENTS = "SELECT true FROM journal WHERE payment_id > '' AND outcome = 2 AND kind <> 13 LIMIT 1"
+_HAS_PAYMENTS = f"SELECT true FROM journal WHERE payment_id > '' AND outcome = 2 AND {IS_NOT_OPEN} LIMIT 1"
 _RETIRE = """
 UPDATE lease SET holder = '', renewals = renewals + 1 WHERE renewals = {renewals};
 IF NOT FOUND THEN RAISE 'a replica has taken the lease: stop all replicas first'; END IF;

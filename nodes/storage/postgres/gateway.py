@@ -21,6 +21,7 @@ from nodes.storage.interface import (
     Session,
     SessionChanges,
 )
+from nodes.storage.kind_conditions import HAS_BANKS, IS_NOT_REQUEST, IS_OPEN, IS_SHOWN
 from nodes.storage.postgres.connection import Connection
 from nodes.storage.postgres.store import PostgresStore
 from nodes.storage.postgres.tables import (
@@ -54,14 +55,14 @@ WHERE sequence = ANY (ARRAY(
      AND (initiator = '' OR outcome = 2) ORDER BY payer {order}, sequence {order} LIMIT $3)
     UNION ALL
     (SELECT sequence FROM decision WHERE payee {stop} $1 AND (payee, sequence) {start} ($1, $2)
-     AND outcome = 2 AND kind <> 13 ORDER BY payee {order}, sequence {order} LIMIT $3)
+     AND outcome = 2 AND {is_shown} ORDER BY payee {order}, sequence {order} LIMIT $3)
     UNION ALL
     (SELECT sequence FROM decision WHERE initiator {stop} $1 AND (initiator, sequence) {start} ($1, $2)
      AND initiator <> '' ORDER BY initiator {order}, sequence {order} LIMIT $3)
 )) ORDER BY sequence {order} LIMIT $3
 """
-_HISTORY_BEFORE = _HISTORY.format(start="<", stop=">=", order="DESC")
-_HISTORY_AFTER = _HISTORY.format(start=">", stop="<=", order="ASC")
+_HISTORY_BEFORE = _HISTORY.format(start="<", stop=">=", order="DESC", is_shown=IS_SHOWN)
+_HISTORY_AFTER = _HISTORY.format(start=">", stop="<=", order="ASC", is_shown=IS_SHOWN)
 _SEARCH = """
 WHERE sequence > $1 AND sequence <= $2 AND $3::bigint IN (0, outcome) AND $4::bigint IN (0, kind)
 AND $5::text IN ('', payer_bank, payee_bank) AND decided_at_us >= $6 AND ($7::bigint = 0 OR decided_at_us < $7)
@@ -78,13 +79,15 @@ WHERE sequence = ANY (ARRAY(
     ORDER BY expires_at_us, sequence LIMIT $3
 )) ORDER BY expires_at_us, sequence
 """
-_MANDATES = """
+_MANDATES = f"""
 WHERE sequence = ANY (ARRAY(
     (SELECT sequence FROM decision WHERE payer >= $1 AND (payer, sequence) < ($1, $2)
-     AND mandate_terms IS NOT NULL AND outcome <> 3 AND kind <> 17 ORDER BY payer DESC, sequence DESC LIMIT $3)
+     AND mandate_terms IS NOT NULL AND outcome <> 3 AND {IS_NOT_REQUEST}
+     ORDER BY payer DESC, sequence DESC LIMIT $3)
     UNION ALL
     (SELECT sequence FROM decision WHERE payee >= $1 AND (payee, sequence) < ($1, $2)
-     AND mandate_terms IS NOT NULL AND outcome <> 3 AND kind <> 17 ORDER BY payee DESC, sequence DESC LIMIT $3)
+     AND mandate_terms IS NOT NULL AND outcome <> 3 AND {IS_NOT_REQUEST}
+     ORDER BY payee DESC, sequence DESC LIMIT $3)
 )) ORDER BY sequence DESC LIMIT $3
 """
 _END_DUE_ROWS = """
@@ -93,10 +96,10 @@ AND ((payment_id, payer) IN (SELECT * FROM unnest(?::bytea[], ?::text[]))) IS TR
 """
 """IS TRUE makes it a filter. As a join, planned for an empty table, it could walk the whole index."""
 _SAVE_TOTALS = "UPDATE totals SET sums = ?, checksum = ? FROM fence"
-_COMMITTED = """
+_COMMITTED = f"""
 SELECT payment_id, coalesce(nullif(initiator, ''), payer), epoch
 FROM (SELECT * FROM decision WHERE sequence > $2 AND sequence <= $3 ORDER BY sequence DESC OFFSET 0) AS decision
-WHERE outcome = 2 AND $1 IN (payer_bank, payee_bank) AND kind <> $4 AND kind NOT BETWEEN 17 AND 20 LIMIT 1
+WHERE outcome = 2 AND $1 IN (payer_bank, payee_bank) AND kind <> $4 AND {HAS_BANKS} LIMIT 1
 """
 """The newest committed attempt of a bank within a range of sequences, except those of one kind."""
 _EPOCHS = """
@@ -198,7 +201,7 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
 
     async def opens_of(self, user: str) -> list[Decision]:
         # Sorted here, because with ORDER BY the planner could walk the primary key.
-        found = await DECISION.select(self._connection, "WHERE kind = 13 AND payee = $1", user)
+        found = await DECISION.select(self._connection, f"WHERE {IS_OPEN} AND payee = $1", user)
         return sorted(found, key=attrgetter("sequence"))
 
     async def read_followups(self, reference: IdempotencyKey, limit: int) -> list[Decision]:

@@ -18,6 +18,7 @@ from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import Account, Entry, Hold, JournalSums, LedgerChanges, check_accounts
 from nodes.core.models import AttemptKey, IdempotencyKey
 from nodes.storage.interface import BankStore, DatabaseError
+from nodes.storage.kind_conditions import IS_NOT_OPEN
 from nodes.storage.sqlite.database import closing_if_unusable, open_database
 from nodes.storage.sqlite.holds import HoldTable, read_holds
 from nodes.storage.sqlite.integrity import quick_check
@@ -195,5 +196,5 @@ class SqliteBankStore(SqliteStore, BankStore):
 
 def has_payments(connection: apsw.Connection) -> bool:
     """Return whether a ledger has a committed payment, beyond opening its accounts."""
-    query = "SELECT 1 FROM journal WHERE payment_id > x'' AND outcome = 2 AND kind <> 13 LIMIT 1"
+    query = f"SELECT 1 FROM journal WHERE payment_id > x'' AND outcome = 2 AND {IS_NOT_OPEN} LIMIT 1"  # noqa: S608
     return bool(connection.execute(query).get)

@@ -26,6 +26,7 @@ from nodes.storage.interface import (
     Session,
     SessionChanges,
 )
+from nodes.storage.kind_conditions import HAS_BANKS, IS_NOT_OPEN, IS_NOT_REQUEST, IS_OPEN
 from nodes.storage.registry import RegistryReader
 from nodes.storage.sqlite.database import closing_if_unusable, open_database
 from nodes.storage.sqlite.history_index import HistoryIndex
@@ -47,11 +48,11 @@ from nodes.storage.verify import check_decisions, require_untampered
 
 _OUTCOME = attrgetter("outcome")
 _PAYMENT_ID = attrgetter("transaction.payment_id")
-_NEWEST_COMMITTED = """
+_NEWEST_COMMITTED = f"""
 SELECT payment_id, ordered_by, epoch FROM decision
 WHERE sequence > (SELECT max(sequence) FROM decision) - 10000 AND outcome = 2 AND ? IN (payer_bank, payee_bank)
-AND kind NOT BETWEEN 17 AND 20 ORDER BY sequence DESC LIMIT 1
-"""
+AND {HAS_BANKS} ORDER BY sequence DESC LIMIT 1
+"""  # noqa: S608
 _NEWEST_DECISION_EPOCH = """
 SELECT coalesce((
     SELECT epoch FROM decision
@@ -72,17 +73,17 @@ WHERE sequence IN (
     ORDER BY expires_at_us, sequence LIMIT ?3
 ) ORDER BY expires_at_us, sequence
 """
-_MANDATES = """
+_MANDATES = f"""
 WHERE sequence IN (
     SELECT * FROM (
         SELECT sequence FROM decision WHERE payer = ?1 AND sequence < ?2
-        AND mandate_terms IS NOT NULL AND outcome = 2 AND kind <> 17 ORDER BY sequence DESC LIMIT ?3
+        AND mandate_terms IS NOT NULL AND outcome = 2 AND {IS_NOT_REQUEST} ORDER BY sequence DESC LIMIT ?3
     ) UNION ALL SELECT * FROM (
         SELECT sequence FROM decision WHERE payee = ?1 AND sequence < ?2
-        AND mandate_terms IS NOT NULL AND outcome = 2 AND kind <> 17 ORDER BY sequence DESC LIMIT ?3
+        AND mandate_terms IS NOT NULL AND outcome = 2 AND {IS_NOT_REQUEST} ORDER BY sequence DESC LIMIT ?3
     )
 ) ORDER BY sequence DESC LIMIT ?3
-"""
+"""  # noqa: S608
 
 
 class SqliteGatewayStore(SqliteStore, GatewayStore):
@@ -221,7 +222,7 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
         return sorted(found, key=attrgetter("sequence"))
 
     async def opens_of(self, user: str) -> list[Decision]:
-        return DECISION.select(self._connection, "WHERE kind = 13 AND payee = ? ORDER BY sequence", user)
+        return DECISION.select(self._connection, f"WHERE {IS_OPEN} AND payee = ? ORDER BY sequence", user)
 
     async def read_followups(self, reference: IdempotencyKey, limit: int) -> list[Decision]:
         return DECISION.select(self._connection, f"WHERE {FOLLOWS} ORDER BY sequence LIMIT ?", *reference, limit)
@@ -287,8 +288,8 @@ def unknown_banks(connection: apsw.Connection, known: Collection[str], *, paid: 
     An OPEN is not one. For each bank, this scans the decisions until it finds one.
     """
     has_paid = (
-        "SELECT EXISTS (SELECT 1 FROM decision WHERE ? IN (payer_bank, payee_bank) AND outcome = 2 AND kind <> 13"
-        " AND kind NOT BETWEEN 17 AND 20)"
+        "SELECT EXISTS (SELECT 1 FROM decision WHERE ? IN (payer_bank, payee_bank) AND outcome = 2"  # noqa: S608
+        f" AND {IS_NOT_OPEN} AND {HAS_BANKS})"
     )
     unknown = [name for (name,) in connection.execute("SELECT name FROM bank ORDER BY name") if name not in known]
     return [name for name in unknown if connection.execute(has_paid, (name,)).get == paid]

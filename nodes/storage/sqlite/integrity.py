@@ -8,6 +8,7 @@ of a second; an audit of the files checks everything. Every function returns its
 import apsw
 
 from nodes.storage.gateway_rows import COUNT_WRONG_DUE_ROWS, WRONG_DUE_ROWS
+from nodes.storage.kind_conditions import IS_SHOWN
 from nodes.storage.sqlite.schema import Schema, check_schema
 
 _FULL_CHECK_PAGES_MAX = 3_000
@@ -23,21 +24,21 @@ SELECT coalesce(sum(outcome = 2), 0), coalesce(sum(outcome = 3), 0), coalesce(ma
 ), 0) FROM decision
 """
 """(committed, declined, newest epoch). The epoch of a heuristic decision can be ahead of the gateway's."""
-_COMPARE_HISTORY_INDEX = """
+_COMPARE_HISTORY_INDEX = f"""
 WITH progress (until) AS (SELECT max(sequence) FROM history_progress), listed AS (
     SELECT sequence, CASE user WHEN ordered_by THEN 0 WHEN payer THEN 1 ELSE 2 END AS role,
-        (user = ordered_by OR user IN (payer, payee) AND outcome = 2 AND kind <> 13)
+        (user = ordered_by OR user IN (payer, payee) AND outcome = 2 AND {IS_SHOWN})
         AND (key > 0 OR value = first_sequence) AS is_right
     FROM history, json_each(sequences) LEFT JOIN decision ON sequence = value
 )
 SELECT
     (SELECT coalesce(sum(
-        1 + (outcome = 2 AND kind <> 13) * ((payer <> ordered_by) + (payee NOT IN (payer, ordered_by)))
+        1 + (outcome = 2 AND {IS_SHOWN}) * ((payer <> ordered_by) + (payee NOT IN (payer, ordered_by)))
      ), 0) FROM decision, progress WHERE sequence <= until)
         - count(DISTINCT 3 * sequence + role) FILTER (WHERE is_right AND sequence <= until),
     count(*) FILTER (WHERE is_right IS NOT TRUE)
 FROM listed, progress
-"""
+"""  # noqa: S608
 """(missing items, items of a user who is not a party to the payment)."""
 
 

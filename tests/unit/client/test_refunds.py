@@ -21,7 +21,7 @@ from interbank import (
 from interbank.names import payment_id_from_key
 from interbank.v1 import checkout_pb2
 from interbank.v1 import payment_pb2 as pb
-from nodes.core.models import TRANSFERS
+from nodes.core.kinds import TRANSFERS
 from tests.unit.client.test_retry import ACCOUNTS, ID, TLS
 
 DONE = pb.RefundResponse(payment=pb.Payment(outcome=pb.OUTCOME_COMMITTED), replayed=True)

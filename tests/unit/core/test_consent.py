@@ -107,5 +107,5 @@ def test_the_fingerprint_never_changes():
 def test_a_kind_without_a_rule_is_not_given_to_the_operator():
     unknown = replace(PAYMENT, kind=max(Kind) + 1, other_initiator=BY_OPERATOR)
     evidence = Consent("token", fingerprint(unknown), 1_500)
-    with pytest.raises(AssertionError):
+    with pytest.raises(KeyError):
         has_consent(unknown, evidence, replace(CLAIMS, user=BY_OPERATOR))
