@@ -15,7 +15,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from nodes.core.hash_chain import HashChain
-from nodes.core.models import Decision, Kind
+from nodes.core.kinds import CUSTOMER_TRANSFERS
+from nodes.core.models import Decision
 from nodes.core.records import RECORDS_PAGE
 from nodes.core.settlement import Debt, Window, Windows, debt_of
 from nodes.core.totals import Totals
@@ -23,8 +24,6 @@ from nodes.gateway.batch import cancelled_debts
 from nodes.recovery.logs import Confirmation, GatewayLogs
 from nodes.recovery.rules import RebuiltRecords, recover_windows
 from nodes.storage.interface import GatewayChanges, GatewayStore
-
-_REPORTED = Kind.PAYMENT, Kind.CAPTURE, Kind.REFUND
 
 
 class RestoredWindows(Struct):
@@ -73,7 +72,7 @@ async def _close_again(
         while report := reports.get((current.number, current.opened_at_us)):
             missing += _count_transfers(report)
             while decision:
-                is_transfer = decision.is_committed and decision.transaction.kind in _REPORTED
+                is_transfer = decision.is_committed and decision.transaction.kind in CUSTOMER_TRANSFERS
                 if not missing and (is_transfer or decision.sequence > max(report.until, current.after)):
                     break
                 if is_transfer:

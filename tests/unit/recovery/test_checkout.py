@@ -1,6 +1,8 @@
 """Requests and mandates are known to the audit, and outlast the loss of any database."""
 
 import shutil
+from functools import partial
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -9,6 +11,8 @@ from nodes.core import mandates
 from nodes.core.coordinator import IdempotencyConflict
 from nodes.core.models import DecisionMessage, Kind, Prepare, Reason
 from nodes.core.payment_requests import cancellation_of
+from nodes.gateway.audit_log import PaymentAuditLog
+from nodes.gateway.batch import close_window
 from nodes.gateway.services.events import read_events
 from nodes.recovery.checkout import restore_checkout
 from nodes.recovery.logs import GatewayLogs
@@ -53,6 +57,25 @@ def test_a_rebuilt_cluster_behaves_like_the_original_except_that_lost_links_expi
         else:
             rebuild_bank(paths, node, dict.fromkeys(("alice", "bob"), OPENING_MINOR))
     assert_checkout_behaves_like(history, tmp_path, has_links="gateway" not in lost)
+
+
+def test_a_recovery_restores_the_window_that_contains_a_charge_and_the_windows_after_it(tmp_path):
+    cluster = InProcessCluster(tmp_path)
+    audit_log = PaymentAuditLog(tmp_path / "audit.log", clock=lambda: cluster.now_us / 1e6)
+    record = partial(audit_log.record_closing, SimpleNamespace(audit_fields={}))
+    assert reason_of(cluster.submit(charge(cluster, grant(cluster), 60))) is Reason.NONE
+    closed = []
+    for _ in range(2):
+        cluster.pay(5)
+        closed.append(complete(close_window(cluster.gateway, "priya", cluster.now_us, record)))
+    write_log(cluster, tmp_path), audit_log.close(), cluster.stop()
+    cluster.paths["gateway"].unlink()
+    assert rebuild_gateway(cluster.paths, log_folders=[tmp_path]).lost_windows == []
+    cluster = restart(cluster)
+    restored = cluster.gateway.windows.closed.values()
+    cluster.stop()
+    assert [window.flows for window in restored] == [window.flows for window in closed]
+    assert cluster.audit().findings == []
 
 
 def test_without_any_log_the_banks_still_know_what_was_paid_charged_and_terminated(history, tmp_path):
