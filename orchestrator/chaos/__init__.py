@@ -3,5 +3,6 @@
 run          `cluster chaos run`: the `nemesis` injects a seeded schedule of faults under load
 failpoints   `cluster chaos crash`: the registry of failpoints, and a crash at one of them
 bench        `cluster bench`: throughput, latency and cost
+preload      the program that writes a history of payments before a benchmark starts
 demo         `cluster demo`: one payment that survives the crash of a bank
 """

@@ -158,7 +158,7 @@ def _preload(cluster: TempCluster, load: BenchLoad) -> None:
         cluster.config.users.write_text(json.dumps({"users": users}))
         return
     command = module_command(
-        "nodes.recovery.preload",
+        "orchestrator.chaos.preload",
         payees=load.payees,
         payments=load.history,
         gateway=folder.database(GATEWAY),

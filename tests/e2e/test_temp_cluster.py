@@ -29,7 +29,7 @@ def descendants(command, folder):
     [
         ("bench --load one --for 10m", GENERATOR, signal.SIGTERM),
         ("bench --load one --for 10m", GENERATOR, signal.SIGKILL),
-        ("bench --load history --history 100000000", "nodes.recovery.preload", signal.SIGKILL),
+        ("bench --load history --history 100000000", "orchestrator.chaos.preload", signal.SIGKILL),
         ("chaos run --for 10m --every 9m", "orchestrator.chaos.harness.outbox_client", signal.SIGKILL),
     ],
     ids=["bench terminated", "bench killed", "preload killed", "chaos run killed"],

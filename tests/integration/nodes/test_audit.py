@@ -69,7 +69,14 @@ def preload(folder):
         options += ["--bank", bank, str(folder / f"{bank}.db")]
     for payer in ("alice", "bob", "charlie"):
         options += ["--payer", payer, str(OPENING_MINOR)]
-    command = [sys.executable, "-m", "nodes.recovery.preload", *options, "--payees=3", f"--payments={PRELOADED}"]
+    command = [
+        sys.executable,
+        "-m",
+        "orchestrator.chaos.preload",
+        *options,
+        "--payees=3",
+        f"--payments={PRELOADED}",
+    ]
     subprocess.run(command, check=True, timeout=60)
 
 

@@ -9,9 +9,9 @@ from click.testing import CliRunner
 
 from nodes.audit.checks import audit
 from nodes.gateway.transaction_log import TransactionLog
-from nodes.recovery.preload import main
 from nodes.storage import database_at
 from nodes.storage.interface import Counters
+from orchestrator.chaos.preload import main
 from tests.support.in_process_cluster import complete
 from tests.support.recovery import open_store
 

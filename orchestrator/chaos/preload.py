@@ -34,7 +34,7 @@ def _generate_payments(
     times_us: range, payers: Sequence[str], payees: Sequence[str], banks: Sequence[str], currency: str
 ) -> Iterator[tuple[Transaction, int]]:
     """Yield (payment, time) for each time: one minor unit between random users at two random banks."""
-    choices = random.Random(0)  # noqa: S311 - synthetic data
+    choices = random.Random(0)
     for number, at_us in enumerate(times_us):
         payer_bank, payee_bank = choices.sample(banks, 2)
         payer, payee = choices.choice(payers), choices.choice(payees)
