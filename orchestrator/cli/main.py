@@ -18,40 +18,57 @@ from interbank import __version__
 from nodes.common.startup import quick_imports
 from orchestrator.output.errors import FAILED, INTERRUPTED, OK, STATUS_UNKNOWN
 
-COMMANDS = {
-    "init": ("lifecycle:init", "Write a cluster.yaml and a users.json to start with."),
-    "up": ("lifecycle:up", "Start the gateway and the banks, and wait until all are ready."),
-    "status": ("monitoring:status", "Show the state of every node, and any problem."),
-    "metrics": ("monitoring:metrics", "Print or serve metrics for Prometheus."),
-    "shell": ("shell:shell", "Log in, pay, and see balances and history."),
-    "demo": ("bench:demo", "Kill a bank during a payment, and watch the payment complete."),
-    "shop": ("shop:shop", "Run an example web shop that takes payments."),
-    "logs": ("monitoring:logs", "Show the logs of the nodes, merged by time."),
-    "events": ("monitoring:events", "Show when nodes started, exited, hung and were restarted."),
-    "ps": ("monitoring:ps", "Show the processes of the cluster."),
-    "restart": ("lifecycle:restart", "Restart one node, or all of them one after another."),
-    "audit": ("ledger:audit", "Check that all records agree and that no money was made or lost."),
-    "reconcile": ("reconcile:reconcile", "Compare a bank's own ledger with its node, and correct it."),
-    "indoubt": ("ledger:indoubt", "List and resolve payments whose outcome a bank does not know."),
-    "backup": ("backup:backup", "Back up the databases, configuration and keys."),
-    "restore": ("backup:restore", "Replace the databases with those of a backup."),
-    "recover": ("backup:recover", "Rebuild a lost database from the other nodes."),
-    "migrate": ("backup:migrate", "Move a node's data from SQLite to PostgreSQL."),
-    "settlement": ("settlement:settlement", "Show what the banks owe each other; close and settle windows."),
-    "payment": ("ledger:payment", "List payments, show the records of one, and explain its outcome."),
-    "account": ("accounts:account", "List, fund, freeze and close accounts."),
-    "chaos": ("chaos:chaos", "Inject faults into nodes and the network between them."),
-    "conform": ("conform:conform", "Test the connector of a bank's own ledger."),
-    "export": ("export:export", "Write files for systemd, Compose, Kubernetes, Envoy or a remote bank."),
-    "certs": ("security:certs", "List, replace and revoke certificates."),
-    "user": ("users:user", "Add, list and disable users, and set their passwords and limits."),
-    "customer": ("customers:customer", "As a bank: enrol, list and remove its own customers."),
-    "apply": ("apply:apply", "Give the gateway the users and banks that the files declare."),
-    "bench": ("bench:bench", "Measure throughput, latency and CPU cost."),
-    "doctor": ("monitoring:doctor", "Check the machine, the configuration and the nodes for problems."),
-    "down": ("lifecycle:down", "Stop all nodes."),
+_COMMANDS_BY_HEADING = {
+    "Run a cluster": {
+        "init": ("lifecycle:init", "Write a cluster.yaml and a users.json to start with."),
+        "up": ("lifecycle:up", "Start the gateway and the banks, and wait until all are ready."),
+        "down": ("lifecycle:down", "Stop all nodes."),
+        "restart": ("lifecycle:restart", "Restart one node, or all of them one after another."),
+        "apply": ("apply:apply", "Give the gateway the users and banks that the files declare."),
+    },
+    "Make payments": {
+        "shell": ("shell:shell", "Log in, pay, and see balances and history."),
+        "shop": ("shop:shop", "Run an example web shop that takes payments."),
+        "demo": ("bench:demo", "Kill a bank during a payment, and watch the payment complete."),
+    },
+    "Monitor": {
+        "status": ("monitoring:status", "Show the state of every node, and any problem."),
+        "ps": ("monitoring:ps", "Show the processes of the cluster."),
+        "logs": ("monitoring:logs", "Show the logs of the nodes, merged by time."),
+        "events": ("monitoring:events", "Show when nodes started, exited, hung and were restarted."),
+        "metrics": ("monitoring:metrics", "Print or serve metrics for Prometheus."),
+        "doctor": ("monitoring:doctor", "Check the machine, the configuration and the nodes for problems."),
+    },
+    "Manage users and accounts": {
+        "user": ("users:user", "Add, list and disable users, and set their passwords and limits."),
+        "customer": ("customers:customer", "As a bank: enrol, list and remove its own customers."),
+        "account": ("accounts:account", "List, fund, freeze and close accounts."),
+    },
+    "Check and settle payments": {
+        "payment": ("ledger:payment", "List payments, show the records of one, and explain its outcome."),
+        "indoubt": ("ledger:indoubt", "List and resolve payments whose outcome a bank does not know."),
+        "settlement": ("settlement:settlement", "Show what the banks owe each other; close and settle windows."),
+        "audit": ("ledger:audit", "Check that all records agree and that no money was made or lost."),
+        "reconcile": ("reconcile:reconcile", "Compare a bank's own ledger with its node, and correct it."),
+    },
+    "Back up and move data": {
+        "backup": ("backup:backup", "Back up the databases, configuration and keys."),
+        "restore": ("backup:restore", "Replace the databases with those of a backup."),
+        "recover": ("backup:recover", "Rebuild a lost database from the other nodes."),
+        "migrate": ("backup:migrate", "Move a node's data from SQLite to PostgreSQL."),
+    },
+    "Deploy": {
+        "export": ("export:export", "Write files for systemd, Compose, Kubernetes, Envoy or a remote bank."),
+        "certs": ("security:certs", "List, replace and revoke certificates."),
+    },
+    "Test": {
+        "chaos": ("chaos:chaos", "Inject faults into nodes and the network between them."),
+        "bench": ("bench:bench", "Measure throughput, latency and CPU cost."),
+        "conform": ("conform:conform", "Test the connector of a bank's own ledger."),
+    },
 }
-"""Maps each command to its ``module:function`` in `orchestrator.cli` and its line in ``--help``."""
+"""Under each heading of ``--help``, maps a command to its ``module:function`` in this package and its summary."""
+COMMANDS = {name: entry for commands in _COMMANDS_BY_HEADING.values() for name, entry in commands.items()}
 
 
 class _LazyGroup(click.Group):
@@ -69,8 +86,10 @@ class _LazyGroup(click.Group):
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, summary) for name, (_, summary) in COMMANDS.items()])
+        width = max(map(len, COMMANDS))  # aligns the summaries of all sections
+        for heading, commands in _COMMANDS_BY_HEADING.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), summary) for name, (_, summary) in commands.items()])
 
 
 @click.group(cls=_LazyGroup, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})

@@ -3,6 +3,7 @@
 import io
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -212,9 +213,21 @@ def groups(command):
             yield from groups(command.get_command(click.Context(command), name))
 
 
+def test_the_help_lists_every_command_once_under_a_heading():
+    context = click.Context(cli.cluster)
+    _options, *sections = cli.cluster.get_help(context).partition("Options:")[2].split("\n\n")
+    listed = {section.partition(":")[0]: re.findall(r"(?m)^  (\w+)", section) for section in sections}
+    assert {"up", "down"} <= set(listed["Run a cluster"])
+    assert sorted(name for names in listed.values() for name in names) == sorted(
+        cli.cluster.list_commands(context)
+    )
+
+
 def test_no_commands_summary_is_truncated_in_the_help():
     for group in groups(cli.cluster):
-        output = group.get_help(click.Context(group)).partition("Commands:")[2]
+        context = click.Context(group)
+        group.format_commands(context, formatter := context.make_formatter())
+        output = formatter.getvalue()
         assert output
         assert "..." not in output.replace("-e '...'", "")
 
