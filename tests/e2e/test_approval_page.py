@@ -6,8 +6,9 @@ The shop is on 127.0.0.1 and the console on localhost, which a browser takes for
 import os
 import re
 import signal
+import subprocess
 import threading
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from uuid import uuid4
 
@@ -18,9 +19,11 @@ from playwright.sync_api import expect
 
 from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import checkout_pb2_grpc, payment_pb2, payment_pb2_grpc
+from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
+from orchestrator.supervisor.planner import node_command
 from tests.support.browser import assert_finished, button
-from tests.support.running_cluster import RunningCluster
+from tests.support.running_cluster import RunningCluster, environment
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.cluster]
@@ -336,6 +339,55 @@ def test_a_console_for_customers_has_nothing_for_operators(cluster):
         assert client.get("/security").status_code == 401
         for path in ("/overview", "/chaos", "/users", "/accounts", "/payments", "/in-doubt", "/audit-log"):
             assert client.get(path).status_code == 404, path
+
+
+@contextmanager
+def console_for_customers(cluster, folder):
+    """Run the supervisor's command for that console on another port, and provide an HTTP client for it.
+
+    When the process exits, it writes the names of its modules to ``folder / "modules"``.
+    """
+    config, address = load_config(cluster.folder / "cluster.yaml"), f"localhost:{reserve_port()}"
+    member = next(member for member in config.web_members if member.name == "console-2")
+    command = node_command(config, config.folder, member)
+    command += ["--listen", address, "--log", folder / "console.log", "--certificate-store", folder / "store"]
+    command[command.index("-m")] = (
+        "-cimport atexit, runpy, sys\n"
+        "atexit.register(lambda: print(*sys.modules))\n"
+        "runpy.run_module(sys.argv.pop(1), run_name='__main__')"
+    )
+    with (
+        (folder / "modules").open("w") as output,
+        subprocess.Popen(command, env=environment(), stdout=output) as process,
+        httpx.Client(base_url=f"http://{address}", trust_env=False, timeout=60) as client,
+    ):
+
+        def is_serving():
+            assert process.poll() is None
+            with suppress(httpx.ConnectError):
+                return client.get("/login").is_success
+
+        try:
+            wait_until(is_serving, "the console")
+            yield client
+        finally:
+            process.terminate()
+
+
+def test_a_console_for_customers_serves_its_pages_without_chaos_supervisor_or_pki_code(cluster, shop, tmp_path):
+    request = shop.ask()
+    tabs = [f"/account/{tab}" for tab in ("requests", "mandates", "api-keys", "webhooks", "statement")]
+    with console_for_customers(cluster, tmp_path) as client:
+        assert "Log in to pay" in client.get(path_of(request)).text
+        client.post("/login", data={"user": "shop", "password": "shop123"})
+        for path in ("/account", *tabs, "/security", f"/payments/{request.request_id}"):
+            assert client.get(path).status_code == 200, path
+        assert client.get("/chaos", headers={"accept": "text/html"}).status_code == 404
+        assert client.post("/users/shop/api-keys/1/revoke").status_code == 404
+    loaded = (tmp_path / "modules").read_text().split()
+    assert "orchestrator.portal.approval" in loaded
+    forbidden = re.compile(r"orchestrator\.(chaos|supervisor|pki|proxy\.(faults|relay)|console\.(?!main$))")
+    assert list(filter(forbidden.match, loaded)) == []
 
 
 # -- the console ----------------------------------------------------------------

@@ -1,0 +1,28 @@
+"""A console for customers has only the portal's files, although most tests run a console that has all."""
+
+import re
+from importlib.resources import files
+
+import httpx
+
+from orchestrator.portal.app import CUSTOMER_SCREENS, create_app
+
+
+def find_in_portal(pattern):
+    portal = files("orchestrator.portal")
+    sources = [*portal.glob("*.py"), *portal.glob("templates/*")]
+    return {match for source in sources for match in re.findall(pattern, source.read_text())}
+
+
+def test_the_portal_contains_every_template_that_it_names():
+    named = find_in_portal(r'"(\w+\.html\.j2)"')
+    assert "approval.html.j2" in named
+    assert named <= set(create_app(None, None, [CUSTOMER_SCREENS]).state.templates.list_templates())
+
+
+async def test_the_portal_serves_every_static_file_that_its_pages_load():
+    paths = find_in_portal(r'(?:href|src)="(/static/.+?)"')
+    assert "/static/shared/theme.css" in paths
+    transport = httpx.ASGITransport(create_app(None, None, [CUSTOMER_SCREENS]))
+    async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
+        assert [path for path in paths if not (await client.get(path)).is_success] == []
