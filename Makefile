@@ -10,7 +10,7 @@ PROTO_PY := .venv-proto/bin/python
 COMPILE = uv pip compile --universal --generate-hashes --python-version 3.11 --no-header --no-annotate \
 	--no-emit-index-url --no-emit-find-links --quiet $(if $(NEWEST),--upgrade)
 
-.PHONY: help setup check test test-slow simulate mutants power-loss torture soak handshakes bench-peers bench-against bench-history bench-fairness bench-features bench-console matrix coverage proto lock wheel clean login-timing fuzz fuzz-guided
+.PHONY: help setup check test test-slow simulate mutants power-loss torture soak handshakes bench-peers bench-against bench-history bench-console matrix coverage proto lock wheel clean login-timing fuzz fuzz-guided
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -96,33 +96,15 @@ bench-against: setup ## CPU time and rate, compared with another checkout; CHECK
 bench-history: setup ## rate and memory with 10,000,000 payments on record; OPTIONS="--payments 100000"
 	$(PY) -m tests.benchmarks.history $(OPTIONS)
 
-.PHONY: bench-users
-bench-users: setup ## changes of users, starts and memory with 1,000,000 users; OPTIONS="--users 20000 --replicas 2"
-	$(PY) -m tests.benchmarks.users $(OPTIONS)
-
-.PHONY: bench-requests
-bench-requests: setup ## start, memory and expiry with 1,000,000 open payment requests; OPTIONS="--requests 20000"
-	$(PY) -m tests.benchmarks.open_requests $(OPTIONS)
-
 .PHONY: bench-disk
 bench-disk: setup ## the disk space of a payment, once the logs are compressed; OPTIONS="--seconds 10"
 	$(PY) -m tests.benchmarks.disk $(OPTIONS)
-
-bench-fairness: setup ## the rate of a busy client beside a light one; OPTIONS="--rounds 10 --slice 2"
-	$(PY) -m tests.benchmarks.fairness $(OPTIONS)
-
-bench-features: setup ## the cost of limits, closing a window, expiries and watchers; OPTIONS="--only limits"
-	$(PY) -m tests.benchmarks.features $(OPTIONS)
 
 bench-console: setup ## the time of each page with 1,000,000 payments, and what an open console costs; OPTIONS=--help
 	$(PY) -m tests.benchmarks.console $(OPTIONS)
 
 bench-replicas: setup ## takeover times, rolling restarts, and the rate on PostgreSQL; OPTIONS="--only rate"
 	$(PY) -m tests.benchmarks.replicas $(OPTIONS)
-
-.PHONY: bench-banks
-bench-banks: setup ## what grows with 3, 30 and 100 banks; needs 10 GB of memory; OPTIONS="--banks 3 --banks 30"
-	$(PY) -m tests.benchmarks.banks $(OPTIONS)
 
 .PHONY: bench-forwarding
 bench-forwarding: setup ## the leader's CPU time for a payment through a follower or the API; OPTIONS="--callers 256"
@@ -148,12 +130,9 @@ year: setup ## an operator's year with the systemd export on separate hosts, und
 torture: setup ## 500 kills under load, each round checked; resumes where it stopped; CYCLES=n, SEED=n
 	nice $(PY) -m tests.crashes.soak --cycles $(or $(CYCLES),500) --seed $(or $(SEED),1) --report $(or $(REPORT),torture)
 
-.PHONY: torture-own-ledger bench-own-ledger
+.PHONY: torture-own-ledger
 torture-own-ledger: setup ## 200 kills of a bank, its own ledger and the gateway; KILLS=n, SEED=n, OPTIONS=--replicated
 	$(PY) -m tests.crashes.own_ledger --kills $(or $(KILLS),200) --seed $(or $(SEED),1) $(OPTIONS)
-
-bench-own-ledger: setup ## the rate of a bank with its own ledger, fast and slow; OPTIONS="--rounds 10 --slice 2"
-	$(PY) -m tests.benchmarks.own_ledger $(OPTIONS)
 
 soak: setup ## an hour of all faults under load, with a report; SEED=n
 	nice $(PY) -m orchestrator chaos run --for 1h --every 8s --seed $(or $(SEED),1) --report $(or $(REPORT),soak)
@@ -187,10 +166,6 @@ fuzz-http: setup .venv-schemathesis/.stamp ## check the HTTP API against its Ope
 
 bench-http: setup ## the rate of 64 callers over HTTP and over gRPC; OPTIONS="--rounds 10 --slice 2"
 	$(PY) -m tests.benchmarks.http_api $(OPTIONS)
-
-.PHONY: bench-files
-bench-files: setup ## time and memory of pay-file with 100,000 payments; OPTIONS="--payments 10000"
-	$(PY) -m tests.benchmarks.files $(OPTIONS)
 
 .PHONY: screenshot
 screenshot: setup ## retake docs/images/console.png; needs Chromium

@@ -1,6 +1,7 @@
 """``make bench-console``: how fast each page answers with a long history, and what an open console costs."""
 
 import html
+import json
 import re
 import statistics
 from collections.abc import Iterator, Mapping
@@ -9,7 +10,6 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from threading import Event
-from typing import Any
 
 import click
 import httpx
@@ -18,10 +18,10 @@ import psutil
 from orchestrator.chaos.bench import BenchLoad, bench_cluster
 from orchestrator.chaos.harness.cluster import ClusterHandle, poll
 from orchestrator.chaos.harness.generator import CallStyle
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
 from orchestrator.ops.admin_client import connect_gateway
 from orchestrator.output.errors import CommandError
-from tests.benchmarks.features import edited_by
 from tests.benchmarks.slices import (
     Slice,
     System,
@@ -127,13 +127,16 @@ def main(payments: int, rounds: int, slice_s: float, scratch: Path) -> None:
     """Print the time of each page, and the payment rate with five open screens and without, in Markdown."""
     address = f"localhost:{reserve_port()}"
 
-    def add_console(config: Any, users: Any) -> None:
-        config |= {"demo": True, "console": {"address": address}}
+    def add_staff(folder: ClusterFolder) -> None:
+        file = folder.root / "users.json"
+        users = json.loads(file.read_text())["users"]
         password_hash = users[0]["password_hash"]
         users += [{"name": role, "role": role, "password_hash": password_hash} for role in (_OPERATOR, _AUDITOR)]
+        file.write_text(json.dumps({"users": users}))
 
     load = replace(_BATCH, history=payments)
-    with bench_cluster(load, scratch, configure=edited_by(add_console)) as cluster, ExitStack() as stack:
+    settings = f"demo: true\nconsole: {{address: {address}}}"
+    with bench_cluster(load, scratch, settings, add_staff) as cluster, ExitStack() as stack:
         with connect_gateway(cluster.config) as operator, cluster.connect(_CUSTOMER) as payer:
             operator.close_window(1, "benchmark")
             payment_id = payer.pay(f"{_CUSTOMER}@BANK01", "payee-0@BANK02", "1.00", "INR").payment_id

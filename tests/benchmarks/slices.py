@@ -18,17 +18,16 @@ import click
 import psutil
 
 from orchestrator.chaos.harness import checker
-from orchestrator.chaos.harness.cluster import ClusterHandle, poll
+from orchestrator.chaos.harness.cluster import ClusterHandle
 from orchestrator.chaos.harness.generator import GeneratorConfig, LoadGenerator, Samples
 from orchestrator.chaos.harness.report import percentile
 from orchestrator.chaos.harness.workload import COMMITTED
 from orchestrator.output.errors import CommandError
-from orchestrator.proxy.addresses import GATEWAY
 
 _SETTLE_S = 0.1
 """The pause after a slice, in which a service completes what follows its answers, such as telling the banks."""
 _IN_DOUBT_TIMEOUT_S = 30.0
-_START_TIMEOUT_S = _AUDIT_TIMEOUT_S = 3600.0
+_AUDIT_TIMEOUT_S = 3600.0
 
 
 class Slice(NamedTuple):
@@ -144,15 +143,6 @@ def peak_rss_mb(pid: int) -> float:
     """Return the most memory that a process has had resident since its start. Only Linux records it."""
     (peak_kb,) = re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
     return int(peak_kb) / 1024
-
-
-def restart_gateway(cluster: ClusterHandle) -> None:
-    """Kill the gateway, or its leader, and return once the new process is ready."""
-    name = cluster.leader(GATEWAY)
-    pid = cluster.nodes()[name]["pid"]
-    cluster.control("kill", name)
-    if not poll(lambda: (node := cluster.nodes()[name])["pid"] != pid and node["is_ready"], _START_TIMEOUT_S):
-        raise CommandError(f"{name} has not started again")
 
 
 def audit(cluster: ClusterHandle, committed: int) -> str:

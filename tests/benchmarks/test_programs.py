@@ -11,19 +11,19 @@ import pytest
 from tests.support.running_cluster import ROOT, environment
 from tests.support.tools import skip_for_lack_of
 
-# One test starts up to eight clusters in turn.
+# One test starts several clusters in turn.
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(420)]
 
 BENCH_PYTHON = ROOT / ".venv-bench/bin/python"
 HAS_POSTGRES = shutil.which("initdb") or any(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
 
 
-def run(python, module, options, *, has_slices=True):
+def run(python, module, options):
     """Return the first cell of each line of the table, and the messages."""
     # Not pytest's folder, which the user postgres cannot enter.
     with tempfile.TemporaryDirectory() as scratch:
         Path(scratch).chmod(0o711)
-        small = ["--rounds", "1", "--scratch", scratch, *(["--slice", "0.1"] if has_slices else [])]
+        small = ["--rounds", "1", "--scratch", scratch, "--slice", "0.1"]
         command = [python, "-m", f"tests.benchmarks.{module}", *small, *options.split()]
         env = environment(PYTHONPATH=f"{ROOT}:{ROOT}/client")
         done = subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True, check=False, timeout=400)
@@ -51,50 +51,12 @@ def test_a_history_is_compared_with_none_and_each_node_has_its_peak_memory():
     assert messages.count("money OK") == 2
 
 
-def test_payments_and_commands_are_compared_between_numbers_of_banks():
-    titles, messages = run(sys.executable, "banks", "--banks 2 --banks 3")
-    assert {"start, s", "64 callers: CPU µs of the gateway", "`settlement settle`, s"} <= set(titles)
-    assert messages.count("money OK") == 2
-
-
-def test_changes_of_users_are_timed_until_they_are_in_force():
-    titles, messages = run(sys.executable, "users", "--users 1200", has_slices=False)
-    assert {"`user add`, s", "`user disable`, s", "start of the gateway, s"} <= set(titles)
-    assert "money OK" in messages
-
-
-def test_open_requests_are_measured_at_a_start_and_while_they_expire():
-    titles, messages = run(sys.executable, "open_requests", "--requests 1000")
-    assert {"start of the gateway, s", "expiry: requests/s", "expiry: failed payments"} <= set(titles)
-    assert "money OK" in messages
-
-
 def test_postgresql_is_compared_with_sqlite_with_and_without_replicas():
     if not HAS_POSTGRES:
         skip_for_lack_of("PostgreSQL")
     titles, messages = run(sys.executable, "replicas", "--only rate")
     assert titles[:3] == [f"64 callers, {each}" for each in ("SQLite", "PostgreSQL", "PostgreSQL, two replicas")]
     assert messages.count("money OK") == 3
-
-
-def test_own_ledgers_are_compared_with_the_built_in_one():
-    if not HAS_POSTGRES:
-        skip_for_lack_of("PostgreSQL")
-    titles, messages = run(sys.executable, "own_ledger", "")
-    assert titles == [
-        "built-in ledger",
-        "plain table",
-        "plain table, 50 ms added",
-        "built-in ledger, beside those",
-    ]
-    assert messages.count("money OK") == 2
-
-
-def test_each_feature_is_measured_beside_a_paying_client():
-    titles, messages = run(sys.executable, "features", "--payments 1000 --authorizations 20 --watchers 3")
-    parts = {title.partition(":")[0] for title in titles}
-    assert parts == {"limits and caps", "closing a window of 1,000", "20 expiries", "3 idle watchers"}
-    assert messages.count("money OK") == 4
 
 
 def test_http_is_compared_with_grpc():
