@@ -5,12 +5,14 @@ PY := .venv/bin/python
 export PIP_USER := 0
 # Many container images set this. Each of pytest's workers would compile all tests again in every run.
 unexport PYTHONDONTWRITEBYTECODE
+# The tests' outside programs come last, so that they do not replace the system's Python or OpenSSL.
+export PATH := $(PATH):$(CURDIR)/.venv-tools/bin:/usr/sbin
 PYTEST := $(PY) -m pytest -n 3 --dist loadfile --no-loadscope-reorder
 PROTO_PY := .venv-proto/bin/python
 COMPILE = uv pip compile --universal --generate-hashes --python-version 3.11 --no-header --no-annotate \
 	--no-emit-index-url --no-emit-find-links --quiet $(if $(NEWEST),--upgrade)
 
-.PHONY: help setup check test test-slow simulate mutants power-loss torture soak handshakes bench-peers bench-against bench-history bench-console matrix coverage proto lock wheel clean login-timing fuzz fuzz-guided
+.PHONY: help setup check test test-ci test-all test-tools simulate mutants power-loss torture soak handshakes bench-peers bench-against bench-history bench-console matrix coverage proto lock wheel clean login-timing fuzz fuzz-guided
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -61,8 +63,14 @@ check: setup .venv-proto/.stamp ## format, lint, types, import contracts, wire c
 test: setup ## the rules, and each feature once with real processes
 	$(PYTEST) -m "not slow"
 
-test-slow: setup ## all other tests: faults, variants, the guides, and short versions of the long runs
-	$(PYTEST) -m slow
+test-ci: setup ## the slow tests that CI adds: a short simulation, compatibility, a failover, a checkout in the browser
+	$(PYTEST) -m "slow and ci"
+
+test-all: setup test-tools .venv-bench/.stamp .venv-hordak/.stamp .venv-schemas/.stamp ## every test, and the durations of the slowest files
+	$(PYTEST) --file-durations=40
+
+test-tools: .venv-envoy/.stamp ## install the outside programs that tests use; may call sudo
+	.ci/install-tools
 
 simulate: setup ## 10,000 simulated schedules, and a fifth as many with own ledgers; SCHEDULES=n, SEED=n, JOBS=n
 	$(PY) -m tests.simulation.simulator --schedules $(or $(SCHEDULES),10000) --seed $(or $(SEED),0) --jobs $(or $(JOBS),1)
@@ -172,7 +180,7 @@ screenshot: setup ## retake docs/images/console.png; needs Chromium
 	$(PY) -m tests.e2e.screenshot
 
 coverage: setup ## measure test coverage, into htmlcov/
-	$(PY) -m coverage run -m pytest && $(PY) -m coverage combine && $(PY) -m coverage html
+	FORK_SERVER=0 $(PY) -m coverage run -m pytest && $(PY) -m coverage combine && $(PY) -m coverage html
 
 proto: .venv-proto/.stamp ## regenerate the stubs from proto/**/*.proto
 	$(PROTO_PY) -m grpc_tools.protoc -Iproto --python_out=client --grpc_python_out=client \

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.durations import pytest_addoption, pytest_terminal_summary  # noqa: F401 - hooks
 from tests.support.postgres import postgres  # noqa: F401 - a fixture
 from tests.support.timing import Clock
 

@@ -14,7 +14,7 @@ from tests.e2e.test_webhooks import ENDPOINTS, Customer
 from tests.support.databases import alter
 from tests.support.running_cluster import RunningCluster
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.ci]
 
 
 def only_fields_of(recorded, value):

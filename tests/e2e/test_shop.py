@@ -129,6 +129,7 @@ def approve(alice, link):
     return approval
 
 
+@pytest.mark.ci
 def test_a_customer_buys_on_a_phone_and_the_staff_refunds(cluster, shop, open_page):
     page = open_page(cluster, "", shop.url, viewport={"width": 390, "height": 844})
     button(page, "Buy").first.click()
