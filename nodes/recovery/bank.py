@@ -26,6 +26,7 @@ from nodes.audit.reconcile import summarize_findings
 from nodes.bank.batch import BankState, Received, commit, load_state, open_accounts, process_batch
 from nodes.core.coordinator import Coordinator
 from nodes.core.hash_chain import PeerCheckpoint, check_checkpoint, genesis_head
+from nodes.core.kinds import ACCOUNT_OPERATIONS
 from nodes.core.ledger import LedgerChanges
 from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Reason
 from nodes.core.outbox import detach
@@ -211,13 +212,13 @@ def _has_own_ledger(bank: LostBank, gateway: GatewayRecords) -> bool:
                 return True
     if bank.has_own_ledger is not None:
         return bank.has_own_ledger
-    # Such a bank answers that each account exists, and is paid nothing in. So does one of release 1.0 whose
-    # accounts all began empty, until its first deposit or new account.
+    # Such a bank answers that each account exists, and declines all operations on accounts. A bank of release 1.0
+    # whose accounts all began empty looks the same, until it commits such an operation.
     has_declined = False
     for decision in _decisions_of(bank.name, gateway):
         transaction, exists = decision.transaction, decision.reason is Reason.ACCOUNT_EXISTS
         if (exists and transaction.amount_minor) or (
-            decision.is_committed and transaction.kind in (Kind.OPEN, Kind.DEPOSIT)
+            decision.is_committed and transaction.kind in ACCOUNT_OPERATIONS
         ):
             return False
         has_declined = has_declined or exists or decision.reason is Reason.MANAGED_BY_BANK

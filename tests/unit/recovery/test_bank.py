@@ -11,7 +11,7 @@ from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Request
 from nodes.core.hash_chain import HashChain
 from nodes.core.heuristic import Resolution
-from nodes.core.models import BY_OPERATOR, THE_BANK, DecisionMessage, Kind, Prepare, Transaction
+from nodes.core.models import BY_OPERATOR, THE_BANK, DecisionMessage, Kind, Prepare, Reason, Transaction
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.batch import Begin, GatewayState, Voted
 from nodes.recovery.bank import LostBank, recover_bank
@@ -19,6 +19,7 @@ from nodes.recovery.rules import RecoveryError
 from nodes.storage import database_at
 from nodes.storage.interface import DatabaseError
 from nodes.wire.codec import head_to_proto, key_to_proto
+from tests.support import stored_records
 from tests.support.databases import alter, flip_bit, rehash_chain
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
 from tests.support.recovery import (
@@ -602,3 +603,25 @@ def test_an_opening_balance_that_the_lost_ledger_had_refused_is_not_recovered(tm
     lose(cluster)
     with pytest.raises(RecoveryError, match="account of bob with another balance"):
         recover(cluster, opening={**OPENING, "bob": declared})
+
+
+@pytest.mark.parametrize(("kind", "amount_minor"), [(Kind.WITHDRAWAL, 5), (Kind.FREEZE, 0)])
+def test_a_committed_change_of_an_account_shows_that_a_lost_ledger_was_built_in(tmp_path, kind, amount_minor):
+    """A bank of release 1.0 whose accounts began empty declines their OPENs, like a bank with its own ledger."""
+    cluster = InProcessCluster(tmp_path)
+    complete(cluster.banks["SBI"].store.close())
+    cluster.paths["SBI"].unlink()
+    store = complete(database_at(cluster.paths["SBI"]).open_bank("SBI"))
+    complete(stored_records.open_accounts(store, alice=0, bob=0))
+    cluster.banks["SBI"] = complete(bank_batch.load_state("SBI", store))
+    cluster.pay(20, payee_bank="SBI")
+
+    def order(kind, payer, payee, amount_minor):
+        fields = uuid4().bytes, payer, "SBI", payee, "SBI", amount_minor, "INR", "why", kind
+        return cluster.submit(Transaction(*fields, other_initiator=BY_OPERATOR)).decision.reason
+
+    assert order(Kind.OPEN, THE_BANK, "bob", 0) is Reason.ACCOUNT_EXISTS
+    assert order(kind, "bob", THE_BANK, amount_minor) is Reason.NONE
+    cluster.stop()
+    cluster.paths["SBI"].unlink()
+    assert not rebuild_bank(cluster.paths, "SBI", {"alice": 0, "bob": 0}).has_own_ledger
