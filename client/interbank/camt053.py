@@ -166,10 +166,14 @@ def _account_id(account: str, statement: Statement) -> str:
 
 def _uetr(payment: PaymentView) -> UUID:
     """Return a version 4 UUID that is the same for both parties. An id is unique only for who ordered it."""
-    initiators = {"capture": payment.payee_account, "deposit": "", "withdrawal": ""}  # the last two: the operator
+    return UUID(bytes=_digest(f"{_ordering_user(payment)} {payment.payment_id}"), version=4)
+
+
+def _ordering_user(payment: PaymentView) -> str:
+    """Return the user who ordered a transfer, or an empty string if the operator did."""
+    initiators = {"capture": payment.payee_account, "deposit": "", "withdrawal": ""}
     account = payment.payee_account if payment.is_charge else initiators.get(payment.kind, payment.payer_account)
-    user = account.partition("@")[0]
-    return UUID(bytes=_digest(f"{user} {payment.payment_id}"), version=4)
+    return account.partition("@")[0]
 
 
 def _digest(text: str) -> bytes:

@@ -17,11 +17,13 @@ from pydantic import AwareDatetime, BaseModel, BeforeValidator, ConfigDict, Fiel
 from interbank.models import OutcomeName, PaymentView
 from interbank.v1 import checkout_pb2, feed_pb2, payment_pb2
 from nodes.core.followups import AUTHORIZATION_DEFAULT_S, AUTHORIZATION_MAX_S
+from nodes.core.kinds import ORDERED_BY_PAYEE, ORDERED_BY_PAYER, names_of
 from nodes.core.payment_requests import REQUEST_DEFAULT_S, REQUEST_MAX_S
 from nodes.http_server.problems import Problem, Retry, invalid_request
 
 _Item = TypeVar("_Item")
-_ORDERED_BY_CUSTOMERS = frozenset({"payment", "refund", "authorization", "capture", "void", "mandate"})
+_ORDERED_BY_CUSTOMERS = names_of(ORDERED_BY_PAYER | ORDERED_BY_PAYEE)
+_ORDERED_BY_PAYEE = names_of(ORDERED_BY_PAYEE)
 
 Minor = Annotated[str, BeforeValidator(str), Field(pattern="^-?[0-9]+$", description="In minor units.")]
 OptionalText = Annotated[str | None, BeforeValidator(lambda text: text or None)]
@@ -151,7 +153,7 @@ class Payment(Resource):
     def _default_key_to_id(self) -> Self:
         # The gateway is sent no key that is the id, so that a UUID takes no space.
         if self.idempotency_key is None and self.kind in _ORDERED_BY_CUSTOMERS:
-            is_by_payee = self.kind in ("capture", "void") or (self.mandate_id and not self.request_id)
+            is_by_payee = self.kind in _ORDERED_BY_PAYEE or (self.mandate_id and not self.request_id)
             if self.direction != ("outgoing" if is_by_payee else "incoming"):
                 self.idempotency_key = self.id
         return self

@@ -9,6 +9,7 @@ import click
 
 from interbank.money import format_money, parse_amount
 from interbank.names import fold_bank, fold_user, normalize_account, payment_id_from_key
+from nodes.core.kinds import FROM_BANK, FUNDING
 from nodes.core.models import Kind, Reason
 from orchestrator.cli.options import Group, by_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
@@ -102,7 +103,7 @@ def _add_change(name: str, kind: Kind, summary: str, example: str) -> None:
         with connect_gateway(config) as gateway:
             _order(gateway.change_account, request, output)
 
-    moves_money = kind in (Kind.DEPOSIT, Kind.WITHDRAWAL)
+    moves_money = kind in FUNDING
     command = _transaction_options(change, is_id_required=moves_money)
     command = click.argument("amount")(command) if moves_money else command
     text = f"{summary}\n\nExit code: 0, or 3 if it is declined.\n\n\b\nExamples:\n  cluster account {name} "
@@ -159,7 +160,7 @@ def _order(call: Callable[[Any], Any], request: Any, output: str) -> None:
         raise
     decided = response.payment
     kind, reason = Kind(decided.kind).name.lower(), Reason(decided.reason).name.lower() if decided.reason else ""
-    name = decided.payee_account if decided.kind == Kind.DEPOSIT else decided.payer_account
+    name = decided.payee_account if Kind(decided.kind) in FROM_BANK else decided.payer_account
     amount = f" of {format_money(decided.amount_minor, decided.currency)}" if decided.amount_minor else ""
     outcome = "declined" if reason else "committed"
     details = [f"{name}: {kind}{amount} {outcome}", reason.replace("_", " "), _ADVICE.get(reason)]

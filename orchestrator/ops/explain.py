@@ -21,7 +21,7 @@ from interbank.money import format_money
 from interbank.sanitize import escape_unprintable
 from interbank.v1 import bank_pb2, payment_pb2
 from interbank.v1.operator_pb2 import BankTrace, PaymentTrace
-from nodes.core.kinds import GATEWAY_ONLY, ORDERED_BY_PAYER, STATUS_CHANGES, TRANSFERS
+from nodes.core.kinds import CUSTOMER_TRANSFERS, FUNDING, GATEWAY_ONLY, ORDERED_BY_PAYER, STATUS_CHANGES
 from nodes.core.models import BY_OPERATOR, Kind, Outcome, Reason
 from nodes.core.records import GATEWAY
 from nodes.core.validation import format_payment_id
@@ -381,7 +381,7 @@ def conclude(evidence: Evidence) -> str:
 def _conclude_from_trace(evidence: Evidence, trace: PaymentTrace) -> str:
     payment = trace.payment
     heuristic = trace.resolution and f"an operator resolved it ({trace.resolution})"
-    done = "paid" if Kind(payment.kind) in TRANSFERS - {Kind.SETTLEMENT, Kind.OPEN} else "applied"
+    done = "paid" if Kind(payment.kind) in CUSTOMER_TRANSFERS | FUNDING else "applied"
     if payment.outcome == payment_pb2.OUTCOME_COMMITTED:
         sentence = f"It was {done}: {heuristic or 'all of its banks voted yes, and the gateway decided to commit'}"
         if waiting := _banks_in_state(evidence, _PREPARED):

@@ -6,6 +6,7 @@ from itertools import islice
 from typing import Any
 
 from interbank.v1.operator_pb2 import FoundPayment
+from nodes.core.kinds import MERCHANT_ONLY, names_of
 from nodes.core.models import Kind, Outcome, Reason
 from nodes.telemetry.archives import list_files, read_lines
 from nodes.telemetry.logs import format_time
@@ -13,7 +14,7 @@ from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.admin_client import connect_gateway
 
-WITHOUT_PAYER = frozenset(kind.name.lower() for kind in (Kind.REQUEST, Kind.CANCELLATION, Kind.REQUEST_EXPIRY))
+WITHOUT_PAYER = names_of(MERCHANT_ONLY)
 """The kinds of a payment request, whose records have the merchant in place of a payer."""
 
 

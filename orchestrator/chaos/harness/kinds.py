@@ -38,7 +38,14 @@ _SHOP_WORKERS = 3
 _PAUSE_S = 0.05
 _REPEAT_PROBABILITY = 0.1
 _ENDINGS = "capture", "void"
-_CLEARED = Kind.PAYMENT, Kind.CAPTURE, Kind.REFUND, Kind.CHARGE
+_IS_IN_WINDOW = {
+    **dict.fromkeys((Kind.PAYMENT, Kind.CAPTURE, Kind.REFUND, Kind.CHARGE), True),
+    **dict.fromkeys((Kind.AUTHORIZATION, Kind.VOID, Kind.EXPIRY, Kind.SETTLEMENT), False),
+    **dict.fromkeys((Kind.OPEN, Kind.DEPOSIT, Kind.WITHDRAWAL, Kind.FREEZE, Kind.UNFREEZE, Kind.CLOSE), False),
+    **dict.fromkeys((Kind.REQUEST, Kind.CANCELLATION, Kind.REQUEST_EXPIRY), False),
+    **dict.fromkeys((Kind.MANDATE, Kind.REVOCATION, Kind.TERMINATION), False),
+}
+"""It does not derive from `nodes.core.kinds`, so that the harness detects a mistake in that table."""
 _STATUSES = {"freeze": "frozen", "unfreeze": "active", "close": "closed"}
 _ALWAYS_JUSTIFIED = {"bank_unavailable", "aborted_by_bank", "account_frozen", "payee_cannot_receive"}
 """Faults and freezes come at any time."""
@@ -272,7 +279,7 @@ def check_windows(windows: Sequence[settlement_pb2.Window], decisions: Iterable[
         if transaction.kind is Kind.SETTLEMENT and transaction.reference:
             debt = transaction.payee_bank, transaction.payer_bank, transaction.amount_minor
             settled[int.from_bytes(transaction.original_id[:8])].append(debt)
-        elif transaction.kind in _CLEARED and index < len(windows):
+        elif _IS_IN_WINDOW[transaction.kind] and index < len(windows):
             flows[index][transaction.payer_bank, transaction.payee_bank] += transaction.amount_minor
     for window, gross in zip(windows, flows, strict=True):
         debts = sorted((a, b, minor - gross[b, a]) for (a, b), minor in gross.items() if minor > gross[b, a])

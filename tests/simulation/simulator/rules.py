@@ -61,8 +61,10 @@ def list_authorities(transaction: Transaction) -> tuple[str, ...]:
         Kind.EXPIRY: ("@gateway",),
         Kind.CHARGE: (transaction.payee,),
         Kind.TERMINATION: ("@gateway",),
+        **dict.fromkeys((Kind.DEPOSIT, Kind.WITHDRAWAL, Kind.SETTLEMENT, Kind.OPEN, *_STATUSES), ("@operator",)),
     }
-    return others.get(transaction.kind, ("@operator",))
+    assert transaction.kind in others, f"state the rules of {transaction.kind!r} in {__name__}"
+    return others[transaction.kind]
 
 
 # -- follow-ups -----------------------------------------------------------------

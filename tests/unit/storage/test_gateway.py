@@ -34,6 +34,16 @@ async def test_the_database_itself_refuses_to_change_a_record(store, table):
             store._execute(statement)
 
 
+def test_the_queries_for_mandates_and_opened_accounts_use_their_partial_indexes():
+    store, statements = make_gateway_store(), []
+    store._connection.exec_trace = lambda _, *statement: statements.append(statement) or True
+    run_inline(store.mandates_of("alice", 9, 3)), run_inline(store.opens_of("alice"))
+    store._connection.exec_trace = None
+    plans = str([store._execute(f"EXPLAIN QUERY PLAN {sql}", bindings).fetchall() for sql, bindings in statements])
+    for index in ("mandate_by_payer", "mandate_by_payee", "decision_by_opened"):
+        assert f"INDEX {index}" in plans
+
+
 def test_no_query_for_a_payment_its_user_or_a_handshake_scans_a_table():
     store = make_gateway_store()
     run_inline(commit_gateway(store, [decision(n) for n in range(1, 8)]))
