@@ -17,6 +17,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 _FIRED_SUFFIX = ".fired"
+_HOLD_POLL_INTERVAL_S = 0.01
 
 
 class FailpointError(Exception):
@@ -31,7 +32,10 @@ class Trigger:
     """Identifies the trigger. Each process counts the hits of each trigger from zero."""
     point: str
     action: str
-    """One of kill, kill-twice, raise, sleep, full, io-error and commit-then-error."""
+    """One of kill, kill-twice, raise, sleep, full, io-error, commit-then-error and hold.
+
+    Only hold stays armed: it blocks every process that reaches the point, until it is disarmed.
+    """
     hit: int
     until_s: float
     sleep_s: float = 0.0
@@ -88,17 +92,26 @@ class _TriggerFile:
         self._number = ""
         self._hits = 0
 
-    def check(self, point: str) -> None:
+    def _read(self) -> Trigger | None:
         try:
             trigger = Trigger(**json.loads(self._path.read_bytes()))
         except FileNotFoundError:
-            return
-        if trigger.point != point or time.time() > trigger.until_s:
+            return None
+        return trigger if time.time() <= trigger.until_s else None
+
+    def check(self, point: str) -> None:
+        trigger = self._read()
+        if trigger is None or trigger.point != point:
             return
         if trigger.number != self._number:
             self._number, self._hits = trigger.number, 0
         self._hits += 1
         if self._hits < trigger.hit:
+            return
+        if trigger.action == "hold":
+            self._path.with_suffix(_FIRED_SUFFIX).touch()
+            while self._read() == trigger:
+                time.sleep(_HOLD_POLL_INTERVAL_S)
             return
         if trigger.action == "kill-twice":
             # The restarted process dies at the same point.

@@ -4,6 +4,7 @@ import signal
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
@@ -19,6 +20,8 @@ from nodes.common.failpoints import (
     failpoint,
     fired_at_s,
 )
+from tests.support.failpoints import held_at
+from tests.support.timing import wait_until
 
 TRIGGER = Trigger(number="1", point="a.point", action="raise", hit=1, until_s=2**40)
 
@@ -185,3 +188,15 @@ def test_a_database_behind_a_symlink_opens_with_failpoints_enabled(tmp_path):
     command = [sys.executable, "-c", COMMITTER, str(tmp_path / "HDFC.trigger"), str(database), "none"]
     subprocess.run(command, check=True, cwd=Path(__file__).parents[3])
     assert (tmp_path / "disk" / "database.db").stat().st_size
+
+
+def test_a_hold_blocks_until_it_is_disarmed(path):
+    def is_armed_after_the_point():
+        failpoint("a.point")
+        return path.exists()
+
+    with ThreadPoolExecutor() as threads, held_at(path, "a.point") as is_held:
+        passing = threads.submit(is_armed_after_the_point)
+        wait_until(is_held, "the failpoint")
+        assert not passing.done()
+    assert not passing.result()
