@@ -24,7 +24,8 @@ gateway:
   # What the gateway binds, if `address` is not this machine's own, as behind NAT or in a container: 0.0.0.0, '[::]'
   # or host:port. Commands and banks on this machine then connect here. A bank has the same setting.
   # listen: localhost:50052
-  # A payment is declined if its banks have not voted within this time.
+  # A payment is declined if its banks have not voted within this time. Raise it for distant or slow banks: the
+  # deadlines of other calls between nodes grow in proportion. See docs/configuration.md.
   # payment_timeout: 2s
   # Limits for each client. Over them it gets RESOURCE_EXHAUSTED with a retry delay, and `status` counts that. The
   # rate limit is in requests per second, and each payment of a batch counts as one.

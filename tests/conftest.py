@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from interbank.deadlines import DEFAULT_PAYMENT_TIMEOUT_S, scale_deadlines
 from tests.support.durations import pytest_addoption, pytest_terminal_summary  # noqa: F401 - hooks
 from tests.support.postgres import postgres  # noqa: F401 - a fixture
-from tests.support.timing import Clock
+from tests.support.timing import PAYMENT_TIMEOUT_S, Clock
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # A shell that runs tests in the background makes them ignore SIGINT. The processes that tests start would
@@ -42,6 +43,13 @@ def pytest_collection_finish() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(20_000, 10, 10)
+
+
+@pytest.hookimpl(tryfirst=True)  # before any fixture
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Give this process the deadlines of a test cluster. The simulator's time is virtual, so it needs no slack."""
+    is_simulated = item.path.is_relative_to(Path(__file__).with_name("simulation"))
+    scale_deadlines(DEFAULT_PAYMENT_TIMEOUT_S if is_simulated else PAYMENT_TIMEOUT_S)
 
 
 @pytest.fixture

@@ -18,7 +18,8 @@ from urllib.parse import parse_qsl
 
 from interbank.connector import Account, Answer, Connector, Posting, Transfer
 from interbank.connector_json import read_field, to_json
-from interbank.http_connector import BODY_MAX, TIMEOUT_S, File, load_context
+from interbank.deadlines import deadlines
+from interbank.http_connector import BODY_MAX, File, load_context
 
 _log = logging.getLogger(__name__)
 
@@ -40,7 +41,7 @@ class ConnectorServer(ThreadingHTTPServer):
 
     def finish_request(self, request: Any, client_address: Any) -> None:
         """Serve a connection. The handshake is in its thread, so that a silent client delays nobody else."""
-        request.settimeout(TIMEOUT_S)
+        request.settimeout(deadlines.ledger_call_s)
         with suppress(OSError), self.context.wrap_socket(request, server_side=True) as connection:
             super().finish_request(connection, client_address)
 

@@ -16,12 +16,12 @@ from urllib.parse import urlsplit
 
 from interbank.connector import Account, Answer, Posting, Transfer
 from interbank.connector_json import read_field, to_json
+from interbank.deadlines import deadlines
 
 File = str | PathLike[str]
 
 BODY_MAX = 4 * 2**20
 """In bytes, in either direction. A list of 1,000 of the largest transfers has less than 1 MiB."""
-TIMEOUT_S = 10.0
 _IDLE_MAX = 16
 _SHOWN_MAX = 300
 
@@ -49,11 +49,11 @@ class HttpConnector:
 
     Only the CA in the PEM file ``ca`` is trusted. ``certificate`` and ``key`` identify the node. Redirects are not
     followed, and no proxy is used. Raises ValueError for an invalid URL, and OSError for an unusable file. Calls
-    raise `HttpConnectorError`, at the latest after ``timeout_s``.
+    raise `HttpConnectorError`, at the latest after ``timeout_s``, which defaults to the node's own deadline.
     """
 
     def __init__(
-        self, url: str, ca: File, certificate: File | None, key: File | None, timeout_s: float = TIMEOUT_S
+        self, url: str, ca: File, certificate: File | None, key: File | None, timeout_s: float | None = None
     ) -> None:
         parts = urlsplit(url)
         if parts.scheme != "https" or not parts.hostname or "@" in parts.netloc or parts.query or parts.fragment:
@@ -61,7 +61,7 @@ class HttpConnector:
         self._host, self._port, self._path = parts.hostname, parts.port or 443, parts.path.rstrip("/")
         self._context = load_context(ssl.PROTOCOL_TLS_CLIENT, ca, certificate, key)
         self._context.sslsocket_class = _Socket
-        self._timeout_s = float(timeout_s)
+        self._timeout_s = deadlines.ledger_call_s if timeout_s is None else float(timeout_s)
         self._idle: list[HTTPSConnection] = []
         self._lock = threading.Lock()
 

@@ -36,6 +36,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
+from interbank.deadlines import deadlines
 from interbank.names import Identity, PeerKind, parse_identity
 from interbank.resolver import resolve
 from interbank.sanitize import decode_text
@@ -67,8 +68,6 @@ _CHANNEL_OPTIONS: list[tuple[str, Any]] = [
     DNS_OPTION,
     ("grpc.enable_retries", 0),
     ("grpc.initial_reconnect_backoff_ms", 100),
-    # Despite its name, this is the time allowed for a handshake. A busy machine needs far more than 100 ms.
-    ("grpc.min_reconnect_backoff_ms", 3_000),
     # A node restarts within 0.3 s, and a refused connection costs nothing.
     ("grpc.max_reconnect_backoff_ms", 100),
     ("grpc.use_local_subchannel_pool", 1),
@@ -198,6 +197,8 @@ def _channel_arguments(address: str, tls: Tls, peer: Identity) -> tuple[str, lis
     if peer.kind is PeerKind.GATEWAY and tls.identity.kind is not PeerKind.CLIENT:
         name = direct_name(name)
     options = [*_CHANNEL_OPTIONS, ("grpc.ssl_target_name_override", name)]
+    # Despite its name, this is the time allowed for a handshake.
+    options.append(("grpc.min_reconnect_backoff_ms", int(deadlines.connect_s * 1000)))
     if target.is_replicated:
         options += _FAILOVER_OPTIONS
         # Not for a bank, which must be reachable before it is ready.

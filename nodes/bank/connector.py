@@ -22,6 +22,7 @@ from typing import Any, TypeVar
 from msgspec import convert, to_builtins
 
 from interbank.connector import Account, Answer, Connector, Posting, Transfer
+from interbank.deadlines import deadlines
 from interbank.money import EXPONENTS
 from interbank.sanitize import escape_unprintable
 from nodes.common.errors import ConfigError
@@ -31,15 +32,11 @@ from nodes.core.own_ledger import Call, Completion, Lookup
 
 _Item = TypeVar("_Item")
 
-CALL_TIMEOUT_S = 10.0
-"""After that a call is repeated. The ledger may still apply the first, which is then a duplicate."""
 _THREADS_MAX = 64
 """A connector that never returns keeps its thread."""
 _QUERIES_MAX = 16
 """Of balances, at a time, so that they leave threads for payments."""
 _POLL_S = 0.005
-_STALLED_AFTER_S = 2.0
-"""The gateway waits no longer for a query."""
 _ERROR_MAX = 200
 _SECRET_MIN = 6
 """A shorter option, such as a currency, would be found all over a message."""
@@ -76,7 +73,7 @@ class LedgerClient:
     def is_stalled(self) -> bool:
         """Whether the ledger has been called, and has answered nothing for so long that a query need not try."""
         since_s = self._silent_since_s
-        return since_s is not None and time.monotonic() - since_s > _STALLED_AFTER_S
+        return since_s is not None and time.monotonic() - since_s > deadlines.peer_call_s
 
     async def complete(self, call: Call) -> Completion:
         """Make a call that the rules have asked for. This does not raise."""
@@ -149,10 +146,10 @@ class LedgerClient:
         self._silent_since_s = self._silent_since_s or time.monotonic()
         inbox.put(run)
         try:
-            async with asyncio.timeout(CALL_TIMEOUT_S):
+            async with asyncio.timeout(deadlines.ledger_call_s):
                 outcome: list[_Item] | LedgerError = await asyncio.wrap_future(result)
         except TimeoutError:
-            raise LedgerError(f"{name}: no answer within {CALL_TIMEOUT_S:.0f} s") from None
+            raise LedgerError(f"{name}: no answer within {deadlines.ledger_call_s:.0f} s") from None
         if isinstance(outcome, LedgerError):
             raise outcome
         return outcome

@@ -14,6 +14,7 @@ from itertools import takewhile
 import grpc
 from tenacity import AsyncRetrying, retry_if_exception_type, wait_random_exponential
 
+from interbank.deadlines import deadlines
 from interbank.names import Identity, PeerKind
 from interbank.resolver import Target, resolve
 from interbank.tls import Tls, dial
@@ -30,7 +31,6 @@ from nodes.wire.codec import key_to_proto
 
 _BACKOFF = wait_random_exponential(multiplier=0.2, min=0.05, max=2)
 _POLL_INTERVAL_S = (0.05, 1.0)
-_CALL_TIMEOUT_S = 2.0
 _INQUIRY_AGE_S = 1.0
 """A hold is included in inquiries from this age on. A decision normally arrives within milliseconds."""
 
@@ -90,7 +90,9 @@ class GatewayClient:
         failpoint("bank.inquiry.before-send")
         stub = await self._stub()
         try:
-            response = await stub.GetDecisions(pb.GetDecisionsRequest(transactions=keys), timeout=_CALL_TIMEOUT_S)
+            response = await stub.GetDecisions(
+                pb.GetDecisionsRequest(transactions=keys), timeout=deadlines.peer_call_s
+            )
         except (grpc.aio.AioRpcError, ConnectionError) as error:
             raise self._record_failure(error) from error
         failpoint("bank.inquiry.after-response")
@@ -108,7 +110,7 @@ class GatewayClient:
         failpoint("bank.register.before-send")
         stub, request = await self._stub(), pb.RegisterBankRequest(name=name, address=address)
         try:
-            response = await stub.RegisterBank(request, timeout=_CALL_TIMEOUT_S)
+            response = await stub.RegisterBank(request, timeout=deadlines.peer_call_s)
         except (grpc.aio.AioRpcError, ConnectionError) as error:
             raise self._record_failure(error) from error
         failpoint("bank.register.after-response")
@@ -123,7 +125,7 @@ class GatewayClient:
             previous, self._channel_tls, self._target = self._channel, tls, target
             self._channel = guard_channel(dial(self._gateway, tls, gateway), gateway)
             if previous is not None:
-                await previous.close(_CALL_TIMEOUT_S)
+                await previous.close(deadlines.peer_call_s)
         return registry_pb2_grpc.RegistryServiceStub(self._channel)
 
     def _record_failure(self, error: grpc.aio.AioRpcError | ConnectionError) -> ConnectionError:

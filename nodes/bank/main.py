@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from interbank.deadlines import scale_deadlines
 from interbank.names import BANK_NAME_RULE, PeerKind, is_bank_name
 from interbank.v1 import audit_pb2_grpc, bank_pb2_grpc, operator_pb2
 from nodes.audit.service import BankAuditService
@@ -98,6 +99,7 @@ def main(**values: Any) -> None:
     The bank registers with the gateway by itself, and serves until SIGTERM.
     """
     options = BankOptions(**values)
+    scale_deadlines(options.payment_timeout)
     options.require_reachable("the gateway", "bank")
     if not options.ledger and (options.ledger_path or options.ledger_option or options.ledger_options):
         raise click.UsageError("--ledger-path, --ledger-option and --ledger-options need --ledger")

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from interbank.connector import CLEARING, OWN_ACCOUNTS, SUSPENSE, UNAPPLIED, Posting, Transfer
+from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank.batch import BankState, commit
 from nodes.bank.connector import LedgerClient, LedgerError
@@ -33,7 +34,7 @@ from nodes.core.records import RECORDS_PAGE
 from nodes.core.transfers import add_expected, corrections, is_correction, replaced_customer, subtract_transfers
 
 _ACCOUNTS_MAX = 1000
-_CORRECTIONS_TIMEOUT_S = 30.0
+_CORRECTION_ATTEMPTS = 3
 _POLL_S = 0.05
 
 
@@ -95,7 +96,7 @@ async def wait_for_corrections(engine: BankEngine) -> int:
         return sum(1 for _ in takewhile(is_correction, transfers))
 
     with suppress(TimeoutError):
-        async with asyncio.timeout(_CORRECTIONS_TIMEOUT_S):
+        async with asyncio.timeout(_CORRECTION_ATTEMPTS * deadlines.ledger_call_s):
             while await engine.query(count) and not await engine.query(_is_stopped):  # noqa: ASYNC110
                 await asyncio.sleep(_POLL_S)
     return await engine.query(count)

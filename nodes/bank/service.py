@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Iterable
 from functools import partial
 from pathlib import Path
 
+from interbank.deadlines import deadlines
 from interbank.names import is_user_name
 from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import bank_pb2_grpc, payment_pb2
@@ -29,8 +30,6 @@ from nodes.telemetry.audit_log import AuditLog
 from nodes.wire.codec import EPOCH_KEY, attempt_to_proto, head_to_proto, key_from_proto, key_to_proto
 
 _BALANCES_MAX = 1000
-_OUTSIDE_TIMEOUT_S = 1.5
-"""For a query of the institution's ledger. It is shorter than the gateway waits."""
 _LAST_DECISIONS_S = 0.05
 """Longer than the gateway lets decisions linger before it sends them."""
 
@@ -197,7 +196,7 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
         if ledger.is_stalled:  # A query of all banks would otherwise wait for this one every time.
             raise Unavailable("the bank's ledger does not respond", retry_after_s=1.0)
         try:
-            async with asyncio.timeout(_OUTSIDE_TIMEOUT_S):
+            async with asyncio.timeout(deadlines.ledger_query_s):
                 for name in names:
                     await self._engine.wait_for_credits(name)
                 found = await ledger.balances(names) if names else []

@@ -32,6 +32,7 @@ from typing import Any, NoReturn
 import click
 import uvloop
 
+from interbank.deadlines import DEFAULT_PAYMENT_TIMEOUT_S
 from interbank.names import is_address
 from interbank.tls import TlsFiles
 from nodes.common.errors import ConfigError, DiskError, TransientError, print_error
@@ -121,6 +122,7 @@ class NodeOptions(ProcessOptions, DatabaseOptions):
 
     advertise: str | None
     monitoring: str | None
+    payment_timeout: float
     lease_duration: float
     audit: Path
     retention_days: int | None
@@ -174,8 +176,17 @@ process_options = combine_options(
     click.option("--instance", default="", help="An id for this process, which its status reports."),
     click.option("--lifeline-fd", type=int, metavar="FD", help="Exit when this pipe is closed."),
 )
+payment_timeout_option = click.option(
+    "--payment-timeout",
+    type=parse_duration,
+    metavar="DURATION",
+    default=f"{DEFAULT_PAYMENT_TIMEOUT_S:g}s",
+    show_default=True,
+    help="How long banks may take to vote. The deadlines of calls to other nodes grow in proportion.",
+)
 node_options = combine_options(
     process_options,
+    payment_timeout_option,
     database_options("SQLite file, created if missing; or postgresql://USER@HOST/DATABASE, which replicas share."),
     click.option("--require-standby", is_flag=True, help="Refuse a PostgreSQL without a synchronous standby."),
     click.option(

@@ -13,6 +13,7 @@ from zoneinfo import ZoneInfo
 import click
 
 from interbank.connection import REQUEST_BYTES_MAX
+from interbank.deadlines import scale_deadlines
 from interbank.money import normalize_currency
 from interbank.names import PeerKind, parse_time_zone
 from interbank.v1 import (
@@ -39,7 +40,6 @@ from nodes.common.process import (
     NodeOptions,
     exit_with_parent,
     node_options,
-    parse_duration,
     run_node,
 )
 from nodes.common.tasks import cancel_all
@@ -119,7 +119,6 @@ class GatewayOptions(NodeOptions):
     refuse_demo_passwords: bool
     token_key: Path
     transactions: Path
-    payment_timeout: float
     time_zone: ZoneInfo
     currency: str
     checkout_url: str
@@ -153,14 +152,6 @@ def _refuse_users_file(_: click.Context, __: click.Parameter, path: str | None) 
 @click.option("--refuse-demo-passwords", is_flag=True, help="Let nobody log in with a password such as alice123.")
 @click.option("--token-key", type=FILE, required=True, help="Private key that signs tokens (PEM, P-256).")
 @click.option("--transactions", type=FILE, required=True, help="Transaction log: one JSON line per payment.")
-@click.option(
-    "--payment-timeout",
-    type=parse_duration,
-    metavar="DURATION",
-    default="2s",
-    show_default=True,
-    help="How long banks may take to vote.",
-)
 @click.option("--close-at", type=parse_times, metavar="HH:MM,...", help="When to close the settlement window.")
 @click.option(
     "--close-every", type=click.IntRange(1, DAY_S), metavar="SECONDS", help="The same, from midnight on."
@@ -188,6 +179,7 @@ def main(**values: Any) -> None:
     the gateway finishes the payments in flight and exits.
     """
     options = GatewayOptions(**values)
+    scale_deadlines(options.payment_timeout)
     if not isinstance(options.database, Path):
         options.require_reachable("other replicas", "replica")
     enable_storage_failpoints(options.failpoints)

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from tenacity import AsyncRetrying, retry_if_exception_type, stop_after_delay, wait_fixed
 
+from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
 from nodes.core.coordinator import Coordinator
 from nodes.core.hash_chain import ChainHead, HashChain
@@ -22,7 +23,6 @@ from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.barrier import SnapshotBarrier
 from nodes.wire.codec import positions_from_proto
 
-_RESPONSE_TIMEOUT_S = 10.0
 _RETRY_FOR_S = 2.0
 """How long to wait for an unavailable bank. A restart takes about half a second."""
 _RETRY_INTERVAL_S = 0.1
@@ -80,10 +80,10 @@ class SnapshotManager(SnapshotBarrier):
         self.start(lambda banks, error: results.put_nowait((banks, error)), retain_state=retain_state)
         self._wake_engine()
         try:
-            async with asyncio.timeout(_RESPONSE_TIMEOUT_S):
+            async with asyncio.timeout(deadlines.snapshot_s):
                 banks, error = await results.get()
         except TimeoutError:
-            banks, error = [], f"{', '.join(self.pending_banks)} did not respond within {_RESPONSE_TIMEOUT_S:g} s"
+            banks, error = [], f"{', '.join(self.pending_banks)} did not respond within {deadlines.snapshot_s:g} s"
         finally:
             self.abort()
         if error:

@@ -9,7 +9,7 @@ from fastapi import APIRouter, Depends, Header, Query, Response
 from fastapi.sse import EventSourceResponse, ServerSentEvent
 
 from interbank import camt053, feed, models
-from interbank.connection import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S
+from interbank.deadlines import deadlines
 from interbank.errors import DeadlineExceeded, from_rpc_error
 from interbank.models import describe_role, parse_event_types
 from interbank.v1 import feed_pb2
@@ -35,7 +35,7 @@ async def create_session(caller: CurrentCaller, body: schemas.SessionRequest) ->
     """Log in for at most an hour, and optionally change the password, which also ends the user's API keys."""
     message = pb.LoginRequest(**body.model_dump())
     with caller.connect() as gateway:
-        login = await gateway.payments.Login(message, metadata=caller.metadata, timeout=ATTEMPT_TIMEOUT_S)
+        login = await gateway.payments.Login(message, metadata=caller.metadata, timeout=deadlines.attempt_s)
     session = {"token": login.token, "user": login.user, "role": describe_role(login.role)}
     return schemas.NewSession.model_validate(session | {"expires_at": login.expires_at.ToJsonString()})
 
@@ -45,7 +45,7 @@ async def list_sessions(caller: CurrentCaller) -> schemas.SessionList:
     """List the active sessions of the calling user, newest first."""
     message = pb.ListSessionsRequest()
     with caller.connect() as gateway:
-        found = await gateway.payments.ListSessions(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+        found = await gateway.payments.ListSessions(message, metadata=caller.metadata, timeout=deadlines.call_s)
     sessions = map(models.ActiveSession.from_proto, found.sessions)
     return schemas.SessionList.whole(sessions, user=found.user, role=describe_role(found.role))
 
@@ -54,7 +54,7 @@ async def list_sessions(caller: CurrentCaller) -> schemas.SessionList:
 async def end_session(caller: CurrentCaller) -> None:
     """End the session of this request."""
     with caller.connect() as gateway:
-        await gateway.payments.Logout(pb.LogoutRequest(), metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+        await gateway.payments.Logout(pb.LogoutRequest(), metadata=caller.metadata, timeout=deadlines.call_s)
 
 
 @router.delete("/sessions", tags=["Sessions"], status_code=204, openapi_extra=SESSION_ONLY)
@@ -62,7 +62,7 @@ async def end_all_sessions(caller: CurrentCaller) -> None:
     """End all sessions of the calling user, including those of gRPC and the console."""
     message = pb.LogoutRequest(everywhere=True)
     with caller.connect() as gateway:
-        await gateway.payments.Logout(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+        await gateway.payments.Logout(message, metadata=caller.metadata, timeout=deadlines.call_s)
 
 
 @router.get("/balances", tags=["Accounts"])
@@ -72,7 +72,7 @@ async def list_balances(
     """List the user's balances at all banks, or at one."""
     message = pb.GetBalanceRequest(**query.model_dump())
     with caller.connect() as gateway:
-        found = await gateway.payments.GetBalance(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+        found = await gateway.payments.GetBalance(message, metadata=caller.metadata, timeout=deadlines.call_s)
     balances = map(models.Balance.from_proto, found.balances)
     return schemas.BalanceList.whole(balances, unavailable_banks=[*found.unavailable_banks])
 
@@ -121,7 +121,7 @@ async def list_events(caller: CurrentCaller, query: Annotated[schemas.EventsQuer
     types = parse_event_types(query.type, "type")
     message = feed_pb2.ListEventsRequest(user=query.user, after=query.cursor, page_size=query.limit, types=types)
     with caller.connect() as gateway:
-        page = await gateway.feed.ListEvents(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+        page = await gateway.feed.ListEvents(message, metadata=caller.metadata, timeout=deadlines.call_s)
     events = [*map(schemas.event_from_proto, page.events)]
     return schemas.EventList(data=events, has_more=page.has_more, next_cursor=page.cursor)
 
@@ -140,7 +140,7 @@ async def _open_watch(
     with caller.connect() as gateway:
         call = gateway.feed.WatchEvents(message, metadata=caller.metadata)
         try:
-            yield await asyncio.wait_for(anext(messages := aiter(call)), CALL_TIMEOUT_S), messages
+            yield await asyncio.wait_for(anext(messages := aiter(call)), deadlines.call_s), messages
         except TimeoutError:
             raise DeadlineExceeded("the gateway did not respond in time") from None
         finally:

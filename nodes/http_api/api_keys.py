@@ -7,7 +7,7 @@ from fastapi import APIRouter, Path
 from pydantic import Field
 
 from interbank import FailedPrecondition, api_keys
-from interbank.connection import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S
+from interbank.deadlines import deadlines
 from interbank.v1 import api_key_pb2 as pb
 from nodes.core.api_keys import LIFETIME_S_MAX
 from nodes.http_api.caller import CurrentCaller
@@ -67,7 +67,9 @@ async def create_api_key(caller: CurrentCaller, body: ApiKeyRequest) -> ApiKeyWi
     message = api_keys.creation_request(body.password, body.name, body.scopes, limit_minor, expires_in)
     try:
         with caller.connect() as gateway:
-            new = await gateway.api_keys.CreateApiKey(message, metadata=caller.metadata, timeout=ATTEMPT_TIMEOUT_S)
+            new = await gateway.api_keys.CreateApiKey(
+                message, metadata=caller.metadata, timeout=deadlines.attempt_s
+            )
     except FailedPrecondition as error:
         raise Problem(409, "too_many_api_keys", error.message) from None
     return ApiKeyWithSecret(**dict(_to_resource(new.api_key)), secret=new.secret)
@@ -78,7 +80,7 @@ async def list_api_keys(caller: CurrentCaller) -> ApiKeyList:
     """List your keys, without their secrets."""
     message = pb.ListApiKeysRequest()
     with caller.connect() as gateway:
-        found = await gateway.api_keys.ListApiKeys(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+        found = await gateway.api_keys.ListApiKeys(message, metadata=caller.metadata, timeout=deadlines.call_s)
     return ApiKeyList.whole(map(_to_resource, found.api_keys))
 
 
@@ -87,7 +89,7 @@ async def revoke_api_key(caller: CurrentCaller, key_id: Annotated[str, Path(alia
     """End a key for good, with its streams and its webhook endpoints. It is safe to repeat."""
     message = pb.RevokeApiKeyRequest(id=key_id)
     with caller.connect() as gateway:
-        revoked = await gateway.api_keys.RevokeApiKey(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+        revoked = await gateway.api_keys.RevokeApiKey(message, metadata=caller.metadata, timeout=deadlines.call_s)
     return _to_resource(revoked.api_key)
 
 

@@ -8,7 +8,7 @@ from typing import Annotated
 from fastapi import Depends, Request
 
 from interbank.api_key_format import API_KEY_PREFIX
-from interbank.connection import CALL_TIMEOUT_S
+from interbank.deadlines import deadlines
 from interbank.v1 import access_pb2, api_key_pb2
 from nodes.http_server.gateway import Gateway
 from nodes.http_server.problems import Problem
@@ -62,7 +62,9 @@ def customer_with(scope: access_pb2.Scope.ValueType) -> Callable[[Caller], Await
     async def confirm(caller: CurrentCaller) -> str:
         with caller.connect() as gateway:
             request = api_key_pb2.CheckScopeRequest(scope=scope)
-            response = await gateway.api_keys.CheckScope(request, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+            response = await gateway.api_keys.CheckScope(
+                request, metadata=caller.metadata, timeout=deadlines.call_s
+            )
         return response.user
 
     return confirm

@@ -7,7 +7,7 @@ from fastapi import APIRouter, Path, Query, Request, Response
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from interbank.connection import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S
+from interbank.deadlines import deadlines
 from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import payment_pb2
 from nodes.http_api import schemas
@@ -40,7 +40,7 @@ async def create_payment_request(
     fields["mandate"] = _terms_to_proto(body.mandate) if body.mandate else None
     with caller.connect() as gateway:
         created = await gateway.checkout.CreatePaymentRequest(
-            pb.CreatePaymentRequestRequest(**fields), metadata=caller.metadata, timeout=ATTEMPT_TIMEOUT_S
+            pb.CreatePaymentRequestRequest(**fields), metadata=caller.metadata, timeout=deadlines.attempt_s
         )
     if created.replayed:
         response.headers[REPLAYED_HEADER] = "true"
@@ -61,7 +61,7 @@ async def list_payment_requests(
     )
     with caller.connect() as gateway:
         page = await gateway.checkout.ListPaymentRequests(
-            message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S
+            message, metadata=caller.metadata, timeout=deadlines.call_s
         )
     data, cursor = [*map(schemas.PaymentRequestResource.from_proto, page.payment_requests)], page.next_page_token
     return schemas.PaymentRequestList(data=data, has_more=bool(cursor), next_cursor=cursor)
@@ -74,7 +74,9 @@ async def get_payment_request(
     """Return a payment request of the merchant in its present state."""
     message = pb.GetPaymentRequestRequest(request_id=to_id(key, "id"), user=query.user)
     with caller.connect() as gateway:
-        found = await gateway.checkout.GetPaymentRequest(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+        found = await gateway.checkout.GetPaymentRequest(
+            message, metadata=caller.metadata, timeout=deadlines.call_s
+        )
     return schemas.PaymentRequestResource.from_proto(found.payment_request)
 
 
@@ -84,7 +86,7 @@ async def cancel_payment_request(caller: CurrentCaller, key: IdOrKey) -> schemas
     message = pb.CancelPaymentRequestRequest(request_id=to_id(key, "id"))
     with caller.connect() as gateway:
         result = await gateway.checkout.CancelPaymentRequest(
-            message, metadata=caller.metadata, timeout=ATTEMPT_TIMEOUT_S
+            message, metadata=caller.metadata, timeout=deadlines.attempt_s
         )
     ended = schemas.PaymentRequestResource.from_proto(result.payment_request)
     if ended.status == "paid":  # A caller who checks only for a 2xx must not take it for unpaid.
@@ -120,7 +122,7 @@ async def look_up_checkout(caller: CurrentCaller, body: schemas.CheckoutRequest)
     """As a payer, see what a payment link asks for. It changes nothing."""
     message = pb.GetOwnCheckoutRequest(link=body.url)
     with caller.connect() as gateway:
-        view = await gateway.checkout.GetOwnCheckout(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+        view = await gateway.checkout.GetOwnCheckout(message, metadata=caller.metadata, timeout=deadlines.call_s)
     return schemas.Checkout.from_proto(view)
 
 
@@ -139,7 +141,7 @@ async def list_mandates(
     """List the mandates that the user has granted or received, newest first."""
     message = pb.ListMandatesRequest(user=query.user, page_size=query.limit, page_token=query.cursor)
     with caller.connect() as gateway:
-        page = await gateway.checkout.ListMandates(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+        page = await gateway.checkout.ListMandates(message, metadata=caller.metadata, timeout=deadlines.call_s)
     data = [*map(schemas.MandateDetails.from_proto, page.mandates)]
     return schemas.MandateList(data=data, has_more=bool(page.next_page_token), next_cursor=page.next_page_token)
 
@@ -149,7 +151,7 @@ async def get_mandate(caller: CurrentCaller, mandate_id: _MandateId, query: _Use
     """Return a mandate whose payer or merchant is the user."""
     message = pb.GetMandateRequest(mandate_id=mandate_id, user=query.user)
     with caller.connect() as gateway:
-        found = await gateway.checkout.GetMandate(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+        found = await gateway.checkout.GetMandate(message, metadata=caller.metadata, timeout=deadlines.call_s)
     return schemas.MandateDetails.from_proto(found.mandate)
 
 
@@ -158,7 +160,9 @@ async def revoke_mandate(caller: CurrentCaller, mandate_id: _MandateId) -> schem
     """As its payer or its merchant, end a mandate. No charge commits afterwards. It is safe to repeat."""
     message = pb.RevokeMandateRequest(mandate_id=mandate_id)
     with caller.connect() as gateway:
-        ended = await gateway.checkout.RevokeMandate(message, metadata=caller.metadata, timeout=ATTEMPT_TIMEOUT_S)
+        ended = await gateway.checkout.RevokeMandate(
+            message, metadata=caller.metadata, timeout=deadlines.attempt_s
+        )
     return schemas.MandateDetails.from_proto(ended.mandate)
 
 

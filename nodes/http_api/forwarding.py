@@ -14,7 +14,8 @@ import grpc
 from google.rpc.status_pb2 import Status
 
 from interbank import errors
-from interbank.connection import ATTEMPT_TIMEOUT_S, REQUEST_ID_KEY
+from interbank.connection import REQUEST_ID_KEY
+from interbank.deadlines import deadlines
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.tasks import cancel_all
 from nodes.http_api.caller import Caller
@@ -27,7 +28,6 @@ from nodes.rpc.interceptors.logging import LoggingInterceptor
 from nodes.security.tls import Peer, read_der_peer
 from nodes.telemetry.logs import EventLog
 
-_OPEN_TIMEOUT_S = 1.0
 _REOPEN_INTERVAL_S = 1.0
 _DENIED_INTERVAL_S = 600.0
 """A replica of release 1.0 denies the stream, and writes each denial to its audit log."""
@@ -60,7 +60,7 @@ class PaymentForwarder:
         metadata = (*cast(tuple[tuple[str, str], ...], call.metadata), (REQUEST_ID_KEY, call.request_id))
         may_have_run = False
         try:
-            async with asyncio.timeout(ATTEMPT_TIMEOUT_S):
+            async with asyncio.timeout(deadlines.attempt_s):
                 try:
                     batcher = self._current_batcher()
                     result = batcher and await batcher.call(PAY, metadata, request.SerializeToString())
@@ -71,7 +71,7 @@ class PaymentForwarder:
                 if result:
                     return pb.PayResponse.FromString(result.response)
                 with self._gateway.borrow() as stubs:
-                    return await stubs.payments.Pay(request, metadata=metadata, timeout=ATTEMPT_TIMEOUT_S)
+                    return await stubs.payments.Pay(request, metadata=metadata, timeout=deadlines.attempt_s)
         except TimeoutError:
             call.error = LeaderError(Status(code=grpc.StatusCode.DEADLINE_EXCEEDED.value[0]))
             raise errors.DeadlineExceeded("the gateway did not respond in time") from None
@@ -100,7 +100,7 @@ class PaymentForwarder:
         try:
             with self._gateway.connect() as stubs:
                 batcher = CallBatcher(stubs.channel)
-                if await asyncio.wait_for(batcher.open(), _OPEN_TIMEOUT_S):
+                if await asyncio.wait_for(batcher.open(), deadlines.batch_stream_s):
                     if self._stream is not None:
                         self._stream[1].close()
                     self._stream = stubs, batcher

@@ -12,9 +12,16 @@ import click
 from fastapi import FastAPI, Request, Response
 from starlette.routing import Match
 
+from interbank.deadlines import scale_deadlines
 from interbank.errors import Rejected
 from interbank.names import PeerKind
-from nodes.common.process import DatabaseOptions, database_options, exit_with_parent, run_node
+from nodes.common.process import (
+    DatabaseOptions,
+    database_options,
+    exit_with_parent,
+    payment_timeout_option,
+    run_node,
+)
 from nodes.common.tasks import first_to_end
 from nodes.http_api import accounts, api_keys, backup, checkout, payment_files, payments, webhooks
 from nodes.http_api.election import Election
@@ -48,6 +55,7 @@ _GRPC_NAME = re.compile(r"(^|(?<=; ))\w+(?=: )|\b(next_)?page_token\b|\b\w+(?= d
 class ApiOptions(WebOptions, DatabaseOptions):
     """The values of the command line."""
 
+    payment_timeout: float
     webhook_allow: tuple[str, ...]
 
 
@@ -57,9 +65,11 @@ class ApiOptions(WebOptions, DatabaseOptions):
 @click.option(
     "--webhook-allow", multiple=True, metavar="CIDR", help="A private network that webhooks may reach. Repeatable."
 )
+@payment_timeout_option
 def main(**values: Any) -> None:
     """Serve the HTTP API until SIGTERM or SIGINT."""
     options = ApiOptions(**values)
+    scale_deadlines(options.payment_timeout)
     exit_with_parent(options.lifeline_fd)
     sys.exit(run_node(lambda stop: _serve(options, stop)))
 

@@ -16,7 +16,7 @@ from interbank import (
     PaymentOrder,
     ResourceExhausted,
 )
-from interbank.connection import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S
+from interbank.deadlines import deadlines
 from interbank.errors import STREAM_REJECTIONS
 from interbank.file_payer import FilePayer, summarize
 from interbank.models import answer_from_proto
@@ -61,7 +61,7 @@ async def pay_file(
         lambda batch: asyncio.create_task(_send(caller, batch)),
         asyncio.sleep,
         asyncio.to_thread,
-        CALL_TIMEOUT_S,
+        deadlines.call_s,
     )
     client = getattr(request.state, "client_identity", user)  # a caller with an API key may have no certificate
     try:
@@ -118,7 +118,7 @@ def _describe(instruction: Instruction, answer: Answer) -> schemas.FileOutcome:
 
 async def _call(caller: Caller, method: str, message: object) -> Any:
     with caller.connect() as gateway:
-        return await getattr(gateway.files, method)(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+        return await getattr(gateway.files, method)(message, metadata=caller.metadata, timeout=deadlines.call_s)
 
 
 async def _send(caller: Caller, batch: list[PaymentOrder]) -> list[Answer]:
@@ -127,7 +127,9 @@ async def _send(caller: Caller, batch: list[PaymentOrder]) -> list[Answer]:
     message = pb.PayManyRequest(payments=[each.to_proto() for each in batch])
     try:
         with caller.connect() as gateway:
-            async for response in gateway.pay_batch(message, metadata=caller.metadata, timeout=ATTEMPT_TIMEOUT_S):
+            async for response in gateway.pay_batch(
+                message, metadata=caller.metadata, timeout=deadlines.attempt_s
+            ):
                 results.update((each.payment_id, each) for each in response.results)
     except ClientError as error:
         failure = error if isinstance(error, STREAM_REJECTIONS) else OutcomeUnknown(error.message)

@@ -8,7 +8,7 @@ from typing import Annotated, Any, cast
 from fastapi import APIRouter, Path, Query, Request, Response
 from google.protobuf.duration_pb2 import Duration
 
-from interbank.connection import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S
+from interbank.deadlines import deadlines
 from interbank.models import PaymentFilter, describe_reason, filter_to_proto
 from interbank.names import is_key_text, normalize_account, payment_id_from_key
 from interbank.v1 import checkout_pb2
@@ -70,7 +70,7 @@ async def list_payments(
     where = filter_to_proto(cast(PaymentFilter, query.model_dump(exclude={"user", "limit", "cursor"})))
     message = pb.ListPaymentsRequest(user=query.user, page_size=query.limit, page_token=query.cursor, filter=where)
     with caller.connect() as gateway:
-        page = await gateway.payments.ListPayments(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+        page = await gateway.payments.ListPayments(message, metadata=caller.metadata, timeout=deadlines.call_s)
     data = [*map(schemas.PaymentDetails.from_proto, page.payments)]
     return schemas.PaymentList(data=data, has_more=bool(page.next_page_token), next_cursor=page.next_page_token)
 
@@ -82,7 +82,7 @@ async def get_payment(
     """Return a transaction of any kind. A 404 is final only five minutes after the last attempt to create it."""
     message = pb.GetPaymentRequest(payment_id=to_id(key, "id"), **query.model_dump())
     with caller.connect() as gateway:
-        found = await gateway.payments.GetPayment(message, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+        found = await gateway.payments.GetPayment(message, metadata=caller.metadata, timeout=deadlines.call_s)
     return schemas.PaymentDetails.from_proto(found.payment)
 
 
@@ -171,7 +171,7 @@ async def submit(request: Request, method: Callable[[Stubs], Any], message: obje
     """Call an RPC that creates a transaction, and respond with it. Raises `Problem` if it was declined."""
     caller = Caller(request)
     with caller.connect() as gateway:
-        result = await method(gateway)(message, metadata=caller.metadata, timeout=ATTEMPT_TIMEOUT_S)
+        result = await method(gateway)(message, metadata=caller.metadata, timeout=deadlines.attempt_s)
     return _respond(result.payment, is_replayed=result.replayed)
 
 

@@ -28,7 +28,7 @@ from itertools import accumulate
 from typing import Any
 from weakref import WeakValueDictionary
 
-from interbank.connection import CALL_TIMEOUT_S
+from interbank.deadlines import deadlines
 from interbank.errors import ClientError, InvalidArgument
 from interbank.v1 import feed_pb2, webhook_pb2
 from nodes.common.process import spawn_or_die
@@ -116,7 +116,7 @@ class Webhooks:
                 endpoint_id=endpoint_id, user=endpoint.user, grant=grant_of(endpoint)
             )
             with self._gateway.connect() as gateway:
-                response = await gateway.webhooks.CheckEndpoint(request, timeout=CALL_TIMEOUT_S)
+                response = await gateway.webhooks.CheckEndpoint(request, timeout=deadlines.call_s)
             # The user may have confirmed, changed or deleted it during the call.
             if not response.HasField("grant"):
                 await self.store.update_endpoint(endpoint_id, if_grant_of=endpoint, disabled_reason="suspended")

@@ -11,7 +11,7 @@ from fastapi import APIRouter, Depends, Path, Query, Request
 from msgspec.structs import replace
 from pydantic import BaseModel, Field, computed_field
 
-from interbank.connection import CALL_TIMEOUT_S
+from interbank.deadlines import deadlines
 from interbank.models import EVENT_TYPES
 from interbank.v1 import access_pb2, feed_pb2, webhook_pb2
 from nodes.http_api.caller import Caller, CurrentCaller, customer_with
@@ -295,7 +295,7 @@ async def _authorize(caller: Caller, endpoint: Endpoint, change: str, *, confirm
     )
     with caller.connect() as gateway:
         response = await gateway.webhooks.AuthorizeEndpointChange(
-            request, metadata=caller.metadata, timeout=CALL_TIMEOUT_S
+            request, metadata=caller.metadata, timeout=deadlines.call_s
         )
     return response.grant.SerializeToString()
 
@@ -311,5 +311,5 @@ async def _check_cursor(caller: Caller, cursor: str) -> str:
     """Return the cursor if it is one of the caller's feed, or for ``now`` the one of its end."""
     with caller.connect() as gateway:
         request = feed_pb2.ListEventsRequest(after=cursor, page_size=1)
-        page = await gateway.feed.ListEvents(request, metadata=caller.metadata, timeout=CALL_TIMEOUT_S)
+        page = await gateway.feed.ListEvents(request, metadata=caller.metadata, timeout=deadlines.call_s)
     return page.cursor if cursor == "now" else cursor

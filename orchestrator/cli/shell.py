@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from interbank.deadlines import deadlines
 from interbank.names import fold_user
 from interbank.sanitize import detect_encoding
 from orchestrator.cli.options import DURATION, folder_option, password_option
@@ -31,8 +32,7 @@ if TYPE_CHECKING:
     "--wait",
     "wait_s",
     type=DURATION,
-    default="5s",
-    show_default=True,
+    show_default="5s, or 2.5 times a longer payment_timeout",
     help="How long to try to send a payment before leaving it queued; ignored in an interactive shell.",
 )
 @password_option
@@ -50,7 +50,7 @@ def shell(
     lines: tuple[str, ...],
     keep_going: bool,
     force: bool,
-    wait_s: float,
+    wait_s: float | None,
     password: str | None,
     output: str,
     folder: ClusterFolder,
@@ -89,6 +89,7 @@ def shell(
 
     load_zone()  # now, and not between two payments
     config = load_config(folder.config)
+    wait_s = deadlines.call_s if wait_s is None else wait_s
     enable_storage_failpoints(folder.failpoint_file("shell") if config.is_test else None)
     set_failpoint_hook(failpoint if config.is_test else None)
     is_interactive = not lines and sys.stdin.isatty()

@@ -20,6 +20,7 @@ from pydantic import (
     ValidationInfo,
 )
 
+from interbank.deadlines import DEFAULT_PAYMENT_TIMEOUT_S, scale_deadlines
 from interbank.money import normalize_currency, parse_amount
 from interbank.names import (
     CLIENT_NAME_RULE,
@@ -268,7 +269,7 @@ class GatewayConfig(_NodeConfig):
     """Where the gateway listens, how long banks may take to vote, and the limits on clients."""
 
     address: Address = "localhost:50052"
-    payment_timeout: Seconds = 2.0
+    payment_timeout: Seconds = DEFAULT_PAYMENT_TIMEOUT_S
     limits: LimitsConfig = LimitsConfig()
 
 
@@ -656,7 +657,10 @@ def require_test_profile(config: ClusterConfig, feature: str) -> None:
 
 
 def load_config(path: Path) -> ClusterConfig:
-    """Read cluster.yaml, and make the path in ``users`` absolute. Raises `ConfigError`."""
+    """Read cluster.yaml, and make the path in ``users`` absolute. Raises `ConfigError`.
+
+    A command or a console works with one cluster, so this also scales the process's deadlines to that cluster.
+    """
     path = path.absolute()
     try:
         document = YamlDocument(decode_text(path.read_bytes()))
@@ -680,6 +684,7 @@ def load_config(path: Path) -> ClusterConfig:
             _report_validation_errors(document, error)
     if document.issues:
         raise ConfigError.from_issues(path.name, sorted(document.issues, key=lambda issue: issue.line))
+    scale_deadlines(config.gateway.payment_timeout)
     return config.model_copy(update={"users": path.parent / config.users})
 
 

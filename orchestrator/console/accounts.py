@@ -19,7 +19,7 @@ from interbank import (
     Unauthenticated,
     Unavailable,
 )
-from interbank.connection import ATTEMPT_TIMEOUT_S
+from interbank.deadlines import deadlines
 from interbank.models import Balance, new_payment_id
 from interbank.money import parse_amount
 from interbank.names import fold_bank, split_account
@@ -145,7 +145,7 @@ async def change_account(
             memo=order.reason,
         )
         response = await session.call(
-            console, lambda gateway: gateway.accounts.ChangeAccount, change, ATTEMPT_TIMEOUT_S
+            console, lambda gateway: gateway.accounts.ChangeAccount, change, deadlines.attempt_s
         )
     except (Unauthenticated, PermissionDenied):
         raise

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from itertools import permutations
 
 from interbank import ClientError, Rejected, Unauthenticated
-from interbank.connection import CALL_TIMEOUT_S
+from interbank.deadlines import deadlines
 from interbank.models import new_payment_id
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1.access_pb2 import ROLE_CUSTOMER
@@ -135,7 +135,7 @@ class DemoLoad:
                 token = await self._log_in(payment.payer)
                 with self._gateway.connect() as gateway:
                     response = await gateway.payments.Pay(
-                        payment.request, metadata=(("authorization", f"Bearer {token}"),), timeout=CALL_TIMEOUT_S
+                        payment.request, metadata=(("authorization", f"Bearer {token}"),), timeout=deadlines.call_s
                     )
             except ClientError as error:
                 if isinstance(error, Rejected) or (isinstance(error, Unauthenticated) and not token):
@@ -152,5 +152,5 @@ class DemoLoad:
             if user not in self._tokens:
                 request = pb.LoginRequest(user=user, password=f"{user}123")
                 with self._gateway.connect() as gateway:
-                    self._tokens[user] = (await gateway.payments.Login(request, timeout=CALL_TIMEOUT_S)).token
+                    self._tokens[user] = (await gateway.payments.Login(request, timeout=deadlines.call_s)).token
             return self._tokens[user]

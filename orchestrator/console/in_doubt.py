@@ -13,7 +13,7 @@ from fastapi import APIRouter, Form, Query, Request, Response
 from pydantic import BaseModel, Field
 
 from interbank import ClientError, InvalidArgument, NotFound, PermissionDenied, Unauthenticated, Unavailable
-from interbank.connection import ATTEMPT_TIMEOUT_S
+from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2
 from interbank.v1 import operator_pb2 as pb
 from nodes.core.heuristic import RESOLVE_HINT
@@ -74,7 +74,7 @@ def _to_row(listed: pb.InDoubtTransaction) -> _Row:
 async def _collect(console: Console, session: Session, payment_id: str = "") -> pb.CollectInDoubtResponse:
     query = pb.CollectInDoubtRequest(payment_id=payment_id)
     # Longer than the gateway waits for a bank that hangs, so that the others are still shown.
-    return await session.call(console, lambda gateway: gateway.operator.CollectInDoubt, query, ATTEMPT_TIMEOUT_S)
+    return await session.call(console, lambda gateway: gateway.operator.CollectInDoubt, query, deadlines.attempt_s)
 
 
 @router.get("")
@@ -143,7 +143,7 @@ async def act(
         if order.verb == "retry":
             retry = pb.RetryInDoubtRequest(bank=bank, payment_id=payment_id, reason=order.reason)
             inquiry = await session.call(
-                console, lambda gateway: gateway.operator.RetryInDoubt, retry, ATTEMPT_TIMEOUT_S
+                console, lambda gateway: gateway.operator.RetryInDoubt, retry, deadlines.attempt_s
             )
             arguments = ["retry", bank]
         else:
@@ -152,7 +152,7 @@ async def act(
                 bank=bank, transaction=key, commit=order.verb == "commit", reason=order.reason
             )
             await session.call(
-                console, lambda gateway: gateway.operator.ResolveInDoubt, resolve, ATTEMPT_TIMEOUT_S
+                console, lambda gateway: gateway.operator.ResolveInDoubt, resolve, deadlines.attempt_s
             )
             options = f"--{order.verb}", "--reason", order.reason, "--by", session.user
             arguments = ["resolve", bank, payment_id, *options]

@@ -5,7 +5,7 @@ from typing import Annotated, Any
 from fastapi import APIRouter, Form, Path, Query, Request, Response
 
 from interbank import ClientError
-from interbank.connection import PAY_TIMEOUT_S
+from interbank.deadlines import deadlines
 from interbank.v1 import operator_pb2
 from interbank.v1 import settlement_pb2 as pb
 from nodes.wire.codec import positions_from_proto
@@ -15,8 +15,6 @@ from orchestrator.portal.pages import live, load_page, page, render, toast
 from orchestrator.portal.sessions import CurrentSession, Session
 
 _INTERVAL_S = 2.0
-_SNAPSHOT_TIMEOUT_S = 3.0
-"""The gateway waits two seconds for a missing bank, and then names it."""
 
 Number = Annotated[int, Path(ge=1, lt=2**63)]
 Before = Annotated[int, Query(ge=0, lt=2**63)]
@@ -60,7 +58,7 @@ async def _read_positions(console: StaffConsole, session: Session) -> dict[str, 
     try:
         query = operator_pb2.CreateSnapshotRequest()
         snapshot = await session.call(
-            console, lambda gateway: gateway.operator.CreateSnapshot, query, _SNAPSHOT_TIMEOUT_S
+            console, lambda gateway: gateway.operator.CreateSnapshot, query, deadlines.positions_s
         )
     except ClientError as error:
         return {"error": error.message}
@@ -97,7 +95,9 @@ async def settle(
 ) -> Response:
     """Confirm that a window's debts were paid. It is safe to repeat."""
     order = pb.SettleWindowRequest(number=number, reference=reference)
-    response = await session.call(console, lambda gateway: gateway.settlement.SettleWindow, order, PAY_TIMEOUT_S)
+    response = await session.call(
+        console, lambda gateway: gateway.settlement.SettleWindow, order, deadlines.settlement_s
+    )
     if remaining := "; ".join(f"{describe_debt(each)}: {each.error}" for each in response.remaining):
         return toast(request, f"not settled yet; send the form again to record the rest. {remaining}", status=503)
     return load_page(f"/settlement/{number}")

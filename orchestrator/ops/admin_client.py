@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 from interbank import ApiKey, ClientError, OutcomeUnknown, Unavailable
 from interbank.connection import Connection
+from interbank.deadlines import deadlines
 from interbank.errors import Internal
 from interbank.names import Identity, PeerKind
 from interbank.tls import Tls, TlsFiles, load_tls
@@ -36,8 +37,6 @@ Result = TypeVar("Result")
 
 NO_RESPONSE = "it does not respond"
 """The reason given for a node that is down or timed out."""
-_SLOW_CALL_TIMEOUT_S = 60.0
-"""For calls that wait for all banks or read many records."""
 _RECONCILE_TIMEOUT_S = 3600.0
 """The bank reads every transfer that it has ever made, and gives up on a ledger that stops answering."""
 _FAILOVER_PAUSES_S = 0.5, 1.0, 1.5
@@ -79,17 +78,17 @@ class AdminClient(Connection):
 
     def read_state(self, request: audit_pb2.ReadSnapshotRequest) -> audit_pb2.ReadSnapshotResponse:
         """Return one page of the node's mutable state as of a snapshot."""
-        return self._call(lambda: self._audit.ReadSnapshot, request, timeout=_SLOW_CALL_TIMEOUT_S)
+        return self._call(lambda: self._audit.ReadSnapshot, request, timeout=deadlines.slow_call_s)
 
     def read_records(self, after: int, until: int) -> audit_pb2.ReadRecordsResponse:
         """Return the first page of the decisions or journal entries with sequences in (after, until]."""
         request = audit_pb2.ReadRecordsRequest(after=after, until=until)
-        return self._call(lambda: self._audit.ReadRecords, request, timeout=_SLOW_CALL_TIMEOUT_S)
+        return self._call(lambda: self._audit.ReadRecords, request, timeout=deadlines.slow_call_s)
 
     def read_chain(self, after: int, until: int) -> audit_pb2.ReadChainResponse:
         """Return the first page of the chain entries with numbers in (after, until]."""
         request = audit_pb2.ReadChainRequest(after=after, until=until)
-        return self._call(lambda: self._audit.ReadChain, request, timeout=_SLOW_CALL_TIMEOUT_S)
+        return self._call(lambda: self._audit.ReadChain, request, timeout=deadlines.slow_call_s)
 
     # -- the gateway ------------------------------------------------------------
 
@@ -99,7 +98,7 @@ class AdminClient(Connection):
         With ``retain_state``, banks keep their accounts and holds for `read_state`.
         """
         request = operator_pb2.CreateSnapshotRequest(retain_state=retain_state)
-        return self._call(lambda: self._operator.CreateSnapshot, request, timeout=_SLOW_CALL_TIMEOUT_S)
+        return self._call(lambda: self._operator.CreateSnapshot, request, timeout=deadlines.slow_call_s)
 
     def record_backup(self) -> None:
         """Tell the gateway that a backup has been completed."""
@@ -108,15 +107,15 @@ class AdminClient(Connection):
     def collect_totals(self) -> operator_pb2.CollectTotalsResponse:
         """Return the totals of every bank's ledger."""
         request = operator_pb2.CollectTotalsRequest()
-        return self._call(lambda: self._operator.CollectTotals, request, timeout=_SLOW_CALL_TIMEOUT_S)
+        return self._call(lambda: self._operator.CollectTotals, request, timeout=deadlines.slow_call_s)
 
     def apply_users(self, request: admin_pb2.ApplyUsersRequest) -> admin_pb2.ApplyUsersResponse:
         """Merge a page of users.json into the registry."""
-        return self._call(lambda: self._admin.ApplyUsers, request, timeout=_SLOW_CALL_TIMEOUT_S)
+        return self._call(lambda: self._admin.ApplyUsers, request, timeout=deadlines.slow_call_s)
 
     def apply_banks(self, request: admin_pb2.ApplyBanksRequest) -> admin_pb2.ApplyBanksResponse:
         """Replace the admitted banks, which completes an apply."""
-        return self._call(lambda: self._admin.ApplyBanks, request, timeout=_SLOW_CALL_TIMEOUT_S)
+        return self._call(lambda: self._admin.ApplyBanks, request, timeout=deadlines.slow_call_s)
 
     def add_user(self, request: admin_pb2.AddUserRequest) -> admin_pb2.User:
         """Add a user. It is safe to repeat a request that has an idempotency key."""
@@ -154,7 +153,7 @@ class AdminClient(Connection):
         """Return all pages of accounts as one. ``filters`` are fields of `ListAccountsRequest`."""
         request, result = account_pb2.ListAccountsRequest(**filters), account_pb2.ListAccountsResponse()
         while True:
-            page = self._call(lambda: self._accounts.ListAccounts, request, timeout=_SLOW_CALL_TIMEOUT_S)
+            page = self._call(lambda: self._accounts.ListAccounts, request, timeout=deadlines.slow_call_s)
             request.page_token, page.next_page_token = page.next_page_token, ""
             result.MergeFrom(page)
             if not request.page_token:
@@ -169,7 +168,7 @@ class AdminClient(Connection):
         """Yield the decisions, newest first. ``conditions`` are fields of `SearchPaymentsRequest`."""
         request = operator_pb2.SearchPaymentsRequest(**conditions)
         while True:
-            page = self._call(lambda: self._operator.SearchPayments, request, timeout=_SLOW_CALL_TIMEOUT_S)
+            page = self._call(lambda: self._operator.SearchPayments, request, timeout=deadlines.slow_call_s)
             yield from page.payments
             if not page.next_before:
                 return
@@ -196,7 +195,7 @@ class AdminClient(Connection):
     def settle_window(self, number: int, reference: str, actor: str) -> settlement_pb2.SettleWindowResponse:
         """Cancel the debts of the oldest closed window. Repeat the call while the response has ``remaining``."""
         request = settlement_pb2.SettleWindowRequest(number=number, reference=reference, actor=actor)
-        return self._call(lambda: self._settlement.SettleWindow, request, timeout=_SLOW_CALL_TIMEOUT_S)
+        return self._call(lambda: self._settlement.SettleWindow, request, timeout=deadlines.slow_call_s)
 
     def describe_in_doubt(self, keys: Sequence[bank_pb2.TransactionKey]) -> list[str]:
         """Return the gateway's status of each in-doubt transaction, as one line of text."""
@@ -208,7 +207,7 @@ class AdminClient(Connection):
 
     def resolve_in_doubt(self, request: operator_pb2.ResolveInDoubtRequest) -> None:
         """Record a heuristic decision. The gateway rejects one that contradicts any record."""
-        self._call(lambda: self._operator.ResolveInDoubt, request, timeout=_SLOW_CALL_TIMEOUT_S)
+        self._call(lambda: self._operator.ResolveInDoubt, request, timeout=deadlines.slow_call_s)
 
     # -- a bank -----------------------------------------------------------------
 

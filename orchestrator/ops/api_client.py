@@ -8,7 +8,7 @@ from typing import Any
 import httpx
 
 from interbank import Unavailable
-from interbank.connection import CALL_TIMEOUT_S
+from interbank.deadlines import deadlines
 from interbank.names import Identity, PeerKind
 from interbank.tls import Tls, expected_server_name
 from orchestrator.config.cluster_yaml import ClusterConfig
@@ -20,7 +20,7 @@ _NEXT_REPLICA_AFTER_S = 2.0
 
 @asynccontextmanager
 async def request_api(
-    config: ClusterConfig, tls: Tls, method: str, path: str, timeout_s: float = CALL_TIMEOUT_S, **options: Any
+    config: ClusterConfig, tls: Tls, method: str, path: str, timeout_s: float | None = None, **options: Any
 ) -> AsyncIterator[httpx.Response]:
     """Provide the first response that is not a server error, with its body unread. Raises `Unavailable`.
 
@@ -33,7 +33,7 @@ async def request_api(
     # Other nodes' certificates may be valid for the same host, but only the API's has these names.
     api = Identity(tls.identity.cluster, PeerKind.API)
     options["extensions"] = {"sni_hostname": expected_server_name(api, tls.revoked)}
-    failures = []
+    timeout_s, failures = timeout_s or deadlines.call_s, []
     async with httpx.AsyncClient(verify=context, trust_env=False, headers={"host": api.tls_name}) as client:
         for address in addresses:
             timeout = httpx.Timeout(

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from interbank import OutcomeUnknown, Unavailable
+from interbank.deadlines import deadlines
 from interbank.money import parse_amount
 from interbank.v1 import access_pb2
 from interbank.v1 import admin_pb2 as pb
@@ -31,8 +32,6 @@ from orchestrator.supervisor.planner import bank_addresses
 
 _PAGE_USERS, _PAGE_BYTES = 500, 100_000
 _POLL_INTERVAL_S = 0.05
-_STALL_S = 10.0
-"""How long to wait for a bank that is connected, but opens no account."""
 
 
 class Applied(NamedTuple):
@@ -190,7 +189,7 @@ def _wait_for_accounts(gateway: AdminClient, dry_run: pb.ApplyBanksRequest) -> l
     remaining, deadline_s = 0, 0.0
     while (response := gateway.apply_banks(dry_run)).accounts_opening:
         if response.accounts_opening != remaining:
-            remaining, deadline_s = response.accounts_opening, time.monotonic() + _STALL_S
+            remaining, deadline_s = response.accounts_opening, time.monotonic() + deadlines.attempt_s
         elif time.monotonic() > deadline_s:
             return [*response.notes, f"accounts that are not open yet: {remaining:,}; see `cluster status`"]
         time.sleep(_POLL_INTERVAL_S)

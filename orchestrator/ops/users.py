@@ -11,6 +11,7 @@ import msgspec
 from tenacity import Retrying
 
 from interbank import OutcomeUnknown, Unavailable, retry
+from interbank.deadlines import deadlines
 from interbank.v1 import admin_pb2
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
@@ -24,7 +25,6 @@ from orchestrator.supervisor.control import is_responding
 _LOCK_TIMEOUT_S = 60.0
 _RETRY_FOR_S = 15.0
 """Longer than a takeover or a restart of the gateway."""
-_OPENING_TIMEOUT_S = 5.0
 _POLL_INTERVAL_S = 0.02
 
 Request = admin_pb2.AddUserRequest | admin_pb2.ChangeUserRequest
@@ -68,7 +68,7 @@ def send_change(config: ClusterConfig, request: Request) -> list[str]:
         except (Unavailable, OutcomeUnknown) as error:
             error.add_note("the change may not be in force: repeat the command when the gateway responds")
             raise
-        deadline_s = time.monotonic() + _OPENING_TIMEOUT_S
+        deadline_s = time.monotonic() + deadlines.call_s
         with suppress(Unavailable, OutcomeUnknown):
             while _pending(user, banks) and time.monotonic() < deadline_s:
                 time.sleep(_POLL_INTERVAL_S)

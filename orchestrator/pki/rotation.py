@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from cryptography import x509
 
+from interbank.deadlines import deadlines
 from interbank.names import Identity, match_name
 from nodes.security.private_keys import generate_key, key_pem
 from nodes.security.signing_keys import (
@@ -48,7 +49,6 @@ NodeReport = Mapping[str, Any]
 _RELOAD_S_MAX = 60
 """How long a slow gateway may continue to sign with the old token key."""
 _POLL_INTERVAL_S = 0.1
-_HANDSHAKE_TIMEOUT_S = 2.0
 _RUN_AGAIN = ", then run the same command again"
 
 
@@ -70,7 +70,7 @@ def served_serial(folder: ClusterFolder, address: str, identity: Identity) -> st
         context.load_cert_chain(folder.certificate("operator"), folder.key("operator"))
         context.set_alpn_protocols(["h2"])
         with (
-            socket.create_connection(split_address(address), timeout=_HANDSHAKE_TIMEOUT_S) as plain,
+            socket.create_connection(split_address(address), timeout=deadlines.peer_call_s) as plain,
             context.wrap_socket(plain, server_hostname=identity.tls_name) as connection,
         ):
             der = connection.getpeercert(binary_form=True)

@@ -16,7 +16,7 @@ from pydantic import BaseModel, BeforeValidator, Field
 
 from interbank import ClientError, InvalidArgument, PermissionDenied, Unauthenticated, Unavailable
 from interbank.camt053 import Version, statements_to_camt053
-from interbank.connection import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S
+from interbank.deadlines import deadlines
 from interbank.feed import STATEMENT_TIMEOUT_S, statements_from_proto, statements_to_csv
 from interbank.models import (
     Balances,
@@ -98,7 +98,7 @@ async def account_live(
 
 
 async def _read_activity(console: Console, session: Session, search: _History) -> dict[str, Any]:
-    options: dict[str, Any] = {"metadata": session.metadata, "timeout": CALL_TIMEOUT_S}
+    options: dict[str, Any] = {"metadata": session.metadata, "timeout": deadlines.call_s}
     where = search.to_filter(ZoneInfo(console.config.time_zone))
     with console.gateway.connect() as gateway:
         balances = await gateway.payments.GetBalance(pb.GetBalanceRequest(user=search.user), **options)
@@ -152,7 +152,7 @@ async def transact(
 
 async def _send(console: Console, session: Session, order: _Order) -> tuple[PaymentResult | PaymentView, str]:
     """Return the outcome, and the start of the shell's line for the same. Raises `ClientError`."""
-    options: dict[str, Any] = {"metadata": session.metadata, "timeout": ATTEMPT_TIMEOUT_S}
+    options: dict[str, Any] = {"metadata": session.metadata, "timeout": deadlines.attempt_s}
     key, currency = order.payment_id, console.config.currency
     with console.gateway.connect() as gateway:
         if order.action == "pay":
@@ -179,7 +179,7 @@ async def payment_actions(
         return Response()
     query = pb.GetPaymentRequest(payment_id=parse_key(payment_id), payer=of)
     with console.gateway.connect() as gateway:
-        found = await gateway.payments.GetPayment(query, metadata=session.metadata, timeout=CALL_TIMEOUT_S)
+        found = await gateway.payments.GetPayment(query, metadata=session.metadata, timeout=deadlines.call_s)
     payment = PaymentView.from_proto(found.payment)
     return page(request, "account_actions.html.j2", payment=payment, payment_id=new_payment_id())
 

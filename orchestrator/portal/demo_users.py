@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Iterable, Sequence
 
+from interbank.deadlines import deadlines
 from interbank.v1 import admin_pb2 as pb
 from nodes.common.errors import ConfigError
 from nodes.core.registry import DeclaredUser, digest_password
@@ -11,8 +12,6 @@ from orchestrator.config.users import DEMO_HASHES, read_users, users_with_demo_p
 
 _Match = pb.MatchUsersResponse.Match
 
-_TIMEOUT_S = 2.0
-"""The login page waits for the response."""
 _USERS_MAX = 100
 
 
@@ -43,4 +42,4 @@ async def _match(gateway: Gateway, hashes: Iterable[tuple[str, str]]) -> Sequenc
     for name, password_hash in hashes:
         request.candidates.add(name=name, password_digest=digest_password(password_hash))
     with gateway.connect() as stubs:
-        return (await stubs.admin.MatchUsers(request, timeout=_TIMEOUT_S)).users
+        return (await stubs.admin.MatchUsers(request, timeout=deadlines.peer_call_s)).users

@@ -12,6 +12,7 @@ from urllib.parse import quote, unquote, urlencode
 from fastapi import APIRouter, Path, Request, Response
 
 from interbank import ClientError, NotFound, Rejected, Unauthenticated
+from interbank.deadlines import deadlines
 from interbank.v1 import oidc_pb2 as pb
 from nodes.core.providers import STAFF, TICKET_LIFETIME_S
 from nodes.http_server.problems import to_problem
@@ -24,7 +25,7 @@ from orchestrator.portal.state import Console, CurrentConsole
 
 _Provider = Annotated[str, Path(pattern="^[A-Za-z0-9-]{1,32}$")]
 _COOKIE = "login"
-_TIMEOUT_S = 20.0
+_PROVIDER_ALLOWANCE_S = 15.0
 """Longer than the gateway waits for a provider, so that the page can say what has failed."""
 _APPROVAL = re.compile(APPROVAL_PATH + "([A-Za-z0-9_-]{43})")
 
@@ -42,7 +43,9 @@ async def begin(request: Request, console: CurrentConsole, provider: _Provider) 
     try:
         _require_audience(console, provider)
         with console.gateway.connect() as gateway:
-            begun = await gateway.oidc.BeginLogin(order, metadata=_metadata(request), timeout=_TIMEOUT_S)
+            begun = await gateway.oidc.BeginLogin(
+                order, metadata=_metadata(request), timeout=deadlines.call_s + _PROVIDER_ALLOWANCE_S
+            )
     except ClientError as error:
         return await _show_failure(request, console, target, error)
     response = redirect(begun.authorization_url)
@@ -77,7 +80,9 @@ async def complete(request: Request, console: CurrentConsole, provider: _Provide
             is_cancelled = parameters.get("error") == "access_denied"
             raise Unauthenticated(f"the login {'was cancelled' if is_cancelled else 'has failed'} at the provider")
         with console.gateway.connect() as gateway:
-            done = await gateway.oidc.CompleteLogin(order, metadata=_metadata(request), timeout=_TIMEOUT_S)
+            done = await gateway.oidc.CompleteLogin(
+                order, metadata=_metadata(request), timeout=deadlines.call_s + _PROVIDER_ALLOWANCE_S
+            )
         is_approval = target.startswith(APPROVAL_PATH)
         response = redirect(target) if is_approval else page(request, "logged_in.html.j2", target=target)
         adopt_session(request, console, done.login, response, target)

@@ -22,7 +22,7 @@ from fastapi import APIRouter, Depends, Form, Request, Response
 from google.protobuf.message import Message
 
 from interbank import ClientError, OutcomeUnknown, Unauthenticated, Unavailable
-from interbank.connection import CALL_TIMEOUT_S
+from interbank.deadlines import deadlines
 from interbank.models import describe_role
 from interbank.v1 import oidc_pb2
 from interbank.v1 import payment_pb2 as pb
@@ -73,12 +73,14 @@ class Session:
         console: Console,
         select: Callable[[Stubs], Callable[..., Awaitable[_Response]]],
         request: Message,
-        timeout_s: float = CALL_TIMEOUT_S,
+        timeout_s: float | None = None,
     ) -> _Response:
         """Call the gateway's unary method that ``select`` returns, as this user. Raises `ClientError`."""
         try:
             with console.gateway.connect() as gateway:
-                return await select(gateway)(request, metadata=self.metadata, timeout=timeout_s)
+                return await select(gateway)(
+                    request, metadata=self.metadata, timeout=timeout_s or deadlines.call_s
+                )
         except Unauthenticated:
             self.has_ended = True  # so that an outage does not revive it
             raise
@@ -94,7 +96,7 @@ class Session:
         """Like `call`, but if the gateway is unavailable, succeed for the roles ``in_outage``."""
         is_exempt = self.role in in_outage
         try:
-            await self.call(console, select, request, _CONFIRM_TIMEOUT_S if is_exempt else CALL_TIMEOUT_S)
+            await self.call(console, select, request, _CONFIRM_TIMEOUT_S if is_exempt else deadlines.call_s)
         except (Unavailable, OutcomeUnknown):
             if not is_exempt:
                 raise
@@ -110,7 +112,8 @@ class Session:
                 console,
                 lambda gateway: gateway.payments.ListSessions,
                 pb.ListSessionsRequest(),
-                _CONFIRM_TIMEOUT_S,
+                # Only a session that was confirmed before can continue without the response.
+                _CONFIRM_TIMEOUT_S if self.user else deadlines.health_check_s,
             )
             self.user, self.role, self.provider = listed.user, describe_role(listed.role), listed.provider
             self.expires_at = max(
@@ -163,7 +166,7 @@ async def start_session(
     """Log in at the gateway, and return ``response`` with the session's cookie. Raises `ClientError`."""
     with console.gateway.connect() as gateway:
         metadata = ((FORWARDED_FOR_KEY, source_address(request)),)
-        started = await gateway.payments.Login(login, metadata=metadata, timeout=CALL_TIMEOUT_S)
+        started = await gateway.payments.Login(login, metadata=metadata, timeout=deadlines.call_s)
     return adopt_session(request, console, started, response, request.url.path)
 
 
@@ -185,7 +188,7 @@ async def list_providers(request: Request, console: Console) -> list[str]:
     with console.gateway.connect() as gateway:
         metadata = ((FORWARDED_FOR_KEY, source_address(request)),)
         query = oidc_pb2.ListProvidersRequest()
-        listed = await gateway.oidc.ListProviders(query, metadata=metadata, timeout=CALL_TIMEOUT_S)
+        listed = await gateway.oidc.ListProviders(query, metadata=metadata, timeout=deadlines.call_s)
     return [each for each in listed.providers if each != STAFF or not console.is_customers_only]
 
 

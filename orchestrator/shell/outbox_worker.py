@@ -27,13 +27,14 @@ from interbank import (
     Unauthenticated,
     Unavailable,
 )
+from interbank.deadlines import deadlines
 from interbank.failpoints import failpoint
 from interbank.outbox_sender import BACKOFF
 
 UNREACHABLE = (Unavailable, OutcomeUnknown)
 
-_ROUND_TIMEOUT_S = 12.0
-"""How long a caller waits for a round with neither an error nor a result. Longer than any single call."""
+_ROUND_MARGIN = 1.2
+"""A caller waits this many times as long as any single call for a round with neither an error nor a result."""
 _RECHECK_TIMEOUT_S = 1.0
 """How long it waits after an earlier error: enough to notice that the gateway is back, but short if it hangs."""
 
@@ -163,12 +164,13 @@ class OutboxWorker:
     def flush(self, payment_id: str = "", *, patience_s: float) -> None:
         """Wake the worker and wait for all payments, or for one. After an error, wait only ``patience_s``."""
         deadline = time.monotonic() + patience_s
+        round_s = deadlines.attempt_s * _ROUND_MARGIN
         with self._changed:
             self._awaited_id = payment_id
             try:
                 self.wake()
                 while not self._is_idle and (not payment_id or self._awaited_id):
-                    grace_s = 0.0 if self._is_error_new else _RECHECK_TIMEOUT_S if self.error else _ROUND_TIMEOUT_S
+                    grace_s = 0.0 if self._is_error_new else _RECHECK_TIMEOUT_S if self.error else round_s
                     remaining_s = deadline + grace_s - time.monotonic()
                     if remaining_s <= 0:
                         return

@@ -27,6 +27,7 @@ import click
 import grpc
 from google.protobuf import json_format
 
+from interbank.deadlines import DEFAULT_PAYMENT_TIMEOUT_S, deadlines, scale_deadlines
 from interbank.money import EXPONENTS
 from interbank.names import Identity, PeerKind
 from interbank.sanitize import escape_unprintable
@@ -45,10 +46,7 @@ _STARTUP_SHARE = 0.1
 
 On a busy machine, more checks would only take the processor from the nodes that are starting.
 """
-_CHECK_TIMEOUT_S = 1.0
-_HTTP_TIMEOUT_S = 3.0
-_ONCE_TIMEOUT_S = 5.0
-_CALL_TIMEOUT_S = 60.0
+_HTTP_TIMEOUT_MIN_S = 3.0
 _RESPONSE_MAX_BYTES = 2 * 1024 * 1024
 """Enough for 30,000 revocations, which every node reports."""
 _TEXT_MAX = 1000
@@ -91,10 +89,10 @@ class HealthProbe:
         # A slow call stays in flight across checks: on a loaded node, a new one would only queue behind it.
         if self._call is None:
             request = operator_pb2.GetStatusRequest()
-            self._call = asyncio.ensure_future(self._stub.GetStatus(request, timeout=_CALL_TIMEOUT_S))
-        await asyncio.wait([self._call], timeout=_CHECK_TIMEOUT_S)
+            self._call = asyncio.ensure_future(self._stub.GetStatus(request, timeout=deadlines.slow_call_s))
+        await asyncio.wait([self._call], timeout=deadlines.health_check_s)
         if not self._call.done():
-            return {"error": f"timed out after {_CHECK_TIMEOUT_S:g} s"}
+            return {"error": f"timed out after {deadlines.health_check_s:g} s"}
         call, self._call = self._call, None
         try:
             return _status_from_proto(call.result(), self._target["role"])
@@ -130,12 +128,13 @@ class _HttpProbe:
 
     async def check(self) -> Message:
         """Return ``responder`` and ``health``, or ``error``."""
+        timeout_s = max(_HTTP_TIMEOUT_MIN_S, deadlines.health_check_s)
         try:
-            body = await asyncio.wait_for(self._get(), _HTTP_TIMEOUT_S)
+            body = await asyncio.wait_for(self._get(), timeout_s)
             status = json_format.Parse(body, operator_pb2.GetStatusResponse())
             return _status_from_proto(status, self._target["role"])
         except OSError as error:
-            return {"error": _sanitize(str(error)) or f"timed out after {_HTTP_TIMEOUT_S:g} s"}
+            return {"error": _sanitize(str(error)) or f"timed out after {timeout_s:g} s"}
         except (ValueError, json_format.ParseError):
             return {"error": "invalid status"}
 
@@ -253,10 +252,10 @@ async def check_once(target: Message, tls: Tls) -> Message:
     """Return the result of one check of ``target``, which may take a few seconds to connect and to respond."""
     probe = (_HttpProbe if "url" in target else HealthProbe)(target, lambda: tls)
     try:
-        deadline_s = time.monotonic() + _ONCE_TIMEOUT_S
+        deadline_s = time.monotonic() + deadlines.call_s
         while (result := await probe.check()).get("error", "").startswith("timed out"):
             if time.monotonic() >= deadline_s:
-                return {"error": f"timed out after {_ONCE_TIMEOUT_S:g} s"}
+                return {"error": f"timed out after {deadlines.call_s:g} s"}
         return result
     finally:
         await probe.close()
@@ -305,8 +304,10 @@ async def _run(get_tls: Callable[[], Tls], interval_s: float) -> None:
 @click.option("--certificate", type=Path, required=True, help="The operator's certificate.")
 @click.option("--key", type=Path, required=True, help="The operator's private key.")
 @click.option("--interval", "interval_s", default=1.0, help="Seconds between two checks of a node.")
-def main(ca: Path, certificate: Path, key: Path, interval_s: float) -> None:
+@click.option("--payment-timeout", default=DEFAULT_PAYMENT_TIMEOUT_S, help="In seconds; it scales the deadlines.")
+def main(ca: Path, certificate: Path, key: Path, interval_s: float, payment_timeout: float) -> None:
     """Check the health of the nodes that are named on standard input."""
+    scale_deadlines(payment_timeout)
     asyncio.run(_run(_OperatorCredentials(TlsFiles(ca, certificate, key)).current, interval_s))
 
 

@@ -40,6 +40,8 @@ def make_plan(config: ClusterConfig) -> Plan:
             certificate=folder.certificate("operator"),
             key=folder.key("operator"),
             interval=config.liveness.interval,
+            # A longer check would delay the detection of a hung node.
+            payment_timeout=min(config.gateway.payment_timeout, config.liveness.hung_after),
         ),
         renewal_command=renewal_command(folder),
         apply_command=[
@@ -123,6 +125,8 @@ def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -
         "certificate_store": folder.certificate_store(member.name),
         "log": folder.logs / f"{member.name}.log",
     }
+    if member.node != CONSOLE:  # The console reads cluster.yaml.
+        flags["payment_timeout"] = f"{config.gateway.payment_timeout:g}s"
     if member.node in WEB:
         return _web_command(config, folder, member, flags)
     flags |= {
@@ -139,7 +143,6 @@ def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -
             currency=config.currency,
             token_key=folder.token_key,
             transactions=folder.transaction_log(member.name),
-            payment_timeout=f"{config.gateway.payment_timeout:g}s",
             time_zone=config.time_zone,
             **({"checkout_url": config.console.checkout_url} if config.console else {}),
             **config.settlement.model_dump(exclude_none=True),

@@ -63,7 +63,10 @@ def site():
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory, site):
     """Run a cluster whose console has a second replica, for customers only, at ``public_url``."""
-    with RunningCluster(tmp_path_factory.mktemp("approval"), is_web=True, has_sbi=False) as cluster:
+    # A payment with a paused bank must time out within the 5 s for which the page waits.
+    with RunningCluster(
+        tmp_path_factory.mktemp("approval"), is_web=True, has_sbi=False, payment_timeout_s=4
+    ) as cluster:
         config, users, port = cluster.folder / "cluster.yaml", cluster.folder / "users.json", reserve_port()
         own = cluster.console_url.removeprefix("http://")
         replicas = f"replicas: ['{own}', {{address: 'localhost:{port}', audience: customers}}]"

@@ -21,7 +21,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with RunningCluster(tmp_path_factory.mktemp("links"), is_test=True) as cluster:
+    # Some tests wait until calls to a silent node time out.
+    with RunningCluster(tmp_path_factory.mktemp("links"), is_test=True, payment_timeout_s=3) as cluster:
         cluster.run("up")
         yield cluster
 

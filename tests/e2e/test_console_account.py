@@ -35,7 +35,10 @@ HOSTILE = "<img src=x onerror=alert(1)> {{7*7}} <b hx-get=/logout>'$(id)'</b>"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with RunningCluster(tmp_path_factory.mktemp("console"), is_test=True, is_web=True) as cluster:
+    # Some tests wait until calls to a silent node time out.
+    with RunningCluster(
+        tmp_path_factory.mktemp("console"), is_test=True, is_web=True, payment_timeout_s=3
+    ) as cluster:
         config = cluster.folder / "cluster.yaml"
         config.write_text(config.read_text().replace("  SBI:\n", "  SBI:\n    net_debit_cap: 1,000.00\n"))
         cluster.run("up")

@@ -27,9 +27,6 @@ MEMO = '<img src=x onerror=alert(1)>"</td>{{7*7}}'
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     with RunningCluster(tmp_path_factory.mktemp("payments"), is_test=True, is_web=True) as cluster:
-        # A payment must still be undecided when a test has got round to killing the gateway.
-        config = cluster.folder / "cluster.yaml"
-        config.write_text(config.read_text().replace("# payment_timeout: 2s", "payment_timeout: 20s"))
         cluster.run("up")
         cluster.handle = ClusterHandle(ClusterFolder(cluster.folder))
         yield cluster

@@ -38,7 +38,8 @@ CODE = grpc.StatusCode
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with RunningCluster(tmp_path_factory.mktemp("credentials"), is_web=True) as cluster:
+    # Some tests wait until calls to a silent node time out.
+    with RunningCluster(tmp_path_factory.mktemp("credentials"), is_web=True, payment_timeout_s=3) as cluster:
         config, remote = (
             cluster.folder / "cluster.yaml",
             f"{{address: 'localhost:{reserve_port()}', runs: elsewhere}}",

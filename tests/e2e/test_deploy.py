@@ -32,7 +32,7 @@ from orchestrator.config.ports import reserve_port
 from orchestrator.ops.certificates import ask_processes
 from orchestrator.shell.session import connect
 from tests.support.running_cluster import DEADLINE_S, ROOT, RunningCluster, call, environment
-from tests.support.timing import wait_until
+from tests.support.timing import PAYMENT_TIMEOUT_S, wait_until
 from tests.support.tools import require_programs, skip_for_lack_of
 
 pytestmark = pytest.mark.cluster
@@ -72,6 +72,7 @@ class Source(RunningCluster):
             nodes[node] = {"database": url, "password_file": f"{node}.password", "lease_duration": "5s"}
             nodes[node]["replicas"] = replicas
         self.config = {"gateway": nodes["gateway"], "banks": {"HDFC": nodes["hdfc"], "ICICI": nodes["icici"]}}
+        self.config["gateway"]["payment_timeout"] = f"{PAYMENT_TIMEOUT_S}s"
         self.config["api"] = {"address": f"api.example.org:{self.ports['api']}", "listen": "127.0.0.1"}
         self.config |= {"console": {"address": f"localhost:{self.ports['console']}"}, "demo": True}
         users = [
@@ -227,7 +228,7 @@ def kill(children, argument):
 
 def fetch(url):
     with suppress(httpx.HTTPError):
-        return httpx.get(f"http://{url}", trust_env=False, timeout=5).raise_for_status().text
+        return httpx.get(f"http://{url}", trust_env=False, timeout=60).raise_for_status().text
     return ""
 
 

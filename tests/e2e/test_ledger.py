@@ -10,6 +10,7 @@ from interbank import PaymentOrder, Unavailable, new_payment_id
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.shell.session import connect
 from tests.support.databases import alter
+from tests.support.running_cluster import DEADLINE_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
@@ -96,7 +97,7 @@ def time_out_a_payment(cluster):
             cluster.run("chaos", "pause", "HDFC", "--hold")
             try:
                 with suppress(Unavailable):  # The gateway noticed the paused bank before the payment started.
-                    assert client.send(request).outcome == "declined"
+                    assert client.send(request, DEADLINE_S).outcome == "declined"
                     return request.payment_id
             finally:
                 cluster.run("chaos", "resume", "HDFC")

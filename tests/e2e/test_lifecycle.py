@@ -21,7 +21,8 @@ CHECKOUT = ["certs", "certs/README.md", "cluster.yaml", "logs", "logs/README.md"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with RunningCluster(tmp_path_factory.mktemp("cluster")) as cluster:
+    # Some tests wait until calls to a silent node time out.
+    with RunningCluster(tmp_path_factory.mktemp("cluster"), payment_timeout_s=3) as cluster:
         for name in ("certs", "logs"):
             (cluster.folder / name).mkdir(mode=0o755)
             shutil.copy(ROOT / name / "README.md", cluster.folder / name)

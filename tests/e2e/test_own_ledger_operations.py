@@ -36,8 +36,6 @@ WITHDRAW_ALL = "UPDATE accounts SET balance = 0 WHERE user_name = 'bob'"
 def start(tmp_path, **options):
     cluster = RunningCluster(tmp_path, has_sbi=False, **options)
     cluster.set_ledger("HDFC", "example")
-    config = tmp_path / "cluster.yaml"
-    config.write_text(config.read_text().replace("\ngateway:\n", "\ngateway:\n  payment_timeout: 10s\n"))
     return cluster
 
 

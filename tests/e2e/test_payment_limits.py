@@ -9,7 +9,7 @@ import pytest
 
 from interbank import PaymentOrder
 from orchestrator.chaos.harness.cluster import ClusterSpec, TempCluster
-from tests.support.timing import wait_until
+from tests.support.timing import PAYMENT_TIMEOUT_S, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(180)]
 
@@ -21,7 +21,8 @@ DAILY = ("racer", "survivor", "shopper", "reserver")
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     users = dict.fromkeys((*DAILY, "shop", "edited", "free"), "1,000.00")
-    with TempCluster(ClusterSpec(["A", "B", "C"], users), tmp_path_factory.mktemp("limits")) as cluster:
+    spec = ClusterSpec(["A", "B", "C"], users, payment_timeout=f"{PAYMENT_TIMEOUT_S}s")
+    with TempCluster(spec, tmp_path_factory.mktemp("limits")) as cluster:
         for user in DAILY:
             set_limits(cluster, user, per_payment="60.00", per_day="100.00")
         cluster.up()

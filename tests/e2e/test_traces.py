@@ -231,7 +231,7 @@ def test_the_api_passes_on_a_traceparent_and_ignores_a_malformed_one(cluster, re
 
 @pytest.mark.slow
 def test_a_bank_that_hangs_has_an_error_and_then_aborts(receiver, tmp_path):
-    with RunningCluster(tmp_path, has_sbi=False) as cluster:
+    with RunningCluster(tmp_path, has_sbi=False, payment_timeout_s=2) as cluster:
         with (tmp_path / "cluster.yaml").open("a") as config:
             config.write("\nliveness: {hung_after: 1m}\n")
         endpoint = f"http://127.0.0.1:{receiver.server_port}/v1/traces"

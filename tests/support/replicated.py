@@ -6,7 +6,8 @@ from pathlib import Path
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import init_folder
 from orchestrator.config.ports import assign_free_ports
-from tests.support.running_cluster import RunningCluster, remove_sbi, require_postgres
+from tests.support.running_cluster import RunningCluster, remove_sbi, require_postgres, with_payment_timeout
+from tests.support.timing import PAYMENT_TIMEOUT_S
 
 
 class ReplicatedCluster(RunningCluster):
@@ -26,7 +27,7 @@ class ReplicatedCluster(RunningCluster):
         path, _ = init_folder(folder, is_replicated=True, has_web=is_web)
         assign_free_ports(path, always=True)
         text = re.sub(r"(?m)^( +)replicas: .*\n", rf"\g<0>\1lease_duration: {lease_duration}\n", path.read_text())
-        text = f"allow_demo_passwords: true\n{text}"
+        text = f"allow_demo_passwords: true\n{with_payment_timeout(text, PAYMENT_TIMEOUT_S)}"
         if is_web:
             text = re.sub(r"# (?=demo: |webhooks: )", "", text)
         path.write_text(text.replace("# profile: standard", "profile: test") if is_test else text)

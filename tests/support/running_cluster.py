@@ -16,6 +16,7 @@ from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.postmaster import find_programs
 from orchestrator.supervisor.process import Lifeline
 from tests.support import fork_server
+from tests.support.timing import PAYMENT_TIMEOUT_S
 from tests.support.tools import skip_for_lack_of
 
 ROOT = Path(__file__).parents[2]
@@ -72,6 +73,12 @@ def remove_sbi(folder: Path) -> None:
     (folder / "users.json").write_text(json.dumps(users, indent=2))
 
 
+def with_payment_timeout(text: str, timeout_s: float) -> str:
+    """Return the text of a new cluster.yaml with this payment timeout."""
+    assert "\ngateway:\n" in text
+    return text.replace("\ngateway:\n", f"\ngateway:\n  payment_timeout: {timeout_s}s\n")
+
+
 class RunningCluster:
     """A folder made by `cluster init`, in which `run` runs commands. ``is_test`` selects ``profile: test``.
 
@@ -80,7 +87,15 @@ class RunningCluster:
     it stops the cluster at the end.
     """
 
-    def __init__(self, folder: Path, *, is_test: bool = False, is_web: bool = False, has_sbi: bool = True) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        *,
+        is_test: bool = False,
+        is_web: bool = False,
+        has_sbi: bool = True,
+        payment_timeout_s: float = PAYMENT_TIMEOUT_S,
+    ) -> None:
         self.folder = folder
         config, _ = init_folder(folder, has_web=False)
         defaults = ("50052", "60051", "60052", "60053", *(("5443", "5080", "8000") if is_web else ()))
@@ -88,6 +103,7 @@ class RunningCluster:
         template = (ROOT / "cluster.yaml" if is_web else config).read_text()
         text = re.sub(r"(?<=localhost:)\d+", lambda port: self.ports.get(port[0], port[0]), template)
         text = text.replace("# allow_demo_passwords: false", "allow_demo_passwords: true")
+        text = with_payment_timeout(text, payment_timeout_s)
         config.write_text(text.replace("# profile: standard", "profile: test") if is_test else text)
         if not has_sbi:
             remove_sbi(folder)

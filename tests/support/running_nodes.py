@@ -33,10 +33,11 @@ from orchestrator.config.ports import reserve_port
 from orchestrator.ops.admin_client import AdminClient
 from tests.support.credentials import Authority, make_token_key
 from tests.support.registry import ACTOR, banks_request, declare, seed_registry, users_request
-from tests.support.timing import wait_until
+from tests.support.timing import PAYMENT_TIMEOUT_S, wait_until
 
 ROOT = Path(__file__).parents[2]
-DEADLINE_S = 20.0
+DEADLINE_S = 60.0
+"""Only ends a test that hangs."""
 BANKS = {
     "HDFC": {"alice": 500_000, "bob": 300_000},
     "ICICI": {"alice": 1_000_000, "bob": 400_000, "charlie": 750_000},
@@ -62,8 +63,9 @@ class RunningNodes:
     when it first starts, so that no transaction precedes those of a test. After that, `apply` sends them.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, payment_timeout_s: float = PAYMENT_TIMEOUT_S) -> None:
         self.folder = folder
+        self.payment_timeout_s = payment_timeout_s
         self.authority = Authority(folder / "certs")
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.addresses = {name: f"localhost:{reserve_port()}" for name in ("gateway", *BANKS)}
@@ -117,6 +119,10 @@ class RunningNodes:
         """Return where a node's database is."""
         return self.folder / f"{node}.db"
 
+    def failpoint_file(self, node: str) -> Path:
+        """Return the trigger file that all replicas of a node follow."""
+        return self.folder / f"{node}.trigger"
+
     def seed(self, node: str) -> None:
         """Write the declarations into a node's database, once. A ledger that exists is left alone."""
         if node in self.unseeded:
@@ -155,6 +161,8 @@ class RunningNodes:
             "log": self.folder / f"{name}.log",
             "audit": self.folder / ("audit.log" if name == "gateway" else f"{name}.audit.log"),
             "instance": uuid4().hex,
+            "payment-timeout": f"{self.payment_timeout_s}s",
+            "failpoints": self.failpoint_file(node),
         }
         if node == "gateway":
             options |= {"token-key": self.token_key, "transactions": self.folder / "transactions.json"}
@@ -231,7 +239,7 @@ class RunningNodes:
         """Return the totals of all ledgers."""
         with self.channel("gateway", self.operator_files, PeerKind.OPERATOR) as channel:
             stub = operator_pb2_grpc.OperatorServiceStub(channel)
-            return stub.CollectTotals(operator_pb2.CollectTotalsRequest(), timeout=20)
+            return stub.CollectTotals(operator_pb2.CollectTotalsRequest(), timeout=DEADLINE_S)
 
     def admin(self, at: str = "gateway") -> AdminClient:
         """Return the operator's client of the gateway."""
@@ -271,10 +279,12 @@ class UserClient:
         self.user = user
         self.stub = payment_pb2_grpc.PaymentServiceStub(channel)
         request = payment_pb2.LoginRequest(user=user, password=f"{user}123")
-        self.login = self.stub.Login(request, timeout=60)
+        self.login = self.stub.Login(request, timeout=DEADLINE_S)
         self.metadata = [("authorization", f"Bearer {self.login.token}")]
 
-    def pay(self, payee: str, amount_minor: int, *, payer: str = "", payment_id: str = "", timeout: float = 5):
+    def pay(
+        self, payee: str, amount_minor: int, *, payer: str = "", payment_id: str = "", timeout: float = DEADLINE_S
+    ):
         """Pay from the user's account at ICICI, unless another is named."""
         request = self.request(payee, amount_minor, payer=payer, payment_id=payment_id)
         return self.stub.Pay(request, timeout=timeout, metadata=self.metadata)
@@ -292,9 +302,9 @@ class UserClient:
     def balance(self, bank: str) -> payment_pb2.Balance:
         """Return the balance of one account."""
         request = payment_pb2.GetBalanceRequest(bank=bank)
-        return self.stub.GetBalance(request, timeout=5, metadata=self.metadata).balances[0]
+        return self.stub.GetBalance(request, timeout=DEADLINE_S, metadata=self.metadata).balances[0]
 
     def history(self, page_size: int = 20, page_token: str = "") -> payment_pb2.ListPaymentsResponse:
         """Return a page of payments."""
         request = payment_pb2.ListPaymentsRequest(page_size=page_size, page_token=page_token)
-        return self.stub.ListPayments(request, timeout=5, metadata=self.metadata)
+        return self.stub.ListPayments(request, timeout=DEADLINE_S, metadata=self.metadata)

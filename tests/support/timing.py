@@ -1,9 +1,11 @@
-"""A fake clock, and polling for events that send no signal of their own."""
+"""The timeout of test clusters, a fake clock, and polling for events that send no signal of their own."""
 
 import asyncio
 import time
 from collections.abc import Callable
 
+PAYMENT_TIMEOUT_S = 10
+"""Makes every deadline five times as long as its default. A test that waits for a timeout sets a shorter one."""
 _TIMEOUT_S = 60.0
 
 

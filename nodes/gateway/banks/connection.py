@@ -18,13 +18,14 @@ from typing import Protocol, TypeVar
 import grpc
 from tenacity import AsyncRetrying, retry_if_exception_type, wait_exponential, wait_fixed, wait_random_exponential
 
+from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import bank_pb2_grpc
 from nodes.common.failpoints import failpoint
 from nodes.common.tasks import cancel_all
 from nodes.core.validation import ProtocolError
 from nodes.gateway.banks.handshake import DivergenceCheck, StaleDatabaseError
-from nodes.gateway.banks.stream import CALL_TIMEOUT_S, OPEN_TIMEOUT_S, BankStream, Batch
+from nodes.gateway.banks.stream import BankStream, Batch
 from nodes.gateway.batch import GatewayState
 from nodes.telemetry.logs import EventLog
 from nodes.wire.validation import (
@@ -48,7 +49,6 @@ _FLAPPING_BACKOFF = wait_exponential(multiplier=0.1, max=2)
 """For a bank whose streams fail at once. A registration does not shorten it: opening messages are expensive."""
 _STABLE_AFTER_S = 1.0
 _RENEWAL_BACKOFF = wait_fixed(1)
-_TOTALS_TIMEOUT_S = 60.0
 _REVOKED = "the bank still uses a revoked certificate"
 
 
@@ -157,7 +157,7 @@ class BankConnection:
     async def get_balances(self, user: str) -> pb.GetBalancesResponse:
         """Return a user's balance."""
         async with self._query() as stub:
-            response = await stub.GetBalances(pb.GetBalancesRequest(user=user), timeout=CALL_TIMEOUT_S)
+            response = await stub.GetBalances(pb.GetBalancesRequest(user=user), timeout=deadlines.peer_call_s)
             validate_balances(self.name, user, response)
             return response
 
@@ -165,7 +165,7 @@ class BankConnection:
         """Return the balances of the first ``limit`` users whose names follow ``after``."""
         async with self._query() as stub:
             request = pb.ListBalancesRequest(after=after, limit=limit)
-            response = await stub.ListBalances(request, timeout=CALL_TIMEOUT_S)
+            response = await stub.ListBalances(request, timeout=deadlines.peer_call_s)
             validate_balance_page(self.name, after, response)
             return response
 
@@ -173,26 +173,26 @@ class BankConnection:
         """Return the bank's transactions with a payment id."""
         async with self._query() as stub:
             request = pb.GetTransactionsRequest(payment_id=payment_id)
-            response = await stub.GetTransactions(request, timeout=CALL_TIMEOUT_S)
+            response = await stub.GetTransactions(request, timeout=deadlines.peer_call_s)
             validate_attempts(response)
             return response
 
     async def list_in_doubt(self) -> pb.ListInDoubtResponse:
         """Return the holds of the bank's in-doubt attempts."""
         async with self._query() as stub:
-            response = await stub.ListInDoubt(pb.ListInDoubtRequest(), timeout=CALL_TIMEOUT_S)
+            response = await stub.ListInDoubt(pb.ListInDoubtRequest(), timeout=deadlines.peer_call_s)
             validate_holds(response)
             return response
 
     async def send_inquiry(self) -> pb.SendInquiryResponse:
         """Make the bank ask about its in-doubt attempts now."""
         async with self._query() as stub:
-            return await stub.SendInquiry(pb.SendInquiryRequest(), timeout=CALL_TIMEOUT_S)
+            return await stub.SendInquiry(pb.SendInquiryRequest(), timeout=deadlines.peer_call_s)
 
     async def get_totals(self) -> pb.GetTotalsResponse:
         """Return the totals of the bank's ledger."""
         async with self._query() as stub:
-            response = await stub.GetTotals(pb.GetTotalsRequest(), timeout=_TOTALS_TIMEOUT_S)
+            response = await stub.GetTotals(pb.GetTotalsRequest(), timeout=deadlines.slow_call_s)
             validate_totals(self.name, response)
             return response
 
@@ -208,7 +208,7 @@ class BankConnection:
         if self._stream is None:
             raise ConnectionError(f"{self.name} is unavailable")
         try:
-            async with asyncio.timeout(CALL_TIMEOUT_S):
+            async with asyncio.timeout(deadlines.peer_call_s):
                 stub = await self._stream.flush()
             yield stub
         except (TimeoutError, grpc.aio.AioRpcError) as error:
@@ -275,7 +275,7 @@ class BankConnection:
     async def _handshake(self, stub: "bank_pb2_grpc.BankServiceAsyncStub") -> None:
         query, divergence = self._engine.query, self._engine.divergence
         challenge = await query(lambda state: divergence.challenge(state, self.name))
-        response = await stub.CompareHeads(challenge.to_proto(), timeout=OPEN_TIMEOUT_S)
+        response = await stub.CompareHeads(challenge.to_proto(), timeout=deadlines.handshake_s)
         self.divergence = await query(lambda state: divergence.check(state, self.name, challenge, response))
         if self.divergence:
             raise StaleDatabaseError(self.divergence)

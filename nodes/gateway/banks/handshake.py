@@ -13,6 +13,7 @@ presumed abort is suspended: a missing decision may have been a commit, so the b
 import time
 from collections.abc import Callable, Iterable, Sequence
 
+from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
 from nodes.core.hash_chain import PeerCheckpoint, check_checkpoint
 from nodes.core.models import AttemptKey, Record
@@ -23,8 +24,6 @@ from nodes.storage.interface import GatewayStore
 from nodes.wire.codec import head_from_proto, key_to_proto, keys_from_proto
 
 _QUORUM = 2
-_STARTUP_GRACE_S = 5.0
-"""How long after the start presumed abort waits for unavailable banks. `cluster status` warns of holds at 10 s."""
 
 
 class StaleDatabaseError(ConnectionError):
@@ -61,7 +60,7 @@ class DivergenceCheck:
         self._on_stale = on_stale
         self._checked: set[str] = set()
         self._reporters: set[str] = set()
-        self._grace_ends_at_s = time.monotonic() + _STARTUP_GRACE_S
+        self._grace_ends_at_s = time.monotonic() + deadlines.startup_grace_s
 
     async def challenge(self, state: GatewayState, bank: str) -> Challenge:
         """Return the challenge for the next handshake with ``bank``."""

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 import grpc
 from msgspec import Struct
 
+from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import bank_pb2_grpc
 from nodes.common.failpoints import failpoint
@@ -19,12 +20,6 @@ from nodes.core.models import DecisionMessage, Prepare
 from nodes.core.validation import IN_DOUBT_MAX, ProtocolError
 from nodes.wire.codec import EPOCH_KEY, decisions_to_proto, head_to_proto, keys_from_proto, prepares_to_proto
 
-OPEN_TIMEOUT_S = 5.0
-CALL_TIMEOUT_S = 2.0
-_ACK_TIMEOUT_S = 1.5
-"""A bank that acknowledges nothing for this long is unavailable, so that new payments with it fail fast."""
-_DRAIN_TIMEOUT_S = 2.0
-"""How long a stream that was replaced is still read."""
 _LINGER_S = 0.006
 """How long decisions wait for prepares to share a message with. No client waits for them."""
 _LINGER_ITEMS_MAX = 48
@@ -137,7 +132,7 @@ class BankStream:
     async def open(self) -> pb.TransactResponse:
         """Return the bank's opening message, which lists its in-doubt attempts."""
         # Not wait_for: before Python 3.12 it can swallow a cancellation, and the gateway would never stop.
-        async with asyncio.timeout(OPEN_TIMEOUT_S):
+        async with asyncio.timeout(deadlines.handshake_s):
             opening = await self._call.read()
         if opening is grpc.aio.EOF:
             raise ConnectionError("the bank closed the stream before its opening message")
@@ -156,7 +151,7 @@ class BankStream:
             self._notify()
             self._call.cancel()
             # Unary calls on the channel of a replaced stream may still finish.
-            await self._channel.close(CALL_TIMEOUT_S if self._is_draining else None)
+            await self._channel.close(deadlines.peer_call_s if self._is_draining else None)
             # These are part of a reference cycle, which would keep the socket open until garbage collection.
             del self._call, self._channel, self._stub
 
@@ -212,7 +207,7 @@ class BankStream:
             for request in self._dequeue():
                 await self._write_request(request)
         await self._call.done_writing()
-        await asyncio.sleep(_DRAIN_TIMEOUT_S)
+        await asyncio.sleep(deadlines.peer_call_s)
 
     def _dequeue(self) -> list[pb.TransactRequest]:
         """Pack the whole queue into requests, and add them to the window."""
@@ -243,9 +238,9 @@ class BankStream:
     async def _watch_acks(self) -> None:
         while True:
             sent_number, acked_number = self._window.sent_number, self._window.acked_number
-            await asyncio.sleep(_ACK_TIMEOUT_S)
+            await asyncio.sleep(deadlines.ack_s)
             if self._window.acked_number == acked_number < sent_number:
-                raise TimeoutError(f"the bank has not responded for {_ACK_TIMEOUT_S} s")
+                raise TimeoutError(f"the bank has not responded for {deadlines.ack_s:g} s")
 
     async def _watch_abort(self) -> None:
         await self._aborted.wait()

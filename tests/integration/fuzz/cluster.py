@@ -27,6 +27,7 @@ from google.protobuf.message import Message
 from grpc_health.v1 import health_pb2_grpc
 from msgspec.structs import replace
 
+from interbank.deadlines import deadlines
 from interbank.names import Identity, PeerKind
 from interbank.v1 import (
     account_pb2_grpc,
@@ -67,7 +68,6 @@ from nodes.gateway.auth import sessions
 from nodes.gateway.auth.login_limiter import LoginLimiter
 from nodes.gateway.auth.provider_client import ProviderClient
 from nodes.gateway.balance_monitor import BalanceMonitor
-from nodes.gateway.banks import handshake
 from nodes.gateway.banks.stream import Batch
 from nodes.gateway.batch import GatewayState, Tick
 from nodes.gateway.engine import PaymentEngine
@@ -180,6 +180,9 @@ class FakeContext:
 
     def auth_context(self) -> dict[str, list[bytes]]:
         return self._auth
+
+    def time_remaining(self) -> None:
+        return None
 
     def peer(self) -> str:
         return "ipv4:127.0.0.1:50000"
@@ -376,7 +379,7 @@ class FuzzCluster:
         self._patches = ExitStack()
         checking = patch.multiple(sessions, hash_password=lambda *_: PASSWORD_HASH, verify_password=_is_password)
         self._patches.enter_context(checking)
-        self._patches.enter_context(patch.object(handshake, "_STARTUP_GRACE_S", 0))
+        self._patches.enter_context(patch.object(deadlines, "startup_grace_s", 0))
         self._patches.enter_context(patch.object(ProviderClient, "_request", logins.respond))
         self._coordinator = _ManualClockCoordinator(epoch=epoch, last_sequence=0, timeout_ms=1)
         state = GatewayState(self._coordinator, HashChain(genesis_head("gateway")), self.store)

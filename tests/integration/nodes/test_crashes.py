@@ -14,7 +14,7 @@ from interbank import AsyncClient, OutcomeUnknown, PaymentOrder, PaymentResult, 
 from interbank.names import PeerKind
 from interbank.tls import load_tls
 from interbank.v1 import payment_pb2 as pb
-from tests.support.running_nodes import BANKS, RunningNodes
+from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes
 from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster
@@ -93,7 +93,7 @@ def check(nodes: RunningNodes, payers: Payers) -> None:
             for payment_id, (payer, outcome) in payers.outcomes.items():
                 if payer == user:
                     request = pb.GetPaymentRequest(payment_id=payment_id)
-                    found = caller.stub.GetPayment(request, timeout=5, metadata=caller.metadata).payment
+                    found = caller.stub.GetPayment(request, timeout=DEADLINE_S, metadata=caller.metadata).payment
                     assert found.outcome == outcome
 
 
@@ -183,7 +183,7 @@ async def test_a_paused_bank_delays_only_its_own_payments_and_they_are_declined_
         nodes.kill("SBI", signal.SIGSTOP)
         try:
             stuck = [async_request("alice@ICICI", "charlie@SBI") for _ in range(300)]
-            waiting = [asyncio.create_task(client.send(payment)) for payment in stuck]
+            waiting = [asyncio.create_task(client.send(payment, DEADLINE_S)) for payment in stuck]
             others = [async_request("alice@ICICI", "bob@HDFC") for _ in range(200)]
             results = await asyncio.gather(*map(client.send, others))
             assert {result.outcome for result in results} == {"committed"}
@@ -215,11 +215,11 @@ def test_a_payment_to_an_unavailable_bank_is_rejected_at_once_and_not_started(no
         wait_until(lambda: not bank_is_connected(nodes, "SBI"), "the gateway noticed")
         request = alice.request("charlie@SBI", 5)
         with pytest.raises(grpc.RpcError) as rejected:
-            alice.stub.Pay(request, timeout=5, metadata=alice.metadata)
+            alice.stub.Pay(request, timeout=DEADLINE_S, metadata=alice.metadata)
         assert rejected.value.code() is grpc.StatusCode.UNAVAILABLE
         assert "SBI is unavailable; the payment was not started" in rejected.value.details()
         nodes.start("SBI")
-        assert alice.stub.Pay(request, timeout=5, metadata=alice.metadata).outcome == pb.OUTCOME_COMMITTED
+        assert alice.stub.Pay(request, timeout=DEADLINE_S, metadata=alice.metadata).outcome == pb.OUTCOME_COMMITTED
 
 
 def bank_is_connected(nodes: RunningNodes, name: str) -> bool:

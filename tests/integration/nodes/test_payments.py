@@ -1,11 +1,15 @@
 """A gateway and three banks as real processes: payments, history and balances."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 import grpc
 import pytest
 
 from interbank.v1 import payment_pb2 as pb
 from orchestrator.config.ports import reserve_port
-from tests.support.running_nodes import RunningNodes
+from tests.support.failpoints import held_at
+from tests.support.running_nodes import DEADLINE_S, RunningNodes
+from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster
 
@@ -62,7 +66,7 @@ def test_an_idempotency_key_replays_its_outcome_and_rejects_a_different_request(
 
 def test_a_user_sees_the_balances_at_all_their_banks(nodes):
     with nodes.client("charlie") as charlie:
-        response = charlie.stub.GetBalance(pb.GetBalanceRequest(), timeout=5, metadata=charlie.metadata)
+        response = charlie.stub.GetBalance(pb.GetBalanceRequest(), timeout=DEADLINE_S, metadata=charlie.metadata)
         assert [balance.account for balance in response.balances] == ["charlie@ICICI", "charlie@SBI"]
         with pytest.raises(grpc.RpcError) as missing:
             charlie.balance("HDFC")
@@ -88,5 +92,21 @@ def test_of_two_payments_under_one_id_each_user_sees_their_own_first(nodes):
         bob.pay("alice@ICICI", 70, payer="bob@HDFC", payment_id=paid.payment_id)
         request = pb.GetPaymentRequest(payment_id=paid.payment_id)
         for caller, amount_minor in ((alice, 100), (bob, 70)):
-            payment = caller.stub.GetPayment(request, timeout=5, metadata=caller.metadata).payment
+            payment = caller.stub.GetPayment(request, timeout=DEADLINE_S, metadata=caller.metadata).payment
             assert (payment.direction, payment.amount_minor) == (pb.DIRECTION_OUTGOING, amount_minor)
+
+
+def test_with_a_raised_payment_timeout_a_bank_slower_than_the_default_deadlines_is_paid_and_queried(nodes):
+    """By default, the gateway drops a silent bank within 3 s, and gives up a query after 2 s."""
+    with nodes.client("alice") as alice, ThreadPoolExecutor() as threads:
+        with held_at(nodes.failpoint_file("HDFC"), "bank.prepare.received") as is_held:
+            first = threads.submit(alice.pay, "bob@HDFC", 1)
+            wait_until(is_held, "the prepare")
+            balance = threads.submit(alice.balance, "HDFC")
+            # A client of an earlier release waits for 5 s. It gets the other balances after 4 s.
+            partial = alice.stub.GetBalance(pb.GetBalanceRequest(), timeout=5, metadata=alice.metadata)
+            assert (len(partial.balances), partial.unavailable_banks) == (2, ["HDFC"])
+            second = threads.submit(alice.pay, "bob@HDFC", 1)
+            wait_until(lambda: second.done() or nodes.status("gateway").gateway.in_flight == 2, "both payments")
+        assert first.result().outcome == second.result().outcome == pb.OUTCOME_COMMITTED
+        assert balance.result().account == "alice@HDFC"

@@ -15,7 +15,7 @@ from interbank.v1 import payment_pb2 as pb
 from tests.integration.handshakes.stress import handshake
 from tests.support.credentials import Authority, swap_in
 from tests.support.load import ROUTES, Load
-from tests.support.running_nodes import BANKS, RunningNodes, read_lines
+from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes, read_lines
 from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster
@@ -123,7 +123,7 @@ def test_a_new_authority_takes_over_under_load_and_the_old_one_is_no_longer_trus
         with pytest.raises(grpc.RpcError) as disconnected:
             list(watch)
         with pytest.raises(grpc.RpcError) as rejected:
-            operator_pb2_grpc.NodeServiceStub(live).GetStatus(operator_pb2.GetStatusRequest(), timeout=5)
+            operator_pb2_grpc.NodeServiceStub(live).GetStatus(operator_pb2.GetStatusRequest(), timeout=DEADLINE_S)
         assert "no longer trusted" in disconnected.value.details()
         assert rejected.value.code() is grpc.StatusCode.PERMISSION_DENIED
     assert not load.failures
@@ -133,7 +133,7 @@ def test_a_new_authority_takes_over_under_load_and_the_old_one_is_no_longer_trus
     )
     with grpc.secure_channel(nodes.addresses["gateway"], credentials) as channel:
         with pytest.raises(grpc.RpcError) as rejected:
-            payment_pb2_grpc.PaymentServiceStub(channel).Login(pb.LoginRequest(user="alice"), timeout=5)
+            payment_pb2_grpc.PaymentServiceStub(channel).Login(pb.LoginRequest(user="alice"), timeout=DEADLINE_S)
         assert rejected.value.code() is grpc.StatusCode.UNAVAILABLE
 
 

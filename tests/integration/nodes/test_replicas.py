@@ -38,7 +38,7 @@ REPLICAS = {"gateway": ("gateway-1", "gateway-2"), "HDFC": ("HDFC-1", "HDFC-2")}
 
 class ReplicatedNodes(RunningNodes):
     def __init__(self, folder, postgres):
-        super().__init__(folder)
+        super().__init__(folder, payment_timeout_s=20)  # A payment must outlast a failover.
         self.locations = {node: postgres.create_database() for node in REPLICAS}
         for node, names in REPLICAS.items():
             self.addresses |= {name: f"127.0.0.1:{reserve_port()}" for name in names}
@@ -53,7 +53,7 @@ class ReplicatedNodes(RunningNodes):
             options += [f"--database={location.url}", f"--database-password-file={location.password_file}"]
             options += [f"--cluster-id={location.cluster_id}"]
         if node_of(name) == "gateway":
-            options += [f"--transactions={self.folder / name}.json", "--payment-timeout=20s"]
+            options += [f"--transactions={self.folder / name}.json"]
         return options
 
     def roles(self, node):

@@ -64,7 +64,7 @@ def test_the_open_streams_of_a_disabled_user_end_and_pay_nothing_more(nodes):
 def test_a_user_can_change_the_password_list_all_sessions_and_end_them(nodes):
     def log_in(password, new_password=""):
         return alice.stub.Login(
-            pb.LoginRequest(user="alice", password=password, new_password=new_password), timeout=5
+            pb.LoginRequest(user="alice", password=password, new_password=new_password), timeout=DEADLINE_S
         )
 
     new = "violet ladder tuesday"
@@ -78,12 +78,14 @@ def test_a_user_can_change_the_password_list_all_sessions_and_end_them(nodes):
         assert rejected.value.code() is CODE.UNAUTHENTICATED
         log_in(new)
         alice.metadata = [("authorization", f"Bearer {chosen.token}")]
-        seen = alice.stub.ListSessions(pb.ListSessionsRequest(), timeout=5, metadata=alice.metadata).sessions
+        seen = alice.stub.ListSessions(
+            pb.ListSessionsRequest(), timeout=DEADLINE_S, metadata=alice.metadata
+        ).sessions
         assert [(session.certificate, session.is_current) for session in seen] == [
             ("client/shell", False),
             ("client/shell", True),
         ]
-        alice.stub.Logout(pb.LogoutRequest(everywhere=True), timeout=5, metadata=alice.metadata)
+        alice.stub.Logout(pb.LogoutRequest(everywhere=True), timeout=DEADLINE_S, metadata=alice.metadata)
         assert not is_logged_in(alice)
         nodes.change_user("alice", password_hash=hash_password("alice123"))
         log_in("alice123")

@@ -20,14 +20,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 OWED = {("ICICI", "HDFC"): 700, ("SBI", "HDFC"): 20, ("ICICI", "SBI"): 3}
 
 
-class PatientNodes(RunningNodes):
-    def options(self, name):
-        return super().options(name) + (["--payment-timeout=15s"] if name == "gateway" else [])
-
-
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory):
-    with PatientNodes(tmp_path_factory.mktemp("settlement")) as nodes:
+    with RunningNodes(tmp_path_factory.mktemp("settlement")) as nodes:
         nodes.banks = {name: Bank(name, net_debit_cap_minor=100_000_000) for name in BANKS}
         nodes.start()
         yield nodes

@@ -26,10 +26,9 @@ from nodes.core.models import Consent, DecisionMessage, Prepare
 from nodes.core.registry import Merchant
 from nodes.security.signing_keys import public_key_to_pem
 from nodes.wire.codec import decisions_to_proto, prepares_to_proto
-from tests.support.running_nodes import RunningNodes
+from tests.support.running_nodes import DEADLINE_S, RunningNodes
 
 CODE = grpc.StatusCode
-_CALL_TIMEOUT_S = 10.0
 _INTERNALS = re.compile(
     r"Traceback|Exception|Error\b|Errno|\.py\b|sqlite|apsw|SELECT|INSERT|<class|0x[0-9a-f]{6}", re.I
 )
@@ -105,7 +104,7 @@ class AttackTarget:
         node: str = "gateway",
         files: TlsFiles | None = None,
         metadata: Iterable[tuple[str, str]] = (),
-        timeout_s: float = _CALL_TIMEOUT_S,
+        timeout_s: float = DEADLINE_S,
     ) -> CallResult:
         """Call ``Service/Method`` with any message or bytes, by default with the certificate of users' shells."""
         channel = self.channel(node, files or self.shell)
@@ -125,7 +124,7 @@ class AttackTarget:
         channel = self.channel(node, files or self.shell)
         method = channel.stream_stream(f"/interbank.v1.{rpc}")
         sent = iter([_bytes(request) for request in requests])
-        return _result(lambda: method(sent, timeout=_CALL_TIMEOUT_S, metadata=tuple(metadata)))
+        return _result(lambda: method(sent, timeout=DEADLINE_S, metadata=tuple(metadata)))
 
     def channel(self, node: str, files: TlsFiles) -> grpc.Channel:
         """Return a channel to a node with this certificate; it stays open for later calls."""

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 import apsw
 
+from interbank.deadlines import deadlines
 from interbank.outbox import IN_FLIGHT_MAX_S
 from nodes.bank import batch as bank_batch
 from nodes.bank import reconciliation
@@ -127,7 +128,7 @@ class World:
         self.bank_capacity = self.rng.choice(capacities)
         self.cached_accounts = self.rng.choice([100_000, 100_000, 1])
         """How many accounts a bank caches between batches."""
-        self._constants: list[tuple[ModuleType, str, object]] = []
+        self._constants: list[tuple[object, str, object]] = []
         """The original values of changed constants, to restore at the end."""
         self._vary_constants()
 
@@ -214,7 +215,7 @@ class World:
         self.set_constant(handshake, "time", clock)
         self.set_constant(engine, "process_batch", gateway_batch.process_batch)  # which may be a mutant
         if not has_grace:
-            self.set_constant(handshake, "_STARTUP_GRACE_S", 0)
+            self.set_constant(deadlines, "startup_grace_s", 0)
         if self.has_streams and self.rng.random() < 0.7:
             self.set_constant(stream, "_LARGE_MESSAGE_ITEMS", 0)  # so that requests are pipelined
 
@@ -243,10 +244,10 @@ class World:
         self.set_constant(module, name, chosen)
         return chosen
 
-    def set_constant(self, module: ModuleType, name: str, value: object) -> None:
+    def set_constant(self, owner: object, name: str, value: object) -> None:
         """Change a constant of the real code until this world ends."""
-        self._constants.append((module, name, getattr(module, name)))
-        setattr(module, name, value)
+        self._constants.append((owner, name, getattr(owner, name)))
+        setattr(owner, name, value)
 
     def copy_disks(self) -> None:
         """Save a copy of the nodes' disks."""

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from interbank.connector import SUSPENSE, Account, Answer, Posting, Transfer
+from interbank.deadlines import deadlines
 from nodes.bank import connector
 from nodes.bank.connector import LedgerClient
 from nodes.core.outbox import PAGE, Follow
@@ -92,7 +93,7 @@ async def test_a_connector_that_exits_fails_its_call_with_one_short_printable_li
 
 
 async def test_calls_that_hang_time_out_and_take_a_bounded_number_of_threads_until_they_return(monkeypatch):
-    monkeypatch.setattr(connector, "CALL_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(deadlines, "ledger_call_s", 0.01)
     monkeypatch.setattr(connector, "_THREADS_MAX", 2)
     may_return = threading.Event()
     client = client_of(lambda: may_return.wait() and [])

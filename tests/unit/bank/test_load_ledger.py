@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from nodes.bank import connector
+from interbank.deadlines import deadlines
 from nodes.bank.connector import LedgerClient, LedgerError, load_ledger
 from nodes.common.errors import ConfigError
 from tests.support.memory_ledger import MemoryLedger
@@ -64,7 +64,7 @@ async def test_the_error_of_a_call_has_no_secret(load):
 
 
 async def test_a_ledger_is_stalled_from_some_time_after_a_call_until_it_answers(monkeypatch):
-    monkeypatch.setattr(connector, "_STALLED_AFTER_S", 0.01)
+    monkeypatch.setattr(deadlines, "peer_call_s", 0.01)
     ledger, may_answer = MemoryLedger(), threading.Event()
     monkeypatch.setattr(ledger, "accounts", lambda _: may_answer.wait() and [])
     client = LedgerClient(ledger)

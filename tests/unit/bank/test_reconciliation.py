@@ -7,9 +7,10 @@ from unittest.mock import Mock
 import pytest
 
 from interbank.connector import CLEARING, SUSPENSE, UNAPPLIED, Transfer
+from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
 from nodes.audit.checks import check_journal
-from nodes.bank import connector, service
+from nodes.bank import service
 from nodes.bank.connector import LedgerError
 from nodes.bank.reconciliation import NotApproved, reconcile, wait_for_corrections
 from nodes.core import outbox
@@ -69,7 +70,7 @@ async def test_transfers_that_are_under_way_are_no_differences(node, ledger):
 
 async def test_nothing_is_corrected_while_a_call_that_has_timed_out_may_still_apply(node, ledger, monkeypatch):
     await node.vote(paid := payment(10))
-    monkeypatch.setattr(connector, "CALL_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(deadlines, "ledger_call_s", 0.5)
     may_return = delay(ledger, "transfer")
     await node.decide(paid, True)
     ledger.applied.append(Transfer("0" * 32, "alice", "alice", 1, "INR", "unexpected"))

@@ -177,7 +177,7 @@ async def test_an_address_is_only_ever_dialed_as_a_host(tmp_path, monkeypatch):
         tls, gateway = authority.tls(PeerKind.CLIENT, "shell"), authority.identity(PeerKind.GATEWAY)
         async with dial("unix:1", tls, gateway) as channel:
             with pytest.raises(grpc.aio.AioRpcError):
-                await channel.unary_unary("/x/y")(b"", timeout=3)
+                await channel.unary_unary("/x/y")(b"", timeout=60)
         with pytest.raises(BlockingIOError):
             listening.accept()
 

@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
+from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
 from nodes.common.commit_delay import CommitDelay
 from nodes.common.tasks import cancel_all
@@ -25,7 +26,6 @@ from nodes.core.models import (
 )
 from nodes.core.records import RECORDS_LOST
 from nodes.core.validation import ProtocolError
-from nodes.gateway import snapshots
 from nodes.gateway.banks.handshake import Challenge
 from nodes.gateway.batch import begin_epoch
 from nodes.storage.interface import GatewayChanges
@@ -231,7 +231,7 @@ async def test_a_snapshot_barrier_follows_the_decisions_of_its_batch(gateway):
 
 
 async def test_inquiries_wait_for_a_snapshot_which_fails_when_a_bank_disconnects(gateway, monkeypatch):
-    monkeypatch.setattr(snapshots, "_RESPONSE_TIMEOUT_S", 3600.0)
+    monkeypatch.setattr(deadlines, "snapshot_s", 3600.0)
     taking = asyncio.create_task(gateway.engine.snapshots.take())
     for bank in gateway.banks:
         await asyncio.wait_for(bank.has_barrier.wait(), WITHIN_S)

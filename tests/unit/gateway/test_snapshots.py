@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
 from nodes.core.coordinator import Coordinator
 from nodes.core.hash_chain import HashChain, genesis_head
@@ -115,7 +116,7 @@ async def test_inquiries_are_deferred_during_a_snapshot_and_answered_once(gatewa
 
 
 async def test_a_deferred_inquiry_is_answered_when_the_snapshot_times_out(gateway, no_retries, monkeypatch):
-    monkeypatch.setattr(snapshots, "_RESPONSE_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(deadlines, "snapshot_s", 0.01)
     answers = []
     gateway.before_batch = lambda: gateway.manager.answer_inquiry(lambda: answers.append("during"))
     with pytest.raises(SnapshotUnavailable, match=r"HDFC, SBI did not respond within 0\.01 s"):

@@ -228,7 +228,7 @@ async def test_a_rate_limited_login_is_rejected_without_queuing(
     hashing.go.clear()
     other = asyncio.create_task(sessions.log_in("eve", "right", caller(OTHER)))
     await asyncio.sleep(0)
-    error = await asyncio.wait_for(login_error(sessions, "alice", "guess"), 5)
+    error = await asyncio.wait_for(login_error(sessions, "alice", "guess"), 60)
     assert error.code is grpc.StatusCode.RESOURCE_EXHAUSTED
     hashing.go.set()
     await other

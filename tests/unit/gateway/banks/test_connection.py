@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 from tenacity import wait_fixed, wait_none
 
+from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import payment_pb2
 from nodes.common.tasks import cancel_all
@@ -216,7 +217,7 @@ async def test_a_query_waits_for_earlier_decisions(peer):
 
 
 async def test_a_query_fails_if_the_bank_does_not_catch_up(peer, monkeypatch):
-    monkeypatch.setattr(connection_module, "CALL_TIMEOUT_S", 0)
+    monkeypatch.setattr(deadlines, "peer_call_s", 0)
     await peer.accept(1)
     peer.connection.send(DECISION)
     with pytest.raises(ConnectionError, match="HDFC did not respond"):

@@ -3,12 +3,12 @@
 import pytest
 from msgspec.structs import replace
 
+from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
 from nodes.core.hash_chain import ChainHead, PeerCheckpoint
 from nodes.core.heuristic import Resolution
 from nodes.core.models import AttemptKey, Decision, Outcome, Reason, Transaction
 from nodes.core.validation import ProtocolError
-from nodes.gateway.banks import handshake
 from nodes.gateway.banks.handshake import Challenge, DivergenceCheck
 from nodes.storage.interface import GatewayChanges
 from nodes.wire.codec import head_to_proto, key_to_proto
@@ -100,7 +100,7 @@ async def test_records_may_be_missing_until_all_banks_are_checked_and_while_one_
 
 
 async def test_an_unavailable_bank_is_awaited_only_for_the_grace_period(monkeypatch):
-    monkeypatch.setattr(handshake, "_STARTUP_GRACE_S", 0.0)
+    monkeypatch.setattr(deadlines, "startup_grace_s", 0.0)
     assert not DivergenceCheck().may_lack_records(["ICICI"])
 
 

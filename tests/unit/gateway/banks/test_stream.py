@@ -6,13 +6,14 @@ import grpc
 import pytest
 from msgspec.structs import replace
 
+from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
 from nodes.common.tasks import cancel_all
 from nodes.core.hash_chain import ChainHead
 from nodes.core.models import DecisionMessage, Prepare, Transaction
 from nodes.core.validation import ProtocolError
 from nodes.gateway.banks import stream as stream_module
-from nodes.gateway.banks.stream import CALL_TIMEOUT_S, BankStream, Barrier, Batch, InFlightWindow, coalesce
+from nodes.gateway.banks.stream import BankStream, Barrier, Batch, InFlightWindow, coalesce
 from tests.support.timing import run_ready_tasks, until
 from tests.unit.gateway.banks.fake_bank import FakeChannel
 
@@ -256,11 +257,11 @@ async def test_a_flush_fails_whenever_the_stream_closes(stream, running, rounds)
 
 
 async def test_a_drained_stream_sends_its_queue_and_lets_queries_finish(stream, running, bank, monkeypatch):
-    monkeypatch.setattr(stream_module, "_DRAIN_TIMEOUT_S", 0)
+    monkeypatch.setattr(deadlines, "peer_call_s", 0)
     stream.send(decisions(1))
     stream.drain()
     await asyncio.wait_for(running, 20)
-    assert (len(bank.requests), bank.is_done_writing, bank.close_grace_s) == (1, True, CALL_TIMEOUT_S)
+    assert (len(bank.requests), bank.is_done_writing, bank.close_grace_s) == (1, True, deadlines.peer_call_s)
 
 
 async def test_a_bank_that_dies_during_a_write_is_a_connection_error(stream, running, bank):
@@ -278,7 +279,7 @@ async def test_an_unrequested_response_closes_the_stream_before_the_engine_sees_
 
 
 async def test_a_bank_times_out_only_while_a_request_is_in_flight(stream, monkeypatch):
-    monkeypatch.setattr(stream_module, "_ACK_TIMEOUT_S", 0)
+    monkeypatch.setattr(deadlines, "ack_s", 0)
     running = asyncio.create_task(stream.run())
     await run_ready_tasks()
     assert not running.done()

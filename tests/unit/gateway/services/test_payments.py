@@ -1,6 +1,7 @@
 """The clients' service: users see only their own data, and streams have flow control."""
 
 import asyncio
+from types import SimpleNamespace
 from unittest.mock import Mock
 from uuid import UUID, uuid4
 
@@ -30,6 +31,7 @@ from tests.unit.gateway.support import ALICE, settle
 
 WINDOW = 8
 OVER_HALF = WINDOW // 2 + 1
+NO_DEADLINE = SimpleNamespace(time_remaining=lambda: None)
 
 
 def payment(number, payer, payee):
@@ -147,8 +149,8 @@ async def test_a_payment_is_not_reported_as_missing_while_the_database_may_be_st
 async def test_a_slow_bank_delays_no_balance_at_another(service, gateway):
     gateway.banks["HDFC"].balances = [pb.Balance(account="alice@HDFC")]
     gateway.banks["SBI"].may_respond.clear()
-    everywhere = asyncio.create_task(service.GetBalance(pb.GetBalanceRequest(), None))
-    response = await service.GetBalance(pb.GetBalanceRequest(bank="hdfc", user="Alice"), None)
+    everywhere = asyncio.create_task(service.GetBalance(pb.GetBalanceRequest(), NO_DEADLINE))
+    response = await service.GetBalance(pb.GetBalanceRequest(bank="hdfc", user="Alice"), NO_DEADLINE)
     assert (list(response.balances), everywhere.done()) == (gateway.banks["HDFC"].balances, False)
     everywhere.cancel()
 
@@ -156,10 +158,10 @@ async def test_a_slow_bank_delays_no_balance_at_another(service, gateway):
 async def test_balances_distinguish_unavailable_banks_from_unknown_ones(service, gateway):
     gateway.engine.banks.admit({*gateway.banks, "AXIS"})
     gateway.banks["SBI"].error = ConnectionError("SBI is unavailable")
-    assert (await service.GetBalance(pb.GetBalanceRequest(), None)).unavailable_banks == ["AXIS", "SBI"]
+    assert (await service.GetBalance(pb.GetBalanceRequest(), NO_DEADLINE)).unavailable_banks == ["AXIS", "SBI"]
     for bank, error in (("AXIS", Unavailable), ("SBI", Unavailable), ("YES", NotFound), ("HDFC", NotFound)):
         with pytest.raises(error):
-            await service.GetBalance(pb.GetBalanceRequest(bank=bank), None)
+            await service.GetBalance(pb.GetBalanceRequest(bank=bank), NO_DEADLINE)
 
 
 # -- PayMany ----------------------------------------------------------------------

@@ -2,7 +2,6 @@
 
 import queue
 import threading
-import time
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -25,6 +24,7 @@ from interbank import (
     Unavailable,
     new_payment_id,
 )
+from interbank.deadlines import deadlines
 from orchestrator.output.errors import CommandError
 from orchestrator.shell import outbox_worker
 from orchestrator.shell import session as shell_session
@@ -32,7 +32,7 @@ from orchestrator.shell.commands import execute
 from orchestrator.shell.parser import Pay, parse
 from orchestrator.shell.rendering import describe_item, render_balances, render_payment
 from orchestrator.shell.session import Passwords, ShellSession
-from tests.support.timing import wait_until
+from tests.support.timing import Clock, wait_until
 from tests.unit.orchestrator.shell.fake_gateway import FakeGateway
 
 DEADLINE_S = 10.0
@@ -558,8 +558,13 @@ def test_a_script_sends_everything_that_waits_however_long_that_takes(open_shell
         alice.do(f"pay bob@HDFC {amount} from ICICI")
     alice.session.close()
     alice.gateway.is_down = False
-    monkeypatch.setattr(outbox_worker, "_ROUND_TIMEOUT_S", 0.2)
-    monkeypatch.setattr(alice.gateway, "hold", SimpleNamespace(wait=lambda _: time.sleep(0.04), set=lambda: None))
+
+    def take_half_an_attempt(_):
+        clock.now_s += deadlines.attempt_s / 2
+
+    clock = Clock()
+    monkeypatch.setattr(outbox_worker, "time", SimpleNamespace(monotonic=clock))
+    monkeypatch.setattr(alice.gateway, "hold", SimpleNamespace(wait=take_half_an_attempt, set=lambda: None))
     script = open_shell(alice.gateway, sends_at_login=False)
     script.do("login alice")
     send(script)
@@ -571,10 +576,9 @@ def test_a_script_sends_everything_that_waits_however_long_that_takes(open_shell
 def test_a_script_does_not_wait_twice_for_the_same_payment(alice):
     alice.gateway.is_down = True
     assert not alice.item("pay bob@HDFC 1 from ICICI").state.is_final
-    alice.session._patience_s = 2 * DEADLINE_S
-    began = time.monotonic()
+    alice.session._patience_s = 3600  # A second wait would outlast the test's own timeout.
     alice.session.finish()
-    assert time.monotonic() - began < DEADLINE_S
+    assert len(alice.outbox.waiting("alice")) == 1
 
 
 def test_a_history_with_older_payments_mentions_them(alice):
