@@ -45,8 +45,7 @@ def test_a_failpoint_fires_in_the_leader_and_the_shell_finishes_at_the_follower(
     point = "gateway.decision.before-dispatch"
     with cluster.begin("chaos", "crash", "gateway", "--at", point) as crash:
         wait_until(cluster.config.folder.failpoint_file("gateway").exists, "the failpoint is armed")
-        options = "-u", "alice", "--wait", "45s", "-e", "pay bob@HDFC 5 from ICICI"
-        assert "Paid ₹5.00" in cluster.run("shell", *options, password="alice123").stdout
+        assert "Paid ₹5.00" in cluster.shell("alice", "pay bob@HDFC 5 from ICICI")
         assert crash.wait() == 0
 
 

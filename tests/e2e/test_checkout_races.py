@@ -1,6 +1,6 @@
 """Requests and mandates keep their rules while the gateway is killed: on SQLite, and with replicas on PostgreSQL.
 
-A paused bank keeps the calls of a race in flight until the kill. Each test ends with an audit of all nodes, and
+A failpoint keeps the calls of a race in flight until the kill. Each test ends with an audit of all nodes, and
 with the checks of a chaos run.
 """
 
@@ -22,6 +22,7 @@ from orchestrator.chaos.harness.workload import COMMITTED, History
 from orchestrator.ops.admin_client import connect_bank, connect_gateway
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.postmaster import find_programs
+from tests.support.failpoints import held_at
 from tests.support.timing import wait_until
 from tests.support.tools import skip_for_lack_of
 
@@ -46,7 +47,7 @@ def cluster(request, tmp_path_factory):
         BALANCES,
         "profile: test\nliveness: {hung_after: 5m}",
         replicas=request.param,
-        payment_timeout="30s",
+        payment_timeout="2m",
         merchants=[MERCHANT],
     )
     with TempCluster(spec, tmp_path_factory.mktemp("races")) as cluster:
@@ -79,24 +80,12 @@ def control_bank(cluster, action, bank, **options):
 
 
 def kill_gateway_during(cluster, threads, calls):
-    """Start the calls, kill the gateway while 50 are in flight, and return their futures.
-
-    The gateway soon gives up on a silent bank, and then starts nothing more. On a busy machine fewer calls
-    are in flight by then, and the others join the race with their retries.
-    """
-
-    def are_in_flight():
-        gateway = cluster.leader_status("gateway").gateway
-        is_admitting = all(bank.is_connected for bank in gateway.banks)
-        return gateway.in_flight >= (RACERS if is_admitting else 1)
-
-    control_bank(cluster, "pause", SHOPS_BANK, hold=True)
-    try:
+    """Start the calls, kill the gateway while 50 are in flight, and return their futures."""
+    with held_at(cluster.folder.failpoint_file(SHOPS_BANK), "bank.prepare.received"):
         futures = [threads.submit(*call) for call in calls]
-        wait_until(are_in_flight, "they are in flight")
+        wait_until(lambda: cluster.leader_status("gateway").gateway.in_flight >= RACERS, "50 calls in flight")
+        assert not any(future.done() for future in futures)
         cluster.control("kill", "gateway")
-    finally:
-        control_bank(cluster, "resume", SHOPS_BANK)
     return futures
 
 

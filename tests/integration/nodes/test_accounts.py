@@ -1,6 +1,5 @@
 """Funding, freezing, closing and listing accounts, on real nodes. Each test has its own accounts."""
 
-import signal
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from uuid import uuid4
@@ -16,6 +15,7 @@ from interbank.v1 import account_pb2, payment_pb2
 from nodes.core.ledger import AccountStatus
 from nodes.core.models import Kind, Reason
 from orchestrator.ops.admin_client import AdminClient
+from tests.support.failpoints import held_at
 from tests.support.running_nodes import BANKS, RunningNodes
 from tests.support.timing import wait_until
 
@@ -157,12 +157,11 @@ def test_deposits_that_are_repeated_through_a_killed_gateway_count_once(nodes, a
         return Retrying(**retry.policy(60))(admin.change_account, request).payment.reason
 
     assert not any(map(deposit, requests[:8]))
-    nodes.kill("HDFC", signal.SIGSTOP)  # so that the rest are in flight when the gateway dies
     with ThreadPoolExecutor(len(requests)) as threads:
-        reasons = threads.map(deposit, requests)
-        wait_until(lambda: requests[-1].payment_id in (nodes.folder / "audit.log").read_text(), "the last request")
-        nodes.kill("gateway")
-        nodes.kill("HDFC", signal.SIGCONT)
+        with held_at(nodes.failpoint_file("HDFC"), "bank.prepare.received"):
+            reasons = threads.map(deposit, requests)
+            wait_until(lambda: nodes.status("gateway").gateway.in_flight >= 8, "the other deposits in flight")
+            nodes.kill("gateway")
         nodes.start("gateway")
-        deposited = sum(each.amount_minor for each, reason in zip(requests, reasons, strict=True) if not reason)
-    assert balance(admin, "u1@HDFC").posted_minor == deposited >= 255
+        assert not any(reasons)
+    assert balance(admin, "u1@HDFC").posted_minor == 2**16 - 1

@@ -3,7 +3,7 @@
 import random
 import signal
 import time
-from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor, wait
 from uuid import uuid4
 
 import grpc
@@ -13,6 +13,7 @@ from google.rpc.error_details_pb2 import BadRequest
 from google.rpc.status_pb2 import Status
 
 from interbank.v1 import payment_pb2 as pb
+from tests.support.failpoints import held_at
 from tests.support.running_nodes import DEADLINE_S
 from tests.support.timing import wait_until
 
@@ -215,18 +216,16 @@ def test_50_concurrent_refunds_with_the_gateway_killed_among_them_never_return_m
     before = bob.balance("HDFC").posted_minor
     with ThreadPoolExecutor(50) as pool:
         calls = [pool.submit(call, bob, "Refund", original_id=paid, amount_minor=30) for _ in range(10)]
-        wait(calls, return_when=FIRST_COMPLETED)
-        nodes.kill("ICICI", signal.SIGSTOP)  # so that the others are still in flight when the gateway dies
-        calls += [pool.submit(call, bob, "Refund", original_id=paid, amount_minor=30) for _ in range(40)]
-        wait_until(lambda: nodes.status("HDFC").bank.in_doubt, "refunds in flight")
-        nodes.kill("gateway")
-        nodes.kill("ICICI", signal.SIGCONT)
+        wait(calls)
+        with held_at(nodes.failpoint_file("ICICI"), "bank.prepare.received"):
+            calls += [pool.submit(call, bob, "Refund", original_id=paid, amount_minor=30) for _ in range(40)]
+            wait_until(lambda: nodes.status("gateway").gateway.in_flight >= 40, "40 refunds in flight")
+            wait_until(lambda: nodes.status("HDFC").bank.in_doubt, "a hold")
+            nodes.kill("gateway")
         nodes.start("gateway")
         refunds = [each.result() for each in calls]
     returned_minor = 30 * len(committed(refunds))
-    assert returned_minor == get(alice, paid).refunded_minor <= 1000
-    if pb.DECLINE_REASON_BANK_UNAVAILABLE not in [each.reason for each in refunds]:
-        assert returned_minor == 990
+    assert returned_minor == get(alice, paid).refunded_minor == 990
     wait_until(lambda: bob.balance("HDFC").available_minor == before - returned_minor, "the postings")
 
 

@@ -16,19 +16,20 @@ from interbank import (
     OutcomeUnknown,
     PaymentOrder,
     TlsError,
+    async_connection,
     new_payment_id,
 )
 from interbank.names import PeerKind
 from interbank.tls import load_tls
 from interbank.v1 import bank_pb2, bank_pb2_grpc, registry_pb2, registry_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
+from nodes.common.file_watch import POLL_INTERVAL_S
+from nodes.gateway.banks import registry as bank_registry
 from tests.support.credentials import swap_in
-from tests.support.running_nodes import UserClient
+from tests.support.running_nodes import DEADLINE_S, UserClient
 from tests.support.timing import until, wait_until
 
 pytestmark = pytest.mark.cluster
-WITHIN_S = 2.0
-"""One second is promised; the other is for a machine that is busy with other things."""
 CODE = grpc.StatusCode
 
 
@@ -52,11 +53,11 @@ def can_pay(nodes):
 
 
 def revoke(nodes, *identities):
-    """Revoke all current certificates of these identities; return when, as (monotonic, seconds since 1970)."""
+    """Revoke all current certificates of these identities; return the Unix time of the revocation."""
     since = int(time.time())
     rows = [{"identity": identity.uri, "before": since} for identity in identities]
     swap_in(nodes.revoked, json.dumps({"revoked": rows}).encode())
-    return time.monotonic(), since
+    return since
 
 
 class Streaming:
@@ -78,7 +79,7 @@ class Streaming:
         try:
             list(self._stream)
         except grpc.RpcError as error:
-            self.ended_at, self.error = time.monotonic(), error
+            self.error = error
         self._stop.set()
 
     def wait(self):
@@ -86,16 +87,19 @@ class Streaming:
         return self.error
 
 
+def test_the_timers_that_delay_a_revocation_add_up_to_less_than_the_promised_second():
+    assert POLL_INTERVAL_S + max(bank_registry._REVOCATION_GRACE_S, async_connection._REVOCATION_GRACE_S) < 1
+
+
 def test_a_revoked_client_is_disconnected_on_a_live_channel_and_in_mid_stream(nodes):
     shell = nodes.authority.identity(PeerKind.CLIENT, "shell")
     other = nodes.authority.leaf(nodes.authority.identity(PeerKind.CLIENT, "other"))
     with nodes.client("alice") as alice, nodes.channel("gateway", other, PeerKind.CLIENT) as channel:
         streaming = Streaming(alice)
-        revoked_at, _ = revoke(nodes, shell)
+        revoke(nodes, shell)
         ended = streaming.wait()
         assert ended.code() is CODE.PERMISSION_DENIED
         assert ended.details() == "the certificate of client/shell was revoked: ask the operator for a new one"
-        assert streaming.ended_at - revoked_at < WITHIN_S
         with pytest.raises(grpc.RpcError) as rejected:
             alice.pay("bob@HDFC", 1)
         assert rejected.value.code() is CODE.PERMISSION_DENIED
@@ -108,13 +112,12 @@ def test_a_revoked_bank_is_disconnected_both_ways_and_its_new_certificate_is_acc
     with nodes.client("alice") as alice, nodes.channel("gateway", nodes.leafs["HDFC"], PeerKind.BANK) as as_bank:
         registry = registry_pb2_grpc.RegistryServiceStub(as_bank)
         register = registry_pb2.RegisterBankRequest(name="HDFC", address=nodes.addresses["HDFC"])
-        registry.RegisterBank(register, timeout=5)
+        registry.RegisterBank(register, timeout=DEADLINE_S)
         assert alice.pay("bob@HDFC", 1).outcome == pb.OUTCOME_COMMITTED
-        revoked_at, since = revoke(nodes, hdfc)
+        since = revoke(nodes, hdfc)
         wait_until(lambda: not is_connected(nodes, "HDFC"), "the gateway has disconnected HDFC")
-        assert time.monotonic() - revoked_at < WITHIN_S
         with pytest.raises(grpc.RpcError) as rejected:
-            registry.RegisterBank(register, timeout=5)
+            registry.RegisterBank(register, timeout=DEADLINE_S)
         assert rejected.value.code() is CODE.PERMISSION_DENIED
         with pytest.raises(grpc.RpcError) as unavailable:
             alice.pay("bob@HDFC", 1)
@@ -176,7 +179,7 @@ async def test_a_client_stops_waiting_for_a_revoked_gateway(nodes, trusting):
             await until(client._batcher._has_in_flight)
             revoke_gateway()
             with pytest.raises(OutcomeUnknown, match="was revoked"):
-                await asyncio.wait_for(paying, WITHIN_S)
+                await paying
         finally:
             nodes.kill("gateway", signal.SIGCONT)
 
@@ -207,7 +210,7 @@ def test_a_revocation_applies_even_while_the_nodes_own_key_is_unusable(nodes):
         try:
             wait_until(lambda: nodes.status("gateway").warnings, "a warning")
             revoke(nodes, shell)
-            wait_until(lambda: is_denied(alice), "rejected", WITHIN_S)
+            wait_until(lambda: is_denied(alice), "rejected")
             assert "can be read by others" in nodes.status("gateway").warnings[0]
         finally:
             key.chmod(0o600)

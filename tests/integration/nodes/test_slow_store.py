@@ -1,12 +1,13 @@
 """A bank whose store takes long to commit keeps answering, and completes the commit before it exits."""
 
 import asyncio
+from contextlib import suppress
 
+import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from interbank.names import PeerKind
-from interbank.v1 import payment_pb2
 from nodes.bank import main as bank
 from nodes.storage.sqlite.bank import SqliteBankStore
 from tests.support.banks import open_bank
@@ -30,34 +31,34 @@ async def test_status_and_health_answer_during_a_commit_and_shutdown_waits_for_i
 
     def pay():
         with nodes.client() as alice:
-            return alice.pay("bob@HDFC", 100).outcome
+            alice.pay("bob@HDFC", 100)
 
     def check_health():
         with nodes.channel("HDFC", nodes.operator_files, PeerKind.OPERATOR) as channel:
             return health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(), DEADLINE_S).status
 
     monkeypatch.setattr(SqliteBankStore, "commit", commit_holds_slowly)
-    with RunningNodes(tmp_path) as nodes:
+    with RunningNodes(tmp_path, payment_timeout_s=DEADLINE_S) as nodes:
         nodes.seed("HDFC")
         options = bank.BankOptions(**bank.main.make_context("bank", nodes.options("HDFC")).params)
         serving = asyncio.create_task(bank.Bank(options).serve(stop))
         await asyncio.to_thread(nodes.start, "gateway", "ICICI")
         await until(lambda: has_logged("gateway", event="bank_connected", bank="HDFC"))
-        assert await asyncio.to_thread(pay) == payment_pb2.OUTCOME_DECLINED, "no vote is sent before the commit"
-        assert waiting.is_set()
+        paying = asyncio.create_task(asyncio.to_thread(pay))
+        await until(waiting.is_set)
         status = await asyncio.to_thread(nodes.status, "HDFC")
-        health = await asyncio.to_thread(check_health)
-        assert status.bank.in_doubt == 0
-        # The gateway soon drops a bank that acknowledges nothing. Until then, the bank must be ready.
-        gateway = (await asyncio.to_thread(nodes.status, "gateway")).gateway
-        if all(each.is_connected for each in gateway.banks):
-            assert (status.is_ready, health) == (True, health_pb2.HealthCheckResponse.SERVING)
+        assert (status.is_ready, status.bank.in_doubt) == (True, 0)
+        assert await asyncio.to_thread(check_health) == health_pb2.HealthCheckResponse.SERVING
+        await until(lambda: nodes.status("ICICI").bank.in_doubt)
+        assert nodes.status("gateway").gateway.in_flight == 1, "no vote is sent before the commit"
 
         stop.set()
         await until(lambda: has_logged("HDFC", event="stopping"))
         allowed.set()
         await serving
+    with suppress(grpc.RpcError):  # The bank may have stopped before it could vote.
+        await paying
     restarted = await open_bank(tmp_path)
     *_, newest = await restarted.store.read_entries(0, 100)
-    assert restarted.participant.in_doubt() or newest.payment_id, "it is held, or its abort is recorded"
+    assert restarted.participant.in_doubt() or newest.payment_id, "it is held, or its outcome is recorded"
     await restarted.store.close()
