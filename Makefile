@@ -51,7 +51,7 @@ setup: .venv/.stamp-dev ## create .venv with everything for development
 		--target .venv-schemas -r requirements/schemas.txt
 	touch $@
 
-check: setup .venv-proto/.stamp ## format, lint, types, import contracts, wire contract, up-to-date stubs
+check: setup .venv-proto/.stamp ## format, lint, types, import contracts, wire contract, up-to-date generated code
 	$(PY) -m ruff check .
 	$(PY) -m ruff format --check .
 	$(PY) -m mypy
@@ -59,6 +59,7 @@ check: setup .venv-proto/.stamp ## format, lint, types, import contracts, wire c
 	cd proto && ../.venv-proto/bin/buf lint
 	for image in tests/compatibility/*/grpc.binpb.gz; do .venv-proto/bin/buf breaking proto --against $$image || exit; done
 	$(PY) -m tests.support.stubs $(PROTO_PY)
+	$(PY) -m tests.support.sync_client --check
 
 test: setup ## the rules, and each feature once with real processes
 	$(PYTEST) -m "not slow"
@@ -188,6 +189,10 @@ proto: .venv-proto/.stamp ## regenerate the stubs from proto/**/*.proto
 		--plugin=protoc-gen-mypy_grpc=.venv-proto/bin/protoc-gen-mypy_grpc --mypy_grpc_out=quiet:client \
 		proto/interbank/v1/*.proto
 	rm -f client/interbank/v1/{access,error_details}_pb2_grpc.{py,pyi}
+
+.PHONY: sync-client
+sync-client: setup ## regenerate the blocking client's operations from client/interbank/async_operations.py
+	$(PY) -m tests.support.sync_client
 
 .PHONY: record-formats
 record-formats: setup .venv-proto/.stamp ## record a release's wire and file formats; VERSION=1.1; needs PostgreSQL

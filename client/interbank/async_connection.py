@@ -9,6 +9,7 @@ from typing import Any
 import grpc
 from google.protobuf.message import Message
 
+from interbank.async_operations import AsyncStubs
 from interbank.connection import CALL_TIMEOUT_S, Response, forbid_fork, trace_metadata
 from interbank.errors import Cancelled, ClientClosed, TlsError, Unauthenticated, from_rpc_error
 from interbank.models import SessionInfo
@@ -16,7 +17,6 @@ from interbank.names import Identity, PeerKind
 from interbank.resolver import resolve
 from interbank.session import Session, SessionState
 from interbank.tls import Tls, dial, refresh_for_peer, reload_if_changed
-from interbank.v1 import feed_pb2_grpc, payment_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
 
 _REVOCATION_GRACE_S = 0.7
@@ -52,7 +52,7 @@ class AsyncConnection:
         """Open a channel on the running ``loop``, in place of that of a loop that has ended."""
         if self.loop is not None:
             # gRPC releases a closed loop only with the last channel, so these go before a new one is opened.
-            del self.channel, self.stub, self.feed
+            del self.channel, self.stubs
         self.loop, self.stream = loop, None
         self.renewal_lock = asyncio.Lock()
         self._open(self.tls)
@@ -60,8 +60,7 @@ class AsyncConnection:
     def _open(self, tls: Tls) -> None:
         self.tls, self.target = tls, resolve(self.address)
         self.channel = dial(self.address, tls, self._gateway)
-        self.stub = payment_pb2_grpc.PaymentServiceStub(self.channel)
-        self.feed = feed_pb2_grpc.FeedServiceStub(self.channel)
+        self.stubs = AsyncStubs(self.channel)
 
     def refresh_channel(self) -> None:
         """Switch to a new channel if DNS has changed, or the gateway's certificate was revoked."""
@@ -108,26 +107,26 @@ class AsyncConnection:
         finally:
             del channel
 
-    async def authenticate(self, request: pb.LoginRequest, previous: Session) -> SessionInfo:
+    async def authenticate(self, request: pb.LoginRequest, previous: Session, *, renew: bool) -> SessionInfo:
         """Log in, and use the new session unless ``previous`` has been superseded by then."""
         tls = self.tls
         try:
-            response = await self.call(lambda: self.stub.Login, request)
+            response = await self.call(lambda: self.stubs.payments.Login, request)
         except TlsError:
             if self.reload_certificate(tls):
-                return await self.authenticate(request, previous)
+                return await self.authenticate(request, previous, renew=renew)
             raise
         except Unauthenticated:
             if not request.new_password:
                 self._session.reject_login(previous)
             raise
-        return self._session.accept_login(previous, request, response, renew=bool(previous.password))
+        return self._session.accept_login(previous, request, response, renew=renew)
 
     async def renew_session(self, expired: Session) -> None:
         """Log in again, unless another task has replaced the ``expired`` session or no password is kept."""
         async with self.renewal_lock:
             if (login := self._session.renewal(expired)) is not None:
-                await self.authenticate(login, expired)
+                await self.authenticate(login, expired, renew=True)
 
 
 def is_task_cancelled() -> bool:

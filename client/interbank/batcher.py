@@ -157,7 +157,7 @@ class Batcher:
             self._connection.refresh_channel()
             # A channel closes with its last reference, and other tasks may switch to a new one.
             tls, session, channel = self._connection.tls, self._session.current, self._connection.channel
-            stream = self._connection.stream = self._connection.stub.PayMany(metadata=session.metadata)
+            stream = self._connection.stream = self._connection.stubs.payments.PayMany(metadata=session.metadata)
             self._is_stream_suspect = False
             sender = asyncio.create_task(self._send(stream, channel))
             try:

@@ -5,7 +5,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, partial
 from importlib import import_module
@@ -36,6 +36,11 @@ _GEVENT_THREADS_MAX = 64
 _LOCK_POLL_S = 0.005
 
 Response = TypeVar("Response")
+# The generator of operations.py replaces the second name of each pair with the first.
+Method = Callable[..., Response]
+AsyncMethod = Callable[..., Awaitable[Response]]
+Channel = grpc.Channel
+AsyncChannel = grpc.aio.Channel
 
 _active_pids: list[int] = []
 """A process id for each call in progress, and for good after `forbid_fork`. A fork copies the parent's."""

@@ -5,7 +5,7 @@ kept on the client: a second run sends the same ids, and the gateway replays the
 """
 
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
 from hashlib import sha256
@@ -33,6 +33,7 @@ from interbank.v1 import file_pb2
 
 FileSource = PathLike | bytes | PaymentFile
 OnProgress = Callable[[int, int], object]
+FileJob = Callable[["FilePayer"], Coroutine[Any, Any, FileResult]]
 
 _ACCOUNTS_PER_CALL = 1000
 _PREPARED_AT_ONCE = 4 * BATCH_MAX

@@ -1,7 +1,6 @@
-"""Payment requests, mandates and metadata through both clients and the shell."""
+"""Payment requests, mandates and metadata through the asyncio client, and the shell with its blocking client."""
 
 import asyncio
-import inspect
 import re
 import ssl
 from datetime import UTC, datetime, timedelta
@@ -20,34 +19,19 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 TERMS = interbank.MandateTerms(per_charge_minor=300, per_period_minor=100_000, period="month")
 
 
-class Awaited:
-    """Either client, with methods that are all awaited and return lists in place of iterators."""
-
-    def __init__(self, client):
-        self._client = client
-
-    def __getattr__(self, name):
-        async def call(*arguments, **options):
-            result = getattr(self._client, name)(*arguments, **options)
-            if inspect.isasyncgen(result):
-                return [each async for each in result]
-            if inspect.isawaitable(result):
-                return await result
-            return list(result) if inspect.isgenerator(result) else result
-
-        return call
-
-
-@pytest.fixture(params=["Client", "AsyncClient"])
-async def clients(request, cluster):
+@pytest.fixture
+async def clients(cluster):
     """Provide the clients of the shop, of alice, and of nobody."""
     options = f"localhost:{cluster.gateway_port}", cluster.folder / "certs", "shell"
-    shop, alice, nobody = opened = [Awaited(getattr(interbank, request.param)(*options)) for _ in range(3)]
-    await shop.login("shop", "shop123")
-    await alice.login("alice", "alice123")
-    yield shop, alice, nobody
-    for each in opened:
-        await each.close()
+    shop, alice, nobody = (interbank.AsyncClient(*options) for _ in range(3))
+    async with shop, alice, nobody:
+        await shop.login("shop", "shop123")
+        await alice.login("alice", "alice123")
+        yield shop, alice, nobody
+
+
+async def listed(items):
+    return [item async for item in items]
 
 
 @pytest.fixture
@@ -78,12 +62,12 @@ async def test_a_request_is_paid_once_and_its_mandate_is_charged_until_it_is_rev
     charge, again = [await shop.charge(mandate_id, "3", "INR", **options) for _ in range(2)]
     assert (charge.moved_minor, charge.metadata, again.replayed) == (300, {"month": "1"}, True)
     assert (await shop.charge(mandate_id, amount_minor=301)).reason == "mandate_charge_limit_exceeded"
-    assert (await alice.mandates())[0] == (mandate := await alice.mandate(mandate_id))
+    assert (await listed(alice.mandates()))[0] == (mandate := await alice.mandate(mandate_id))
     assert (mandate.period_charged_minor, mandate.metadata) == (300, {})
     assert (await alice.revoke_mandate(mandate_id)).revoked_by == "alice"
     assert (await shop.charge(mandate_id, amount_minor=1)).reason == "mandate_revoked"
 
-    events = await shop.events(cursor)
+    events = await listed(shop.events(cursor))
     assert [each.payment_request.status for each in events if each.payment_request] == ["open", "paid"]
     assert [each.mandate.status for each in events if each.mandate] == ["active", "revoked"]
     watched = [payment for each in events for payment in render_event("shop", each).fields["payments"]]
@@ -104,7 +88,7 @@ async def test_metadata_and_the_key_come_back_only_to_whoever_set_them(clients, 
     await shop.capture(f"{key} kept", **marked("capture"))
     await shop.void(f"{key} dropped", **marked("void"))
     for client, names in ((alice, "pay one two kept dropped"), (shop, "refund capture void")):
-        views = [each for each in await client.history() if each.idempotency_key.startswith(key)]
+        views = [each for each in await listed(client.history()) if each.idempotency_key.startswith(key)]
         seen = {each.idempotency_key: each.metadata for each in views}
         assert seen == {f"{key} {name}": {"step": name} for name in names.split()}
 
@@ -115,7 +99,7 @@ async def test_requests_are_listed_across_pages_and_by_status(clients, key, monk
     options = {"end_to_end_id": key[-20:], "expires_in": timedelta(days=1), "capture": "manual"}
     made = [await shop.create_payment_request("shop@HDFC", "1", "INR", **options) for _ in range(3)]
     await shop.cancel_payment_request(made[1].request_id)
-    assert await shop.payment_requests(status="open", end_to_end_id=key[-20:]) == [made[2], made[0]]
+    assert await listed(shop.payment_requests(status="open", end_to_end_id=key[-20:])) == [made[2], made[0]]
 
 
 def test_the_shell_takes_a_subscription_from_its_request_to_its_revocation(cluster):

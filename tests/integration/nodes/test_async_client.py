@@ -85,8 +85,8 @@ async def test_sessions_that_keep_expiring_under_load_lose_no_payment_and_repeat
     async with connect(nodes) as client:
         renew, expiries = client._connection.authenticate, []
 
-        async def renew_for_a_moment(*arguments):
-            session = await renew(*arguments)
+        async def renew_for_a_moment(*arguments, **options):
+            session = await renew(*arguments, **options)
             header, claims = read_token(client._session.current.metadata[0][1].removeprefix("Bearer "))
             ends_at = int(time.time()) + 2
             expiries.append(ends_at)
@@ -139,9 +139,11 @@ async def test_a_client_over_the_concurrency_limit_knows_that_nothing_was_starte
     async with connect(nodes) as client, connect(nodes) as late:
         for each in (client, late):
             await each.login("alice", "alice123")
-        streams = [client._connection.stub.PayMany(metadata=client._session.current.metadata) for _ in range(4)]
+        streams = [
+            client._connection.stubs.payments.PayMany(metadata=client._session.current.metadata) for _ in range(4)
+        ]
         await asyncio.gather(*(stream.initial_metadata() for stream in streams))
-        rejected = late._connection.stub.PayMany(metadata=late._session.current.metadata)
+        rejected = late._connection.stubs.payments.PayMany(metadata=late._session.current.metadata)
         assert REQUEST_ID_KEY not in dict(await rejected.initial_metadata())
         with pytest.raises(ResourceExhausted):
             await late.send(request())

@@ -110,8 +110,7 @@ class Gateway:
 def gateway(monkeypatch):
     gateway = Gateway()
     monkeypatch.setattr(async_connection, "dial", lambda *_: gateway)
-    monkeypatch.setattr(async_connection.payment_pb2_grpc, "PaymentServiceStub", lambda channel: channel)
-    monkeypatch.setattr(async_connection.feed_pb2_grpc, "FeedServiceStub", lambda channel: channel)
+    monkeypatch.setattr(async_connection, "AsyncStubs", lambda channel: SimpleNamespace(payments=channel))
     return gateway
 
 

@@ -40,7 +40,10 @@ class Renewed(Client):
         super().__init__("nowhere:1", SimpleNamespace(identity=Identity("test", PeerKind.CLIENT)), retry=retry)
         self._session.current = Session("alice")
         self.answers = list(answers)
-        self._stub = SimpleNamespace(**dict.fromkeys(("GetBalance", "Login", "Logout", "Pay"), self._take))
+        self._stub = SimpleNamespace(
+            **dict.fromkeys(("GetBalance", "Login", "Logout", "Pay", "Refund"), self._take)
+        )
+        self._channel_stubs = SimpleNamespace(payments=self._stub)
 
     def _connect(self):
         pass
@@ -86,6 +89,12 @@ def test_a_payment_rejected_for_the_old_certificate_is_sent_again_with_the_new_o
     assert Renewed(first, COMMITTED).send(request()).outcome == "committed"
     with pytest.raises(PermissionDenied):
         Renewed(first, Failed(CODE.PERMISSION_DENIED, "not yours")).send(request())
+
+
+def test_a_refund_that_may_have_arrived_is_not_reported_as_rejected():
+    client = Renewed(Failed(CODE.UNAVAILABLE, "Socket closed"), Failed(CODE.PERMISSION_DENIED, "revoked"))
+    with pytest.raises(Unavailable):
+        client.refund("order-1")
 
 
 def test_a_call_that_moves_no_money_is_repeated_after_any_error():
@@ -236,7 +245,7 @@ def test_a_call_whose_client_is_closed_by_another_thread_raises_client_closed():
         client.close()
         raise ValueError("Cannot invoke RPC on closed channel!")
 
-    client._stub = SimpleNamespace(GetBalance=answer)
+    client._stub.GetBalance = answer
     with pytest.raises(ClientClosed):
         client.balances()
 

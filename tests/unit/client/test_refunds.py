@@ -1,12 +1,10 @@
-"""What both clients send for refunds and authorizations, and what a payee may conclude from a transaction."""
+"""What a client sends for refunds and authorizations, and what a payee may conclude from a transaction."""
 
-import inspect
 from datetime import timedelta
 
 import pytest
 
 from interbank import (
-    AsyncClient,
     Client,
     ClientError,
     DeadlineExceeded,
@@ -29,13 +27,13 @@ KEY = {"payment_id": ID, "idempotency_key": "order-1"}
 ORIGINAL = {**KEY, "original_id": payment_id_from_key("a")}
 
 
-@pytest.fixture(params=[Client, AsyncClient])
-def call(request, monkeypatch):
+@pytest.fixture
+def call(monkeypatch):
     """Return a function that calls a method, and returns its result or error and the messages that it sent."""
     monkeypatch.setattr(retry, "_BACKOFF", lambda _: 0.001)
 
-    async def call(method, *arguments, answers=(DONE,), **options):
-        client, sent = request.param("nowhere:1", TLS), []
+    def call(method, *arguments, answers=(DONE,), **options):
+        client, sent = Client("nowhere:1", TLS), []
 
         def respond(_, message, *__, **___):
             sent.append(message)
@@ -43,13 +41,9 @@ def call(request, monkeypatch):
                 raise answer
             return answer
 
-        async def respond_async(*arguments):
-            return respond(*arguments)
-
-        client._authorized = respond if request.param is Client else respond_async
+        client._authorized = respond
         try:
-            result = getattr(client, method)(*arguments, idempotency_key="order-1", **options)
-            return await result if inspect.isawaitable(result) else result, sent
+            return getattr(client, method)(*arguments, idempotency_key="order-1", **options), sent
         except ClientError as error:
             return error, sent
 
@@ -88,20 +82,20 @@ def call(request, monkeypatch):
         ),
     ],
 )
-async def test_the_same_request_is_repeated_until_it_has_an_outcome(call, arguments, options, message):
-    result, sent = await call(*arguments, answers=(DeadlineExceeded("x"), DONE), **options)
+def test_the_same_request_is_repeated_until_it_has_an_outcome(call, arguments, options, message):
+    result, sent = call(*arguments, answers=(DeadlineExceeded("x"), DONE), **options)
     assert (result.outcome, result.replayed, sent) == ("committed", True, [message] * 2)
 
 
-async def test_the_creation_of_a_payment_request_is_repeated_after_an_attempt_without_a_response(call):
+def test_the_creation_of_a_payment_request_is_repeated_after_an_attempt_without_a_response(call):
     created = checkout_pb2.CreatePaymentRequestResponse(payment_request={"url": "link"})
     answers = DeadlineExceeded("x"), created
-    result, (first, second) = await call("create_payment_request", ACCOUNTS[1], "1", "INR", answers=answers)
+    result, (first, second) = call("create_payment_request", ACCOUNTS[1], "1", "INR", answers=answers)
     assert (result.url, first.request_id, second.request_id) == ("link", ID, ID)
 
 
-async def test_a_rejection_after_an_attempt_without_a_response_leaves_the_outcome_unknown(call):
-    error, _ = await call("refund", "a", answers=(DeadlineExceeded("x"), NotFound("x")))
+def test_a_rejection_after_an_attempt_without_a_response_leaves_the_outcome_unknown(call):
+    error, _ = call("refund", "a", answers=(DeadlineExceeded("x"), NotFound("x")))
     assert (type(error), error.payment_id) == (OutcomeUnknown, ID)
 
 
@@ -117,8 +111,8 @@ async def test_a_rejection_after_an_attempt_without_a_response_leaves_the_outcom
         (("authorize", *ACCOUNTS, "1", "INR"), {"duration": 3}),
     ],
 )
-async def test_an_invalid_request_is_not_sent(call, arguments, options):
-    error, sent = await call(*arguments, **options)
+def test_an_invalid_request_is_not_sent(call, arguments, options):
+    error, sent = call(*arguments, **options)
     assert (type(error), error.payment_id, sent) == (InvalidArgument, ID, [])
 
 

@@ -37,13 +37,13 @@ ID = payment_id_from_key("order-1")
 PAID = PaymentResult(ID, "committed", "", replayed=False)
 
 
-@pytest.fixture(params=[Client, AsyncClient])
-def scripted(request, monkeypatch):
+@pytest.fixture
+def scripted(monkeypatch):
     """Return a function that makes a client whose attempts get the given answers, and the last one repeatedly."""
     monkeypatch.setattr(retry, "_BACKOFF", lambda _: 0.001)
 
     def make(*answers, **options):
-        client, sent = request.param("nowhere:1", TLS, **options), []
+        client, sent = Client("nowhere:1", TLS, **options), []
 
         def send(payment, *_, **__):
             sent.append(payment.payment_id)
@@ -52,17 +52,13 @@ def scripted(request, monkeypatch):
                 raise answer
             return answer
 
-        async def send_async(*arguments, **_):
-            return send(*arguments)
-
-        async def pay(within_s=30):
+        def pay(within_s=30):
             try:
-                result = client.pay(*ACCOUNTS, "1", "INR", idempotency_key="order-1", timeout=within_s)
-                return await result if inspect.isawaitable(result) else result
+                return client.pay(*ACCOUNTS, "1", "INR", idempotency_key="order-1", timeout=within_s)
             except ClientError as error:
                 return error
 
-        client.send = send if request.param is Client else send_async
+        client.send = send
         return pay, sent
 
     return make
@@ -83,11 +79,11 @@ def test_both_clients_have_the_same_methods():
     "error",
     [DeadlineExceeded("x"), Unavailable("x"), NotStarted("x"), ResourceExhausted("x", 0.001), Internal("x")],
 )
-async def test_a_transient_error_is_retried_under_the_same_id_unless_retries_are_off(scripted, error):
+def test_a_transient_error_is_retried_under_the_same_id_unless_retries_are_off(scripted, error):
     pay, sent = scripted(error, error, PAID)
-    assert (await pay(), sent) == (PAID, [ID] * 3)
+    assert (pay(), sent) == (PAID, [ID] * 3)
     pay, sent = scripted(error, PAID, retry=False)
-    assert (type(await pay()), sent) == (type(error), [ID])
+    assert (type(pay()), sent) == (type(error), [ID])
 
 
 @pytest.mark.parametrize(
@@ -101,21 +97,19 @@ async def test_a_transient_error_is_retried_under_the_same_id_unless_retries_are
         (DataLoss("x"), True),
     ],
 )
-async def test_any_other_error_is_raised_at_once_and_says_whether_money_may_have_moved(
-    scripted, error, may_have_moved
-):
+def test_any_other_error_is_raised_at_once_and_says_whether_money_may_have_moved(scripted, error, may_have_moved):
     pay, sent = scripted(error, PAID)
-    raised = pickle.loads(pickle.dumps(await pay()))
+    raised = pickle.loads(pickle.dumps(pay()))
     assert (type(raised), raised.may_have_moved, raised.payment_id) == (type(error), may_have_moved, ID)
     assert ("money may have moved" if may_have_moved else "moved no money") in str(raised)
     assert sent == [ID]
 
 
 @pytest.mark.parametrize("later", [NotStarted("x"), PermissionDenied("x"), Unauthenticated("x"), TlsError("x")])
-async def test_after_an_unknown_outcome_no_error_claims_that_nothing_moved(scripted, later):
+def test_after_an_unknown_outcome_no_error_claims_that_nothing_moved(scripted, later):
     pay, _ = scripted(DeadlineExceeded("late"), later)
     for _call in range(2):
-        error = await pay(0.05)
+        error = pay(0.05)
         assert isinstance(error, OutcomeUnknown)
         assert (error.may_have_moved, error.payment_id) == (True, ID)
 
@@ -171,8 +165,8 @@ def test_batches_fit_into_a_message_and_keep_the_order():
 
 
 @pytest.mark.parametrize("scripted", [Client], indirect=True)
-async def test_an_interrupted_attempt_may_have_moved_money(scripted):
+def test_an_interrupted_attempt_may_have_moved_money(scripted):
     pay, _ = scripted(TimeoutError("raised by a signal handler"), NotStarted("x"))
     with pytest.raises(TimeoutError):
-        await pay()
-    assert (await pay(0.05)).may_have_moved
+        pay()
+    assert (pay(0.05)).may_have_moved
