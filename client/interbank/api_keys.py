@@ -6,17 +6,20 @@ from datetime import UTC, datetime, timedelta
 from typing import Self
 
 from interbank.errors import InvalidArgument, invalid_field
+from interbank.models import EnumNames
 from interbank.v1 import access_pb2
 from interbank.v1 import api_key_pb2 as pb
 
-SCOPES = {name.removeprefix("SCOPE_").lower(): number for name, number in access_pb2.Scope.items() if number}
+_STATUSES = EnumNames(pb.ApiKeyStatus.items(), "API_KEY_STATUS_", unspecified="unspecified")
+_SCOPE_NAMES = EnumNames(access_pb2.Scope.items(), "SCOPE_", unspecified="unspecified")
+SCOPES = {name: access_pb2.Scope.ValueType(number) for number, name in _SCOPE_NAMES.items() if number}
 """The value of interbank.v1.Scope for each name, such as ``read``."""
 SCOPES_RULE = f"must be one or more of {', '.join(SCOPES)}"
 
 
 def describe_scope(scope: int) -> str:
-    """Return the name of a value of interbank.v1.Scope, or the number of one that this release does not know."""
-    return next((name for name, number in SCOPES.items() if number == scope), str(scope))
+    """Return the name of a value of interbank.v1.Scope, or ``scope_N`` for one that this release does not know."""
+    return _SCOPE_NAMES[scope]
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +46,7 @@ class ApiKey:
             key.id,
             key.name,
             tuple(map(describe_scope, key.scopes)),
-            pb.ApiKeyStatus.Name(key.status).removeprefix("API_KEY_STATUS_").lower(),
+            _STATUSES[key.status],
             key.daily_limit_minor or None,
             key.currency,
             key.created_at.ToDatetime(UTC),

@@ -11,10 +11,10 @@ from interbank.errors import invalid_field
 from interbank.models import (
     HISTORY_PAGE_SIZE,
     Amount,
+    EnumNames,
     PaymentView,
     TransactionRequest,
     building,
-    enum_names,
     key_text,
     number_of,
     parse_field,
@@ -30,9 +30,9 @@ RequestStatus = Literal["open", "paid", "cancelled", "expired"]
 GivenAmount = tuple[Decimal | str | None, int | None, str]
 """An amount as a caller gives it: in major units or in minor units, and its currency."""
 
-_REQUEST_STATUSES = enum_names(pb.PaymentRequestStatus.items(), "PAYMENT_REQUEST_STATUS_")
-_MANDATE_STATUSES = enum_names(pb.MandateStatus.items(), "MANDATE_STATUS_")
-_PERIODS = enum_names(pb.Period.items(), "PERIOD_")
+_REQUEST_STATUSES = EnumNames(pb.PaymentRequestStatus.items(), "PAYMENT_REQUEST_STATUS_")
+_MANDATE_STATUSES = EnumNames(pb.MandateStatus.items(), "MANDATE_STATUS_")
+_PERIODS = EnumNames(pb.Period.items(), "PERIOD_")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,7 +54,7 @@ class MandateTerms:
         return cls(
             per_charge_minor=terms.per_charge_minor,
             per_period_minor=terms.per_period_minor,
-            period=_PERIODS.get(terms.period, f"period_{terms.period}"),
+            period=_PERIODS[terms.period],
             ends_at=_time(terms, "ends_at"),
             time_zone=terms.time_zone,
         )
@@ -188,7 +188,7 @@ class Mandate:
         """Convert a mandate."""
         return cls(
             mandate_id=mandate.mandate_id,
-            status=_MANDATE_STATUSES.get(mandate.status, f"status_{mandate.status}"),
+            status=_MANDATE_STATUSES[mandate.status],
             terms=MandateTerms.from_proto(mandate.terms),
             currency=mandate.currency,
             payer_account=mandate.payer_account,
@@ -208,7 +208,7 @@ class Mandate:
 def _shared_fields(request: pb.PaymentRequest | pb.Checkout) -> dict[str, Any]:
     return {
         "request_id": request.request_id,
-        "status": _REQUEST_STATUSES.get(request.status, f"status_{request.status}"),
+        "status": _REQUEST_STATUSES[request.status],
         "url": request.url,
         "payee_account": request.payee_account,
         "amount_minor": request.amount_minor,

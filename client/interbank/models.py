@@ -15,7 +15,7 @@ from uuid import UUID
 from google.protobuf.message import Message
 
 from interbank.deprecation import current_name
-from interbank.errors import ClientError, InvalidArgument, from_pay_error, invalid_field
+from interbank.errors import ClientError, InvalidArgument, OutcomeUnknown, from_pay_error, invalid_field
 from interbank.money import EXPONENTS, normalize_currency, parse_amount
 from interbank.names import is_key_text, normalize_account, payment_id_from_key
 from interbank.v1 import access_pb2
@@ -36,13 +36,23 @@ _OUTCOMES: dict[int, OutcomeName] = {
 }
 
 
-def enum_names(values: Iterable[tuple[str, int]], prefix: str) -> dict[int, str]:
-    """Return the values of a protobuf enum by number, in lower case and without ``prefix``."""
-    return {number: name.removeprefix(prefix).lower() if number else "" for name, number in values}
+class EnumNames(dict[int, str]):
+    """The names of a protobuf enum's values by number, in lower case and without ``prefix``.
+
+    A number that only a newer gateway knows is named after the last word of the prefix, as in ``reason_99``.
+    """
+
+    def __init__(self, values: Iterable[tuple[str, int]], prefix: str, *, unspecified: str = "") -> None:
+        super().__init__({number: name.removeprefix(prefix).lower() for name, number in values})
+        self[0] = unspecified
+        self._noun = prefix.lower().split("_")[-2]
+
+    def __missing__(self, number: int) -> str:
+        return f"{self._noun}_{number}"
 
 
-_REASONS = enum_names(pb.DeclineReason.items(), "DECLINE_REASON_")
-_KINDS = enum_names(pb.TransactionKind.items(), "TRANSACTION_KIND_")
+_REASONS = EnumNames(pb.DeclineReason.items(), "DECLINE_REASON_")
+_KINDS = EnumNames(pb.TransactionKind.items(), "TRANSACTION_KIND_")
 _PAYMENT_KINDS = {number: kind for number, kind in _KINDS.items() if 0 < number <= pb.TRANSACTION_KIND_OPEN}
 """The kinds that a history can have."""
 EVENT_TYPES = frozenset(
@@ -51,8 +61,10 @@ EVENT_TYPES = frozenset(
     + [f"mandate.{change}" for change in ("created", "declined", "revoked")]
 )
 EVENT_TYPE_RULE = "must be a type of event, such as payment.committed, refund.declined or payment_request.paid"
-_STATES = enum_names(pb.AuthorizationState.items(), "AUTHORIZATION_STATE_")
-_STATUSES = enum_names(pb.AccountStatus.items(), "ACCOUNT_STATUS_")
+_DIRECTIONS = EnumNames(pb.Direction.items(), "DIRECTION_", unspecified="unspecified")
+_ROLES = EnumNames(access_pb2.Role.items(), "ROLE_", unspecified="unspecified")
+_STATES = EnumNames(pb.AuthorizationState.items(), "AUTHORIZATION_STATE_")
+_STATUSES = EnumNames(pb.AccountStatus.items(), "ACCOUNT_STATUS_")
 _TRANSFERS = frozenset({"payment", "charge", "refund", "capture", "deposit", "withdrawal", "settlement", "open"})
 _ADVICE = {
     "not_refundable": "only a committed payment or capture can be refunded; an open authorization can be voided",
@@ -92,7 +104,17 @@ def describe_reason(reason: str) -> str:
 
 def describe_role(role: int) -> str:
     """Return a value of interbank.v1.Role as ``customer``, ``operator`` or ``auditor``."""
-    return access_pb2.Role.Name(access_pb2.Role.ValueType(role)).removeprefix("ROLE_").lower()
+    return _ROLES[role]
+
+
+def require_known_outcome(outcome: int) -> OutcomeName:
+    """Return the name of the outcome in the response to an order. Raises `OutcomeUnknown` if it has none.
+
+    Callers rely on a result being committed or declined, and would mistake a third value for one of the two.
+    """
+    if outcome not in _OUTCOMES:
+        raise OutcomeUnknown(f"the gateway reports outcome {outcome}, which this client does not know: upgrade it")
+    return _OUTCOMES[outcome]
 
 
 def new_payment_id() -> str:
@@ -317,14 +339,19 @@ class PaymentResult(Amount):
 
     @classmethod
     def from_proto(cls, result: pb.PayResponse | pb.PayResult, request: PaymentOrder) -> Self:
-        """Convert the response to `Pay`, or one result of `PayMany`."""
-        outcome, reason = _OUTCOMES[result.outcome], _reason_name(result.reason)
+        """Convert the response to `Pay`, or one result of `PayMany`. Raises `OutcomeUnknown`."""
+        outcome, reason = require_known_outcome(result.outcome), _REASONS[result.reason]
         return cls(result.payment_id, outcome, reason, result.replayed, request.amount_minor, request.currency)
 
 
 def answer_from_proto(result: pb.PayResult, request: PaymentOrder) -> PaymentResult | ClientError:
     """Convert one result of `PayMany`, which may be an error."""
-    return from_pay_error(result.error) if result.HasField("error") else PaymentResult.from_proto(result, request)
+    if result.HasField("error"):
+        return from_pay_error(result.error)
+    try:
+        return PaymentResult.from_proto(result, request)
+    except OutcomeUnknown as error:
+        return error
 
 
 def batched_size(message: pb.PayRequest) -> int:
@@ -344,6 +371,8 @@ class PaymentView(Amount):
     ``committed`` does not mean that money has moved: see `moved_minor`. It has for the ``kind`` payment, refund,
     capture, deposit and withdrawal. An authorization reserves its amount, a void or an expiry releases it, and
     freeze, unfreeze and close have the amount 0. An account without a user, such as ``@HDFC``, is the bank.
+
+    An outcome that only a newer gateway knows is shown as ``pending``, from which nothing can be concluded.
     """
 
     payment_id: str
@@ -393,19 +422,19 @@ class PaymentView(Amount):
             amount_minor=payment.amount_minor,
             currency=payment.currency,
             memo=payment.memo,
-            outcome=_OUTCOMES[payment.outcome],
-            reason=_reason_name(payment.reason),
-            direction=pb.Direction.Name(payment.direction).removeprefix("DIRECTION_").lower(),
+            outcome=_OUTCOMES.get(payment.outcome, "pending"),
+            reason=_REASONS[payment.reason],
+            direction=_DIRECTIONS[payment.direction],
             created_at=payment.created_at.ToDatetime(UTC),
             decided_at=payment.decided_at.ToDatetime(UTC) if payment.HasField("decided_at") else None,
-            kind=_KINDS.get(payment.kind, f"kind_{payment.kind}"),
+            kind=_KINDS[payment.kind],
             original_id=payment.original_id,
             expires_at=payment.expires_at.ToDatetime(UTC) if payment.HasField("expires_at") else None,
             released_minor=payment.released_minor,
             end_to_end_id=payment.end_to_end_id,
             creditor_reference=payment.creditor_reference,
             refunded_minor=payment.refunded_minor,
-            authorization_state=_STATES.get(payment.authorization_state, ""),
+            authorization_state=_STATES[payment.authorization_state],
             captured_minor=payment.captured_minor,
             refund_ids=tuple(payment.refund_ids),
             ended_by_id=payment.ended_by_id,
@@ -457,6 +486,12 @@ class TransactionResult(PaymentView):
 
     replayed: bool = False
 
+    @classmethod
+    def from_proto(cls, payment: pb.Payment, **more: Any) -> Self:
+        """Convert the transaction in the response to an order. Raises `OutcomeUnknown`."""
+        require_known_outcome(payment.outcome)
+        return super(TransactionResult, cls).from_proto(payment, **more)  # slots=True breaks a bare super()
+
 
 class PaymentFilter(TypedDict, total=False):
     """The keyword arguments that select payments from a history. All conditions must hold; None is none."""
@@ -505,7 +540,7 @@ def _condition_to_proto(name: str, value: Any) -> pb.PaymentFilter:
 
 
 def number_of(name: str, names: Mapping[int, str]) -> int:
-    """Return the number of a name from `enum_names`. Raises ValueError."""
+    """Return the number of a name from `EnumNames`. Raises ValueError."""
     numbers = {each: number for number, each in names.items() if each not in ("", "pending")}
     if name not in numbers:
         raise ValueError(f"must be one of {', '.join(numbers)}")
@@ -551,7 +586,7 @@ class Balance:
     def from_proto(cls, balance: pb.Balance) -> Self:
         """Convert a balance of `GetBalance`."""
         amounts = balance.posted_minor, balance.held_minor, balance.available_minor
-        status = _STATUSES.get(balance.status, "")
+        status = _STATUSES[balance.status]
         return cls(balance.account, *amounts, balance.currency, balance.reserved_minor, status)
 
     @property
@@ -635,12 +670,6 @@ def parse_field(field: str, parse: Callable[..., _Value], value: Any, *arguments
     except (ValueError, TypeError, AttributeError) as error:
         is_explained = isinstance(error, ValueError) or field == "amount"
         raise invalid_field(field, str(error) if is_explained else f"{value!r} is not text") from None
-
-
-def _reason_name(reason: int) -> str:
-    """Return the name of a decline reason, or ``reason_N`` for one that only a newer gateway knows."""
-    name = _REASONS.get(reason)
-    return f"reason_{reason}" if name is None else name
 
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from fastapi import APIRouter, Path, Query, Request, Response
 from google.protobuf.duration_pb2 import Duration
 
 from interbank.deadlines import deadlines
-from interbank.models import PaymentFilter, describe_reason, filter_to_proto
+from interbank.models import PaymentFilter, describe_reason, filter_to_proto, require_known_outcome
 from interbank.names import is_key_text, normalize_account, payment_id_from_key
 from interbank.v1 import checkout_pb2
 from interbank.v1 import payment_pb2 as pb
@@ -176,6 +176,7 @@ async def submit(request: Request, method: Callable[[Stubs], Any], message: obje
 
 
 def _respond(recorded: pb.Payment, *, is_replayed: bool) -> Response:
+    require_known_outcome(recorded.outcome)
     payment = schemas.Payment.from_proto(recorded)
     headers = {REPLAYED_HEADER: "true"} if is_replayed else None
     if payment.outcome != "committed":

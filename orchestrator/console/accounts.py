@@ -14,8 +14,8 @@ from interbank import (
     ClientError,
     InvalidArgument,
     NotFound,
-    PaymentView,
     PermissionDenied,
+    TransactionResult,
     Unauthenticated,
     Unavailable,
 )
@@ -147,13 +147,13 @@ async def change_account(
         response = await session.call(
             console, lambda gateway: gateway.accounts.ChangeAccount, change, deadlines.attempt_s
         )
+        result = TransactionResult.from_proto(response.payment)
     except (Unauthenticated, PermissionDenied):
         raise
     except ClientError as error:
         problem = to_problem(error)
         context = {"problem": problem, "is_unknown": error.may_have_moved, "payment_id": order.payment_id}
         return page(request, "accounts_answer.html.j2", problem.status, **context)
-    result = PaymentView.from_proto(response.payment)
     if result.outcome == "declined":
         return page(request, "accounts_answer.html.j2", 402, declined=result, payment_id=new_payment_id())
     amount = [str(result.amount)] if result.amount_minor else []

@@ -24,6 +24,7 @@ from interbank.models import (
     PaymentOrder,
     PaymentResult,
     PaymentView,
+    TransactionResult,
     filter_to_proto,
     followup_request,
     new_payment_id,
@@ -163,7 +164,7 @@ async def _send(console: Console, session: Session, order: _Order) -> tuple[Paym
         method: Any = order.action.title()
         amount = (order.amount, None, currency) if order.amount and order.action != "void" else (None, None, "")
         followup = followup_request(method, (order.original_id, order.original_payer), key, order.memo, amount)
-        view = PaymentView.from_proto(
+        view = TransactionResult.from_proto(
             (await getattr(gateway.payments, method)(followup.message, **options)).payment
         )
     part = f" {view.amount}" if amount[0] else ""

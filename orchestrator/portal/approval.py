@@ -16,7 +16,7 @@ from fastapi.responses import PlainTextResponse
 from markupsafe import Markup
 
 from interbank import ClientError, NotStarted, PaymentView, Rejected, Unauthenticated
-from interbank.models import Balances, describe_role, new_payment_id
+from interbank.models import Balances, describe_role, new_payment_id, require_known_outcome
 from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import payment_pb2
 from nodes.core.providers import STAFF
@@ -176,6 +176,7 @@ async def _send(console: Console, session: Session, link: str, attempt: attempts
     )
     try:
         answer = await session.call(console, lambda gateway: gateway.checkout.Approve, order, _TIMEOUT_S)
+        require_known_outcome(answer.payment.outcome)
     except NotStarted:
         return "not_started"
     except Rejected:

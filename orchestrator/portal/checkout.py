@@ -9,7 +9,7 @@ from urllib.parse import quote
 from fastapi import APIRouter, Form, Request, Response
 from pydantic import BaseModel, Field
 
-from interbank import ClientError, PaymentView, PermissionDenied, Unauthenticated
+from interbank import ClientError, PermissionDenied, TransactionResult, Unauthenticated
 from interbank.errors import invalid_field
 from interbank.models import Balances, new_payment_id
 from interbank.money import parse_amount
@@ -97,9 +97,10 @@ async def charge(
             payment_id=form.payment_id, mandate_id=mandate_id, amount_minor=amount_minor, memo=form.memo
         )
         answer = await session.call(console, lambda gateway: gateway.checkout.Charge, order)
+        result = TransactionResult.from_proto(answer.payment)
     except ClientError as error:
         return _answer(request, error, form.payment_id)
-    if (result := PaymentView.from_proto(answer.payment)).outcome == "declined":
+    if result.outcome == "declined":
         return page(request, "account_answer.html.j2", 402, declined=result, payment_id=new_payment_id())
     return receipt(request, "account_charged.html.j2", result=result)
 

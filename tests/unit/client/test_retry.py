@@ -1,4 +1,4 @@
-"""What `pay` accepts, what it retries, and what it says about the money. Both clients must agree."""
+"""What `pay` accepts, what it retries, and what it says about the money."""
 
 import inspect
 import pickle
