@@ -10,7 +10,12 @@ import grpc
 from google.protobuf.message import Message
 
 from interbank.async_operations import AsyncStubs
-from interbank.connection import CALL_TIMEOUT_S, Response, forbid_fork, trace_metadata
+from interbank.connection import (
+    Response,
+    forbid_fork,
+    trace_metadata,
+)
+from interbank.deadlines import deadlines
 from interbank.errors import Cancelled, ClientClosed, TlsError, Unauthenticated, from_rpc_error
 from interbank.models import SessionInfo
 from interbank.names import Identity, PeerKind
@@ -85,10 +90,11 @@ class AsyncConnection:
         self,
         get_method: Callable[[], Callable[..., Awaitable[Response]]],
         request: Message,
-        timeout: float = CALL_TIMEOUT_S,
+        timeout: float | None = None,
         **options: Any,
     ) -> Response:
         """Call the stub method that ``get_method`` returns for the current channel. Raises `ClientError`."""
+        timeout = deadlines.call_s if timeout is None else timeout
         self.refresh_channel()
         channel = self.channel  # keeps it open if another task switches to a new one during the call
         if trace := trace_metadata():

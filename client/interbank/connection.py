@@ -13,13 +13,15 @@ from typing import Any, Self, TypeVar, cast
 
 import grpc
 
+from interbank.deadlines import deadlines
 from interbank.errors import GATEWAY, ClientClosed, NotStarted, Unavailable, from_rpc_error, is_disconnected
 from interbank.names import Identity, PeerKind, is_address_list
 from interbank.resolver import resolve
 from interbank.tls import Tls, dial_blocking, refresh_for_peer, reload_if_changed
 
-CALL_TIMEOUT_S = 5.0
-ATTEMPT_TIMEOUT_S = 10.0
+QUERY_RETRY_S = 5.0
+"""For how long a query is repeated while the gateway is unavailable."""
+SEND_TIMEOUT_S = 10.0
 PAY_TIMEOUT_S = 30.0
 BATCH_MAX = 1024
 REQUEST_BYTES_MAX = 128 * 1024
@@ -211,13 +213,13 @@ class Connection:
         self,
         get_method: Callable[[], Callable[..., Response]],
         request: Any,
-        timeout: float = CALL_TIMEOUT_S,
+        timeout: float | None = None,
         **options: Any,
     ) -> Response:
         _active_pids.append(pid := os.getpid())
         try:
             if not self._is_closed:
-                timeout = min(timeout, _TIMEOUT_MAX_S)
+                timeout = deadlines.call_s if timeout is None else min(timeout, _TIMEOUT_MAX_S)
                 return _run_blocking(partial(get_method(), request, timeout=timeout, **options))
         except ValueError:  # raised by gRPC, before it sends, if another thread has closed the channel
             if not self._is_closed:

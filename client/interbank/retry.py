@@ -7,7 +7,8 @@ from typing import Any, Generic, TypeVar
 
 from tenacity import RetryCallState, retry_if_exception, stop_before_delay, wait_random_exponential
 
-from interbank.connection import ATTEMPT_TIMEOUT_S, BATCH_MAX, REQUEST_BYTES_MAX
+from interbank.connection import BATCH_MAX, REQUEST_BYTES_MAX
+from interbank.deadlines import deadlines
 from interbank.errors import (
     ClientError,
     DataLoss,
@@ -48,7 +49,7 @@ def seconds(timeout: float | None) -> float:
 
 def attempt_timeout(deadline: float) -> float:
     """Return the seconds that an attempt may take, given a ``deadline`` of `time.monotonic`."""
-    return min(ATTEMPT_TIMEOUT_S, deadline - time.monotonic())
+    return min(deadlines.attempt_s, deadline - time.monotonic())
 
 
 def login_errors(address: str) -> type[ClientError]:

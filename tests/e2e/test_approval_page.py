@@ -23,7 +23,7 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
 from orchestrator.supervisor.planner import node_command
 from tests.support.browser import assert_finished, button
-from tests.support.running_cluster import RunningCluster, environment
+from tests.support.running_cluster import DEADLINE_S, RunningCluster, environment
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.cluster]
@@ -279,7 +279,7 @@ def test_no_other_page_can_frame_it_approve_or_log_a_browser_in(cluster, shop, s
         page.goto(request.url)
         expect(page.get_by_role("main")).to_contain_text("Logged in as alice")
     assert shop.read(request).status == pb.PAYMENT_REQUEST_STATUS_OPEN
-    headers = httpx.get(request.url, trust_env=False).headers
+    headers = httpx.get(request.url, trust_env=False, timeout=DEADLINE_S).headers
     assert (headers["cache-control"], headers["cross-origin-opener-policy"]) == ("no-store", "same-origin")
 
 

@@ -18,7 +18,7 @@ from playwright.sync_api import expect
 from interbank.v1 import checkout_pb2, checkout_pb2_grpc, payment_pb2, payment_pb2_grpc
 from orchestrator.config.ports import reserve_port
 from tests.support.browser import assert_finished, button
-from tests.support.running_cluster import RunningCluster, call
+from tests.support.running_cluster import DEADLINE_S, RunningCluster, call
 from tests.support.tools import require_programs, skip_for_lack_of
 
 pytestmark = pytest.mark.cluster
@@ -141,7 +141,9 @@ def test_another_site_cannot_begin_a_login_which_a_hostile_provider_would_comple
 @pytest.mark.parametrize("target", ["/login/ICICI", "/a/../%6cogin%2fICICI", "/a\\..\\login\\ICICI"])
 def test_the_page_after_a_login_is_never_a_provider(cluster, target):
     form, url = {"user": "bob", "password": "bob123"}, cluster.console_url
-    response = httpx.post(f"{url}/login", params={"next": target}, data=form, headers={"origin": url})
+    response = httpx.post(
+        f"{url}/login", params={"next": target}, data=form, headers={"origin": url}, timeout=DEADLINE_S
+    )
     assert response.headers["location"] == "/"
 
 

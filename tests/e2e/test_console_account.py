@@ -25,7 +25,7 @@ from orchestrator.console.staff import ALL_SCREENS
 from orchestrator.ops.users import send_change
 from orchestrator.portal.app import create_app
 from tests.support.browser import assert_accessible, assert_finished, button, confirm
-from tests.support.running_cluster import RunningCluster
+from tests.support.running_cluster import DEADLINE_S, RunningCluster
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -117,9 +117,11 @@ def test_every_route_refuses_an_anonymous_caller_and_an_invented_token(cluster):
     routes = list(guarded_routes())
     assert ("POST", "/account/transactions") in routes
     form = {"user": "charlie", "password": "charlie123"}
-    names = httpx.post(f"{cluster.console_url}/login", data=form, trust_env=False).cookies
+    names = httpx.post(f"{cluster.console_url}/login", data=form, trust_env=False, timeout=DEADLINE_S).cookies
     for cookies in ({}, dict.fromkeys(names, "invented")):
-        with httpx.Client(base_url=cluster.console_url, cookies=cookies, trust_env=False) as client:
+        with httpx.Client(
+            base_url=cluster.console_url, cookies=cookies, trust_env=False, timeout=DEADLINE_S
+        ) as client:
             assert [route for route in routes if client.request(*route).status_code != 401] == []
 
 
@@ -148,12 +150,16 @@ def test_every_route_refuses_other_roles_and_a_missing_csrf_token(cluster, user,
 @pytest.mark.parametrize("target", ["//example.org", "/\\example.org", "/\t/example.org", "https://example.org"])
 def test_a_login_never_leads_to_another_site(cluster, target):
     form = {"user": "charlie", "password": "charlie123"}
-    response = httpx.post(f"{cluster.console_url}/login", params={"next": target}, data=form, trust_env=False)
+    response = httpx.post(
+        f"{cluster.console_url}/login", params={"next": target}, data=form, trust_env=False, timeout=DEADLINE_S
+    )
     assert response.headers["location"] == "/"
 
 
 def test_a_foreign_host_is_refused(cluster):
-    response = httpx.get(f"{cluster.console_url}/login", headers={"Host": "example.org"}, trust_env=False)
+    response = httpx.get(
+        f"{cluster.console_url}/login", headers={"Host": "example.org"}, trust_env=False, timeout=DEADLINE_S
+    )
     assert (response.status_code, response.json()["code"]) == (421, "unknown_host")
 
 

@@ -13,7 +13,7 @@ from playwright.sync_api import expect
 from nodes.security.passwords import hash_password
 from tests.support.browser import assert_finished, button, confirm
 from tests.support.logs import read_lines
-from tests.support.running_cluster import RunningCluster
+from tests.support.running_cluster import DEADLINE_S, RunningCluster
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -278,7 +278,7 @@ def restart_console(cluster):
 
     def responds():
         try:
-            return httpx.get(f"{cluster.console_url}/login", trust_env=False).is_success
+            return httpx.get(f"{cluster.console_url}/login", trust_env=False, timeout=DEADLINE_S).is_success
         except httpx.TransportError:
             return False
 

@@ -301,7 +301,10 @@ def test_nothing_that_a_bank_receives_opens_the_gateway_the_api_or_the_console(c
         for certificate in ("AXIS", "shell", "console"):
             context = ssl.create_default_context(cafile=folder.ca_certificate)
             context.load_cert_chain(folder.certificate(certificate), folder.key(certificate))
-            with dial(cluster, certificate) as channel, httpx.Client(verify=context, trust_env=False) as api:
+            with (
+                dial(cluster, certificate) as channel,
+                httpx.Client(verify=context, trust_env=False, timeout=DEADLINE_S) as api,
+            ):
                 for token in tokens:
                     refusal = call(channel, "PaymentService/ListSessions", token=token)
                     assert refusal in (CODE.UNAUTHENTICATED, CODE.PERMISSION_DENIED)

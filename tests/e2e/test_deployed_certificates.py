@@ -138,7 +138,9 @@ def test_the_operators_signature_for_one_call_is_not_valid_for_another(cluster):
     console = Identity(cluster.config.name, PeerKind.CLIENT, "console")
     proof = prove(load_operator_tls(cluster.config.folder), call_statement("GetCertificate", console))
     headers = {PROOF_HEADER: b64encode(proof.SerializeToString()).decode()}
-    with httpx.Client(base_url=f"{cluster.console_url}/certificates/", headers=headers, trust_env=False) as http:
+    with httpx.Client(
+        base_url=f"{cluster.console_url}/certificates/", headers=headers, trust_env=False, timeout=DEADLINE_S
+    ) as http:
         assert [http.post(each).status_code for each in ("GetCertificate", "CreateSigningRequest")] == [200, 403]
 
 

@@ -16,7 +16,7 @@ from orchestrator.deploy.processes import Process
 from orchestrator.ops.status import NEEDS_ATTENTION
 from orchestrator.pki import certificates
 from orchestrator.pki.authority import load_authority
-from tests.support.running_cluster import RunningCluster
+from tests.support.running_cluster import DEADLINE_S, RunningCluster
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
@@ -126,7 +126,7 @@ def test_processes_whose_certificates_expire_say_so_and_recover_without_a_restar
 
     wait_until(all_expired, "every process names the cause")
     hung_at_s = time.monotonic() + config.liveness.hung_after + config.liveness.interval
-    response = httpx.get(f"{cluster.console_url}/readyz", verify=False, trust_env=False)
+    response = httpx.get(f"{cluster.console_url}/readyz", verify=False, trust_env=False, timeout=DEADLINE_S)
     assert response.status_code == 503
     assert "its certificate expired at" in response.text
     for member in config.web_members:  # Kubernetes would not restart them either

@@ -11,6 +11,7 @@ from uuid import uuid4
 import pytest
 
 from interbank import AsyncClient, Client, Outbox, OutboxSender, PaymentOrder, TlsError, resolver
+from interbank.deadlines import scale_deadlines
 from interbank.errors import NotStarted
 from interbank.names import PeerKind
 from interbank.v1 import payment_pb2 as pb
@@ -46,6 +47,7 @@ class Replica(payment_pb2_grpc.PaymentServiceServicer):
 
     async def GetBalance(self, request, context):
         self.receive("read")
+        self.pair.remaining_s = context.time_remaining()
         return pb.GetBalanceResponse()
 
     async def Pay(self, request, context):
@@ -219,3 +221,9 @@ async def test_a_revoked_client_is_told_so_and_not_that_all_replicas_are_down(pa
         server.renew(replace(server.tls, revoked={pair.tls.identity: 2**39}))
     with pytest.raises(TlsError, match="revoked"):
         await connect()
+
+
+async def test_the_deadline_of_a_query_follows_the_payment_timeout(pair, connect):
+    scale_deadlines(3600)
+    await call((await connect()).balances)
+    assert pair.remaining_s > 3600

@@ -2,6 +2,7 @@
 
 import pytest
 
+from interbank.deadlines import deadlines
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.planner import addable_banks, make_plan
@@ -83,3 +84,10 @@ def test_a_replica_of_the_console_can_have_an_audience_of_its_own(config):
     replicas = "['localhost:1080', {address: 'localhost:1081', audience: everyone}]"
     plan = make_plan(config(f"console: {{audience: customers, replicas: {replicas}}}"))
     assert [node.name for node in plan.nodes if "--customers-only" in node.command] == ["console-1"]
+
+
+def test_the_payment_timeout_reaches_every_node_and_the_command_itself(config):
+    plan = make_plan(config("gateway: {payment_timeout: 1m}\napi: {address: 'localhost:1003'}"))
+    timeouts = {node.name: node.command[node.command.index("--payment-timeout") + 1] for node in plan.nodes}
+    assert timeouts == dict.fromkeys(["gateway", "HDFC", "SBI", "api"], "60s")
+    assert deadlines.call_s == 150
