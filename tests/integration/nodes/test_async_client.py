@@ -28,7 +28,7 @@ from interbank.connection import REQUEST_ID_KEY
 from interbank.names import PeerKind
 from interbank.tls import load_tls
 from tests.support.credentials import read_token, sign_token
-from tests.support.running_nodes import read_lines
+from tests.support.running_nodes import DEADLINE_S, read_lines
 from tests.support.timing import until, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -171,7 +171,7 @@ async def test_a_gateway_that_stops_under_load_leaves_no_payment_unknown_or_in_d
         await until(lambda: len(paid) > len(shoppers))
         nodes.kill("gateway", signal.SIGTERM)
         ends = await asyncio.gather(*shoppers)
-    nodes.processes["gateway"].wait(20)
+    nodes.processes["gateway"].wait(DEADLINE_S)
     in_doubt = [nodes.status(bank).bank.in_doubt for bank in ("HDFC", "ICICI")]
     nodes.start("gateway")
     assert in_doubt == [0, 0]

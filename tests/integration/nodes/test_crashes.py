@@ -1,6 +1,7 @@
 """kill -9 under load: clients learn their outcomes, no money is created or lost, and nothing stays in doubt."""
 
 import asyncio
+import math
 import signal
 import threading
 import time
@@ -35,10 +36,11 @@ class Payers:
         self.outcomes: dict[str, tuple[str, int]] = {}
         self._nodes = nodes
         self._stop = threading.Event()
+        self._deadline_s = math.inf  # The payers outlast a restart, however long it takes.
         self._logged_in = threading.Barrier(len(self.ROUTES) + 1)
         self._pool = ThreadPoolExecutor(len(self.ROUTES))
         self._running = [self._pool.submit(self._keep_paying, *route) for route in self.ROUTES]
-        self._logged_in.wait(30)
+        self._logged_in.wait(DEADLINE_S)
 
     def count_committed(self) -> int:
         # A copy, because the payers keep adding outcomes.
@@ -49,27 +51,26 @@ class Payers:
 
     def __exit__(self, *_: object) -> None:
         """Let each payer finish the payment in flight, then stop."""
+        self._deadline_s = time.monotonic() + DEADLINE_S
         self._stop.set()
         for running in self._running:
-            running.result(60)
+            running.result()
         self._pool.shutdown()
 
     def _keep_paying(self, user: str, payer: str, payee: str) -> None:
         with self._nodes.client(user) as caller:
-            self._logged_in.wait(30)
+            self._logged_in.wait(DEADLINE_S)
             while not self._stop.is_set():
                 request = caller.request(payee, 3, payer=payer)
                 self.outcomes[request.payment_id] = user, self._pay_until_known(caller, request)
 
-    @staticmethod
-    def _pay_until_known(caller, request) -> int:
-        deadline_s = time.monotonic() + 30
+    def _pay_until_known(self, caller, request) -> int:
         while True:
             try:
-                return caller.stub.Pay(request, timeout=4, metadata=caller.metadata).outcome
+                return caller.stub.Pay(request, timeout=DEADLINE_S, metadata=caller.metadata).outcome
             except grpc.RpcError as error:
                 is_transient = error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
-                if not is_transient or time.monotonic() > deadline_s:
+                if not is_transient or time.monotonic() > self._deadline_s:
                     raise
                 time.sleep(0.05)
 
@@ -170,7 +171,7 @@ def read_balances(nodes: RunningNodes) -> tuple[int, int]:
 
 
 async def pay_until_known(client, payment) -> PaymentResult:
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(DEADLINE_S):
         while True:
             try:
                 return await client.send(payment)

@@ -199,7 +199,7 @@ def test_a_missing_or_invalid_revocation_list_readmits_nobody(nodes):
             wait_until(lambda: bool(nodes.status("gateway").warnings), "a warning")
             assert is_denied(alice)
     nodes.kill("gateway")
-    assert nodes.spawn("gateway").wait(20) == 78
+    assert nodes.spawn("gateway").wait(DEADLINE_S) == 78
     assert "is not a list of revocations" in nodes.stderr("gateway")
 
 
