@@ -190,6 +190,8 @@ def request_to_proto(created: Decision, ending: Decision | None, base_url: str) 
         ended_at=timestamp_to_proto(ending.decided_at_us) if ending else None,
     )
     if ending and (approval := ending.transaction).request_key:
+        # A request that a recovery has restored has no terms, but its merchant must still know to capture it.
+        message.is_manual_capture = approval.kind is Kind.AUTHORIZATION
         message.payer_account = f"{approval.payer}@{approval.payer_bank}"
         message.payment_id = format_payment_id(approval.payment_id) if approval.amount_minor else ""
         message.mandate_id = format_mandate_id(approval.key) if approval.mandate_terms else ""
