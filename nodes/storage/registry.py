@@ -19,6 +19,11 @@ READ_CHANGES = "SELECT record FROM registry_change ORDER BY entry"
 _IS_CURRENT = "entry = (SELECT max(entry) FROM user_record AS other WHERE other.name = user_record.name)"
 
 
+def key_uses_note(user: str) -> str:
+    """Return the name of the note that records when each of a user's API keys was last used."""
+    return f"API key uses of {user}"
+
+
 class ChangeRow(Struct):
     """A `RegistryChange` as its action."""
 

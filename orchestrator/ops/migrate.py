@@ -23,8 +23,9 @@ from nodes.common.platform import fsync_directory
 from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import LedgerChanges
 from nodes.storage import database_at
-from nodes.storage.copy import copy_node, read_node
-from nodes.storage.interface import Database, SessionChanges
+from nodes.storage.copy import copy_node, pages, read_node
+from nodes.storage.interface import Database, GatewayChanges, SessionChanges
+from nodes.storage.registry import RegistryWrites, key_uses_note
 from nodes.storage.webhooks import copy_webhooks
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
 from orchestrator.config.files import atomic_write
@@ -117,15 +118,23 @@ def _copy(node: str, source: Database, staged: Database, time_zone: ZoneInfo) ->
 
 
 async def _finish_copy(node: str, source: Database, staged: Database) -> None:
-    """Copy sessions, addresses and a bank's outbox. Closing a store also merges its WAL into its file."""
+    """Copy sessions, addresses, the last uses of API keys and a bank's outbox.
+
+    Closing a store also merges its WAL into its file.
+    """
     if node != GATEWAY:
         async with await source.open_bank(node) as file, await staged.open_bank(node) as copy:
             await copy.commit(LedgerChanges(outbox=await file.outbox()), ChainPage())
         return
+    with source.read_gateway() as records:
+        key_notes = {key_uses_note(row.user.name) for row in records.registry.users if row.user.api_keys}
     async with await source.open_gateway() as old, await staged.open_gateway() as new:
         await new.commit_sessions(SessionChanges(created=await old.sessions()))
         for bank, address in (await old.banks()).items():
             await new.save_bank(bank, address)
+        for names in pages(key_notes):
+            notes = {name: uses for name in names if (uses := await old.registry.note(name))}
+            await new.commit(GatewayChanges(registry=RegistryWrites(notes=notes)))
 
 
 def _audit(databases: Mapping[str, Database]) -> AuditReport:

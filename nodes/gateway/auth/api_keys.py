@@ -26,7 +26,7 @@ from nodes.rpc.context import Principal
 from nodes.rpc.errors import ResourceExhausted, Unauthenticated
 from nodes.security.tokens import LIFETIME_S_MAX, TokenIssuer
 from nodes.storage.interface import GatewayChanges
-from nodes.storage.registry import RegistryWrites
+from nodes.storage.registry import RegistryWrites, key_uses_note
 
 FAILURES_PER_SOURCE = 24
 _FAILURE_INTERVAL_S = 2.0
@@ -128,14 +128,16 @@ class ApiKeyVerifier:
 
     async def read_uses(self, user: User, state: GatewayState) -> dict[str, int]:
         """Return the Unix time of the last use of each key that has had one, by id. Call it in a query."""
-        stored = json.decode(await state.store.registry.note(_uses_note(user.name)) or "{}", type=dict[str, int])
+        stored = json.decode(
+            await state.store.registry.note(key_uses_note(user.name)) or "{}", type=dict[str, int]
+        )
         uses = {key.id: self._used_at_s.get(key.id) or stored.get(key.id, 0) for key in user.api_keys}
         return {key_id: at_s for key_id, at_s in uses.items() if at_s}
 
     async def _store_uses(self, name: str, state: GatewayState) -> None:
         """In a note, because the hash chain keeps everything that it covers."""
         note = json.encode(await self.read_uses(self._users[name], state)).decode()
-        await state.store.commit(GatewayChanges(registry=RegistryWrites(notes={_uses_note(name): note})))
+        await state.store.commit(GatewayChanges(registry=RegistryWrites(notes={key_uses_note(name): note})))
 
     async def _load(self, name: str, digest: str, state: GatewayState) -> None:
         """In a query, so that no change falls between the read and the time from which changes are followed."""
@@ -171,7 +173,3 @@ class ApiKeyVerifier:
             )
         self._failures.add(source)
         return Unauthenticated(message)
-
-
-def _uses_note(user: str) -> str:
-    return f"API key uses of {user}"
