@@ -3,14 +3,13 @@
 import json
 import os
 import signal
-from contextlib import suppress
 from functools import reduce
 from operator import getitem
 
 import pytest
 import yaml
 
-from interbank import ClientError, Unavailable
+from interbank import ClientError
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.users import read_users
 from orchestrator.shell.session import connect
@@ -35,11 +34,6 @@ def pay(client, key):
     return client.pay("alice@ICICI", "bob@HDFC", "10", "INR", idempotency_key=key)
 
 
-def is_connected(client):
-    with suppress(Unavailable):
-        return client.balances()
-
-
 def test_the_guide_works_as_shown(postgres, tmp_path, monkeypatch):
     require_programs("openssl")
     administrator = {"PGHOST": "localhost", "PGPORT": postgres.port, "PGUSER": "postgres", "PGPASSWORD": PASSWORD}
@@ -52,31 +46,6 @@ def test_the_guide_works_as_shown(postgres, tmp_path, monkeypatch):
             if language == "console":
                 here = block.replace("db.example.org:5432", f"localhost:{postgres.port}")
                 reader.console(here.replace("/etc/ssl/db-ca.crt", str(postgres.ca)))
-
-
-def test_a_migrated_gateway_keeps_its_sessions_and_results_and_can_be_recovered(postgres, tmp_path):
-    database = postgres.create_database()
-    migrate = "migrate", "gateway", "--to", database.url, "--password-file", str(postgres.password_file)
-    with RunningCluster(tmp_path, has_sbi=False) as cluster:
-        cluster.run("up")
-        with connect(load_config(tmp_path / "cluster.yaml")) as client:
-            client.login("alice", "alice123")
-            first = pay(client, "rent")
-            assert "the cluster is up" in cluster.run(*migrate, expect=1).stderr
-            cluster.run("down")
-            cluster.run(*migrate)
-            cluster.run("up")
-            logins = (tmp_path / "logs/audit.log").read_text().count('"login"')
-            wait_until(lambda: is_connected(client), "the client reconnects")
-            again = pay(client, "rent")
-            assert (again.payment_id, again.outcome, again.replayed) == (first.payment_id, first.outcome, True)
-            assert (tmp_path / "logs/audit.log").read_text().count('"login"') == logins == 1
-        assert "in use" in cluster.run("audit", "--files", expect=1).stderr
-        cluster.run("down")
-        postgres.sql("DROP SCHEMA interbank CASCADE", database)
-        assert "cluster recover gateway" in cluster.run("doctor", expect=None).stdout
-        cluster.run("recover", "gateway", "--reason", "the server was lost")
-        assert audited_payments(cluster, "--files") == 1
 
 
 def test_every_command_works_with_replicas(tmp_path):

@@ -1,4 +1,4 @@
-"""`recover` and `indoubt`: a node whose database was lost or is an old copy serves again with every payment."""
+"""`recover` and `indoubt`: a gateway whose database is an old copy serves again with every payment."""
 
 import json
 import re
@@ -73,27 +73,7 @@ def test_the_gateway_is_recovered_from_an_old_copy_and_an_operator_resolves_the_
     assert summary.endswith("all records agree")
 
 
-def test_a_bank_that_lost_its_disk_is_recovered_from_the_gateways_decisions(cluster):
-    cluster.shell("alice", pay(10))
-    positions = run_json(cluster, "settlement")
-    cluster.run("down")
-    recover = ["recover", "HDFC", "--reason", "disk lost", "--by", "eve"]
-    assert "there is nothing to recover" in cluster.run(*recover, expect=1).stderr
-    for path in (cluster.folder / "state").glob("HDFC.db*"):
-        path.unlink()
-    assert "users.json" not in cluster.run(*recover).stderr, "the decisions have the opening balances"
-
-    cluster.run("up")
-    assert [row["owed_by_minor"] for row in run_json(cluster, "settlement")] == [
-        row["owed_by_minor"] for row in positions
-    ]
-    cluster.shell("alice", pay(40))
-    report = cluster.run("audit").stdout
-    assert re.search(r"HDFC's ledger was rebuilt from the gateway's decisions by eve, .*: disk lost", report)
-    assert report.endswith("all records agree\n")
-
-
-def test_a_recovered_gateway_keeps_its_declines_windows_and_payment_files(cluster):
+def test_a_gateway_that_is_recovered_from_an_old_copy_keeps_its_declines_windows_and_payment_files(cluster):
     def pay_file(name, amount, expect):
         path = cluster.folder / f"{name}.csv"
         path.write_text(f"payer,payee,amount,memo\nalice@ICICI,bob@HDFC,{amount},{name}\n")

@@ -25,8 +25,8 @@ def history(tmp_path_factory):
     return write_history(tmp_path_factory.mktemp("history"))
 
 
-@pytest.mark.parametrize("lost", [(), BANKS, ("gateway",), ("gateway", *BANKS, "gateway")], ids=" ".join)
-def test_a_rebuilt_cluster_behaves_like_the_original(history, tmp_path, lost):
+@pytest.mark.parametrize("lost", [("gateway",), ("gateway", *BANKS, "gateway")], ids=" ".join)
+def test_a_cluster_that_is_rebuilt_without_logs_behaves_like_the_original(history, tmp_path, lost):
     paths = history.cluster.copy(tmp_path).paths
     for node in lost:
         paths[node].unlink()

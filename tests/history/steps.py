@@ -1,0 +1,376 @@
+"""The history as a table of steps, and the probes that use whatever the history has left open.
+
+The name of a step is also its idempotency key, and identifies its transaction in the paths of observations.
+Amounts are in rupees, unless their name says otherwise.
+"""
+
+import json
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any, NamedTuple
+
+from interbank import ClientError, MandateTerms
+from interbank.names import payment_id_from_key
+from interbank.v1 import access_pb2, account_pb2, admin_pb2, payment_pb2
+from nodes.core.models import Kind, Reason
+from nodes.security.passwords import hash_password
+from tests.e2e.test_webhooks import await_payments
+from tests.history.cluster import Clients
+from tests.support.timing import wait_until
+
+Action = Callable[[Clients, str], Any]
+"""Takes the clients and the name of the step."""
+
+FIRST_PASSWORD, SECOND_PASSWORD = "the first password", "the second password"
+BY_EVE = "--reason", "case 12", "--by", "eve"
+_TEXTS = {"memo": "tea", "metadata": {"order": "1"}}
+_TERMS = MandateTerms(per_charge_minor=6000, per_period_minor=10_000, period="day")
+_SECOND = timedelta(seconds=1)
+
+
+class Step(NamedTuple):
+    """``expected`` is the kind of transaction that commits, or the reason of the decline, if there is either.
+
+    A step that ``is_idempotent`` is repeated whenever the cluster is observed.
+    """
+
+    name: str
+    action: Action
+    expected: Kind | Reason | None = None
+    is_idempotent: bool = True
+
+
+def once(name: str, action: Action, expected: Kind | None = None) -> Step:
+    return Step(name, action, expected, is_idempotent=False)
+
+
+# -- actions of customers -----------------------------------------------------------
+
+
+def order(user: str, method: str, *args: Any, **options: Any) -> Action:
+    """Call a method of the user's client, with the step's name as the idempotency key."""
+    return lambda clients, name: getattr(getattr(clients, user), method)(*args, idempotency_key=name, **options)
+
+
+def pay(payer: str, payee: str, amount: str, **options: Any) -> Action:
+    return order(payer.partition("@")[0], "pay", payer, payee, amount, "INR", **options)
+
+
+def authorize(payer: str, amount: str, **options: Any) -> Action:
+    return order("alice", "authorize", payer, "bob@HDFC", amount, "INR", **options)
+
+
+def request(amount: str | None, **options: Any) -> Action:
+    texts = {"description": "tea", "metadata": {"cart": "2"}, "return_url": "https://shop.example/thanks"}
+    return order("shop", "create_payment_request", "shop@HDFC", amount, "INR", **texts, **options)
+
+
+def approve(step: str, account: str = "alice@ICICI") -> Action:
+    def action(clients: Clients, name: str) -> Any:
+        asked = clients.results[step]
+        return clients.alice.approve(asked.url, account, grants_mandate=bool(asked.mandate), idempotency_key=name)
+
+    return action
+
+
+def charge(grant: str, amount: str, **options: Any) -> Action:
+    return lambda clients, name: clients.shop.charge(
+        clients.results[grant].mandate_id, amount, "INR", idempotency_key=name, **options
+    )
+
+
+def revoke_mandate(grant: str) -> Action:
+    return lambda clients, _: clients.alice.revoke_mandate(clients.results[grant].mandate_id)
+
+
+def cancel(step: str) -> Action:
+    return lambda clients, _: clients.shop.cancel_payment_request(step)
+
+
+def pay_file(key: str, *amounts: str) -> Action:
+    def action(clients: Clients, _: str) -> Any:
+        path = clients.cluster.outside / "payments.csv"
+        path.write_text("payer,payee,amount\n" + "".join(f"alice@ICICI,bob@HDFC,{amount}\n" for amount in amounts))
+        return clients.alice.pay_file(path, key)
+
+    return action
+
+
+def create_key(*scopes: str, **options: Any) -> Action:
+    return lambda clients, name: clients.alice.create_api_key(name, scopes, password="alice123", **options)
+
+
+def revoke_key(step: str) -> Action:
+    return lambda clients, _: clients.alice.revoke_api_key(clients.results[step].key.id)
+
+
+def pay_with_key(step: str, amount: str) -> Action:
+    return lambda clients, name: clients.with_key(step).pay(
+        "alice@ICICI", "bob@HDFC", amount, "INR", idempotency_key=name
+    )
+
+
+def change_password(user: str) -> Action:
+    return lambda clients, _: clients.log_in(user).change_password(f"{user}123", SECOND_PASSWORD)
+
+
+def open_session(clients: Clients, _: str) -> dict[str, str]:
+    """Return the HTTP headers of a new session of bob."""
+    bob = clients.http("bob")
+    assert bob.log_in()
+    return {"authorization": bob.headers["authorization"]}
+
+
+def end_session(step: str) -> Action:
+    return lambda clients, _: (
+        clients.http("bob").delete("/v1/sessions/current", headers=clients.results[step]).raise_for_status()
+    )
+
+
+def add_endpoint(clients: Clients, name: str) -> dict[str, Any]:
+    return clients.shop_http.register(f"{clients.cluster.receiver.url}/{name}", event_types=["refund.committed"])
+
+
+def delete_endpoint(step: str) -> Action:
+    return lambda clients, _: clients.shop_http.delete(clients.results[step]["path"]).raise_for_status()
+
+
+def shell(user: str, *lines: str) -> Action:
+    return lambda clients, _: clients.cluster.shell(user, *lines)
+
+
+# -- actions of the operator --------------------------------------------------------
+
+
+def command(*args: str) -> Action:
+    return lambda clients, _: clients.cluster.run(*args)
+
+
+def change_account(kind: Kind, account: str, amount_minor: int = 0) -> Action:
+    fields = {"kind": kind, "account": account, "amount_minor": amount_minor, "currency": "INR", "memo": "case 12"}
+    return lambda clients, name: clients.operator.change_account(
+        account_pb2.ChangeAccountRequest(payment_id=payment_id_from_key(name), actor="eve", **fields)
+    )
+
+
+def add_user(user: str, bank: str, opening_minor: int) -> Action:
+    def action(clients: Clients, _: str) -> Any:
+        added = admin_pb2.AddUserRequest(name=user, role=access_pb2.ROLE_CUSTOMER, actor="eve", reason="case 12")
+        added.password_hash = hash_password(FIRST_PASSWORD)
+        added.accounts.add(bank=bank, opening_minor=opening_minor)
+        return clients.operator.add_user(added)
+
+    return action
+
+
+def change_user(user: str, **fields: Any) -> Action:
+    return lambda clients, _: clients.operator.change_user(
+        admin_pb2.ChangeUserRequest(name=user, actor="eve", reason="case 12", **fields)
+    )
+
+
+def enrol(customer: str) -> Action:
+    return lambda clients, _: list(clients.hdfc.enrol([(customer, f"subject-of-{customer}")], "a new customer"))
+
+
+def close_window(number: int) -> Action:
+    return lambda clients, _: clients.operator.close_window(number, "eve")
+
+
+def settle_window(number: int) -> Action:
+    return lambda clients, _: clients.operator.settle_window(number, f"RTGS {number}", "priya")
+
+
+def back_up(clients: Clients, name: str) -> str:
+    clients.cluster.run("backup", path := str(clients.cluster.outside / name))
+    return path
+
+
+HISTORY = [
+    # Users and their credentials.
+    once("add-frank", add_user("frank", "HDFC", 5000), Kind.OPEN),
+    once("add-grace", add_user("grace", "ICICI", 0), Kind.OPEN),
+    once("add-heidi", add_user("heidi", "ICICI", 100), Kind.OPEN),
+    once("disable-grace", change_user("grace", is_disabled=True)),
+    once("limit-bob", change_user("bob", limits={"per_day_minor": 10_000})),
+    once("rename-shop", change_user("shop", merchant={"name": "Tea Shop", "origins": ["https://shop.example"]})),
+    once("password-of-charlie", change_password("charlie")),
+    once("enrol-ivan", enrol("ivan"), Kind.OPEN),
+    once("enrol-judy", enrol("judy"), Kind.OPEN),
+    once("live-key", create_key("read", "pay", daily_limit_minor=1000, expires_in=timedelta(days=9))),
+    once("revoked-key", create_key("read")),
+    once("late-key", create_key("read")),
+    Step("revoke-key", revoke_key("revoked-key")),
+    once("live-session", open_session),
+    once("ended-session", open_session),
+    once("end-session", end_session("ended-session")),
+    once("endpoint", add_endpoint),
+    once("deleted-endpoint", add_endpoint),
+    once("delete-endpoint", delete_endpoint("deleted-endpoint")),
+    # Window 1 contains payments, authorizations and changes of accounts.
+    Step(
+        "rent",
+        pay("alice@ICICI", "bob@HDFC", "300", end_to_end_id="E-1", creditor_reference="RF18", **_TEXTS),
+        Kind.PAYMENT,
+    ),
+    Step("within-bank", pay("bob@HDFC", "alice@HDFC", "60"), Kind.PAYMENT),
+    Step("from-own-ledger", pay("alice@SBI", "bob@ICICI", "41"), Kind.PAYMENT),
+    Step("to-own-ledger", pay("alice@HDFC", "charlie@SBI", "17"), Kind.PAYMENT),
+    Step("by-key", pay_with_key("live-key", "8"), Kind.PAYMENT),
+    Step("refund", order("bob", "refund", "rent", "100", "INR", **_TEXTS), Kind.REFUND),
+    once("order", shell("alice", "authorize bob@HDFC 50 from ICICI id order"), Kind.AUTHORIZATION),
+    once("taken", shell("bob", "capture order 30 id taken", "refund taken 10 id returned"), Kind.CAPTURE),
+    Step("captured", authorize("alice@SBI", "25", **_TEXTS), Kind.AUTHORIZATION),
+    Step("capture", order("bob", "capture", "captured", "15", "INR"), Kind.CAPTURE),
+    Step("voided", authorize("alice@ICICI", "5"), Kind.AUTHORIZATION),
+    Step("void", order("bob", "void", "voided"), Kind.VOID),
+    Step("expired", authorize("alice@ICICI", "4", duration=_SECOND), Kind.EXPIRY),
+    Step("reserved", authorize("alice@ICICI", "7"), Kind.AUTHORIZATION),
+    Step("reserved-in-own-ledger", authorize("alice@SBI", "9"), Kind.AUTHORIZATION),
+    Step("deposit", change_account(Kind.DEPOSIT, "frank@HDFC", 10_000), Kind.DEPOSIT),
+    Step("withdrawal", change_account(Kind.WITHDRAWAL, "frank@HDFC", 2500), Kind.WITHDRAWAL),
+    Step("freeze", change_account(Kind.FREEZE, "frank@HDFC"), Kind.FREEZE),
+    Step("while-frozen", pay("alice@ICICI", "frank@HDFC", "1"), Reason.PAYEE_CANNOT_RECEIVE),
+    Step("unfreeze", change_account(Kind.UNFREEZE, "frank@HDFC"), Kind.UNFREEZE),
+    once("freeze-for-good", command("account", "freeze", "bob@ICICI", *BY_EVE), Kind.FREEZE),
+    Step("close", change_account(Kind.CLOSE, "grace@ICICI"), Kind.CLOSE),
+    Step("overdraft", pay("alice@HDFC", "charlie@ICICI", "9000"), Reason.INSUFFICIENT_FUNDS),
+    Step("overdraft-in-own-ledger", pay("alice@SBI", "bob@HDFC", "9000"), Reason.INSUFFICIENT_FUNDS),
+    Step("deposit-in-own-ledger", change_account(Kind.DEPOSIT, "alice@SBI", 1), Reason.MANAGED_BY_BANK),
+    Step("over-user-limit", pay("bob@HDFC", "alice@ICICI", "101"), Reason.USER_LIMIT_EXCEEDED),
+    Step("over-key-limit", pay_with_key("live-key", "3"), Reason.API_KEY_LIMIT_EXCEEDED),
+    Step("over-refundable", order("bob", "refund", "taken", "21", "INR"), Reason.EXCEEDS_REFUNDABLE),
+    # The second payment exceeds ICICI's cap only until this window is settled.
+    Step("file", pay_file("december", "12", "1850"), Reason.BANK_LIMIT_EXCEEDED),
+    Step("close-1", close_window(1)),
+    Step("settle-1", settle_window(1), Kind.SETTLEMENT),
+    # Window 2 contains payment requests and mandates.
+    Step("paid-request", request("20", end_to_end_id="E-2"), Kind.REQUEST),
+    Step("approval", approve("paid-request"), Kind.PAYMENT),
+    Step("second-approval", approve("paid-request"), Reason.REQUEST_ALREADY_PAID),
+    Step("manual-request", request("21", capture="manual"), Kind.REQUEST),
+    Step("manual-approval", approve("manual-request"), Kind.AUTHORIZATION),
+    Step("cancelled-request", request("22"), Kind.REQUEST),
+    Step("cancel", cancel("cancelled-request"), Kind.CANCELLATION),
+    Step("expired-request", request("23", expires_in=_SECOND), Kind.REQUEST_EXPIRY),
+    Step("open-request", request("24", payer="alice"), Kind.REQUEST),
+    Step("late-request", request("25"), Kind.REQUEST),
+    Step("active-mandate-request", request("5", mandate=_TERMS), Kind.REQUEST),
+    Step("active-mandate", approve("active-mandate-request"), Kind.PAYMENT),
+    Step("charge", charge("active-mandate", "60", **_TEXTS), Kind.CHARGE),
+    Step("over-mandate", charge("active-mandate", "61"), Reason.MANDATE_CHARGE_LIMIT_EXCEEDED),
+    Step("refund-of-charge", order("shop", "refund", "charge", "6", "INR"), Kind.REFUND),
+    once("webhook", lambda clients, _: clients.shop_http.attempts(clients.results["endpoint"], 1)),
+    Step("revoked-mandate-request", request(None, mandate=_TERMS), Kind.REQUEST),
+    Step("revoked-mandate", approve("revoked-mandate-request", "alice@SBI"), Kind.MANDATE),
+    Step("charge-in-own-ledger", charge("revoked-mandate", "11"), Kind.CHARGE),
+    Step("revoke", revoke_mandate("revoked-mandate"), Kind.TERMINATION),
+    Step("late-mandate-request", request(None, mandate=_TERMS), Kind.REQUEST),
+    Step("late-mandate", approve("late-mandate-request"), Kind.MANDATE),
+    once("close-2", command("settlement", "close")),
+    once("settle-2", command("settlement", "settle", "2", "--reference=RTGS 2", "--by=priya"), Kind.SETTLEMENT),
+    # Window 3 is only closed, and window 4 stays open. ICICI owes 100 for both together.
+    Step("unsettled", pay("alice@ICICI", "bob@HDFC", "70"), Kind.PAYMENT),
+    Step("close-3", close_window(3)),
+    once("cursor", lambda clients, _: list(clients.bob.events())[-1].cursor),
+    Step("newest", pay("alice@ICICI", "bob@HDFC", "30"), Kind.PAYMENT),
+    # The steps after the backup only withdraw access, which a restore must not give back.
+    once("backup", back_up),
+    once("disable-heidi", change_user("heidi", is_disabled=True)),
+    once("password-of-dave", change_password("dave")),
+    once("remove-judy", lambda clients, _: clients.hdfc.remove("judy", "has left the bank")),
+    once("revoke-late-key", revoke_key("late-key")),
+    once("cancel-late", cancel("late-request"), Kind.CANCELLATION),
+    once("revoke-late", revoke_mandate("late-mandate"), Kind.REVOCATION),
+]
+
+
+def write_history(clients: Clients) -> None:
+    """Run every step, and wait for the decision that it expects."""
+    for step in HISTORY:
+        _run(clients, step)
+
+
+def _run(clients: Clients, step: Step) -> None:
+    expected = step.expected
+    before = count_decisions(clients, expected) if expected else 0
+    clients.results[step.name] = result = step.action(clients, step.name)
+    if expected:
+        what = f"{expected!r} in the step {step.name}, which returned {result}"
+        wait_until(lambda: count_decisions(clients, expected) > before, what)
+        # This waits until the banks have the decision, so their journals are in the same order in every run.
+        clients.alice.balances()
+
+
+def count_decisions(clients: Clients, wanted: Kind | Reason) -> int:
+    """Count the committed transactions of a kind, or the declines for a reason."""
+    search = clients.operator.search_payments
+    if isinstance(wanted, Reason):
+        return sum(found.payment.reason == wanted for found in search(outcome=payment_pb2.OUTCOME_DECLINED))
+    return len(list(search(kind=wanted, outcome=payment_pb2.OUTCOME_COMMITTED)))
+
+
+# -- probes -------------------------------------------------------------------------
+
+
+def _receive_webhook(clients: Clients, _: str) -> str:
+    refund_id = payment_id_from_key("refund-rest-of-charge")
+    await_payments(clients.results["endpoint"], clients.cluster.receiver.file, [refund_id])
+    return "signed with the same secret"
+
+
+def _settle_everything(clients: Clients, _: str) -> str:
+    operator = clients.operator
+    operator.close_window(operator.get_window().number, "eve")
+    for number in range(3, operator.get_window().number):
+        assert not operator.settle_window(number, "RTGS", "priya").remaining
+    positions = json.loads(clients.cluster.run("settlement", "-o", "json").stdout)
+    return f"{sum(abs(minor) for row in positions for minor in row['owed_by_minor'].values())} owed"
+
+
+PROBES: dict[str, tuple[Action, str]] = {
+    "exceed-cap": (pay("alice@ICICI", "bob@HDFC", "1901"), "bank_limit_exceeded"),
+    "exceed-user-limit": (pay("bob@HDFC", "alice@ICICI", "41"), "user_limit_exceeded"),
+    "reach-user-limit": (pay("bob@HDFC", "alice@ICICI", "40"), "committed"),
+    "reach-key-limit": (pay_with_key("live-key", "2"), "committed"),
+    "exceed-key-limit": (pay_with_key("live-key", "1"), "api_key_limit_exceeded"),
+    "exceed-refundable": (order("bob", "refund", "rent", "201", "INR"), "exceeds_refundable"),
+    "refund-rest": (order("bob", "refund", "rent", "200", "INR"), "committed"),
+    "capture-reserved": (order("bob", "capture", "reserved"), "committed"),
+    "capture-in-own-ledger": (order("bob", "capture", "reserved-in-own-ledger"), "committed"),
+    "capture-approval": (order("shop", "capture", "manual-approval"), "committed"),
+    "capture-again": (order("bob", "capture", "captured"), "already_captured"),
+    "capture-voided": (order("bob", "capture", "voided"), "already_voided"),
+    "capture-expired": (order("bob", "capture", "expired"), "authorization_expired"),
+    "pay-frozen": (pay("alice@HDFC", "bob@ICICI", "1"), "payee_cannot_receive"),
+    "pay-closed": (pay("alice@HDFC", "grace@ICICI", "1"), "payee_cannot_receive"),
+    "pay-unfrozen": (pay("alice@SBI", "frank@HDFC", "1"), "committed"),
+    "rent": (pay("alice@ICICI", "bob@HDFC", "301"), "IdempotencyConflict"),
+    "change-file": (pay_file("december", "12", "1850", "1"), "IdempotencyConflict"),
+    "rename-file": (pay_file("january", "12", "1850"), "DuplicateFile"),
+    "approve-open": (approve("open-request"), "committed"),
+    "approve-paid": (approve("paid-request"), "request_already_paid"),
+    "approve-expired": (approve("expired-request"), "request_expired"),
+    "approve-cancelled": (approve("cancelled-request"), "request_cancelled"),
+    "approve-late": (approve("late-request"), "request_cancelled"),
+    "exceed-allowance": (charge("active-mandate", "41"), "mandate_period_limit_exceeded"),
+    "reach-allowance": (charge("active-mandate", "40"), "committed"),
+    "charge-revoked": (charge("revoked-mandate", "1"), "mandate_revoked"),
+    "charge-late": (charge("late-mandate", "1"), "mandate_revoked"),
+    "refund-rest-of-charge": (order("shop", "refund", "charge"), "committed"),
+    "receive-webhook": (_receive_webhook, "signed with the same secret"),
+    "settle-everything": (_settle_everything, "0 owed"),
+}
+"""New orders with their expected outcomes. They reveal state that no query shows, such as a limit's use."""
+
+
+def run_probes(clients: Clients) -> dict[str, str]:
+    """Return the outcome, the reason of the decline or the class of the error of each probe."""
+    outcomes = {}
+    for name, (action, _) in PROBES.items():
+        try:
+            result = action(clients, name)
+        except ClientError as error:
+            result = type(error).__name__
+        outcomes[name] = getattr(result, "reason", "") or getattr(result, "outcome", result)
+    return outcomes
