@@ -90,7 +90,7 @@ power-loss: setup ## 10,000 database images after simulated power loss; IMAGES=n
 	$(PY) -m tests.simulation.power_loss --images $(or $(IMAGES),10000) --seed $(or $(SEED),0) \
 		--synchronous $(or $(SYNCHRONOUS),FULL)
 
-mutants: setup ## show how the simulator catches each deliberate bug; OPTIONS=--update-seeds searches for each again
+mutants: setup ## show how the simulator catches each deliberate bug; OPTIONS=--update-hints saves the seeds that it finds
 	$(PY) -m tests.simulation.simulator.mutation $(OPTIONS)
 
 handshakes: setup ## 100,000 TLS handshakes while certificates are replaced; HANDSHAKES=n

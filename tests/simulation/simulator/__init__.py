@@ -2,7 +2,7 @@
 
 WHAT RUNS. One process simulates a cluster and its clients: the gateway, three banks, three users' shells with an
 outbox each, and callers without an outbox, who retry with the same or with changed fields. A *disk* is an
-in-memory SQLite database that outlives its process. A seeded random number generator picks each next event. One
+in-memory SQLite database that outlives its process. Seeded random streams pick the events and the faults. One
 run is a *schedule*: a safety phase full of faults, then a liveness phase in which everything must finish.
 
 One schedule in three is *plain*: it has only payments. The others are *mixed*: they add refunds, authorizations
@@ -59,6 +59,7 @@ bug), and reach every row of the protocol's state tables, every kind of commit a
 WHERE TO READ. nodes/core/__init__.py explains the protocol. Then, in this order:
 
     schedule.py                         one schedule and its two phases
+    randomness.py                       a random stream for each source of faults
     events.py                           the ordinary events
     node_faults.py, shell_faults.py     the faults, with a table of weights at the top of each
     replica_faults.py                   the same for schedules with replicas
@@ -83,7 +84,8 @@ WHERE TO READ. nodes/core/__init__.py explains the protocol. Then, in this order
     own_ledger_checks.py                each transfer, call and vote of a bank with its own ledger
     store_checks.py                     the stores' query results, and the detection of stale copies
     coverage.py                         the rows of the state tables
-    mutants.py, mutation.py             the deliberate bugs, and the code that applies them
+    mutants.py, mutation.py             the deliberate bugs, and the search for a schedule that catches each
+    scripts/                            scenarios without chance: regressions, and what schedules seldom reach
     test_lost_disks.py                  `cluster recover` after a node has lost its disk
 
 WHAT IS NOT REAL. The rules, batches, stores, hash chains, snapshot barrier, outbox and outbox sender are the
@@ -143,6 +145,7 @@ HOW TO READ THE LOG. Each line of ``--log`` has the time in ms, the event and it
 
 HOW TO EXTEND IT. A new invariant is a function in invariants.py, listed in `SAFETY` or `LIVENESS`, or a check of
 batches if the disks cannot show a violation. Add a mutant that only it catches. A new fault is a line in one of
-the tables of events. It changes what every seed does, so run `make mutants OPTIONS=--update-seeds` afterwards.
+the tables of events. A new source of faults draws from a stream of its own in `World.rngs`. If the mutants'
+tests become slow, run `make mutants OPTIONS=--update-hints`. A bug that a schedule has found becomes a script.
 When a rule of the protocol changes, update its row in coverage.py and its mutants.
 """

@@ -1,6 +1,7 @@
 """Clients without an outbox: they request payments, and retry them with the same or with changed fields."""
 
 from collections.abc import Sequence
+from random import Random
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
@@ -25,16 +26,17 @@ class Callers:
         self._answered: set[IdempotencyKey] = set()
         """Payments with a final answer."""
         self._world = world
+        self._rng = world.rngs["callers"]
         # In a small world, everything happens to the same few payments.
-        self._payers, self._ids = world.rng.choice([(1, 1), (1, 1), (2, 1), (3, 2)])
+        self._payers, self._ids = world.rngs["number of callers"].choice([(1, 1), (1, 1), (2, 1), (3, 2)])
 
     def request(self) -> None:
         """Request a payment, whether or not the money is there."""
         # There are only a few ids, so that users share them. Each user has their own ids.
-        payment_id = bytes([self._world.rng.randrange(self._ids)]) * 16
-        transaction = draw_payment(self._world, payment_id, self._payers)
-        if self._world.rng.random() < 0.03:
-            odd = self._world.rng.choice(_ODD_USERS)
+        payment_id = bytes([self._rng.randrange(self._ids)]) * 16
+        transaction = draw_payment(self._rng, payment_id, self._payers)
+        if self._rng.random() < 0.03:
+            odd = self._rng.choice(_ODD_USERS)
             transaction = replace(transaction, payer=odd, payee=USERS[0])
             # Limits and windows rely on a bank having one currency, as it does in a real cluster.
             if (
@@ -42,7 +44,7 @@ class Callers:
                 and transaction.payer_bank != transaction.payee_bank
                 and not self._world.is_mixed
             ):
-                payer_bank, payee_bank = self._world.rng.sample(CURRENCIES["USD"][1], 2)
+                payer_bank, payee_bank = self._rng.sample(CURRENCIES["USD"][1], 2)
                 transaction = replace(
                     transaction, payer_bank=payer_bank, payee=odd, payee_bank=payee_bank, currency="USD"
                 )
@@ -50,7 +52,7 @@ class Callers:
 
     def request_from(self, bank: str, payers: Sequence[str] = USERS, amount_minor: int = 1) -> None:
         """Request a payment by one of ``payers`` from ``bank``, under an unused id."""
-        choice = self._world.rng.choice
+        choice = self._rng.choice
         payer = choice(payers)
         payee = choice([user for user in USERS if user != payer])
         self.submit(Transaction(self.new_id(), payer, bank, payee, choice(BANKS), amount_minor, "INR", ""))
@@ -65,28 +67,28 @@ class Callers:
         if transaction.key not in self._requested:
             self._requested[transaction.key] = transaction
             self._world.trace("request", transaction)
-            self._send(transaction)
+            self.send(transaction)
 
     def retry(self) -> None:
         """Send a payment again, usually unchanged, sometimes with a changed field."""
         if self._requested:
-            transaction = self._world.rng.choice(list(self._requested.values()))
-            if self._world.rng.random() < 0.3:
+            transaction = self._rng.choice(list(self._requested.values()))
+            if self._rng.random() < 0.3:
                 transaction = self._change(transaction)
             self._world.trace("retry", transaction)
-            self._send(transaction)
+            self.send(transaction)
 
     def reuse_id(self) -> None:
         """Use the id of a payment that waits in a shell's outbox for another payment of the same user."""
         saved = self._world.observer.saved_payments
         if saved:
-            self.reuse_id_of(self._world.rng.choice(saved))
+            self.reuse_id_of(self._rng.choice(saved))
 
     def reuse_id_of(self, transaction: Transaction) -> None:
         """Use the id of a payment for another one."""
         other = self._change(transaction)
         self._world.trace("reuse id", other)
-        self._send(other)
+        self.send(other)
 
     def list_waiting(self) -> list[Transaction]:
         """Return the payments without a final answer."""
@@ -96,7 +98,7 @@ class Callers:
         """Repeat all payments without an answer; return whether there were any."""
         waiting = self.list_waiting()
         for transaction in waiting:
-            self._send(transaction)
+            self.send(transaction)
         return bool(waiting)
 
     def answer(self, message: Message) -> None:
@@ -108,13 +110,14 @@ class Callers:
         ):
             self._answered.add(key)
 
-    def _send(self, transaction: Transaction) -> None:
+    def send(self, transaction: Transaction) -> None:
+        """Send one call for a transaction, even if its id has been used."""
         self._world.observer.requested[transaction] = None
         self._world.network.send(CALLERS, GATEWAY, "pay", Call(CALLERS, 0, transaction))
 
     def _change(self, transaction: Transaction) -> Transaction:
         """Return a payment with the same id that differs in one field."""
-        rng = self._world.rng
+        rng = self._rng
         if transaction.kind is Kind.REFUND:
             return replace(
                 transaction, amount_minor=transaction.is_remainder * 50, is_remainder=not transaction.is_remainder
@@ -136,9 +139,8 @@ class Callers:
         return replace(transaction, **rng.choice(changed))
 
 
-def draw_payment(world: "World", payment_id: bytes, payers: int) -> Transaction:
+def draw_payment(rng: Random, payment_id: bytes, payers: int) -> Transaction:
     """Return a random payment by one of the first ``payers`` users."""
-    rng = world.rng
     payer = rng.choice(USERS[:payers])
     payer_bank, payee_bank = rng.choice(BANKS), rng.choice(BANKS)
     if rng.random() < 0.02:

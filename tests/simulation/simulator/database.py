@@ -63,11 +63,15 @@ class Server:
         """Run a statement that writes, and wait for the standby. Raises `LeaseLost`."""
         self.check_connection()
         world = self._world
-        if not (self.is_stale or (is_commit and self.fails_commits) or world.happens(world.write_failure_rate)):
+        if not (
+            self.is_stale
+            or (is_commit and self.fails_commits)
+            or world.happens(f"failed writes of {self.node}", world.write_failure_rate)
+        ):
             result = await statement()
             self._unreplicated.clear()
             return result
-        failure = world.rng.choice([*Failure, *[Failure.unacknowledged] * 3])
+        failure = world.rngs["kind of failed write"].choice([*Failure, *[Failure.unacknowledged] * 3])
         world.trace("write", self.node, failure.name)
         if failure is Failure.unacknowledged:
             result = await self.apply_locally(statement)
@@ -86,7 +90,7 @@ class Server:
         """Return the new primary, which gets the disk. This one goes down, or stays up on a ``spare`` disk."""
         disk = self.disk
         newest = _Version(disk.connection.serialize("main"), self.lease, self.last_sequence, self.watermark)
-        kept = self._world.rng.choice([*self._unreplicated[:1], *self._unreplicated, newest])
+        kept = self._world.rngs["failovers"].choice([*self._unreplicated[:1], *self._unreplicated, newest])
         self._world.trace("failover", self.node, "complete" if kept is newest else "takes back", bool(spare))
         self.is_down, self.is_stale = spare is None, True
         if spare is not None:

@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 from interbank.outbox import EXPIRES_AFTER_S
 from tests.simulation.simulator.gateway import TIMEOUT_MS
 from tests.simulation.simulator.network import BANKS, NODES, Message
+from tests.simulation.simulator.streams import StreamConnection
 from tests.simulation.simulator.world import World
 
 Event = Callable[[], None]
@@ -21,7 +22,7 @@ class BaseEvents:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._rng = world.rng
+        self._rng = world.rngs["ordinary events"]
 
     def weighted_events(self) -> list[WeightedEvent]:
         """Return what may happen, and how often."""
@@ -111,6 +112,15 @@ class BaseEvents:
             self.deliver_in_order("open", "receive_opening")
             for node in self._world.list_busy():
                 self._world.process_batch(node)
+
+    def flush(self) -> None:
+        """Flush the real streams, as a query of the banks does."""
+        world = self._world
+        world.trace("flush")
+        for connection in world.gateway.connections.values() if world.gateway else ():
+            assert isinstance(connection, StreamConnection)
+            world.loop.create_task(connection.check_flush())
+        world.loop.run_ready()
 
     def break_stream(self) -> None:
         """Break a bank's stream: messages in transit are lost, and the gateway notices."""

@@ -186,7 +186,9 @@ class Gateway(Process):
         if transaction.duration_s:
             transaction = replace(transaction, expires_at_us=now_us + transaction.duration_s * 1_000_000)
         if terms := transaction.request_terms:
-            transaction = replace(transaction, request_terms=replace(terms, secret=self._world.rng.randbytes(16)))
+            transaction = replace(
+                transaction, request_terms=replace(terms, secret=self._world.rngs["secrets"].randbytes(16))
+            )
         if transaction.kind is Kind.CHARGE:
             assert transaction.mandate is not None
             grant = self._world.observer.decided[transaction.mandate].transaction

@@ -67,11 +67,11 @@ class Institution:
 
     def __init__(self, bank: str, opening_minor: int, world: "World") -> None:
         self.bank = bank
-        self.ledger = SimulatedLedger(opening_minor, world.rng.choice((1, 3)))
+        self.ledger = SimulatedLedger(opening_minor, world.rngs["ledger stride"].choice((1, 3)))
         self.checks = LedgerChecks(bank, world)
         self.calls: list[OpenCall] = []
         self.reconciliations: list[Reconciliation] = []
-        self.promptness = world.rng.choice((0.3, 0.7, 0.9, 1))
+        self.promptness = world.rngs["ledger promptness"].choice((0.3, 0.7, 0.9, 1))
         """The probability that a call is answered before anything else happens."""
         self.failing: set[type] = set()
         """The kinds of call that fail at once."""
@@ -94,7 +94,7 @@ class Institution:
         for each in new:
             if type(each.call) in self.failing:
                 self.fail(each, is_lost=True)
-            elif not self._world.happens(1 - self.promptness):
+            elif not self._world.happens(f"slow calls of {self.bank}", 1 - self.promptness):
                 self.answer(each)
         if new:
             self._world.process_batch(self.bank)

@@ -27,12 +27,14 @@ class KindEvents:
 
     def __init__(self, world: World, base: BaseEvents) -> None:
         self._world = world
-        self._rng = world.rng
+        self._rng = world.rngs["transactions"]
         self._base = base
         banks = *BANKS, *[*world.institutions][:1] * 4
-        self._accounts = [(user, world.rng.choice(banks)) for user in world.rng.sample(USERS, 2)]
+        self._accounts = [
+            (user, world.rngs["accounts"].choice(banks)) for user in world.rngs["accounts"].sample(USERS, 2)
+        ]
         if world.has_opens:
-            self._accounts[1] = NEW_USER, world.rng.choice(BANKS)
+            self._accounts[1] = NEW_USER, world.rngs["accounts"].choice(BANKS)
 
     def weighted_events(self) -> list[WeightedEvent]:
         """Return what may happen, and how often."""

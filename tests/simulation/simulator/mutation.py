@@ -1,30 +1,59 @@
 """Mutation testing: applies each deliberate bug of mutants.py to the real code, and finds a schedule that fails.
 
-With the name of one mutant, it also prints every event of that schedule.
+hints.json contains a seed for each mutant. That seed is only a hint: if its schedule passes, a search goes on to
+other schedules of the same sort. A mutant that is too rare for the search has a script in scripts/ instead.
 """
 
 import inspect
+import json
 import re
 import sys
 import textwrap
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import cache
+from itertools import chain, count, islice
 from pathlib import Path
 from typing import Any
 
 import click
 
-from tests.simulation.simulator import mutants as mutants_module
 from tests.simulation.simulator.mutants import MUTANTS, Mutant
-from tests.simulation.simulator.schedule import OWN_LEDGER_SEEDS, PLAIN_EVERY, Result, has_checkout, run_schedule
+from tests.simulation.simulator.schedule import (
+    OWN_LEDGER_SEEDS,
+    PLAIN_EVERY,
+    Result,
+    has_checkout,
+    run_schedule,
+    tune_garbage_collector,
+)
+from tests.simulation.simulator.scripts import SCRIPTS
 
-SCHEDULES_MAX = 30_000
+SCHEDULES_MAX = 10_000
+"""The bound of a search. It misses a bug that one schedule in 1,000 reveals once in 22,000 searches."""
+_HINTS_PATH = Path(__file__).with_name("hints.json")
+_ANY_SORT = "any"
+
+
+def read_hints() -> dict[str, int]:
+    """Return the seed that last caught each mutant, by the mutant's name."""
+    return dict(json.loads(_HINTS_PATH.read_text()))
 
 
 @contextmanager
 def applied(mutant: Mutant) -> Iterator[None]:
     """Apply a bug to the real code within this context. Raises LookupError if its text is not there once."""
     original = vars(mutant.owner)[mutant.function]
+    setattr(mutant.owner, mutant.function, _compile(mutant, original))
+    try:
+        yield
+    finally:
+        setattr(mutant.owner, mutant.function, original)
+
+
+@cache
+def _compile(mutant: Mutant, original: Any) -> object:
     source = textwrap.dedent(inspect.getsource(original))
     if source.count(mutant.right) != 1:
         raise LookupError(f"the mutant {mutant.name!r} does not fit {mutant.function} any more: {mutant.right!r}")
@@ -32,74 +61,119 @@ def applied(mutant: Mutant) -> Iterator[None]:
     # Outside its class statement, a method cannot call super() without arguments.
     source = source.replace("super()", f"super({mutant.owner.__name__}, self)")
     exec(source.replace(mutant.right, mutant.wrong), original.__globals__, namespace)
-    setattr(mutant.owner, mutant.function, namespace[mutant.function])
-    try:
-        yield
-    finally:
-        setattr(mutant.owner, mutant.function, original)
+    return namespace[mutant.function]
 
 
-def catch(mutant: Mutant, *, search: bool = False) -> Result | None:
-    """Return the result of the mutant's known schedule if that fails with the bug, and otherwise None.
+def is_outdated(violation: str) -> bool:
+    """Return whether a mutant failed only because it uses a name or a signature that has changed."""
+    return bool(re.match("NameError|TypeError|AttributeError: (?!'NoneType')", violation))
 
-    With ``search``, it goes on to `SCHEDULES_MAX` more seeds, which can take minutes. It tries only schedules
-    of the known seed's sort: plain, mixed, mixed with checkout, or with own ledgers.
+
+def catch(
+    mutants: Iterable[Mutant], hints: Mapping[str, int], schedules_max: int = SCHEDULES_MAX
+) -> Iterator[tuple[Mutant, Result]]:
+    """Yield each mutant that is caught, with the result of a schedule that fails with that mutant alone.
+
+    If a mutant survives its hint, this tries up to ``schedules_max`` schedules of the hint's sort, or of all sorts
+    if there is no hint. The caller must check that the schedule passes without the mutant.
     """
-    count = SCHEDULES_MAX if search else 0
-    seeds = [seed for seed in range(count) if _sort_of(seed) == _sort_of(mutant.seed)]
-    if mutant.seed >= OWN_LEDGER_SEEDS:
-        seeds = [*range(OWN_LEDGER_SEEDS, OWN_LEDGER_SEEDS + count)]
-    with applied(mutant):
-        for seed in (mutant.seed, *seeds):
-            result = run_schedule(seed)
-            if result.violation:
-                return result
-    return None
+    survivors = defaultdict[str, list[Mutant]](list)
+    for mutant in mutants:
+        if (hint := hints.get(mutant.name)) is None:
+            survivors[_ANY_SORT].append(mutant)
+        elif caught := _try_together([mutant], hint):
+            yield from caught.items()
+        else:
+            survivors[_sort_of(hint)].append(mutant)
+    for sort, remaining in survivors.items():
+        yield from _search(remaining, islice(_generate_seeds(sort), schedules_max))
 
 
-def _sort_of(seed: int) -> tuple[bool, bool]:
-    return seed % PLAIN_EVERY > 0, has_checkout(seed)
+def _search(mutants: list[Mutant], seeds: Iterable[int]) -> Iterator[tuple[Mutant, Result]]:
+    """Run each schedule with many mutants at once, since it reveals few or none of them (group testing)."""
+    for seed in seeds:
+        for group in _form_groups(mutants):
+            caught = _try_together(group, seed)
+            yield from caught.items()
+            mutants = [mutant for mutant in mutants if mutant not in caught]
+
+
+def _form_groups(mutants: Iterable[Mutant]) -> Iterable[list[Mutant]]:
+    """Split the mutants so that no two in a group replace the same function."""
+    groups, patches = defaultdict[int, list[Mutant]](list), Counter[object]()
+    for mutant in mutants:
+        patches[mutant.owner, mutant.function] += 1
+        groups[patches[mutant.owner, mutant.function]].append(mutant)
+    return groups.values()
+
+
+def _try_together(group: Sequence[Mutant], seed: int) -> dict[Mutant, Result]:
+    """Run a schedule with all of these mutants. If it fails, bisect for the mutants that fail it alone."""
+    with ExitStack() as stack:
+        for mutant in group:
+            stack.enter_context(applied(mutant))
+        result = run_schedule(seed)
+    if not result.violation:
+        return {}
+    return {group[0]: result} if len(group) == 1 else _bisect(group, seed)
+
+
+def _bisect(failing: Sequence[Mutant], seed: int) -> dict[Mutant, Result]:
+    first, second = failing[: len(failing) // 2], failing[len(failing) // 2 :]
+    caught = _try_together(first, seed)
+    # If the first half passes, the second half needs no run to show that it fails.
+    return caught | (_try_together if caught or len(second) == 1 else _bisect)(second, seed)
+
+
+def _sort_of(seed: int) -> str:
+    if seed >= OWN_LEDGER_SEEDS:
+        return "own ledgers"
+    return "checkout" if has_checkout(seed) else "mixed" if seed % PLAIN_EVERY else "plain"
+
+
+def _generate_seeds(sort: str) -> Iterator[int]:
+    seeds = chain.from_iterable((number, OWN_LEDGER_SEEDS + number) for number in count())
+    return (seed for seed in seeds if sort in (_ANY_SORT, _sort_of(seed)))
 
 
 @click.command()
 @click.argument("words", nargs=-1, metavar="[NAME]")
-@click.option("--update-seeds", is_flag=True, help="Replace each seed that no longer catches its mutant.")
-def main(words: tuple[str, ...], update_seeds: bool) -> None:
-    """Print how each mutant, or the named one, is caught. Exit with 1 if one survives."""
-    name = " ".join(words)
+@click.option("--update-hints", is_flag=True, help="Save the seeds that the search finds in hints.json.")
+def main(words: tuple[str, ...], update_hints: bool) -> None:
+    """Print how each mutant is caught, or the named mutant with all events. Exit with 1 if a mutant survives."""
+    name, hints = " ".join(words), read_hints()
     mutants = [mutant for mutant in MUTANTS if name in ("", mutant.name)]
+    survivors = {mutant.name for mutant in mutants}
     print(f"{'SEED':>7}  {'MUTANT':<58}  CAUGHT BY")
-    seeds: dict[str, int] = {}
     for mutant in mutants:
-        result = catch(mutant, search=update_seeds)
-        _print_result(mutant, result, with_events=bool(name))
-        if result:
-            seeds[mutant.name] = result.seed
-    if update_seeds:
-        _save_seeds(seeds)
-    print(f"{len(seeds)} of {len(mutants)} caught")
-    sys.exit(0 if mutants and len(seeds) == len(mutants) else 1)
+        if mutant.name in SCRIPTS and _replay(mutant, None, with_events=bool(name)):
+            survivors.remove(mutant.name)
+    for mutant, result in catch([mutant for mutant in mutants if mutant.name not in SCRIPTS], hints):
+        if _replay(mutant, result.seed, with_events=bool(name)):
+            survivors.remove(mutant.name)
+            hints[mutant.name] = result.seed
+    for survivor in sorted(survivors):
+        print(f"{'-':>7}  {survivor:<58}  NOTHING")
+    if update_hints:
+        names = sorted({mutant.name for mutant in MUTANTS}.intersection(hints).difference(SCRIPTS))
+        _HINTS_PATH.write_text(json.dumps({name: hints[name] for name in names}, indent=2) + "\n")
+    print(f"{len(mutants) - len(survivors)} of {len(mutants)} caught")
+    sys.exit(0 if mutants and not survivors else 1)
 
 
-def _print_result(mutant: Mutant, result: Result | None, *, with_events: bool) -> None:
-    seed, violation = (result.seed, result.violation) if result else ("-", "NOTHING")
-    claim = violation.removeprefix("Violation: ").partition(": ")[0][:80]
-    print(f"{seed:>7}  {mutant.name:<58}  {claim}", flush=True)
-    if with_events and result:
-        log: list[str] = []
-        with applied(mutant):
-            run_schedule(result.seed, log)
+def _replay(mutant: Mutant, seed: int | None, *, with_events: bool) -> bool:
+    """Return whether a schedule, or else the mutant's script, fails with the mutant, and print how it fails."""
+    log: list[str] | None = [] if with_events else None
+    with applied(mutant):
+        violation = SCRIPTS[mutant.name].find_violation(log) if seed is None else run_schedule(seed, log).violation
+    if violation:
+        claim = violation.removeprefix("Violation: ").partition(": ")[0][:80]
+        print(f"{'script' if seed is None else seed:>7}  {mutant.name:<58}  {claim}", flush=True)
+    if log:
         print(*log, violation, sep="\n")
-
-
-def _save_seeds(seeds: dict[str, int]) -> None:
-    def replace(match: re.Match[str]) -> str:
-        seed, name = match.groups()
-        return f'Mutant({seeds.get(name, seed)}, "{name}"'
-
-    path = Path(mutants_module.__file__)
-    path.write_text(re.sub(r'Mutant\((\d+), "([^"]*)"', replace, path.read_text()))
+    return bool(violation)
 
 
 if __name__ == "__main__":
+    tune_garbage_collector()
     main()

@@ -62,12 +62,12 @@ class Network:
     The real streams need that.
     """
 
-    def __init__(self, random: Random) -> None:
+    def __init__(self, random: Random, *, is_fifo: bool) -> None:
         self.in_transit: list[Message] = []
         self.delivered: list[Message] = []
         self.loss_rate = self.duplication_rate = 0.0
         self.reordering = 1
-        self.is_fifo = random.choice([True, True, False, False])
+        self.is_fifo = is_fifo
         self.partitioned: set[str] = set()
         self._rng = random
 

@@ -11,7 +11,6 @@ from tests.simulation.simulator.bank import TOKEN_EXPIRES_US
 from tests.simulation.simulator.events import ALWAYS, SOMETIMES, BaseEvents, WeightedEvent
 from tests.simulation.simulator.gateway import TIMEOUT_MS
 from tests.simulation.simulator.network import BANKS, GATEWAY, NODES, USERS
-from tests.simulation.simulator.streams import StreamConnection
 from tests.simulation.simulator.world import World
 
 
@@ -20,14 +19,14 @@ def send_prepare(world: World, bank: str, transaction: Transaction, order: Conse
     epoch = world.gateway.coordinator.epoch if world.gateway else 1
     if not has_consent:
         world.observer.unauthorized.add(AttemptKey(*transaction.key, epoch))
-    batch = Batch([Prepare(transaction, epoch, order)], [], None)  # type: ignore[arg-type]
+    prepares = [Prepare(transaction, epoch, order)]
     gateway, is_plain = world.gateway, transaction.kind is Kind.PAYMENT and not transaction.other_initiator
     # A forgery of another kind may be malformed, for which a bank would end the stream before it checks consent.
-    connection = gateway.connections[bank] if gateway else None
-    if gateway and is_plain and isinstance(connection, StreamConnection) and connection.is_connected:
-        connection.transmit_forgery(replace(batch, head=gateway.engine._durable_head))
+    if world.has_streams and is_plain and gateway and gateway.connections[bank].is_connected:
+        # Only the engine writes to a stream, which it must begin with the decisions that the bank lacks.
+        gateway.engine._send_to_bank(bank, prepares, [])
     else:
-        world.network.send(GATEWAY, bank, "receive", (epoch, batch))
+        world.network.send(GATEWAY, bank, "receive", (epoch, Batch(prepares, [], None)))  # type: ignore[arg-type]
 
 
 class NodeFaults:
@@ -35,7 +34,7 @@ class NodeFaults:
 
     def __init__(self, world: World, base: BaseEvents) -> None:
         self._world = world
-        self._rng = world.rng
+        self._rng = world.rngs["node faults"]
         self._base = base
 
     def weighted_events(self) -> list[WeightedEvent]:

@@ -188,7 +188,7 @@ class Observer:
     def choose_requested(self) -> Transaction | None:
         """Return one of the payments that were requested last, if there is any."""
         payments = [each for each in self.requested if each.banks]  # No lookup shows the other kinds.
-        return self._world.rng.choice(payments[-3:]) if payments else None
+        return self._world.rngs["lookups"].choice(payments[-3:]) if payments else None
 
     def gateway_read(self, gateway: Gateway, key: IdempotencyKey, found: PaymentView | None) -> None:
         """Check what a reader of the gateway sees: the chain head, and what it has ``found`` under a key."""

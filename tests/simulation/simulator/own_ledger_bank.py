@@ -31,7 +31,7 @@ _ROUNDS_MAX = 200
 
 def vary_constants(world: "World") -> None:
     """Make the limits of the real code tiny in some worlds, and give it the world's clock and random numbers."""
-    page = world.rng.choice((outbox.PAGE, outbox.PAGE, 2, 3))
+    page = world.rngs["PAGE"].choice((outbox.PAGE, outbox.PAGE, 2, 3))
     for module in (outbox, own_ledger, reconciliation):
         world.set_constant(module, "PAGE", page)
     world.vary(own_ledger, "CALLS_MAX", 1)
@@ -39,7 +39,9 @@ def vary_constants(world: "World") -> None:
     world.vary(reconciliation, "RECORDS_PAGE", 2)
     world.set_constant(reconciliation, "time", SimpleNamespace(time_ns=lambda: world.now_ms * 1_000_000))
     world.set_constant(
-        reconciliation, "secrets", SimpleNamespace(token_hex=lambda n: world.rng.randbytes(n).hex())
+        reconciliation,
+        "secrets",
+        SimpleNamespace(token_hex=lambda n: world.rngs["generations"].randbytes(n).hex()),
     )
 
 

@@ -33,7 +33,7 @@ class OwnLedgerFaults:
 
     def __init__(self, world: World, base: BaseEvents) -> None:
         self._world = world
-        self._rng = world.rng
+        self._rng = world.rngs["ledger faults"]
         self._base = base
         self._backups = {name: each.ledger.copy() for name, each in world.institutions.items()}
         self._main = next(iter(world.institutions.values()))

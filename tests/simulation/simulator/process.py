@@ -25,6 +25,8 @@ Result = TypeVar("Result")
 ASYNC_METHODS = {name for each in (GatewayStore, BankStore) for name, _ in getmembers(each, iscoroutinefunction)}
 _READ_FACTOR = 0.25
 """How often other calls suspend, relative to commits."""
+ALWAYS_SUSPENDS = 1 / _READ_FACTOR
+"""The suspension rate at which reads always suspend too."""
 
 
 def finish(step: Coroutine[Any, Any, Result]) -> Result:
@@ -60,10 +62,10 @@ class SuspendingStore:
     async def _call(self, name: str, method: Callable[..., Awaitable[Result]], *arguments: object) -> Result:
         world = self._world
         chance = world.suspension_rate * (1 if name == "commit" else _READ_FACTOR)
-        if world.happens(chance):
+        if world.happens("suspensions", chance):
             await suspend(f"before {name}")
         result = await method(*arguments)
-        if world.happens(chance):
+        if world.happens("suspensions", chance):
             await suspend(f"after {name}")
         return result
 
@@ -84,6 +86,8 @@ class Process(ABC):
         self.inbox: list[Any] = []
         self.step: Coroutine[str, None, None] | None = None
         """The batch that waits for the store, if there is one."""
+        self.waits_at = ""
+        """Where a step was last suspended, such as "before commit"."""
         self._world = world
 
     @property
@@ -123,10 +127,10 @@ class Process(ABC):
             where = step.send(None)
         except StopIteration:
             return
-        self.step = step
+        self.step, self.waits_at = step, where
         self._world.trace("wait", self.name, where)
         self._world.maybe_crash(self.name, where)
-        if self._world.happens(0.3):
+        if self._world.happens("readers during steps", 0.3):
             self.read()
 
     @abstractmethod

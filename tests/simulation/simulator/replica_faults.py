@@ -9,14 +9,12 @@ from tests.simulation.simulator.events import ALWAYS, SOMETIMES, BaseEvents, Wei
 from tests.simulation.simulator.gateway import Call, Gateway
 from tests.simulation.simulator.network import BANKS, CALLERS, GATEWAY, Message
 from tests.simulation.simulator.oracle import read_holds
-from tests.simulation.simulator.process import finish
+from tests.simulation.simulator.process import ALWAYS_SUSPENDS, finish
 from tests.simulation.simulator.replicas import LEASE_MS, ReplicaSet
 from tests.simulation.simulator.world import SPARE_DISKS, World
 
 _PAYMENT_STEPS = "pay", "receive", "receive_response", "receive"
 """The messages of a payment, in order. The last two cause the commits of the gateway and of the banks."""
-_ALWAYS_SUSPENDS = 4
-"""The suspension rate at which reads always suspend too."""
 
 
 class ReplicaFaults:
@@ -24,7 +22,7 @@ class ReplicaFaults:
 
     def __init__(self, world: World, base: BaseEvents) -> None:
         self._world = world
-        self._rng = world.rng
+        self._rng = world.rngs["replica faults"]
         self._base = base
         self._bank = self._rng.choice(BANKS)
         world.write_failure_rate = self._rng.choice([0, 0.02, 0.1])
@@ -179,7 +177,7 @@ class ReplicaFaults:
         world.trace("scenario: pause during start", replicas.node)
         self._base.kill(replicas.node)
         first, second = self._rng.sample(replicas.members, 2)
-        with self._calm(suspension_rate=_ALWAYS_SUSPENDS):
+        with self._calm(suspension_rate=ALWAYS_SUSPENDS):
             for _ in range(self._rng.randrange(2, 10)):
                 first.poll(LEASE_MS)
         with self._calm():
@@ -212,7 +210,7 @@ class ReplicaFaults:
 
     def _pause_within_step(self, replicas: ReplicaSet, point: int) -> None:
         """Run a leader up to the n-th point at which its store can suspend."""
-        with self._calm(suspension_rate=_ALWAYS_SUSPENDS):
+        with self._calm(suspension_rate=ALWAYS_SUSPENDS):
             for _ in range(point):
                 self._world.process_batch(replicas.node)
 

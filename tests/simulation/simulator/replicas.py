@@ -77,7 +77,7 @@ class Replica:
         require(may_take == is_expired, "I10 a lease is taken exactly if it is free or has expired", lease)
         if not may_take:
             return
-        holder = world.rng.randbytes(8).hex()
+        holder = world.rngs["lease holders"].randbytes(8).hex()
         await server.execute(partial(self._take, server, lease, holder))
         self.connection = Connection(server, holder)
         self.process = await world.boot(server.node, self.connection)
@@ -110,7 +110,7 @@ class ReplicaSet:
     def elect(self) -> None:
         """Let the lease expire for a follower, if there is one, which then tries to start a term."""
         if followers := [each for each in self.members if each.process is None]:
-            replica = self._world.rng.choice(followers)
+            replica = self._world.rngs["elections"].choice(followers)
             replica.poll(0)
             while replica.campaign:
                 replica.poll(0)
@@ -127,7 +127,7 @@ class ReplicaSet:
     def route(self, message: Message) -> bool:
         """Hand a message to the deposed leaders that get it. Return whether the leader gets it too."""
         for process in self.list_deposed():
-            if self._world.rng.random() < self._world.stray_rate:
+            if self._world.rngs["stray messages"].random() < self._world.stray_rate:
                 getattr(process, message.kind)(message)
                 if message.kind in CALLS:
                     return False

@@ -30,6 +30,7 @@ from tests.simulation.simulator.own_ledger_faults import (
     correct_stopped_banks,
     list_unfinished,
 )
+from tests.simulation.simulator.randomness import RandomStreams
 from tests.simulation.simulator.replica_faults import ReplicaFaults
 from tests.simulation.simulator.rules import list_open
 from tests.simulation.simulator.shell_faults import ShellFaults
@@ -84,7 +85,7 @@ def run_schedule(seed: int, log: list[str] | None = None, *, is_observed: bool =
     has_own_ledgers = seed >= OWN_LEDGER_SEEDS
     has_opens = is_mixed and not has_own_ledgers and number % _OPENS_EVERY == 12
     world = World(
-        number,
+        RandomStreams(seed),
         log,
         is_observed=is_observed,
         is_replicated=is_replicated,
@@ -97,12 +98,7 @@ def run_schedule(seed: int, log: list[str] | None = None, *, is_observed: bool =
     world.is_copied = number % _COPIED_EVERY == 0 and not has_own_ledgers
     try:
         SafetyPhase(world).run()
-        check_safety(world)
-        LivenessPhase(world).run()
-        check_liveness(world)
-        check_ledgers(world)
-        noticed = check_stores(world)
-        world.coverage.count_outcomes(world.observer.decided.values())
+        noticed = finish_and_check(world)
     except Exception as error:  # any exception from the real code is a finding
         violation = make_readable(f"{type(error).__name__}: {error}")
     finally:
@@ -117,6 +113,19 @@ def run_schedule(seed: int, log: list[str] | None = None, *, is_observed: bool =
         world.observer.snapshots.taken,
         time.process_time() - started_s,
     )
+
+
+def finish_and_check(world: World) -> int:
+    """After the faults, let everything finish, and check all invariants. Raises `Violation`.
+
+    Returns the number of stale copies of disks that were detected.
+    """
+    check_safety(world)
+    LivenessPhase(world).run()
+    check_liveness(world)
+    check_ledgers(world)
+    world.coverage.count_outcomes(world.observer.decided.values())
+    return check_stores(world)
 
 
 def tune_garbage_collector() -> None:
@@ -170,14 +179,15 @@ class SafetyPhase:
 
     def __init__(self, world: World, profile: Profile | None = None) -> None:
         self._world = world
-        rng = world.rng
+        rngs = world.rngs
         profiles = _MIXED_PROFILES if world.is_mixed else _REPLICATED_PROFILES if world.replicas else _PROFILES
-        profile = self._profile = profile or rng.choice(_OWN_LEDGER_PROFILES if world.institutions else profiles)
-        world.network.loss_rate = rng.choice([0, 0.02, 0.2])
-        world.network.duplication_rate = rng.choice([0, 0.05, 0.2, 0.5])
-        world.network.reordering = rng.choice([1, 1, 3])
-        world.crash_rate = rng.choice([0, 0.01, 0.05])
-        world.suspension_rate = rng.choice([0, 0.1, 0.5])
+        profiles = _OWN_LEDGER_PROFILES if world.institutions else profiles
+        profile = self._profile = profile or rngs["profile"].choice(profiles)
+        world.network.loss_rate = rngs["loss_rate"].choice([0, 0.02, 0.2])
+        world.network.duplication_rate = rngs["duplication_rate"].choice([0, 0.05, 0.2, 0.5])
+        world.network.reordering = rngs["reordering"].choice([1, 1, 3])
+        world.crash_rate = rngs["crash_rate"].choice([0, 0.01, 0.05])
+        world.suspension_rate = rngs["suspension_rate"].choice([0, 0.1, 0.5])
         world.phase = self
         base = self._base = BaseEvents(world)
         nodes, shells = (
@@ -196,19 +206,19 @@ class SafetyPhase:
             (1, OwnLedgerFaults(world, base).weighted_events() if world.institutions else []),
         )
         weighted = [
-            (event, share * weight * rng.choice(factors))
-            for share, weighted_events in tables
+            (event, share * weight * rngs[f"weights of table {number}"].choice(factors))
+            for number, (share, weighted_events) in enumerate(tables)
             if share
             for weight, factors, event in weighted_events
         ]
         self._first = shells.save_some if profile.users else kinds.begin if kinds else world.callers.request
-        self._upcoming = rng.choices(*zip(*weighted, strict=True), k=profile.steps)
+        self._upcoming = rngs["order of events"].choices(*zip(*weighted, strict=True), k=profile.steps)
 
     def run(self) -> None:
         """Run all events. The phase starts with a payment, usually with all banks connected."""
         world = self._world
         assert world.gateway is not None
-        is_connected = world.rng.random() < 0.8
+        is_connected = world.rngs["first connections"].random() < 0.8
         for bank in BANKS:
             if is_connected:
                 world.gateway.connect(bank, in_doubt=[])
@@ -219,9 +229,7 @@ class SafetyPhase:
         self._first()
         while self._upcoming:
             self.step()
-        world.crash_rate = world.suspension_rate = world.write_failure_rate = 0.0
-        for replicas in world.replicas.values():
-            replicas.stop_faults()
+        world.stop_faults()
 
     def _schedule_next(self, *events: Event) -> None:
         """Replace the next events by these."""

@@ -84,12 +84,12 @@ class RetryBudget(Event):
 
     def is_set(self) -> bool:
         """Return whether the user gives up."""
-        return self._world.phase.is_over() or self._world.happens(0.1)
+        return self._world.phase.is_over() or self._world.happens("impatient users", 0.1)
 
     def wait(self, timeout: float | None = None) -> bool:
         """Pause between two attempts, while the schedule continues."""
         self._world.phase.step()
-        if self._world.happens(0.05):
+        if self._world.happens("weekends", 0.05):
             self._world.advance_clock(2 * EXPIRES_AFTER_S * 1000)  # over a weekend
         return False
 
@@ -194,8 +194,10 @@ class Shell(Client):
     def _ask(self, kind: str, payment: Transaction) -> Any:
         world = self._world
         world.maybe_crash(self.user, "before sending")
-        if world.happens(0.1):
-            raise world.rng.choice([Unauthenticated, TlsError])("the session or the certificate has expired")
+        if world.happens("expired sessions", 0.1):
+            raise world.rngs["expired sessions"].choice([Unauthenticated, TlsError])(
+                "the session or the certificate has expired"
+            )
         if world.gateway is None:
             raise NotStarted("connection refused")
         self._calls += 1
@@ -203,9 +205,9 @@ class Shell(Client):
         self.is_call_broken = False
         world.network.send(self.user, GATEWAY, kind, Call(self.user, self._calls, payment))
         while self._answer is None and not self.is_killed:
-            if self.is_call_broken or world.phase.is_over() or world.happens(0.03):
+            if self.is_call_broken or world.phase.is_over() or world.happens("broken calls", 0.03):
                 self._awaited = 0
-                raise world.rng.choice([OutcomeUnknown, Unavailable])(
+                raise world.rngs["broken calls"].choice([OutcomeUnknown, Unavailable])(
                     "the call timed out, or the connection broke"
                 )
             world.phase.step()

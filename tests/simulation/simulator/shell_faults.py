@@ -22,7 +22,7 @@ class ShellFaults:
         self, world: World, base: BaseEvents, users: Sequence[str], schedule_next: Callable[..., None]
     ) -> None:
         self._world = world
-        self._rng = world.rng
+        self._rng = world.rngs["shell faults"]
         self._base = base
         self._users = users
         self._schedule_next = schedule_next
@@ -62,7 +62,7 @@ class ShellFaults:
         # Ids decrease, so that an order by id cannot pass for the order of saving. Some are used again: by another
         # user, since ids are per user, or by the same one, and then the second payment is rejected.
         self._saved_id -= self._rng.random() < 0.7
-        payment = draw_payment(world, bytes([self._saved_id]) * 16, len(self._users))
+        payment = draw_payment(self._rng, bytes([self._saved_id]) * 16, len(self._users))
         if world.observer.saved_payments and self._rng.random() < 0.15:
             payment = world.observer.saved_payments[
                 0

@@ -45,7 +45,7 @@ def check_stores(world: World) -> int:
     """Run all checks; return how many stale copies were detected, of those that any node could know about."""
     assert world.gateway is not None
     decisions = read_decisions(world.disks[GATEWAY])
-    for user in USERS if world.copies else [world.rng.choice(USERS)]:
+    for user in USERS if world.copies else [world.rngs["store checks"].choice(USERS)]:
         _check_history(world.gateway.store, decisions, user)
     if world.is_mixed:
         _check_due(world.gateway.store, decisions)
@@ -62,7 +62,7 @@ def check_stores(world: World) -> int:
             breaks = finish(process.store.check_tampering())
             require(not breaks, f"I9 the hash chain of {node} is intact", breaks)
     noticed = sum(_check_stale_copy(world, node, image) for node, image in world.copies.items())
-    if world.copies and world.rng.random() < 0.25:
+    if world.copies and world.rngs["store checks"].random() < 0.25:
         _check_merges(world)
     return noticed
 
@@ -96,11 +96,11 @@ def _check_merges(world: World) -> None:
     """Check histories after merges that take several batches, with restarts. A schedule has too few decisions."""
     world.set_constant(history_index, "_MERGE_THRESHOLD", 6)
     world.set_constant(history_index, "_SLICE_MIN", 1)
-    copy, rng = SPARE_DISKS[GATEWAY], world.rng
+    copy, rng = SPARE_DISKS[GATEWAY], world.rngs["store checks"]
     copy.restore(world.copies[GATEWAY])
     store, decisions = SqliteGatewayStore(copy.connection), read_decisions(copy)
     for _ in range(16):
-        transaction = draw_payment(world, rng.randbytes(16), len(USERS))
+        transaction = draw_payment(rng, rng.randbytes(16), len(USERS))
         decisions.append(Decision(len(decisions) + 1, 1, transaction, Outcome.COMMITTED, Reason.NONE, 0, 0))
         finish(store.commit(GatewayChanges(decisions[-1:])))
         if rng.random() < 0.2:

@@ -2,7 +2,7 @@
 
 from tests.simulation.simulator.events import ALWAYS, SOMETIMES, BaseEvents, WeightedEvent
 from tests.simulation.simulator.network import BANKS, GATEWAY
-from tests.simulation.simulator.streams import Frame, StreamConnection
+from tests.simulation.simulator.streams import Frame
 from tests.simulation.simulator.world import World
 
 
@@ -11,25 +11,17 @@ class StreamFaults:
 
     def __init__(self, world: World, base: BaseEvents) -> None:
         self._world = world
-        self._rng = world.rng
+        self._rng = world.rngs["stream faults"]
         self._base = base
 
     def weighted_events(self) -> list[WeightedEvent]:
         """Return what may happen, and how often."""
         return [
-            (3, ALWAYS, self._flush),
+            (3, ALWAYS, self._base.flush),
             (3, SOMETIMES, self._change_stream_during_commit),
             (2, SOMETIMES, self._queue_behind_barrier),
             (4 * bool(self._world.replicas), SOMETIMES, self._prepare_behind_successor),
         ]
-
-    def _flush(self) -> None:
-        world = self._world
-        world.trace("flush")
-        for connection in world.gateway.connections.values() if world.gateway else ():
-            assert isinstance(connection, StreamConnection)
-            world.loop.create_task(connection.check_flush())
-        world.loop.run_ready()
 
     def _start_payment(self, bank: str) -> None:
         self._base.deliver_in_order("receive", "receive_response")
@@ -65,7 +57,7 @@ class StreamFaults:
             base.deliver_in_order("open")
             self._deliver_from(bank)
         world.suspension_rate = usual
-        self._flush()
+        self._base.flush()
 
     def _queue_behind_barrier(self) -> None:
         """Have a bank vote and then fall behind, so that a barrier and a later decision wait in its stream."""

@@ -127,7 +127,6 @@ class StreamConnection(BankConnection):
         self.flushes = 0
         """How many flushes have begun and not ended."""
         self._replacement: tuple[BankStream, pb.TransactResponse]
-        self._begun_by_forgery: BankStream | None = None
 
     def open(self) -> None:
         """Open a stream. It replaces the current one, if any, when the bank's opening message arrives."""
@@ -152,12 +151,6 @@ class StreamConnection(BankConnection):
         """Give the stream a batch, and let it write."""
         self._world.loop.call_soon(self.send, batch)
         self._world.loop.run_ready()
-
-    def transmit_forgery(self, batch: Batch) -> None:
-        """Send a batch past the engine, which would have begun a new stream with the decisions that it lacks."""
-        if self._stream and not self._stream._dequeue_count and not self._stream._queue:
-            self._begun_by_forgery = self._stream
-        self.transmit(batch)
 
     def lose(self) -> None:
         """Break all streams."""
@@ -187,7 +180,7 @@ class StreamConnection(BankConnection):
             finally:
                 self.flushes -= 1
             # Unlike the real one, a simulated handshake can replace a stream that has not had its first batch.
-            if stream is self._stream and stream is not self._begun_by_forgery:
+            if stream is self._stream:
                 held = [each for each in read_holds(world.disks[self.name]) if each.attempt in committed]
                 require(not held, f"I23 a query of {self.name} sees every earlier commit", held)
 
@@ -212,7 +205,7 @@ class BareConnection:
     def transmit(self, batch: Batch) -> None:
         """Send a batch. Decisions alone may be delayed until the next one."""
         self._delayed += batch.decisions
-        if batch.prepares or not self._world.happens(0.3):
+        if batch.prepares or not self._world.happens("delayed decisions", 0.3):
             batch, self._delayed = replace(batch, decisions=self._delayed), []
             self._world.network.send(GATEWAY, self._bank, "receive", (self._engine.epoch, batch))
 

@@ -22,6 +22,7 @@ from tests.simulation.simulator.disk import Disk
 from tests.simulation.simulator.network import BANKS, GATEWAY, NODES, USERS
 from tests.simulation.simulator.observer import Observer
 from tests.simulation.simulator.oracle import list_flows, posted_transactions, read_journal
+from tests.simulation.simulator.randomness import RandomStreams
 from tests.simulation.simulator.schedule import Profile, SafetyPhase
 from tests.simulation.simulator.world import OPENING_MINOR, World
 from tests.support.in_process_cluster import InProcessCluster, complete
@@ -43,7 +44,9 @@ def _run_and_crash(
 
     Returns the evidence, and a copy of each disk from the middle of the phase.
     """
-    world = World(seed, is_mixed=is_mixed, has_opens=is_mixed and seed % 2 == 1, has_checkout=has_checkout)
+    world = World(
+        RandomStreams(seed), is_mixed=is_mixed, has_opens=is_mixed and seed % 2 == 1, has_checkout=has_checkout
+    )
     world.is_copied = True
     try:
         SafetyPhase(world, _MIXED_PROFILE if is_mixed else _LONG_PROFILE).run()

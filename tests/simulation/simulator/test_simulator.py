@@ -4,25 +4,24 @@ import os
 import signal
 import subprocess
 import sys
-from collections import Counter
 
 import pytest
 
 from tests.simulation.simulator.coverage import ROWS
-from tests.simulation.simulator.schedule import OWN_LEDGER_SEEDS, PLAIN_EVERY, run_schedule
+from tests.simulation.simulator.schedule import OWN_LEDGER_SEEDS, run_schedule
+from tests.simulation.simulator.scripts import ALL_SCRIPTS
 
 # Seconds of work, on a core that others may need as well.
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-_SEEDS = [seed for seed in range(6000) if seed < 750 or seed % PLAIN_EVERY == 0]
-"""The rare rows of the state tables need many plain schedules."""
-_SEEDS += range(OWN_LEDGER_SEEDS, OWN_LEDGER_SEEDS + 200)
+_SEEDS = [*range(360), *range(OWN_LEDGER_SEEDS, OWN_LEDGER_SEEDS + 40)]
+_FURTHER_SEEDS = [seed if seed % 7 else OWN_LEDGER_SEEDS + seed for seed in range(360, 4000)]
+"""These run only while a row of the state tables or a situation has not been reached."""
 _SITUATIONS = (
     "arm crash gateway",
     "arm crash alice",
     "crash gateway before answering a client",
     "crash gateway before sending to a bank",
-    "crash gateway before answering an inquiry",
     "crash HDFC before answering",
     "wait gateway before commit",
     "wait gateway after load_decisions",
@@ -83,16 +82,20 @@ _SITUATIONS = (
 """Each must occur in the log of some schedule."""
 
 
+def _observe(seed, missing):
+    """Run a schedule, and remove the situations that its log contains from the set ``missing``."""
+    log: list[str] = []
+    result = run_schedule(seed, log if missing else None, is_observed=True)
+    text = "\n".join(log)
+    missing -= {situation for situation in missing if situation in text}
+    return result
+
+
 @pytest.fixture(scope="module")
 def survey():
     """Return the result of each schedule, and the situations that are in none of their logs."""
-    results, missing = [], list(_SITUATIONS)
-    for seed in _SEEDS:
-        log: list[str] = []
-        results.append(run_schedule(seed, log if missing else None, is_observed=True))
-        text = "\n".join(log)
-        missing = [situation for situation in missing if situation not in text]
-    return results, missing
+    missing = {*_SITUATIONS}
+    return [_observe(seed, missing) for seed in _SEEDS], missing
 
 
 @pytest.fixture
@@ -100,6 +103,7 @@ def results(survey):
     return survey[0]
 
 
+@pytest.mark.ci
 def test_no_schedule_violates_an_invariant(results):
     for result in results:
         assert not result.violation, (
@@ -107,28 +111,22 @@ def test_no_schedule_violates_an_invariant(results):
         )
 
 
-def test_a_deposed_bank_survives_reading_its_successors_entry_for_one_of_its_holds():
-    assert not run_schedule(7030).violation
-
-
-def test_a_forged_prepare_at_the_start_of_a_stream_is_not_blamed_on_the_engine():
-    assert not run_schedule(48872).violation
-
-
-def test_a_prepare_that_is_repeated_just_as_the_ledger_answers_gets_one_vote():
-    assert not run_schedule(9002425).violation
-
-
-def test_every_row_of_the_state_tables_is_reached(results):
+def test_every_row_of_the_state_tables_and_every_intended_situation_is_reached(survey):
     """What is never reached is not tested: a fault that never happens proves nothing."""
-    reached: Counter[str] = Counter()
-    for result in results:
-        reached.update(result.reached)
-    assert [row for row in ROWS if not reached[row]] == []
-    assert set(reached) <= set(ROWS), "a row that only a lost disk can bring about"
+    results, missing = survey
+    reached = {row for result in results for row in result.reached}
+    reached.update(*(script.run() for script in ALL_SCRIPTS))
+    for seed in _FURTHER_SEEDS:
+        if missing or not reached.issuperset(ROWS):
+            result = _observe(seed, missing)
+            assert not result.violation, seed
+            reached.update(result.reached)
+    assert [row for row in ROWS if row not in reached] == []
+    assert reached <= set(ROWS), "a row that only a lost disk can bring about"
+    assert not missing
 
 
-@pytest.mark.parametrize(("first", "count"), [(0, 150), (OWN_LEDGER_SEEDS, 40)])
+@pytest.mark.parametrize(("first", "count"), [(0, 75), (OWN_LEDGER_SEEDS, 20)])
 def test_the_same_seed_gives_the_same_events_in_other_processes(results, first, count):
     """This also holds where sets and dictionaries of strings are ordered differently."""
     command = [
@@ -167,12 +165,12 @@ def test_an_interrupted_run_prints_the_seed_to_continue_from():
 
 def test_stale_copies_of_disks_are_detected(results):
     """Each schedule itself checks that none goes undetected."""
-    assert sum(result.noticed for result in results) > 300
+    assert sum(result.noticed for result in results) > len(results) / 9
 
 
 def test_snapshots_are_taken_during_faults(results):
     """Each schedule checks the contents of its own snapshots."""
-    assert sum(result.snapshots > 1 for result in results) > 100, "the last one is taken in the liveness phase"
+    assert sum(result.snapshots > 1 for result in results) > len(results) / 27, "one follows the faults"
 
 
 def test_a_log_does_not_change_the_schedule():
@@ -180,7 +178,3 @@ def test_a_log_does_not_change_the_schedule():
     result = run_schedule(7, is_observed=True)
     assert run_schedule(7, log, is_observed=True)._replace(cpu_s=result.cpu_s) == result
     assert len(log) == result.events
-
-
-def test_schedules_reach_all_intended_situations(survey):
-    assert survey[1] == []

@@ -1,8 +1,9 @@
-"""The state of one schedule: disks, processes, the network, the clock, and the random number generator."""
+"""The state of one schedule: disks, processes, the network, the clock, and the random streams."""
 
 import hashlib
 import re
 from ast import literal_eval
+from collections.abc import Mapping
 from datetime import timedelta, timezone
 from math import inf
 from random import Random
@@ -95,7 +96,7 @@ class World:
 
     def __init__(
         self,
-        seed: int,
+        rngs: Mapping[str, Random],
         log: list[str] | None = None,
         *,
         is_observed: bool = False,
@@ -105,14 +106,19 @@ class World:
         has_checkout: bool = False,
         has_own_ledgers: bool = False,
     ) -> None:
-        self.rng = Random(seed)
+        self.rngs = rngs
+        """The random stream of each source of faults and of each setting, by name (randomness.py)."""
         self.is_mixed = is_mixed
         """Whether it has every kind of transaction, limits and windows, or only payments."""
         self.has_opens = has_opens
         """Whether one of the accounts in a mixed world must be opened first."""
         self.has_checkout = has_checkout
         """Whether a mixed world is mostly about payment requests and mandates."""
-        own = self.rng.sample(BANKS, self.rng.choice((1, 1, 2, 3))) if has_own_ledgers else []
+        own = (
+            self.rngs["own ledgers"].sample(BANKS, self.rngs["own ledgers"].choice((1, 1, 2, 3)))
+            if has_own_ledgers
+            else []
+        )
         self.institutions = {name: Institution(name, OPENING_MINOR, self) for name in own}
         """The ledgers of the banks that have their own."""
         self.phase: Phase
@@ -123,10 +129,10 @@ class World:
 
         # Limits of the real code, which are tiny in some worlds.
         capacities = [100_000] * 9 + [2] if is_mixed else [100_000, 100_000, 1]
-        self.capacity = self.rng.choice(capacities)
+        self.capacity = self.rngs["capacity"].choice(capacities)
         """The gateway's limit of payments in flight. ``bank_capacity`` is the limit for each bank."""
-        self.bank_capacity = self.rng.choice(capacities)
-        self.cached_accounts = self.rng.choice([100_000, 100_000, 1])
+        self.bank_capacity = self.rngs["bank_capacity"].choice(capacities)
+        self.cached_accounts = self.rngs["cached_accounts"].choice([100_000, 100_000, 1])
         """How many accounts a bank caches between batches."""
         self._constants: list[tuple[object, str, object]] = []
         """The original values of changed constants, to restore at the end."""
@@ -135,10 +141,9 @@ class World:
         self.limits: tuple[dict[str, UserLimits], dict[str, int]] = {}, {}
         """The users' limits and the banks' caps."""
         self._clear_faults()
-        self.network = Network(self.rng)
-        self.network.is_fifo |= is_replicated and self.rng.random() < 0.3
-        self.has_streams = self.network.is_fifo
+        self.has_streams = rngs["has_streams"].choice((False, True, True) if is_replicated else (False, True))
         """Whether the gateway and the banks talk through their real streams."""
+        self.network = Network(rngs["network"], is_fifo=self.has_streams)
         self.loop = Loop()  # type: ignore[abstract]
 
         self._observe(log, is_observed)
@@ -150,8 +155,8 @@ class World:
         self.copies: dict[str, bytes] = {}
         """The nodes' disks in the middle of the safety phase, if ``is_copied``."""
         try:
-            self._adapt_engine(has_grace=not is_mixed and seed % _GRACE_EVERY == 5)
-            if seed % _SPLIT_EVERY == 4:
+            self._adapt_engine(has_grace=not is_mixed and rngs["grace"].random() < 1 / _GRACE_EVERY)
+            if rngs["split requests"].random() < 1 / _SPLIT_EVERY:
                 self.set_constant(stream, "_MESSAGE_ITEMS_MAX", 1)
             self._start_nodes(is_replicated)
         except BaseException:
@@ -187,7 +192,7 @@ class World:
         """Users who may not be charged."""
 
     def _vary_constants(self) -> None:
-        self.midnight_s = self.rng.choice([1, 3, 40_000]) if self.is_mixed else 0
+        self.midnight_s = self.rngs["midnight_s"].choice([1, 3, 40_000]) if self.is_mixed else 0
         """When the first day ends in the cluster's time zone."""
         # A paid-in account starts below the low limit, which would prevent deposits and settlements.
         low_balance_max = ledger.BALANCE_MAX if self.is_mixed or self.institutions else _LOW_BALANCE_MAX
@@ -200,7 +205,7 @@ class World:
         self.set_constant(accounts_snapshot, "_IDLE_TIMEOUT_S", inf)
         self.set_constant(accounts_snapshot, "_LINGER_S", inf)
         if self.is_mixed:
-            self.set_constant(gateway_batch, "TOTALS_INTERVAL", self.rng.choice([-2, 1, 3]))
+            self.set_constant(gateway_batch, "TOTALS_INTERVAL", self.rngs["TOTALS_INTERVAL"].choice([-2, 1, 3]))
             self.vary(gateway_batch, "RECORDS_PAGE", 2)
         if self.institutions:
             vary_constants(self)
@@ -216,7 +221,7 @@ class World:
         self.set_constant(engine, "process_batch", gateway_batch.process_batch)  # which may be a mutant
         if not has_grace:
             self.set_constant(deadlines, "startup_grace_s", 0)
-        if self.has_streams and self.rng.random() < 0.7:
+        if self.has_streams and self.rngs["pipelining"].random() < 0.7:
             self.set_constant(stream, "_LARGE_MESSAGE_ITEMS", 0)  # so that requests are pipelined
 
     def _start_nodes(self, is_replicated: bool) -> None:
@@ -240,7 +245,7 @@ class World:
     def vary(self, module: ModuleType, name: str, other: int) -> int:
         """Set a constant of the real code to ``other`` in one world out of three; return its value in this one."""
         usual = getattr(module, name)
-        chosen = self.rng.choice([usual, usual, other])
+        chosen = self.rngs[name].choice([usual, usual, other])
         self.set_constant(module, name, chosen)
         return chosen
 
@@ -282,23 +287,33 @@ class World:
 
     # -- random faults ----------------------------------------------------------
 
-    def happens(self, chance: float) -> bool:
-        """Return whether a fault with this probability happens now. None does in the liveness phase."""
-        return self.now_ms < self.faults_end_ms and self.rng.random() < chance
+    def happens(self, source: str, chance: float) -> bool:
+        """Return whether a fault of ``source`` happens now, by ``chance``. None does in the liveness phase."""
+        return self.now_ms < self.faults_end_ms and self.rngs[source].random() < chance
 
     def maybe_crash(self, name: str, where: str) -> None:
         """Crash a process here, with probability ``crash_rate``."""
-        if self.crash_rate and self.rng.random() < self.crash_rate:
+        if self.crash_rate and self.rngs[f"crashes of {name}"].random() < self.crash_rate:
             self.trace("crash", name, where)
             raise Killed
 
     def maybe_arm_crash(self, name: str) -> None:
         """With probability ``crash_rate``, crash a process at some statement of its next transaction."""
         # A shared database outlives the process, and has failures of its own.
-        if self.crash_rate and name not in self.replicas and self.rng.random() < self.crash_rate:
-            statement = self.rng.randrange(9)
+        if (
+            self.crash_rate
+            and name not in self.replicas
+            and self.rngs["torn transactions"].random() < self.crash_rate
+        ):
+            statement = self.rngs["torn transactions"].randrange(9)
             self.trace("arm crash", name, statement)
             self.disks[name].arm(statement)
+
+    def stop_faults(self) -> None:
+        """Stop the crashes, suspensions and failed writes, and end the terms of the deposed leaders."""
+        self.crash_rate = self.suspension_rate = self.write_failure_rate = 0.0
+        for replicas in self.replicas.values():
+            replicas.stop_faults()
 
     # -- processes --------------------------------------------------------------
 
@@ -328,7 +343,7 @@ class World:
             self.end_process(process)
         if self.has_streams:
             self.loop.run_ready()
-            if node == GATEWAY and not self.happens(0.3):
+            if node == GATEWAY and not self.happens("late timers", 0.3):
                 self.loop.fire_timers()
                 for connection in self.gateway.connections.values() if self.gateway else ():
                     connection.check_lingering()
@@ -379,7 +394,11 @@ class World:
     def reach(self, bank: str) -> Bank | None:
         """Return the process that a call to a bank reaches, which may be a deposed one."""
         deposed = self.list_deposed(bank)
-        return self.rng.choice([*deposed, self.banks[bank]]) if deposed else self.banks[bank]
+        return (
+            self.rngs["calls to deposed banks"].choice([*deposed, self.banks[bank]])
+            if deposed
+            else self.banks[bank]
+        )
 
     def break_stream(self, bank: str) -> None:
         """Lose everything in transit on a bank's stream. The gateway notices."""
@@ -434,7 +453,7 @@ class World:
             opened = finish(bank_batch.open_accounts(process.state, _OPENING_MINOR, "INR", self.now_ms * 1000))
             require(not opened, f"I1 {node} opens no account a second time", opened)
         # The gateway may learn of a bank's new leader only later.
-        if node == GATEWAY or not self.list_deposed(node) or self.happens(0.5):
+        if node == GATEWAY or not self.list_deposed(node) or self.happens("late reconnections", 0.5):
             for bank_name in BANKS if node == GATEWAY else (node,):
                 self.open_stream(bank_name)
 
@@ -460,7 +479,7 @@ class World:
             self.observer.client_received(*message.body)
         if receiver is not None:
             getattr(receiver, message.kind)(message)
-            if isinstance(receiver, Process) and self.happens(0.05):
+            if isinstance(receiver, Process) and self.happens("readers", 0.05):
                 receiver.read()
 
 
