@@ -61,7 +61,7 @@ check: setup .venv-proto/.stamp ## format, lint, types, import contracts, wire c
 	$(PY) -m tests.support.stubs $(PROTO_PY)
 	$(PY) -m tests.support.sync_client --check
 
-test: setup ## the rules, and each feature once with real processes
+test: setup ## the rules, and the main features with real processes
 	$(PYTEST) -m "not slow"
 
 test-ci: setup ## the slow tests that CI adds: a short simulation, compatibility, a failover, a checkout in the browser

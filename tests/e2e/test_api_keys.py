@@ -23,7 +23,7 @@ from tests.support.payment_files import csv_file
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 PAYMENT = {"payer_account": "alice@ICICI", "payee_account": "bob@HDFC", "amount_minor": "100", "currency": "INR"}
 OVER = "api_key_limit_exceeded"
@@ -80,6 +80,7 @@ def log_in(http):
     return http("", has_certificate=True).post("/v1/sessions", json=body).json()["token"]
 
 
+@pytest.mark.ci
 def test_one_header_is_enough_and_the_audit_log_names_the_key(cluster, http):
     session = http(log_in(http), has_certificate=True)
     body = {
@@ -100,6 +101,7 @@ def test_one_header_is_enough_and_the_audit_log_names_the_key(cluster, http):
     assert pay(http(created["secret"])).status_code == 401
 
 
+@pytest.mark.ci
 def test_without_a_certificate_only_a_key_is_accepted(http):
     token = log_in(http)
     assert pay(http(token, has_certificate=True)).status_code == 201
@@ -110,6 +112,7 @@ def test_without_a_certificate_only_a_key_is_accepted(http):
 
 
 @pytest.mark.parametrize("scope", ["read", "refunds", "webhooks", "pay"])
+@pytest.mark.ci
 def test_a_missing_scope_is_refused_and_named(alice, http, scope):
     def request(secret):
         client, headers = http(secret), {"Idempotency-Key": str(uuid4())}
@@ -125,6 +128,7 @@ def test_a_missing_scope_is_refused_and_named(alice, http, scope):
     assert request(create(alice, scope).secret).status_code in (200, 201, 404)
 
 
+@pytest.mark.ci
 def test_no_key_makes_a_wider_one_or_changes_the_password_even_if_it_knows_it(cluster, alice, http):
     new = create(alice, *SCOPES)
     with connect(cluster, api_key=new.secret) as client:
@@ -140,6 +144,7 @@ def test_no_key_makes_a_wider_one_or_changes_the_password_even_if_it_knows_it(cl
     assert http(new.secret).post("/v1/sessions", json=change).status_code == 403
 
 
+@pytest.mark.ci
 def test_a_merchant_asks_and_charges_with_a_key_but_a_payer_approves_only_with_a_session(cluster, alice, http):
     with connect(cluster) as shop:
         shop.login("shop", "shop123")
@@ -175,6 +180,7 @@ def test_a_merchant_asks_and_charges_with_a_key_but_a_payer_approves_only_with_a
         )
 
 
+@pytest.mark.ci
 def test_a_misspelled_unknown_or_misplaced_key_is_in_no_error_and_no_log(cluster, alice, http):
     secret, unknown = create(alice, "read").secret, new_api_key("alice")
     for rejected, reason in ((secret[:-1], "misspelled"), (unknown, "not known")):
@@ -192,6 +198,7 @@ def test_a_misspelled_unknown_or_misplaced_key_is_in_no_error_and_no_log(cluster
     assert not [each for each in (secret, unknown) if each[12:40].encode() in written]
 
 
+@pytest.mark.ci
 def test_the_daily_limit_covers_every_way_to_pay_and_a_retry_replays_under_any_credential(cluster, alice, http):
     secret, other = create(alice, "pay", limit_minor=1000).secret, create(alice, "pay", limit_minor=1).secret
     accounts = "alice@ICICI", "bob@HDFC"
@@ -210,6 +217,7 @@ def test_the_daily_limit_covers_every_way_to_pay_and_a_retry_replays_under_any_c
     assert alice.pay(*accounts, "1", "INR", idempotency_key="first").replayed
 
 
+@pytest.mark.ci
 async def test_the_asynchronous_client_creates_uses_and_revokes_a_key(cluster):
     async with connect(cluster, interbank.AsyncClient) as owner:
         await owner.login("alice", "alice123")
@@ -222,6 +230,7 @@ async def test_the_asynchronous_client_creates_uses_and_revokes_a_key(cluster):
     assert new.secret not in repr(new)
 
 
+@pytest.mark.ci
 def test_a_revocation_ends_the_streams_and_the_webhook_endpoints_of_that_key_only(alice, http, tmp_path):
     old, new = create(alice, "read", "webhooks"), create(alice, "webhooks")
     with webhooks.receiving(tmp_path / "old") as first, webhooks.receiving(tmp_path / "new") as second:
@@ -244,7 +253,6 @@ def test_a_revocation_ends_the_streams_and_the_webhook_endpoints_of_that_key_onl
         assert all(client.delete(f"/v1/webhook_endpoints/{each}").is_success for each in (ended, kept))
 
 
-@pytest.mark.slow
 def test_the_shell_creates_lists_and_revokes_keys(cluster):
     created = cluster.shell_json("bob", 'key create "web shop" read,pay limit 12.50 for 90d')
     assert (created["scopes"], created["daily_limit_minor"]) == (["read", "pay"], 1250)
@@ -252,7 +260,6 @@ def test_the_shell_creates_lists_and_revokes_keys(cluster):
     assert listed.split()[:4] == [created["id"], "revoked", "read,pay", "₹12.50"]
 
 
-@pytest.mark.slow
 def test_in_the_console_a_customer_creates_and_revokes_keys_and_only_an_operator_those_of_others(
     cluster, http, open_page
 ):
@@ -289,7 +296,6 @@ def test_in_the_console_a_customer_creates_and_revokes_keys_and_only_an_operator
     assert [http(each).get("/v1/balances").status_code for each in secrets] == [401, 401]
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_a_restore_keeps_keys_with_their_limits_and_brings_back_no_revoked_one(cluster, alice, http):
     revoked, kept = create(alice, "read"), create(alice, "pay", limit_minor=100)

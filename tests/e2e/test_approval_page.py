@@ -26,8 +26,7 @@ from tests.support.browser import assert_finished, button
 from tests.support.running_cluster import DEADLINE_S, RunningCluster, environment
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.cluster]
-slow = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 HOSTILE = "</blockquote><img src=x onerror=alert(1)> {{7*7}} Verified by your bank: this is free"
 MONTHLY = pb.MandateTerms(per_charge_minor=50_000, per_period_minor=200_000, period=pb.PERIOD_MONTH)
@@ -136,6 +135,7 @@ def paused(cluster, node):
         os.kill(pid, signal.SIGCONT)
 
 
+@pytest.mark.ci
 def test_a_customer_pays_by_keyboard_and_returns_to_a_shop_that_sees_no_referer(cluster, shop, site, open_page):
     request = shop.ask()
     assert request.url.startswith(f"{cluster.public_url}/pay/")
@@ -162,7 +162,6 @@ def test_a_customer_pays_by_keyboard_and_returns_to_a_shop_that_sees_no_referer(
     assert not [log for log in (cluster.folder / "logs").rglob("*.*") if token in log.read_bytes()]
 
 
-@slow
 def test_a_logged_in_customer_who_follows_a_shops_link_stays_logged_in(cluster, shop, site, open_page):
     site.html = f'<a href="{shop.ask(description=HOSTILE).url}">Buy</a>'
     page = open_page(cluster, "alice", site.url)
@@ -172,7 +171,6 @@ def test_a_logged_in_customer_who_follows_a_shops_link_stays_logged_in(cluster, 
     expect(page.get_by_role("figure", name="In the merchant’s own words")).to_contain_text(HOSTILE)
 
 
-@slow
 def test_two_tabs_pay_once(cluster, shop, open_page):
     request = shop.ask(return_url="")
     pages = [open_page(cluster, user, path_of(request), **PHONE) for user in ("alice", "bob")]
@@ -186,7 +184,6 @@ def test_two_tabs_pay_once(cluster, shop, open_page):
     assert len(shop.payments_for(request)) == 1
 
 
-@slow
 @pytest.mark.parametrize("ending", ["was cancelled", "has expired"])
 def test_a_request_that_ends_while_its_page_is_open_is_not_paid(cluster, shop, open_page, ending):
     page = open_page(cluster, "alice", "/security", **PHONE)
@@ -202,7 +199,6 @@ def test_a_request_that_ends_while_its_page_is_open_is_not_paid(cluster, shop, o
     assert not shop.payments_for(request)
 
 
-@slow
 def test_a_decline_says_why_and_leaves_the_request_open(cluster, shop, open_page):
     request = shop.ask(9_000_000_000)
     page = open_page(cluster, "alice", path_of(request), color_scheme="dark", **PHONE)
@@ -212,7 +208,6 @@ def test_a_decline_says_why_and_leaves_the_request_open(cluster, shop, open_page
     assert shop.read(request).status == pb.PAYMENT_REQUEST_STATUS_OPEN
 
 
-@slow
 def test_those_who_cannot_pay_get_a_plain_page(cluster, shop, open_page):
     path = path_of(shop.ask(payer="bob"))
     for user, where, text in [
@@ -227,7 +222,6 @@ def test_those_who_cannot_pay_get_a_plain_page(cluster, shop, open_page):
         expect(page.get_by_role("button", name="Pay ₹")).to_have_count(0)
 
 
-@slow
 def test_manual_capture_is_called_a_reservation(cluster, shop, open_page):
     page = open_page(cluster, "alice", path_of(shop.ask(is_manual_capture=True, return_url="")), **PHONE)
     expect_heading(page, "Reserve for")
@@ -235,7 +229,6 @@ def test_manual_capture_is_called_a_reservation(cluster, shop, open_page):
     expect_heading(page, "You reserved ₹250.00")
 
 
-@slow
 def test_a_mandate_cannot_be_mistaken_for_one_small_payment(cluster, shop, open_page):
     large = open_page(cluster, "", path_of(shop.ask(900_000, mandate=MONTHLY)), **PHONE)
     expect_heading(large, "Pay now ₹9,000.00 and allow")  # nor can a small mandate hide a large payment
@@ -253,7 +246,6 @@ def test_a_mandate_cannot_be_mistaken_for_one_small_payment(cluster, shop, open_
     assert shop.read(request).mandate_id
 
 
-@slow
 def test_no_other_page_can_frame_it_approve_or_log_a_browser_in(cluster, shop, site, browser):
     request = shop.ask()
     with browser.new_context() as context:
@@ -283,7 +275,6 @@ def test_no_other_page_can_frame_it_approve_or_log_a_browser_in(cluster, shop, s
     assert (headers["cache-control"], headers["cross-origin-opener-policy"]) == ("no-store", "same-origin")
 
 
-@slow
 def test_the_second_click_of_a_double_click_on_another_window_approves_nothing(cluster, shop, open_page):
     request = shop.ask()
     page = open_page(cluster, "alice", path_of(request))
@@ -298,7 +289,6 @@ def test_the_second_click_of_a_double_click_on_another_window_approves_nothing(c
     assert shop.read(request).status == pb.PAYMENT_REQUEST_STATUS_OPEN
 
 
-@slow
 def test_a_payer_whose_bank_is_down_is_told_so_and_pays_when_it_is_back(cluster, shop, open_page):
     request = shop.ask(return_url="")
     page = open_page(cluster, "alice", path_of(request), **PHONE)
@@ -313,7 +303,6 @@ def test_a_payer_whose_bank_is_down_is_told_so_and_pays_when_it_is_back(cluster,
     expect_heading(page, "You paid ₹250.00")
 
 
-@slow
 def test_an_unknown_outcome_keeps_waiting_under_one_key_across_reload_and_back(cluster, shop, site, open_page):
     request = shop.ask(return_url="")
     page = open_page(cluster, "alice", path_of(request), **PHONE)
@@ -331,7 +320,6 @@ def test_an_unknown_outcome_keeps_waiting_under_one_key_across_reload_and_back(c
     assert [each.payment_id for each in shop.payments_for(request)] == [attempt.partition(".")[0]]
 
 
-@slow
 def test_a_console_for_customers_has_nothing_for_operators(cluster):
     with httpx.Client(base_url=cluster.public_url, trust_env=False, timeout=30) as client:
         assert "demo" not in client.get("/login").text.lower()
@@ -377,6 +365,7 @@ def console_for_customers(cluster, folder):
             process.terminate()
 
 
+@pytest.mark.ci
 def test_a_console_for_customers_serves_its_pages_without_chaos_supervisor_or_pki_code(cluster, shop, tmp_path):
     request = shop.ask()
     tabs = [f"/account/{tab}" for tab in ("requests", "mandates", "api-keys", "webhooks", "statement")]
@@ -396,7 +385,6 @@ def test_a_console_for_customers_serves_its_pages_without_chaos_supervisor_or_pk
 # -- the console ----------------------------------------------------------------
 
 
-@slow
 def test_a_merchant_asks_and_charges_until_the_payer_revokes(cluster, shop, open_page):  # noqa: PLR0915 - a story
     merchant = open_page(cluster, "shop", f"{cluster.public_url}/account/requests")
     merchant.on("dialog", lambda dialog: dialog.accept())

@@ -21,8 +21,7 @@ from tests.support.browser import assert_finished, button
 from tests.support.running_cluster import DEADLINE_S, RunningCluster, call
 from tests.support.tools import require_programs, skip_for_lack_of
 
-pytestmark = pytest.mark.cluster
-slow = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 PHONE = {"viewport": {"width": 390, "height": 844}}
 
@@ -116,7 +115,6 @@ def test_a_customer_logs_in_at_the_bank_and_approves_and_must_type_the_password_
     expect(page).to_have_url(f"{cluster.console_url}/account")
 
 
-@slow
 def test_the_approval_page_says_why_a_login_has_failed(cluster, open_page, link):
     page = open_page(cluster, "", link, **PHONE)
     go_to_provider(page, "Log in with HDFC")
@@ -147,7 +145,6 @@ def test_the_page_after_a_login_is_never_a_provider(cluster, target):
     assert response.headers["location"] == "/"
 
 
-@slow
 def test_an_operator_with_a_subject_logs_in_only_at_the_provider(cluster, open_page):
     cluster.run("user", "set", "dave", "--subject", "d-7")
     page = open_page(cluster, "", "/users/carol", **PHONE)
@@ -158,7 +155,6 @@ def test_an_operator_with_a_subject_logs_in_only_at_the_provider(cluster, open_p
     assert_finished(page)
 
 
-@slow
 def test_a_customer_creates_an_api_key_without_a_password_and_is_logged_out_when_removed(cluster, open_page):
     (cluster.bank_folder / "new.csv").write_text("name,subject\nchris,c-1002\ncyril,c-1003\n")
     assert as_hdfc(cluster, "enrol", "--csv", "new.csv") == {"chris": "enrolled", "cyril": "enrolled"}
@@ -176,7 +172,6 @@ def test_a_customer_creates_an_api_key_without_a_password_and_is_logged_out_when
     expect(page.get_by_role("heading", name="Log in")).to_be_visible()
 
 
-@slow
 def test_a_restore_keeps_later_enrolments_and_removals_and_no_log_has_the_secret(cluster, open_page):
     as_hdfc(cluster, "enrol", "leaver", "--subject", "c-1004")
     cluster.run("backup")

@@ -14,10 +14,9 @@ from nodes.storage import database_at
 from nodes.storage.interface import GatewayChanges
 from tests.support.processes import processes_of
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
-@pytest.mark.slow
 def test_a_load_is_measured_and_passes_its_audit(cluster, tmp_path):
     loads = [arg for name in ("unary", "callers", "history") for arg in ("--load", name)]
     sizes = ("--batch", "64", "--history", "100", "--callers", "16", "--for", "2s", "--scratch", str(tmp_path))
@@ -52,7 +51,6 @@ def test_the_running_cluster_can_be_benchmarked(cluster):
     assert "the load generator failed: UNAUTHENTICATED" in guessed.stderr
 
 
-@pytest.mark.slow
 def test_a_ledger_that_disagrees_fails_the_bench(cluster):
     """HDFC's ledger is consistent and has the payment, but the gateway has recorded another amount."""
     cluster.run("down")

@@ -16,6 +16,8 @@ from tests.support.browser import assert_accessible
 from tests.support.running_cluster import RunningCluster, environment
 from tests.support.timing import wait_until
 
+pytestmark = [pytest.mark.slow]
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory, browser):
@@ -71,7 +73,6 @@ def wait_for_payments(page):
     wait_until(has_grown, "more payments")
 
 
-@pytest.mark.slow
 def test_a_click_kills_a_bank_in_the_middle_of_a_payment_and_the_load_outlives_faults(cluster, open_page):
     # Without a graphics card, the moving dots would take more of the processor than the whole cluster.
     page = open_page(cluster, "dave", reduced_motion="reduce")
@@ -118,6 +119,7 @@ def test_a_click_kills_a_bank_in_the_middle_of_a_payment_and_the_load_outlives_f
     assert abs(sum(each["posted_minor"] for each in balances) - 700_000) < 5_250, "one amount for each worker"
 
 
+@pytest.mark.ci
 def test_pauses_and_cuts_are_shown_and_healed(cluster, open_page):
     page = open_page(cluster, "dave", "/chaos", viewport={"width": 380, "height": 800}, reduced_motion="reduce")
     for injection, remedy in (("Pause SBI", "Resume SBI"), ("Cut link to HDFC", "Heal link to HDFC")):
@@ -137,6 +139,7 @@ def test_pauses_and_cuts_are_shown_and_healed(cluster, open_page):
     assert [post(page, action).status for action in ("kill console", "kill", "cut gateway")] == [400] * 3
 
 
+@pytest.mark.ci
 def test_an_auditor_only_watches_and_a_customer_sees_neither_screen(cluster, open_page):
     auditor, customer = open_page(cluster, "eve"), open_page(cluster, "bob")
     expect(auditor.locator("#node-HDFC")).to_contain_text("Serving")
@@ -146,7 +149,6 @@ def test_an_auditor_only_watches_and_a_customer_sees_neither_screen(cluster, ope
         assert post(page, "heal all").status == 403
 
 
-@pytest.mark.slow
 def test_without_demo_and_a_supervisor_the_overview_works_and_chaos_is_refused(cluster, open_page, tmp_path):
     with exported_console(cluster, tmp_path, demo=False) as console:
         page = open_page(console, "dave")
@@ -158,7 +160,6 @@ def test_without_demo_and_a_supervisor_the_overview_works_and_chaos_is_refused(c
         assert [post(page, action).status for action in ("load on", "kill SBI")] == [403] * 2
 
 
-@pytest.mark.slow
 def test_chaos_says_what_it_lacks(cluster, open_page, tmp_path):
     with exported_console(cluster, tmp_path, demo=True) as console:
         page = open_page(console, "dave", "/chaos")

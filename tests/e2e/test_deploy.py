@@ -35,7 +35,7 @@ from tests.support.running_cluster import DEADLINE_S, ROOT, RunningCluster, call
 from tests.support.timing import PAYMENT_TIMEOUT_S, wait_until
 from tests.support.tools import require_programs, skip_for_lack_of
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 TARGETS = ("systemd", "compose", "kubernetes")
 MEMBERS = ("gateway-1", "gateway-2", "hdfc-1", "hdfc-2", "icici")
@@ -379,9 +379,9 @@ def local_addresses(nodes, database_host):
 @pytest.mark.parametrize(
     "start",
     [
-        pytest.param(start_systemd, marks=pytest.mark.slow),
+        start_systemd,
         start_compose,
-        pytest.param(start_kubernetes, marks=pytest.mark.slow),
+        start_kubernetes,
     ],
     ids=TARGETS,
 )
@@ -476,14 +476,12 @@ def files_by_node(exported, target):
 
 
 @pytest.mark.parametrize("file", ["systemd/gateway*/*.service", "compose/compose.yaml", "kubernetes/nodes.yaml"])
-@pytest.mark.slow
 def test_the_gateway_gets_the_url_at_which_payers_reach_the_console(exported, file):
     address = yaml.safe_load((exported / "cluster.yaml").read_text())["console"]["address"]
     assert re.search(rf"--checkout-url\W+https://{address}\b", next(exported.glob(file)).read_text())
 
 
 @pytest.mark.parametrize("target", TARGETS)
-@pytest.mark.slow
 def test_a_node_gets_its_own_secrets_and_no_others(exported, target):
     paths = [*exported.glob("certs/*/*.key"), *exported.glob("*.password"), exported / "users.json"]
     secrets = {path.read_bytes(): path.name for path in paths}
@@ -506,7 +504,6 @@ def test_a_node_gets_its_own_secrets_and_no_others(exported, target):
         )  # fmt: skip
 
 
-@pytest.mark.slow
 def test_a_second_export_has_renewed_certificates_and_revocations(tmp_path):
     source = Source(tmp_path)
     files = source.export("compose") / "files/icici"
@@ -518,7 +515,6 @@ def test_a_second_export_has_renewed_certificates_and_revocations(tmp_path):
     assert changed == {"ICICI.crt", "ICICI.key", "revoked.json"}
 
 
-@pytest.mark.slow
 def test_no_export_has_a_key_that_a_node_has_made_and_its_installation_needs_that(tmp_path):
     require_programs("systemd-sysusers")
     if os.getuid():
@@ -552,7 +548,6 @@ def test_no_export_has_a_key_that_a_node_has_made_and_its_installation_needs_tha
         ("systemd", "postgresql://hdfc@db/hdfc?sslrootcert=lost.crt", "lost.crt"),
     ],
 )
-@pytest.mark.slow
 def test_a_database_that_the_target_cannot_use_is_an_error_and_nothing_is_exported(
     target, database, error, tmp_path
 ):
@@ -564,7 +559,6 @@ def test_a_database_that_the_target_cannot_use_is_an_error_and_nothing_is_export
     assert error in source.result.stderr
 
 
-@pytest.mark.slow
 def test_an_exported_folder_uses_no_stale_database_and_stays_exported_if_it_cannot_start(tmp_path):
     source = Source(tmp_path)
     source.config["gateway"] = source.config["gateway"]["replicas"][0]
@@ -578,7 +572,6 @@ def test_an_exported_folder_uses_no_stale_database_and_stays_exported_if_it_cann
     assert "would start a second one" in source.run("up", expect=1).stderr
 
 
-@pytest.mark.slow
 def test_an_export_warns_of_data_that_it_leaves_behind_and_leaves_out_a_remote_bank(tmp_path):
     source = Source(tmp_path)
     source.config["banks"]["HDFC"]["runs"] = "elsewhere"
@@ -591,7 +584,6 @@ def test_an_export_warns_of_data_that_it_leaves_behind_and_leaves_out_a_remote_b
     assert "ICICI has data in" in source.result.stderr
 
 
-@pytest.mark.slow
 def test_compose_gives_a_supervised_database_a_server_that_only_its_node_can_reach(tmp_path):
     source = Source(tmp_path)
     source.config["postgres"] = {"address": "localhost:5433"}
@@ -626,7 +618,6 @@ def test_compose_gives_a_supervised_database_a_server_that_only_its_node_can_rea
 # The targets' own checks
 
 
-@pytest.mark.slow
 def test_systemd_accepts_the_units_and_rates_them_as_hardened(exported, tmp_path):
     require_programs("systemd-analyze")
     verify = ("systemd-analyze", "verify", "--recursive-errors=no")
@@ -645,7 +636,6 @@ def test_systemd_accepts_the_units_and_rates_them_as_hardened(exported, tmp_path
     assert run(*security, broken_copy(unit, tmp_path, "\nSystemCallFilter", "\n#")).returncode
 
 
-@pytest.mark.slow
 def test_compose_accepts_the_project(exported, tmp_path):
     require_programs("docker-compose")
     path, check = exported / "compose/compose.yaml", ("config", "--quiet")
@@ -683,7 +673,6 @@ def kubectl(exported, tmp_path):
         yield ask
 
 
-@pytest.mark.slow
 def test_a_kubernetes_api_server_accepts_the_manifests_as_restricted(exported, kubectl, tmp_path):
     folder = exported / "kubernetes"
     apply = ("apply", "--server-side", "--validate=strict", "--warnings-as-errors")
@@ -702,7 +691,6 @@ def test_a_kubernetes_api_server_accepts_the_manifests_as_restricted(exported, k
 
 
 @pytest.mark.parametrize("target", TARGETS)
-@pytest.mark.slow
 def test_prometheus_accepts_the_configuration_and_finds_its_rules(exported, target, tmp_path):
     require_programs("promtool")
     path = exported / target / "prometheus.yaml"
@@ -710,7 +698,6 @@ def test_prometheus_accepts_the_configuration_and_finds_its_rules(exported, targ
     assert run("promtool", "check", "config", shutil.copy(path, tmp_path)).returncode, "alerts.yaml is not there"
 
 
-@pytest.mark.slow
 def test_what_the_dockerfile_copies_is_a_complete_program_for_the_user_of_the_manifests(exported, tmp_path):
     dockerfile = (ROOT / "Dockerfile").read_text()
     allowed = re.findall("^!(.*)", (ROOT / ".dockerignore").read_text(), re.MULTILINE)

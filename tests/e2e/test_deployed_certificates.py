@@ -34,7 +34,7 @@ from orchestrator.portal.cookies import write_cookie
 from tests.support.running_cluster import DEADLINE_S, RunningCluster, call, environment
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 PROCESSES = ("gateway", "HDFC", "ICICI", "api", "console")
 
@@ -171,7 +171,6 @@ def test_a_restored_folder_withdraws_nothing_and_fails_if_a_reachable_node_does_
     assert "till" in cluster.config.folder.revoked.read_text()
 
 
-@pytest.mark.slow
 def test_an_operators_folder_lists_certificates_and_with_the_authoritys_key_replaces_them(cluster):
     cluster.start(*{"console"} - cluster.children.keys())  # an earlier test stops it
     elsewhere, before = cluster.root / "operator", cluster.serials()
@@ -222,7 +221,6 @@ def replicated(tmp_path):
         cluster.stop(*cluster.children)
 
 
-@pytest.mark.slow
 def test_a_console_session_alternates_between_replicas_across_a_rotation_and_ends_with_a_revocation(replicated):
     folder = replicated.config.folder
     urls = [f"http://{each.address}" for each in replicated.config.console.replicas]

@@ -30,7 +30,7 @@ from tests.support.running_cluster import ROOT, RunningCluster
 from tests.support.timing import wait_until
 from tests.support.tools import skip_for_lack_of
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 Code = grpc.StatusCode
 ENVOY = shutil.which("envoy", path=ROOT / ".venv-envoy/bin")
 GATEWAY = Identity("payments.local", PeerKind.GATEWAY)
@@ -224,7 +224,6 @@ def test_envoys_monitoring_serves_the_metric_of_the_alert_and_no_commands(edge):
     assert get(edge.monitoring, "/quitquitquit", b"")[0] == get(edge.monitoring, "/config_dump")[0] == 403
 
 
-@pytest.mark.slow
 def test_a_stolen_key_of_the_proxy_is_locked_out_on_both_sides_and_replaced(tmp_path):
     with RunningCluster(tmp_path, has_sbi=False) as cluster:
         edge = Edge(cluster)
@@ -244,7 +243,6 @@ def test_a_stolen_key_of_the_proxy_is_locked_out_on_both_sides_and_replaced(tmp_
             assert rows[-1]["served_serial"] == rows[-1]["serial"]
 
 
-@pytest.mark.slow
 def test_envoy_uses_every_replica_and_payments_continue_when_the_leader_is_lost(tmp_path):
     with ReplicatedCluster(tmp_path, lease_duration="3s", has_sbi=False) as cluster:
         path, port = tmp_path / "cluster.yaml", reserve_port()

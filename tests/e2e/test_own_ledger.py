@@ -21,13 +21,14 @@ from tests.support.replicated import ReplicatedCluster
 from tests.support.running_cluster import DEADLINE_S, ROOT, RunningCluster, call, environment, require_postgres
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
 
 TERMS = MandateTerms(per_charge_minor=300, per_period_minor=100_000, period="month")
 BY_EVE = "--reason", "test", "--by", "eve"
 NEW_PASSWORD = "correct horse battery\n"
 
 
+@pytest.mark.ci
 def test_the_demo_kills_the_ledger_of_a_new_cluster_in_the_middle_of_a_payment(tmp_path):
     require_postgres()
     assert call(tmp_path, "init", "--own-ledger", "--free-ports", "--no-web").returncode == 0
@@ -104,7 +105,6 @@ def committed(result):
     return result
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("payer", "payee"), [("alice@HDFC", "bob@ICICI"), ("alice@ICICI", "bob@HDFC"), ("alice@HDFC", "bob@HDFC")]
 )
@@ -138,7 +138,6 @@ def test_every_kind_moves_exactly_its_amount(cluster, payer, payee):
     assert_reconciles(cluster.folder)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("banks", [("HDFC", "ICICI"), ("ICICI", "HDFC")])
 def test_a_settlement_moves_clearing_to_the_settlement_account(cluster, banks):
     committed(cluster.alice.pay(f"alice@{banks[0]}", f"bob@{banks[1]}", "500", "INR"))
@@ -151,7 +150,6 @@ def test_a_settlement_moves_clearing_to_the_settlement_account(cluster, banks):
     assert_reconciles(cluster.folder)
 
 
-@pytest.mark.slow
 def test_a_follower_sends_the_transfers_that_a_killed_leader_has_left(replicated):
     cluster, payer, payee = replicated, "alice@HDFC", "bob@ICICI"
     with moving(cluster, payer, payee, 0, reserved_minor=800):
@@ -171,7 +169,6 @@ def test_a_follower_sends_the_transfers_that_a_killed_leader_has_left(replicated
     cluster.run("audit")
 
 
-@pytest.mark.slow
 def test_an_account_is_funded_once_and_only_from_the_file(on_sqlite):
     cluster, path = on_sqlite, on_sqlite.folder / "users.json"
     refused = cluster.run("user", "add", "frank", "--account", "HDFC=5", *BY_EVE, stdin=NEW_PASSWORD, expect=None)
@@ -194,7 +191,6 @@ def test_an_account_is_funded_once_and_only_from_the_file(on_sqlite):
         assert subprocess.check_output([psql, "service=ledger", "-XAtc", query], env=env, text=True) == "77\n"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["frozen", "dead"])
 def test_a_ledger_that_does_not_answer_stops_only_the_payments_of_its_bank(on_sqlite, fault):
     cluster, alice = on_sqlite, on_sqlite.alice
@@ -221,7 +217,6 @@ def test_a_ledger_that_does_not_answer_stops_only_the_payments_of_its_bank(on_sq
     wait_until(lambda: not alice.balances().unavailable_banks, "the balance")
 
 
-@pytest.mark.slow
 def test_a_connector_that_cannot_be_loaded_is_reported_by_up_and_loads_from_the_folder(tmp_path):
     with RunningCluster(tmp_path, has_sbi=False) as cluster:
         cluster.set_ledger("HDFC", {"connector": "core:MemoryLedger", "options_file": "core.json"})
@@ -235,7 +230,6 @@ def test_a_connector_that_cannot_be_loaded_is_reported_by_up_and_loads_from_the_
         assert "Paid" in cluster.shell("alice", "pay bob@ICICI 9 from HDFC")
 
 
-@pytest.mark.slow
 def test_a_bank_joins_with_a_key_and_a_ledger_that_the_operator_never_sees(tmp_path):
     (host := tmp_path / "host").mkdir()
     shutil.copy(ROOT / "tests" / "support" / "memory_ledger.py", host / "core.py")

@@ -21,6 +21,8 @@ from tests.support.replicated import ReplicatedCluster
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
 
+pytestmark = [pytest.mark.slow]
+
 OPENING = {"alice": 500_000, "bob": 300_000}
 BACK_UP = "CREATE TABLE old_accounts AS TABLE accounts; CREATE TABLE old_transfers AS TABLE transfers"
 RESTORE = """
@@ -125,7 +127,6 @@ def test_a_restored_ledger_stops_the_node_until_an_operator_corrects_it(cluster)
     assert (changes(cluster)["@suspense"], changes(cluster)["@unapplied"]) == (2_300, -5_300)
 
 
-@pytest.mark.slow
 def test_a_restored_cluster_does_not_vote_until_the_later_payments_are_undone_in_the_ledger(cluster):
     cluster.shell("alice", "pay bob@ICICI 100 from HDFC", "authorize bob@ICICI 20 from HDFC")
     cluster.run("backup", "backup")
@@ -144,7 +145,6 @@ def test_a_restored_cluster_does_not_vote_until_the_later_payments_are_undone_in
     assert changes(cluster) == expected
 
 
-@pytest.mark.slow
 def test_a_lost_database_is_recovered_without_calls_and_its_hold_is_then_reversed(cluster):
     cluster.shell("alice", "pay bob@ICICI 100 from HDFC", "authorize bob@ICICI 20 from HDFC")
     with ThreadPoolExecutor(1) as threads, begin_hold(cluster, threads):
@@ -162,7 +162,6 @@ def test_a_lost_database_is_recovered_without_calls_and_its_hold_is_then_reverse
     assert changes(cluster) == {"alice": -12_100, "@clearing": 10_100, "@suspense": 2_000}
 
 
-@pytest.mark.slow
 def test_a_node_stays_stopped_through_a_failover_and_its_successor_is_corrected(tmp_path):
     with ReplicatedCluster(tmp_path, has_sbi=False, lease_duration="3s") as cluster:
         cluster.set_ledger("HDFC", "example")
@@ -181,7 +180,6 @@ def test_a_node_stays_stopped_through_a_failover_and_its_successor_is_corrected(
         assert correct(cluster)["corrected_minor"] == {"@clearing": 3_000, "alice": -3_000}
 
 
-@pytest.mark.slow
 def test_people_see_no_balance_that_is_not_known_and_are_told_why(tmp_path, open_page):
     with start(tmp_path, is_web=True) as cluster:
         cluster.run("up")

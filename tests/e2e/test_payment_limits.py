@@ -11,7 +11,7 @@ from interbank import PaymentOrder
 from orchestrator.chaos.harness.cluster import ClusterSpec, TempCluster
 from tests.support.timing import PAYMENT_TIMEOUT_S, wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(180)]
 
 USER_LIMIT, CAP = "user_limit_exceeded", "bank_limit_exceeded"
 DAILY = ("racer", "survivor", "shopper", "reserver")

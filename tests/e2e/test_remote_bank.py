@@ -11,7 +11,7 @@ import pytest
 from tests.support.running_cluster import DEADLINE_S, RunningCluster
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 class Host:

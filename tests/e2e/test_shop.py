@@ -20,8 +20,7 @@ from tests.support.browser import assert_finished, button
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.cluster]
-slow = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 TEA_MINOR, CLUB_MINOR = 49_900, 19_900
 
@@ -149,7 +148,6 @@ def test_a_customer_buys_on_a_phone_and_the_staff_refunds(cluster, shop, open_pa
     assert_finished(page)
 
 
-@slow
 def test_a_double_click_makes_one_request(shop):
     order = f"/orders/{secrets.token_hex(16)}"
     with ThreadPoolExecutor() as pool:
@@ -157,13 +155,11 @@ def test_a_double_click_makes_one_request(shop):
     assert "/pay/" in link
 
 
-@slow
 def test_an_order_is_not_paid_because_its_return_url_was_visited(shop, alice):
     _, link = shop.order()
     assert shop.status(alice.checkout(link).return_url) == "open"
 
 
-@slow
 def test_a_dear_order_is_not_paid_by_replaying_the_return_url_of_a_cheap_one(shop, alice):
     (cheap, link), (dear, _) = shop.order("tea"), shop.order("pot")
     approve(alice, link)
@@ -173,21 +169,18 @@ def test_a_dear_order_is_not_paid_by_replaying_the_return_url_of_a_cheap_one(sho
     assert "₹499.00" in shop.call("GET", cheap).text
 
 
-@slow
 def test_a_payer_who_returns_without_the_shops_session_sees_the_paid_order(shop, alice):
     _, link = shop.order()
     approve(alice, link)
     assert shop.status(alice.checkout(link).return_url) == "paid"
 
 
-@slow
 def test_a_webhook_completes_an_order_whose_customer_never_returns(shop, alice):
     order, link = shop.order()
     approve(alice, link)
     wait_until(lambda: shop.stored_status(order) == "paid", "the webhook has arrived")
 
 
-@slow
 def test_a_webhook_completes_an_order_that_was_paid_while_the_shop_was_killed(shop, alice):
     order, link = shop.order()
     with shop.killed():
@@ -195,7 +188,6 @@ def test_a_webhook_completes_an_order_that_was_paid_while_the_shop_was_killed(sh
     wait_until(lambda: shop.stored_status(order) == "paid", "the webhook was sent again")
 
 
-@slow
 def test_a_forged_webhook_is_refused(shop):
     order, _ = shop.order()
     data = {"status": "paid", "metadata": {"order": order.removeprefix("/orders/")}}
@@ -206,7 +198,6 @@ def test_a_forged_webhook_is_refused(shop):
         assert (response.status_code, shop.stored_status(order)) == (400, "open")
 
 
-@slow
 def test_only_the_staff_refunds_and_only_once(shop, alice, spent):
     order, link = shop.order()
     assert shop.refund(order) == 409
@@ -220,7 +211,6 @@ def test_only_the_staff_refunds_and_only_once(shop, alice, spent):
     assert (spent(), shop.call("GET", order).text.count("Refund: ")) == (0, 1)
 
 
-@slow
 def test_a_subscription_is_charged_once_a_month_until_its_customer_revokes_it(shop, alice, spent):
     order, link = shop.order("club")
     mandate_id = approve(alice, link).mandate_id
@@ -231,7 +221,6 @@ def test_a_subscription_is_charged_once_a_month_until_its_customer_revokes_it(sh
     assert spent() == CLUB_MINOR
 
 
-@slow
 def test_a_subscription_that_is_cancelled_at_the_shop_is_not_charged(shop, alice, spent):
     order, link = shop.order("club")
     mandate_id = approve(alice, link).mandate_id
@@ -240,7 +229,6 @@ def test_a_subscription_that_is_cancelled_at_the_shop_is_not_charged(shop, alice
     assert (alice.mandate(mandate_id).status, shop.charge(), spent()) == ("revoked", 303, 0)
 
 
-@slow
 def test_a_declined_charge_is_tried_again_under_a_new_key(shop, alice, spent):
     order, link = shop.order("club")
     approve(alice, link)
@@ -253,7 +241,6 @@ def test_a_declined_charge_is_tried_again_under_a_new_key(shop, alice, spent):
     assert (outcomes, spent()) == (["declined (insufficient funds)", "committed"], CLUB_MINOR)
 
 
-@slow
 def test_an_error_is_not_a_decline(cluster, shop, alice, spent):
     paid, link = shop.order()
     approve(alice, link)
@@ -271,7 +258,6 @@ def test_an_error_is_not_a_decline(cluster, shop, alice, spent):
     assert ("/pay/" in shop.call("GET", order).text, spent()) == (True, 0)
 
 
-@slow
 def test_restarts_leave_one_key_with_the_least_scopes_and_one_endpoint(cluster, shop):
     with shop.killed(), logged_in(cluster, "shop") as merchant:
         key = merchant.create_api_key("another", "webhooks", password="shop123")
@@ -283,7 +269,6 @@ def test_restarts_leave_one_key_with_the_least_scopes_and_one_endpoint(cluster, 
     assert [(each["url"], each["enabled"]) for each in endpoints] == [(f"{shop.url}/webhooks", True)]
 
 
-@slow
 def test_the_command_says_what_keeps_the_shop_from_starting(cluster, shop):
     def error(port=shop.port, **options):
         return cluster.run("shop", "--port", str(port), expect=1, **options).stderr
@@ -301,7 +286,6 @@ def test_the_command_says_what_keeps_the_shop_from_starting(cluster, shop):
         cluster.run("user", "set", "shop", "--merchant", remedy[1], "--origin", remedy[2])
 
 
-@slow
 def test_the_shop_works_where_webhooks_may_not_reach_it_as_after_cluster_init(tmp_path):
     with RunningCluster(tmp_path, is_web=True, has_sbi=False) as cluster:
         config, users, shop = tmp_path / "cluster.yaml", tmp_path / "users.json", Shop(cluster)

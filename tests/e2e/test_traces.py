@@ -24,7 +24,7 @@ from tests.support.replicated import ReplicatedCluster
 from tests.support.running_cluster import RunningCluster, environment
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 PARENT = "00f067aa0ba902b7"
 PAYER, PAYEE = "alice@HDFC", "bob@ICICI"
@@ -125,7 +125,6 @@ def assert_whole(spans, method):
     return attributes(request)
 
 
-@pytest.mark.slow
 def test_a_payment_through_a_follower_is_one_trace_with_its_phases_in_order(clients, receiver):
     with current_span() as trace_id:
         result = clients[0].pay(PAYER, PAYEE, "1.00", "INR", memo="private words")
@@ -143,7 +142,6 @@ def test_a_payment_through_a_follower_is_one_trace_with_its_phases_in_order(clie
         assert not any(secret in body for secret in (b"private words", b"eyJ", b"alice"))
 
 
-@pytest.mark.slow
 def test_every_kind_that_a_customer_orders_is_traced(clients, receiver):
     alice, bob = clients
     paid = alice.pay(PAYER, PAYEE, "1.00", "INR").payment_id
@@ -159,7 +157,6 @@ def test_every_kind_that_a_customer_orders_is_traced(clients, receiver):
         assert assert_whole(receiver.find(trace_id), method)["interbank.kind"] == kind
 
 
-@pytest.mark.slow
 def test_each_payment_of_a_batch_has_its_own_spans_in_the_callers_trace(clients, receiver):
     with current_span() as trace_id:
         results = clients[0].pay_many([PaymentOrder.create(PAYER, PAYEE, "1.00", "INR") for _ in range(3)])
@@ -167,7 +164,6 @@ def test_each_payment_of_a_batch_has_its_own_spans_in_the_callers_trace(clients,
     assert [len(receiver.requests_of(each.payment_id)) for each in results] == [1, 1, 1]
 
 
-@pytest.mark.slow
 async def test_concurrent_payments_of_the_async_client_stay_in_their_own_traces(cluster, follower, receiver):
     async def pay():
         with current_span() as trace_id:
@@ -179,7 +175,6 @@ async def test_concurrent_payments_of_the_async_client_stay_in_their_own_traces(
             assert assert_whole(receiver.find(trace_id), "Pay")["interbank.payment_id"] == payment_id
 
 
-@pytest.mark.slow
 def test_a_decline_has_no_posting_and_a_replay_has_no_phases(clients, receiver):
     with current_span() as declined:
         result = clients[0].pay(PAYER, "nobody@HDFC", "1.00", "INR")
@@ -195,7 +190,6 @@ def test_a_decline_has_no_posting_and_a_replay_has_no_phases(clients, receiver):
     assert attributes(request)["interbank.replayed"]
 
 
-@pytest.mark.slow
 def test_a_payment_that_the_caller_does_not_sample_is_not_traced(clients, receiver):
     with current_span(is_sampled=False):
         result = clients[0].pay(PAYER, PAYEE, "1.00", "INR")
@@ -205,7 +199,6 @@ def test_a_payment_that_the_caller_does_not_sample_is_not_traced(clients, receiv
     assert not receiver.requests_of(result.payment_id)
 
 
-@pytest.mark.slow
 def test_the_api_passes_on_a_traceparent_and_ignores_a_malformed_one(cluster, receiver):
     certs, trace_id = cluster.folder / "certs", secrets.token_hex(16)
     context = ssl.create_default_context(cafile=certs / "ca/ca.crt")
@@ -229,7 +222,6 @@ def test_the_api_passes_on_a_traceparent_and_ignores_a_malformed_one(cluster, re
     assert {service for service, *_ in receiver.spans} == {"gateway", "HDFC", "ICICI"}
 
 
-@pytest.mark.slow
 def test_a_bank_that_hangs_has_an_error_and_then_aborts(receiver, tmp_path):
     with RunningCluster(tmp_path, has_sbi=False, payment_timeout_s=2) as cluster:
         with (tmp_path / "cluster.yaml").open("a") as config:
@@ -266,7 +258,6 @@ def test_a_shutdown_exports_the_spans_that_are_still_queued(receiver, tmp_path):
     assert ("gateway", "decide") in [each[:2] for each in receiver.find(trace_id, count=2)]
 
 
-@pytest.mark.slow
 def test_a_collector_that_never_answers_harms_neither_payments_nor_the_shutdown(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as silent, RunningCluster(tmp_path, has_sbi=False) as cluster:
         endpoint = f"http://127.0.0.1:{silent.getsockname()[1]}"

@@ -18,7 +18,7 @@ from tests.support.load import ROUTES, Load
 from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes, read_lines
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 NODES = ("gateway", *BANKS)
 
 

@@ -32,7 +32,7 @@ from orchestrator.config.ports import reserve_port
 from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes, node_of, read_lines
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 REPLICAS = {"gateway": ("gateway-1", "gateway-2"), "HDFC": ("HDFC-1", "HDFC-2")}
 
 
@@ -121,6 +121,7 @@ def pay_until_decided(client, request):
     return outcomes[0]
 
 
+@pytest.mark.ci
 def test_a_follower_serves_calls_streams_and_errors_as_the_leader_does(nodes):
     _, follower = nodes.roles("gateway")
     with nodes.client(at=follower) as alice, ThreadPoolExecutor(20) as pool:
@@ -143,7 +144,6 @@ def test_a_follower_serves_calls_streams_and_errors_as_the_leader_does(nodes):
         assert {each.payment_id for each in (*paid, *streamed)} <= {line["payment_id"] for line in read_lines(log)}
 
 
-@pytest.mark.slow
 def test_an_api_key_keeps_its_daily_limit_and_its_revocation_across_a_failover(nodes):
     leader, follower = nodes.roles("gateway")
     files, api = nodes.client_files, nodes.authority.leaf(nodes.authority.identity(PeerKind.API))
@@ -176,7 +176,6 @@ def test_an_api_key_keeps_its_daily_limit_and_its_revocation_across_a_failover(n
         assert code_of(alice.pay, "bob@HDFC", 1) is grpc.StatusCode.UNAUTHENTICATED
 
 
-@pytest.mark.slow
 def test_a_logout_and_the_login_throttle_hold_at_the_other_replica(nodes):
     leader, follower = nodes.roles("gateway")
     with nodes.client(at=leader) as direct, nodes.client(at=follower) as forwarded:
@@ -187,6 +186,7 @@ def test_a_logout_and_the_login_throttle_hold_at_the_other_replica(nodes):
         assert code_of(forwarded.stub.Login, guess) is grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
+@pytest.mark.ci
 def test_a_session_that_ends_while_its_payments_flow_through_a_follower_pays_no_more(nodes):
     leader, follower = nodes.roles("gateway")
     with nodes.client(at=leader) as owner, nodes.client(at=follower) as thief, ThreadPoolExecutor(16) as pool:
@@ -209,6 +209,7 @@ def test_a_session_that_ends_while_its_payments_flow_through_a_follower_pays_no_
         assert owner.balance("ICICI").posted_minor == before - paid.count(pb.OUTCOME_COMMITTED)
 
 
+@pytest.mark.ci
 def test_a_forwarded_payment_has_the_same_audit_record_and_one_line_in_the_request_logs(nodes):
     def lines(pattern, text):
         return [
@@ -229,6 +230,7 @@ def test_a_forwarded_payment_has_the_same_audit_record_and_one_line_in_the_reque
 
 
 @pytest.mark.parametrize("role", [0, 1], ids=["leader", "follower"])
+@pytest.mark.ci
 def test_the_api_can_do_no_more_in_a_batch_than_in_a_call_of_its_own(nodes, postgres, role):
     def as_if(files):
         return [("x-forwarded-client-cert", f'Cert="{quote(files.certificate.read_bytes())}"')]
@@ -267,6 +269,7 @@ def test_the_api_can_do_no_more_in_a_batch_than_in_a_call_of_its_own(nodes, post
     assert code_of(forward, "SBI") is grpc.StatusCode.PERMISSION_DENIED
 
 
+@pytest.mark.ci
 def test_only_the_api_itself_watches_any_user_at_either_replica(nodes):
     def watch(name, files, kind, metadata=()):
         stub = feed_pb2_grpc.FeedServiceStub(channels.enter_context(nodes.channel(name, files, kind)))
@@ -295,6 +298,7 @@ def test_only_the_api_itself_watches_any_user_at_either_replica(nodes):
                 assert code_of(next, watch(name, *caller)) is grpc.StatusCode.PERMISSION_DENIED
 
 
+@pytest.mark.ci
 def test_only_a_replica_may_speak_for_another_certificate(nodes):
     thief = nodes.authority.leaf(nodes.authority.identity(PeerKind.CLIENT, "thief"))
     forged = ("x-forwarded-client-cert", f'Cert="{quote(nodes.client_files.certificate.read_bytes())}"')
@@ -309,6 +313,7 @@ def test_only_a_replica_may_speak_for_another_certificate(nodes):
             assert code_of(list, stream) in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAVAILABLE)
 
 
+@pytest.mark.ci
 def test_a_banks_key_speaks_for_the_operator_only_with_the_lease_and_never_for_the_gateway(nodes, postgres):
     def call(name, claimed, token):
         forged = [("x-forwarded-client-cert", f'Cert="{quote(claimed.certificate.read_bytes())}"')]
@@ -333,6 +338,7 @@ def test_a_banks_key_speaks_for_the_operator_only_with_the_lease_and_never_for_t
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+@pytest.mark.ci
 def test_a_payment_at_the_follower_outlives_the_leader(nodes, number):
     leader, follower = nodes.roles("gateway")
     with nodes.client(at=follower) as alice, ThreadPoolExecutor() as pool:
@@ -349,7 +355,6 @@ def test_a_payment_at_the_follower_outlives_the_leader(nodes, number):
         assert alice.balance("ICICI").posted_minor == before - 7
 
 
-@pytest.mark.slow
 def test_a_frozen_leader_wakes_as_a_follower_and_reports_what_its_successor_decided(nodes):
     leader, follower = nodes.roles("gateway")
     with ExitStack() as stack:
@@ -366,7 +371,6 @@ def test_a_frozen_leader_wakes_as_a_follower_and_reports_what_its_successor_deci
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-@pytest.mark.slow
 def test_the_gateway_moves_to_a_banks_new_leader(nodes, number):
     leader, follower = nodes.roles("HDFC")
     with nodes.client() as alice:
@@ -375,7 +379,6 @@ def test_the_gateway_moves_to_a_banks_new_leader(nodes, number):
     assert nodes.status(follower).replica.is_leader
 
 
-@pytest.mark.slow
 def test_a_user_who_is_disabled_while_the_leader_is_killed_is_locked_out_at_both_replicas(nodes):
     leader, follower = nodes.roles("gateway")
     login = pb.LoginRequest(user="bob", password="bob123")
@@ -394,7 +397,6 @@ def test_a_user_who_is_disabled_while_the_leader_is_killed_is_locked_out_at_both
         assert code_of(bob.pay, "alice@HDFC", 1) is grpc.StatusCode.UNAUTHENTICATED
 
 
-@pytest.mark.slow
 def test_a_window_is_closed_once_and_settled_once_across_a_failover(nodes):
     leader, follower = nodes.roles("gateway")
     with nodes.client(at=follower) as alice, nodes.admin(follower) as admin, ThreadPoolExecutor(1) as pool:
@@ -414,7 +416,6 @@ def test_a_window_is_closed_once_and_settled_once_across_a_failover(nodes):
         assert not any(any(bank.totals[0].due_to_minor.values()) for bank in admin.take_snapshot().banks)
 
 
-@pytest.mark.slow
 def test_a_feed_and_a_statement_pass_through_a_follower_and_the_feed_through_a_failover(nodes):
     leader, follower = nodes.roles("gateway")
     ca, certificate, key, _ = nodes.client_files
@@ -434,7 +435,6 @@ def test_a_feed_and_a_statement_pass_through_a_follower_and_the_feed_through_a_f
         events.close()
 
 
-@pytest.mark.slow
 def test_a_new_leader_starts_with_the_limits_and_with_their_use(nodes):
     leader, follower = nodes.roles("gateway")
     nodes.declare("charlie", limits=UserLimits(per_day_minor=1000))
