@@ -15,7 +15,7 @@ COMPILE = uv pip compile --universal --generate-hashes --python-version 3.11 --n
 .PHONY: help setup check test test-ci test-all test-tools simulate mutants power-loss torture soak handshakes bench-peers bench-against bench-history bench-console matrix coverage proto lock wheel clean login-timing fuzz fuzz-guided
 
 help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-19s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: .venv/.stamp-dev ## create .venv with everything for development
 
@@ -195,8 +195,8 @@ sync-client: setup ## regenerate the blocking client's operations from client/in
 	$(PY) -m tests.support.sync_client
 
 .PHONY: record-formats
-record-formats: setup .venv-proto/.stamp ## record a release's wire and file formats; VERSION=1.1; needs PostgreSQL
-	$(PY) -m tests.compatibility.recording .venv-proto/bin/buf $(or $(VERSION),$(error name the release, as in VERSION=1.1))
+record-formats: setup .venv-proto/.stamp ## record a release's wire and file formats; VERSION=1.2; needs PostgreSQL
+	$(PY) -m tests.compatibility.recording .venv-proto/bin/buf $(or $(VERSION),$(error name the release, as in VERSION=1.2))
 
 lock: ## pin changed requirements, or with NEWEST=1 upgrade all; needs uv
 	$(COMPILE) pyproject.toml -o requirements/runtime.txt
