@@ -88,6 +88,7 @@ class GatewayClient:
         keys = [key_to_proto(hold) for hold in holds[start : start + INQUIRY_MAX]]
         self._inquiry_offset = start + len(keys)
         failpoint("bank.inquiry.before-send")
+        revoked = self._server.tls.revoked
         stub = await self._stub()
         try:
             response = await stub.GetDecisions(
@@ -96,6 +97,8 @@ class GatewayClient:
         except (grpc.aio.AioRpcError, ConnectionError) as error:
             raise self._record_failure(error) from error
         failpoint("bank.inquiry.after-response")
+        if self._server.tls.revoked != revoked:
+            return len(keys), 0  # The responder may have been revoked. The next inquiry uses a new channel.
         try:
             self._engine.receive_decisions(response.decisions)
         except ProtocolError as error:

@@ -8,7 +8,6 @@ from typing import Protocol
 
 import grpc
 
-from interbank.deadlines import deadlines
 from interbank.names import Identity, PeerKind
 from interbank.tls import NO_REVOCATIONS, CertificateError, Tls, dial
 from interbank.v1 import certificate_pb2 as pb
@@ -20,6 +19,8 @@ from nodes.security.certificate_store import CertificateStore, StoreConflict
 from nodes.security.proofs import prove
 
 _EXCHANGE_INTERVAL_S = 5.0
+_EXCHANGE_TIMEOUT_S = 5.0
+"""This does not grow with the payment timeout, because an unreachable replica delays the next exchange."""
 
 
 class TlsServer(Protocol):
@@ -90,14 +91,14 @@ class CertificateService(certificate_pb2_grpc.CertificateServiceServicer):
             async with dial(address, tls, gateway) as channel:
                 stub = certificate_pb2_grpc.CertificateServiceStub(guard_channel(channel, gateway))
                 theirs = await stub.GetCertificate(
-                    pb.GetCertificateRequest(), timeout=deadlines.call_s, wait_for_ready=True
+                    pb.GetCertificateRequest(), timeout=_EXCHANGE_TIMEOUT_S, wait_for_ready=True
                 )
                 for newest in theirs.revocation_lists[:1]:
                     with suppress(RpcError):  # ours is newer
                         self._accept(newest)
                 if (ours := self._lists()) and ours[0] not in theirs.revocation_lists:
                     update = pb.UpdateRevocationsRequest(revocation_list=ours[0])
-                    await stub.UpdateRevocations(update, timeout=deadlines.call_s)
+                    await stub.UpdateRevocations(update, timeout=_EXCHANGE_TIMEOUT_S)
 
     def _lists(self) -> list[bytes]:
         with _as_rpc_errors():

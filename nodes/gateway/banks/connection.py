@@ -14,6 +14,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from traceback import clear_frames
 from typing import Protocol, TypeVar
+from weakref import WeakSet
 
 import grpc
 from tenacity import AsyncRetrying, retry_if_exception_type, wait_exponential, wait_fixed, wait_random_exponential
@@ -100,6 +101,8 @@ class BankConnection:
         self._token_keys = token_keys
         self._epoch = epoch
         self._stream: BankStream | None = None
+        self._streams: WeakSet[BankStream] = WeakSet()
+        """The current stream, and those that are still opening or draining."""
         self._scope: asyncio.Timeout | None = None
         self._dial_requested = asyncio.Event()
         self._renewal_requested = asyncio.Event()
@@ -135,22 +138,19 @@ class BankConnection:
     def renew(self, within_s: float | None = None) -> None:
         """Switch to a new channel with the current certificates, without interrupting payments.
 
-        Pass ``within_s`` if the bank's certificate was revoked: the old stream is aborted after that time.
+        Pass ``within_s`` if the bank's certificate was revoked: all older streams are aborted after that time.
         """
         self._renewal_requested.set()
         self._is_stale = True
         if within_s is not None:
             self._revocation_count += 1
-            asyncio.get_running_loop().call_later(within_s, self._disconnect_if_stale)
+            for stream in self._streams:
+                asyncio.get_running_loop().call_later(within_s, stream.abort, _REVOKED)
 
     def disconnect(self, reason: str) -> None:
         """Abort the current stream, if there is one."""
         if self._stream is not None:
             self._stream.abort(reason)
-
-    def _disconnect_if_stale(self) -> None:
-        if self._is_stale:
-            self.disconnect(_REVOKED)
 
     # -- queries: each sees all earlier decisions, and raises ConnectionError if the bank is unavailable ------
 
@@ -259,6 +259,7 @@ class BankConnection:
             stream = BankStream(
                 channel, partial(self._engine.bank_responded, self.name), self._token_keys, self._epoch
             )
+            self._streams.add(stream)
             opening = await stream.open()
             # Both may have changed while the stream was opening.
             if self._engine.divergence.gateway_error:

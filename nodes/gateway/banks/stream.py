@@ -150,8 +150,9 @@ class BankStream:
             self._queue.clear()
             self._notify()
             self._call.cancel()
-            # Unary calls on the channel of a replaced stream may still finish.
-            await self._channel.close(deadlines.peer_call_s if self._is_draining else None)
+            # Unary calls on the channel of a replaced stream may still finish, unless the stream was aborted.
+            is_graceful = self._is_draining and not self._aborted.is_set()
+            await self._channel.close(deadlines.peer_call_s if is_graceful else None)
             # These are part of a reference cycle, which would keep the socket open until garbage collection.
             del self._call, self._channel, self._stub
 

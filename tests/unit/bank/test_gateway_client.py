@@ -24,8 +24,8 @@ def hold(payer, age_s=3600):
     return Hold(bytes(16), payer, 1, payer, "@SBI/INR", 5, "INR", time.time_ns() // 1000 - age_s * 1_000_000)
 
 
-def certificate():
-    return SimpleNamespace(identity=Identity("payments.test", PeerKind.BANK, "HDFC"))
+def certificate(revoked=()):
+    return SimpleNamespace(identity=Identity("payments.test", PeerKind.BANK, "HDFC"), revoked=revoked)
 
 
 def rpc_error(code):
@@ -114,3 +114,17 @@ async def test_a_new_certificate_gets_a_new_channel(gateway):
         server.tls = tls
         await client.inquire()
     assert [channel.close.called for channel in gateway.channels] == [True, False]
+
+
+async def test_decisions_that_arrive_after_a_revocation_are_not_applied(gateway):
+    def revoke_and_respond(*_, **__):
+        server.tls = certificate(revoked=["gateway"])
+        return pb.GetDecisionsResponse()
+
+    server, receive_decisions = SimpleNamespace(tls=certificate()), Mock()
+    client = client_with(hold("alice"), receive_decisions=receive_decisions, server=server)
+    gateway.GetDecisions.side_effect = revoke_and_respond
+    await client.inquire()
+    assert not receive_decisions.called
+    await client.inquire()
+    assert receive_decisions.called

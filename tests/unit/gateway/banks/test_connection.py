@@ -166,6 +166,31 @@ async def test_a_bank_that_keeps_its_revoked_certificate_is_disconnected(peer):
     await until(lambda: old.is_closed and not peer.connection.is_connected)
 
 
+async def test_a_revocation_also_ends_a_replaced_stream_that_is_still_draining(peer, monkeypatch):
+    monkeypatch.setattr(deadlines, "peer_call_s", 3600)
+    old = await peer.accept(1)
+    peer.connection.renew()
+    await peer.accept(2)
+    await until(lambda: old.is_done_writing)
+    peer.connection.renew(within_s=0)
+    await until(lambda: not peer.connection.is_connected)
+    await until(lambda: old.is_closed)
+    assert old.close_grace_s is None
+
+
+async def test_a_replacement_does_not_prolong_the_stream_of_a_revoked_bank(peer, monkeypatch):
+    monkeypatch.setattr(deadlines, "peer_call_s", 3600)
+    old, timers = await peer.accept(1), []
+    with monkeypatch.context() as patched:
+        patched.setattr(asyncio.get_running_loop(), "call_later", lambda _, *call: timers.append(call))
+        peer.connection.renew(within_s=0.4)
+    new = await peer.accept(2)
+    for callback, *arguments in timers:
+        callback(*arguments)
+    await run_ready_tasks()
+    assert (old.is_closed, new.is_closed, peer.connection.is_connected) == (True, False, True)
+
+
 async def test_a_stream_that_was_opening_when_the_bank_was_revoked_is_not_used(peer):
     await peer.opening(1)
     peer.connection.renew(within_s=0)
