@@ -30,6 +30,8 @@ def cluster(tmp_path_factory):
         file, hashed = cluster.folder / "users.json", hash_password(PASSWORD)
         members = [{"name": name, "role": "customer", "password_hash": hashed} for name in MEMBERS]
         file.write_text(json.dumps({"users": json.loads(file.read_text())["users"] + members}))
+        with (cluster.folder / "cluster.yaml").open("a") as config:
+            config.write("\nliveness: {hung_after: 5m}\n")  # Otherwise the supervisor would kill a paused bank.
         cluster.run("up")
         yield cluster
 
