@@ -8,15 +8,17 @@ import sys
 import pytest
 
 from tests.simulation.simulator.coverage import ROWS
-from tests.simulation.simulator.schedule import OWN_LEDGER_SEEDS, run_schedule
+from tests.simulation.simulator.schedule import OWN_LEDGER_SEEDS, PLAIN_EVERY, run_schedule
 from tests.simulation.simulator.scripts import ALL_SCRIPTS
 
 # Seconds of work, on a core that others may need as well.
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 _SEEDS = [*range(360), *range(OWN_LEDGER_SEEDS, OWN_LEDGER_SEEDS + 40)]
-_FURTHER_SEEDS = [seed if seed % 7 else OWN_LEDGER_SEEDS + seed for seed in range(360, 4000)]
-"""These run only while a row of the state tables or a situation has not been reached."""
+"""The short simulation, which CI runs."""
+_FURTHER_SEEDS = [seed for seed in range(360, 6000) if seed < 750 or seed % PLAIN_EVERY == 0]
+"""The rare rows of the state tables need many plain schedules."""
+_FURTHER_SEEDS += range(OWN_LEDGER_SEEDS + 40, OWN_LEDGER_SEEDS + 200)
 _SITUATIONS = (
     "arm crash gateway",
     "arm crash alice",
@@ -117,16 +119,15 @@ def test_every_row_of_the_state_tables_and_every_intended_situation_is_reached(s
     reached = {row for result in results for row in result.reached}
     reached.update(*(script.run() for script in ALL_SCRIPTS))
     for seed in _FURTHER_SEEDS:
-        if missing or not reached.issuperset(ROWS):
-            result = _observe(seed, missing)
-            assert not result.violation, seed
-            reached.update(result.reached)
+        result = _observe(seed, missing)
+        assert not result.violation, seed
+        reached.update(result.reached)
     assert [row for row in ROWS if row not in reached] == []
     assert reached <= set(ROWS), "a row that only a lost disk can bring about"
     assert not missing
 
 
-@pytest.mark.parametrize(("first", "count"), [(0, 75), (OWN_LEDGER_SEEDS, 20)])
+@pytest.mark.parametrize(("first", "count"), [(0, 150), (OWN_LEDGER_SEEDS, 40)])
 def test_the_same_seed_gives_the_same_events_in_other_processes(results, first, count):
     """This also holds where sets and dictionaries of strings are ordered differently."""
     command = [
