@@ -12,7 +12,7 @@ from cryptography import x509
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
-from interbank.deadlines import deadlines
+from interbank.deadlines import Deadlines
 from interbank.names import Identity
 from interbank.sanitize import escape_unprintable
 from interbank.tls import NO_REVOCATIONS, Tls, dial_blocking
@@ -25,6 +25,8 @@ from orchestrator.pki.x509 import certificate_pem
 from orchestrator.proxy.addresses import split_address
 
 _SERVICE = pb.DESCRIPTOR.services_by_name["CertificateService"]
+_DEADLINES = Deadlines()
+"""These do not grow with the payment timeout, because a revocation waits for the process that it revokes."""
 _DETAILS_MAX = 300
 _OLD_RELEASE = "it runs an older release: upgrade it, and export it again"
 
@@ -71,7 +73,7 @@ class CertificateClient:
     def _call(self, method: str, request: Message) -> Any:
         # gRPC has one status for a process that is down and for one that fails the handshake.
         try:
-            socket.create_connection(split_address(self._address), deadlines.connect_s).close()
+            socket.create_connection(split_address(self._address), _DEADLINES.connect_s).close()
         except OSError:
             raise Unreachable(f"it cannot be reached at {self._address}") from None
         encoded = (self._post if self._url else self._invoke)(method, request.SerializeToString())
@@ -86,7 +88,7 @@ class CertificateClient:
         with dial_blocking(self._address, tls, self._identity) as channel:
             call: Any = channel.unary_unary(f"/{_SERVICE.full_name}/{method}")
             try:
-                return bytes(call(request, timeout=deadlines.attempt_s))
+                return bytes(call(request, timeout=_DEADLINES.attempt_s))
             except grpc.RpcError as error:
                 is_old = error.code() is grpc.StatusCode.UNIMPLEMENTED
                 raise _failure(_OLD_RELEASE if is_old else error.details() or error.code().name) from None
@@ -97,7 +99,7 @@ class CertificateClient:
         context.load_cert_chain(tls.files.certificate, tls.files.key)
         proof = prove(tls, call_statement(method, self._identity))
         try:
-            with httpx.Client(verify=context, trust_env=False, timeout=deadlines.attempt_s) as client:
+            with httpx.Client(verify=context, trust_env=False, timeout=_DEADLINES.attempt_s) as client:
                 response = client.post(
                     f"{self._url.partition('://')[0]}://{self._address}/certificates/{method}",
                     content=request,

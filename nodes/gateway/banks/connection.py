@@ -107,6 +107,8 @@ class BankConnection:
         self._dial_requested = asyncio.Event()
         self._renewal_requested = asyncio.Event()
         self._is_stale = False
+        self._opening: asyncio.Timeout | None = None
+        """The cancel scope of the attempt to open a stream, while there is one."""
         self._revocation_count = 0
 
     @property
@@ -138,12 +140,15 @@ class BankConnection:
     def renew(self, within_s: float | None = None) -> None:
         """Switch to a new channel with the current certificates, without interrupting payments.
 
-        Pass ``within_s`` if the bank's certificate was revoked: all older streams are aborted after that time.
+        Pass ``within_s`` if the bank's certificate was revoked. A handshake in progress then ends at once, and all
+        older streams are aborted after that time, together with the queries on their channels.
         """
         self._renewal_requested.set()
         self._is_stale = True
         if within_s is not None:
             self._revocation_count += 1
+            if self._opening is not None and not self._opening.expired():
+                self._opening.reschedule(0)
             for stream in self._streams:
                 asyncio.get_running_loop().call_later(within_s, stream.abort, _REVOKED)
 
@@ -205,12 +210,14 @@ class BankConnection:
     @asynccontextmanager
     async def _query(self) -> "AsyncIterator[bank_pb2_grpc.BankServiceAsyncStub]":
         """Flush the stream and provide a stub. Any failure or invalid response raises ConnectionError."""
-        if self._stream is None:
+        if (stream := self._stream) is None:
             raise ConnectionError(f"{self.name} is unavailable")
         try:
             async with asyncio.timeout(deadlines.peer_call_s):
-                stub = await self._stream.flush()
+                stub = await stream.flush()
             yield stub
+            if stream.abort_reason:  # A channel that was already closing gracefully outlives the abort.
+                raise ConnectionError(f"{self.name} is unavailable ({stream.abort_reason})")
         except (TimeoutError, grpc.aio.AioRpcError) as error:
             raise ConnectionError(f"{self.name} did not respond ({_describe(error)})") from error
         except ProtocolError as error:
@@ -255,19 +262,22 @@ class BankConnection:
         self._renewal_requested.clear()
         channel, revocation_count = self._open_channel(self.name, self.address), self._revocation_count
         try:
-            await self._handshake(bank_pb2_grpc.BankServiceStub(channel))
-            stream = BankStream(
-                channel, partial(self._engine.bank_responded, self.name), self._token_keys, self._epoch
-            )
-            self._streams.add(stream)
-            opening = await stream.open()
+            async with asyncio.timeout(None) as self._opening:
+                await self._handshake(bank_pb2_grpc.BankServiceStub(channel))
+                stream = BankStream(
+                    channel, partial(self._engine.bank_responded, self.name), self._token_keys, self._epoch
+                )
+                self._streams.add(stream)
+                opening = await stream.open()
             # Both may have changed while the stream was opening.
             if self._engine.divergence.gateway_error:
                 raise StaleDatabaseError(self._engine.divergence.gateway_error)
             if self._revocation_count != revocation_count:
                 raise ConnectionError(_REVOKED)
+            self._opening = None
             return stream, opening
         except BaseException as error:
+            self._opening = None
             await channel.close()
             if isinstance(error, _FAILED):
                 self._log_failure(error)

@@ -127,7 +127,8 @@ class BankStream:
         self._progress = asyncio.Event()
         """Pulsed when the queue is sent, a request is acknowledged or the stream closes."""
         self._aborted = asyncio.Event()
-        self._abort_reason = ""
+        self.abort_reason = ""
+        """Why `abort` was first called; empty if it was not."""
 
     async def open(self) -> pb.TransactResponse:
         """Return the bank's opening message, which lists its in-doubt attempts."""
@@ -188,7 +189,7 @@ class BankStream:
 
     def abort(self, reason: str) -> None:
         """Make `run` raise ConnectionError."""
-        self._abort_reason = self._abort_reason or reason
+        self.abort_reason = self.abort_reason or reason
         self._aborted.set()
 
     async def _read(self) -> None:
@@ -245,7 +246,7 @@ class BankStream:
 
     async def _watch_abort(self) -> None:
         await self._aborted.wait()
-        raise ConnectionError(self._abort_reason)
+        raise ConnectionError(self.abort_reason)
 
     async def _wait_until(self, condition: Callable[[], bool]) -> None:
         while not self._is_closed:

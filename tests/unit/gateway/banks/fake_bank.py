@@ -45,7 +45,7 @@ class FakeChannel:
             response = ConnectionError("the channel is closed") if self.is_closed else self.responses[name]
             if isinstance(response, Exception):
                 raise response
-            return response
+            return await response if isinstance(response, asyncio.Future) else response
 
         return call
 

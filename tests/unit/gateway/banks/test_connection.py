@@ -192,12 +192,39 @@ async def test_a_replacement_does_not_prolong_the_stream_of_a_revoked_bank(peer,
 
 
 async def test_a_stream_that_was_opening_when_the_bank_was_revoked_is_not_used(peer):
-    await peer.opening(1)
+    old = await peer.opening(1)
     peer.connection.renew(within_s=0)
-    assert (await peer.accept(1)).is_closed
-    assert peer.events == []
+    old.respond(pb.TransactResponse())
+    await peer.opening(2)
+    assert (old.is_closed, peer.events) == (True, [])
     await peer.accept(2)
     assert peer.connection.is_connected
+
+
+async def test_a_revocation_ends_a_handshake_that_the_bank_leaves_unanswered(peer):
+    old = await peer.accept(1)
+    peer.handshake = asyncio.Future()
+    old.hang_up()
+    await until(lambda: len(peer.channels) == 2 and peer.channels[1].calls)
+    peer.handshake = pb.CompareHeadsResponse()
+    peer.connection.renew(within_s=0)
+    await peer.accept(3)
+    assert (peer.channels[1].is_closed, peer.connection.is_connected) == (True, True)
+
+
+async def test_an_answer_that_arrives_after_its_stream_was_revoked_is_discarded(peer):
+    old = await peer.accept(1)
+    answer = old.responses["GetBalances"] = asyncio.Future()
+    peer.connection.send(DECISION)
+    query = asyncio.create_task(peer.connection.get_balances("alice"))
+    await until(lambda: old.requests)
+    old.acknowledge()
+    await until(lambda: "GetBalances" in old.calls)
+    peer.connection.renew(within_s=0)
+    await until(lambda: old.is_closed)
+    answer.set_result(pb.GetBalancesResponse())
+    with pytest.raises(ConnectionError, match="revoked"):
+        await query
 
 
 async def test_a_stream_that_was_opening_when_the_gateways_database_proved_stale_is_not_used(peer):
