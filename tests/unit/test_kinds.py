@@ -16,11 +16,12 @@ from nodes import storage
 from nodes.core import followups, kinds, ledger, payment_requests
 from nodes.core.kinds import TRAITS, names_of
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, THE_BANK, Kind, Outcome
-from nodes.gateway import checkout_codec
+from nodes.gateway import checkout_codec, expiry
 from nodes.gateway.codec import payment_to_proto
 from nodes.gateway.services import events, transactions
 from nodes.http_api import schemas
 from nodes.storage.kind_conditions import IS_NOT_REQUEST, IS_OPEN, sql_list
+from orchestrator.chaos.harness import checker
 from orchestrator.chaos.harness import kinds as harness
 from orchestrator.cli import accounts as account_commands
 from orchestrator.console import accounts as account_pages
@@ -102,6 +103,12 @@ def test_a_kind_that_changes_a_state_names_the_next_state(module, name, expected
 def test_a_trait_whose_rules_name_one_kind_belongs_to_no_other_kind(trait, value, only):
     found = [kind for kind, traits in TRAITS.items() if getattr(traits, trait) == value]
     assert found == [only], f"extend the rules that name Kind.{only.name} to the other kinds, and remove this case"
+
+
+def test_the_gateway_orders_each_of_its_own_kinds_when_it_is_due():
+    due = [decision(1, kind=kind, reference=(bytes(16), "bob")).transaction for kind in expiry._ENDINGS]
+    ordered = {expiry._ENDINGS[original.kind](original, 0).kind for original in due}
+    assert ordered == kinds.ORDERED_BY_GATEWAY, "update nodes/gateway/expiry.py and nodes/storage/gateway_rows.py"
 
 
 def test_only_money_between_customers_is_marked_as_spending_or_refundable():
@@ -187,11 +194,13 @@ def test_the_explanation_of_a_kind_mentions_an_amount_only_if_it_has_one(kind):
 
 @for_kinds(TRAITS)
 def test_the_pages_have_a_badge_for_a_committed_kind(kind):
+    """If this fails, add a word to the macro ``state`` in orchestrator/portal/templates/parts.html.j2."""
     assert "badge" in macros("parts.html.j2").state(view_of(kind, BY_OPERATOR))
 
 
 @for_kinds(SEEN_BY_CUSTOMERS)
 def test_the_pages_summarize_a_kind_for_customers(kind):
+    """If this fails although the client knows whether the kind moves money, extend the macro ``summary``."""
     assert re.search("alice|bob", macros("parts.html.j2").summary(view_of(kind)))
 
 
@@ -218,6 +227,11 @@ def test_the_simulator_knows_who_orders_a_kind_and_whether_it_moves_money(kind):
     authorities = rules.list_authorities(decision(1, kind=kind).transaction)
     assert list(authorities) == ([] if kind in kinds.GATEWAY_ONLY else initiators_of(kind))
     assert (kind in rules.MOVE_MONEY) == (kind in kinds.TRANSFERS)
+
+
+@for_kinds(kinds.ORDERED_BY_GATEWAY)
+def test_the_chaos_harness_expects_no_client_to_request_a_kind_of_the_gateway(kind):
+    assert kind in checker._GATEWAYS_KINDS, "add it in orchestrator/chaos/harness/checker.py"
 
 
 @for_kinds(Kind)
