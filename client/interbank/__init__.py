@@ -39,16 +39,17 @@ Refunds and authorizations. `Client.refund`, `authorize`, `capture` and `void` h
 Checkout. A merchant asks for money and gets a link, which the payer approves on the cluster's page. Such a
 request is a `PaymentRequestView`.
 
-    link = shop.create_payment_request("shop@HDFC", "499.00", "INR", idempotency_key="order-1042").url
-    is_paid = shop.payment_request("order-1042").status == "paid"
+    key = interbank.new_payment_id()                    # store it with the order first
+    link = shop.create_payment_request("shop@HDFC", "499.00", "INR", idempotency_key=key).url
+    is_paid = shop.payment_request(key).payment_state == "captured"
 
 A request may also ask for a mandate (`MandateTerms`), under which the merchant can `Client.charge` the payer.
 
-Receiving. A payee logs in as itself. It must check more than the outcome: anyone can pay any amount under any key,
-or only authorize it, which moves no money.
+Ids. Every transaction has a ``transaction_id``, which is unique in the cluster. `Client.payment`, `refund`,
+`capture` and `void` accept it. They also accept an idempotency key, which finds only what the caller has ordered.
 
-    view = client.payment("order-1042", payer="alice")  # NotFound: not paid so far
-    is_paid = view.outcome == "committed" and view.fulfills(order)
+Receiving. A payee learns of payments from `Client.events` or `Client.history`. It must check more than the
+outcome: anyone can pay any amount with any reference, or only authorize it, which moves no money.
 """
 
 import importlib

@@ -125,7 +125,12 @@ def _entry(movement: Movement, statement: Statement, version: Version) -> str:
         _group("Refs", reference, _text("EndToEndId", payment.end_to_end_id or "NOTPROVIDED"), ids),
         _group("AmtDtls/TxAmt", amount) if version == "02" else amount + sign,
         _parties(payment, statement, version),
-        _group("RmtInf", _text("Ustrd", payment.memo), _creditor_reference(payment.creditor_reference)),
+        _group(
+            "RmtInf",
+            _text("Ustrd", payment.memo or payment.description),
+            _creditor_reference(payment.creditor_reference),
+        ),
+        _text("AddtlTxInf", _public_ids(payment)),
     )
     return _group(
         "Ntry",
@@ -138,6 +143,16 @@ def _entry(movement: Movement, statement: Statement, version: Version) -> str:
         # Some readers, such as AqBanking, take neither the parties nor the memo from the details.
         _text("AddtlNtryInf", f"{movement.counterparty} {payment.remittance}".strip()),
     )
+
+
+def _public_ids(payment: PaymentView) -> str:
+    """Return the transaction id and the ids of its order. The elements of ``Refs`` hold only 35 characters."""
+    related = {
+        "original": payment.original_transaction_id,
+        "request": payment.request_id,
+        "mandate": payment.mandate_id,
+    }
+    return " ".join([payment.transaction_id, *(f"{name}={value}" for name, value in related.items() if value)])
 
 
 def _creditor_reference(reference: str) -> str:

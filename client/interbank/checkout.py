@@ -1,7 +1,7 @@
 """Payment requests and mandates as callers see them, with their protobuf conversions."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any, Literal, Self
@@ -31,6 +31,7 @@ GivenAmount = tuple[Decimal | str | None, int | None, str]
 """An amount as a caller gives it: in major units or in minor units, and its currency."""
 
 _REQUEST_STATUSES = EnumNames(pb.PaymentRequestStatus.items(), "PAYMENT_REQUEST_STATUS_")
+_PAYMENT_STATES = EnumNames(pb.PaymentState.items(), "PAYMENT_STATE_")
 _MANDATE_STATUSES = EnumNames(pb.MandateStatus.items(), "MANDATE_STATUS_")
 _PERIODS = EnumNames(pb.Period.items(), "PERIOD_")
 
@@ -82,7 +83,8 @@ class PaymentRequestView(Amount):
     """A merchant's request for money, as the merchant sees it.
 
     ``status`` is open, or for good paid, cancelled or expired. With manual ``capture``, paid means authorized: no
-    money has moved until `Client.capture`. Without an amount, it means that the mandate was granted.
+    money has moved until `Client.capture`. Without an amount, it means that the mandate was granted. A request
+    stays paid after a void or a refund, which ``payment_state`` and the three amounts show.
     """
 
     request_id: str
@@ -107,10 +109,23 @@ class PaymentRequestView(Amount):
     # The rest is empty until it is paid.
     payer_account: str
     payment_id: str
+    """The payer's idempotency key, which identifies nothing. Use ``payment_transaction_id``."""
     mandate_id: str
+    _: KW_ONLY
+    payment_transaction_id: str = ""
+    payment_state: str = ""
+    """authorized, captured, partially_refunded, refunded, voided or expired. Empty if there is no payment."""
+    authorized_minor: int = 0
+    captured_minor: int = 0
+    """What the merchant has received. With automatic capture, it equals ``authorized_minor``."""
+    refunded_minor: int = 0
+    transaction_id: str = ""
+    """The public id of the request itself, which it has from its creation."""
+    replayed: bool = field(default=False, compare=False)
+    """Whether `Client.create_payment_request` found this request under its key, instead of creating it."""
 
     @classmethod
-    def from_proto(cls, request: pb.PaymentRequest) -> Self:
+    def from_proto(cls, request: pb.PaymentRequest, *, replayed: bool = False) -> Self:
         """Convert a request."""
         return cls(
             **_shared_fields(request),
@@ -123,6 +138,13 @@ class PaymentRequestView(Amount):
             payer_account=request.payer_account,
             payment_id=request.payment_id,
             mandate_id=request.mandate_id,
+            payment_transaction_id=request.payment_transaction_id,
+            payment_state=_PAYMENT_STATES[request.payment_state],
+            authorized_minor=request.authorized_minor,
+            captured_minor=request.captured_minor,
+            refunded_minor=request.refunded_minor,
+            transaction_id=request.transaction_id,
+            replayed=replayed,
         )
 
 

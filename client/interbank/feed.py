@@ -22,6 +22,8 @@ STATEMENT_TIMEOUT_S = 300.0
 _STREAM_S_MAX = 86_400.0
 """gRPC takes no infinite deadline. A stream ends earlier anyway, with its session."""
 _CSV_HEADER = ("account", "time", "kind", "payment_id", "counterparty", "amount", "balance", "currency", "memo")
+_CSV_REFERENCES = ("transaction_id", "original_transaction_id", "end_to_end_id", "request_id", "mandate_id")
+"""The fields of `PaymentView` that follow, so that the columns of earlier releases keep their positions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,7 +179,7 @@ def statements_to_csv(statements: Iterable[Statement]) -> str:
     """
     text = io.StringIO()
     writer = csv.writer(text)
-    writer.writerow(_CSV_HEADER)
+    writer.writerow(_CSV_HEADER + _CSV_REFERENCES)
     for each in statements:
         writer.writerow(_csv_row(each, each.start, "opening", each.opening_minor))
         writer.writerows(
@@ -203,7 +205,8 @@ def _csv_row(
         payment_id, amount = movement.payment.payment_id, number(movement.change_minor)
         counterparty, memo = escape_formula(movement.counterparty), escape_formula(movement.payment.remittance)
     when, balance = statement.local_time(at).isoformat(timespec="seconds"), number(balance_minor)
-    return statement.account, when, kind, payment_id, counterparty, amount, balance, statement.currency, memo
+    row = statement.account, when, kind, payment_id, counterparty, amount, balance, statement.currency, memo
+    return *row, *(escape_formula(getattr(movement.payment, name)) if movement else "" for name in _CSV_REFERENCES)
 
 
 def _to_json(value: object) -> object:

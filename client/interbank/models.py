@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 from interbank.deprecation import current_name
 from interbank.errors import ClientError, InvalidArgument, OutcomeUnknown, from_pay_error, invalid_field
 from interbank.money import EXPONENTS, normalize_currency, parse_amount
-from interbank.names import is_key_text, normalize_account, payment_id_from_key
+from interbank.names import id_from_name, is_key_text, normalize_account, payment_id_from_key, split_name
 from interbank.v1 import access_pb2
 from interbank.v1 import payment_pb2 as pb
 
@@ -128,6 +128,17 @@ def new_payment_id() -> str:
 def parse_key(key: UUID | str) -> str:
     """Return the payment id for an idempotency key. Raises `InvalidArgument`."""
     return parse_field("idempotency_key", payment_id_from_key, key)
+
+
+def parse_name(name: UUID | str) -> str:
+    """Return a transaction id unchanged, or the id for one of the caller's keys. Raises `InvalidArgument`."""
+    return parse_field("idempotency_key", id_from_name, name)
+
+
+def lookup_request(name: UUID | str, user: str = "", payer: str = "") -> pb.GetPaymentRequest:
+    """Return the request for the transaction with an id or an idempotency key. Raises `InvalidArgument`."""
+    found, key = parse_field("idempotency_key", split_name, name)
+    return pb.GetPaymentRequest(payment_id=found, idempotency_key=key, user=user, payer=payer)
 
 
 def key_text(key: UUID | str | None, payment_id: str) -> str:
@@ -300,8 +311,9 @@ def followup_request(
     amount: tuple[Decimal | str | None, int | None, str] = (None, None, ""),
     metadata: Mapping[str, str] | None = None,
 ) -> TransactionRequest:
-    """Return a request about ``original``: a key or a payment request, and its payer. Raises `InvalidArgument`.
+    """Return a request about ``original``: an id, a key or a payment request, and its payer.
 
+    Raises `InvalidArgument`.
     ``amount`` is the amount in major units, the amount in minor units, and the currency, if known.
     """
     with building(key) as payment_id:
@@ -315,7 +327,9 @@ def followup_request(
         if isinstance(original[0], _PaidRequest):
             message.request_id = original[0].request_id
         else:
-            message.original_id = parse_field("original_id", payment_id_from_key, original[0])
+            message.original_id, message.original_idempotency_key = parse_field(
+                "original_id", split_name, original[0]
+            )
         if amount[0] is not None or amount[2]:
             message.currency = parse_field("currency", normalize_currency, amount[2])
         if amount[:2] != (None, None):
@@ -336,12 +350,22 @@ class PaymentResult(Amount):
     replayed: bool
     amount_minor: int = 0
     currency: str = ""
+    transaction_id: str = ""
+    """The public id, which is unique in the cluster. Store it to refer to the payment later."""
 
     @classmethod
     def from_proto(cls, result: pb.PayResponse | pb.PayResult, request: PaymentOrder) -> Self:
         """Convert the response to `Pay`, or one result of `PayMany`. Raises `OutcomeUnknown`."""
         outcome, reason = require_known_outcome(result.outcome), _REASONS[result.reason]
-        return cls(result.payment_id, outcome, reason, result.replayed, request.amount_minor, request.currency)
+        return cls(
+            result.payment_id,
+            outcome,
+            reason,
+            result.replayed,
+            request.amount_minor,
+            request.currency,
+            result.transaction_id,
+        )
 
 
 def answer_from_proto(result: pb.PayResult, request: PaymentOrder) -> PaymentResult | ClientError:
@@ -371,6 +395,13 @@ class PaymentView(Amount):
     ``committed`` does not mean that money has moved: see `moved_minor`. It has for the ``kind`` payment, refund,
     capture, deposit and withdrawal. An authorization reserves its amount, a void or an expiry releases it, and
     freeze, unfreeze and close have the amount 0. An account without a user, such as ``@HDFC``, is the bank.
+
+    ``transaction_id`` identifies the transaction. ``payment_id`` is only its initiator's idempotency key as a
+    UUID, which other users can choose too. The same holds for ``original_id``, ``refund_ids`` and ``ended_by_id``,
+    each of which has a counterpart with transaction ids.
+
+    A refund, capture, void or expiry inherits ``end_to_end_id``, ``creditor_reference``, ``description``,
+    ``request_id`` and ``mandate_id`` from the payment or the authorization that it follows.
 
     An outcome that only a newer gateway knows is shown as ``pending``, from which nothing can be concluded.
     """
@@ -411,6 +442,13 @@ class PaymentView(Amount):
     """Of an approval: the id of the merchant's `PaymentRequestView`."""
     mandate_id: str = ""
     """Of a charge, whose ``kind`` is payment, and of a committed approval that granted a mandate."""
+    description: str = ""
+    """Of an approval: the description of its request. A follow-up inherits it, or else its original's memo."""
+    transaction_id: str = ""
+    original_transaction_id: str = ""
+    request_transaction_id: str = ""
+    refund_transaction_ids: tuple[str, ...] = ()
+    ended_by_transaction_id: str = ""
 
     @classmethod
     def from_proto(cls, payment: pb.Payment, **more: Any) -> Self:
@@ -441,21 +479,28 @@ class PaymentView(Amount):
             metadata=dict(payment.metadata),
             idempotency_key=payment.idempotency_key,
             request_id=payment.request_id,
-            mandate_id=payment.mandate_id,
+            mandate_id=payment.mandate_id or payment.original_mandate_id,
+            description=payment.description,
+            transaction_id=payment.transaction_id,
+            original_transaction_id=payment.original_transaction_id,
+            request_transaction_id=payment.request_transaction_id,
+            refund_transaction_ids=tuple(payment.refund_transaction_ids),
+            ended_by_transaction_id=payment.ended_by_transaction_id,
             **more,
         )
 
     @property
     def remittance(self) -> str:
-        """The memo, followed by the creditor reference unless the memo has it, for a display with one text."""
-        if not self.creditor_reference or f" {self.creditor_reference} " in f" {self.memo} ":
-            return self.memo
-        return f"{self.memo} {self.creditor_reference}".lstrip()
+        """The memo or else the description, followed by any creditor reference that this text lacks."""
+        text = self.memo or self.description
+        if not self.creditor_reference or f" {self.creditor_reference} " in f" {text} ":
+            return text
+        return f"{text} {self.creditor_reference}".lstrip()
 
     @property
     def is_charge(self) -> bool:
         """Whether the payee ordered this payment under a mandate."""
-        return bool(self.mandate_id) and not self.request_id
+        return bool(self.mandate_id) and not (self.request_id or self.original_id)
 
     @property
     def moved_minor(self) -> int:
@@ -506,6 +551,10 @@ class PaymentFilter(TypedDict, total=False):
     decided_from: datetime | None
     """Inclusive, and with a time zone."""
     decided_before: datetime | None
+    request_id: UUID | str | None
+    """Selects a request's payment and its follow-ups. Give the request's transaction id, or your own key."""
+    mandate_id: str | None
+    """The approval that granted a mandate, the charges under it, and their follow-ups."""
 
 
 def filter_to_proto(conditions: PaymentFilter) -> pb.PaymentFilter:
@@ -529,6 +578,8 @@ def _condition_to_proto(name: str, value: Any) -> pb.PaymentFilter:
         }
     elif name == "outcome":
         given = {name: number_of(value, _OUTCOMES)}
+    elif name == "request_id":
+        given = {name: id_from_name(value)}
     elif name.startswith("decided_"):
         if not isinstance(value, datetime) or value.utcoffset() is None:
             raise ValueError("must be a datetime with a time zone")

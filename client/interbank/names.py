@@ -26,6 +26,8 @@ that listens at another bank's address fails the handshake.
 """
 
 import re
+from base64 import urlsafe_b64decode
+from binascii import b2a_base64, crc32
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -59,13 +61,22 @@ _BIC = re.compile(r"[A-Z]{6}[A-Z2-9][A-NP-Z0-9]([A-Z0-9]{3})?")
 _NIL_UUID = "00000000-0000-0000-0000-000000000000"
 _KEY_NAMESPACE = UUID("6f0c1f6e-5b0a-4c57-9d3e-1b7a2c8e4f90")
 
+_URL_SAFE = bytes.maketrans(b"+/", b"-_")
+
+TRANSACTION_ID_PREFIX = "txn_"
+_TRANSACTION_ID = re.compile(rf"{TRANSACTION_ID_PREFIX}([A-Za-z0-9_-]{{27,111}})")
+_UUID_BYTES, _CHECKSUM_BYTES = 16, 3
+
 BANK_NAME_RULE = "1 to 32 characters from A-Z and 0-9, with single hyphens between them"
 USER_NAME_RULE = "1 to 64 characters from a-z, 0-9, _, - and single inner dots, starting with a letter or digit"
 CLIENT_NAME_RULE = "1 to 32 characters from a-z, 0-9 and -, starting with a letter"
 CLUSTER_NAME_RULE = "a lower-case DNS name of at most 100 characters, such as payments.local"
 _KEY_TEXT_MAX = 255
-KEY_TEXT_RULE = f"must be up to {_KEY_TEXT_MAX} characters on one line, and not blank"
+KEY_TEXT_RULE = f"must be up to {_KEY_TEXT_MAX} characters on one line, not blank, and not a transaction id"
 PAYMENT_ID_RULE = "must be a UUID in lower case with hyphens, and not all zeros"
+TRANSACTION_ID_RULE = (
+    f"must be the complete and unchanged id of a transaction, which begins with {TRANSACTION_ID_PREFIX}"
+)
 
 
 def is_payment_id(text: str) -> bool:
@@ -77,19 +88,74 @@ def payment_id_from_key(key: UUID | str) -> str:
     """Return the id of the payment with this idempotency key, by the rule in payment.proto.
 
     A UUID, or its text with hyphens in any case, is the id itself. Any other text becomes the UUIDv5 of its
-    exact UTF-8 bytes. Raises ValueError for empty text, the nil UUID and other types.
+    exact UTF-8 bytes. Raises ValueError for empty text, the nil UUID, a transaction id and other types.
     """
     text = str(key) if isinstance(key, UUID) else key
     if not isinstance(text, str):
         raise ValueError(f"{key!r} is not an idempotency key: write a UUID, or text like 'order-1042'")
     if not text.strip() or text == _NIL_UUID:
         raise ValueError(f"{text!r} is an empty idempotency key: write one such as 'order-1042'")
+    if parse_transaction_id(text):  # A caller who means to repeat that transaction would make a second one.
+        raise ValueError(
+            "a transaction id is not an idempotency key: to repeat a transaction, use the key that it was ordered"
+            " with; for a new transaction, choose a new key"
+        )
     return lower if _UUID.fullmatch(lower := text.lower()) else str(uuid5(_KEY_NAMESPACE, text))
+
+
+def format_transaction_id(payment_id: bytes, initiator: str) -> str:
+    """Return the public id of the transaction that ``initiator`` ordered under a payment id of 16 bytes.
+
+    The id encodes both values, so it is unique in the cluster and needs no index. It ends with a checksum, so that
+    a mistyped or truncated id does not name another transaction.
+    """
+    key = payment_id + initiator.encode()
+    encoded = b2a_base64(key + (crc32(key) >> 8).to_bytes(_CHECKSUM_BYTES), newline=False)
+    return TRANSACTION_ID_PREFIX + encoded.translate(_URL_SAFE, b"=").decode()
+
+
+def parse_transaction_id(text: str) -> tuple[bytes, str] | None:
+    """Return the payment id and the initiator that a transaction id encodes, or None if ``text`` is not one."""
+    if match := _TRANSACTION_ID.fullmatch(text):
+        with suppress(ValueError):
+            decoded = urlsafe_b64decode(match[1] + "==")
+            payment_id, initiator = decoded[:_UUID_BYTES], decoded[_UUID_BYTES:-_CHECKSUM_BYTES].decode()
+            if is_user_name(initiator.removeprefix("@")) and format_transaction_id(payment_id, initiator) == text:
+                return payment_id, initiator
+    return None
+
+
+def split_transaction_id(text: str) -> tuple[str, str]:
+    """Return the payment id as a UUID and the initiator. Text that is no transaction id has an empty initiator."""
+    if (key := parse_transaction_id(text)) is None:
+        return text, ""
+    payment_id, initiator = key
+    return str(UUID(bytes=payment_id)), initiator
+
+
+def transaction_id_from_key(key: UUID | str, user: str) -> str:
+    """Return the id of the transaction that ``user`` orders under an idempotency key. Raises ValueError."""
+    return format_transaction_id(UUID(payment_id_from_key(key)).bytes, fold_user(user))
+
+
+def id_from_name(name: UUID | str) -> str:
+    """Return a transaction id unchanged, and convert an idempotency key to its payment id. Raises ValueError."""
+    return name if isinstance(name, str) and parse_transaction_id(name) else payment_id_from_key(name)
+
+
+def split_name(name: UUID | str) -> tuple[str, str]:
+    """Return (id, "") for a transaction id or a UUID, and ("", key) for any other text. Raises ValueError.
+
+    The gateway must be told which of the two it gets, because a key finds only the caller's own transactions.
+    """
+    found = id_from_name(name)
+    return (found, "") if found in (name, str(name).lower()) else ("", str(name))
 
 
 def is_key_text(text: str) -> bool:
     """Return whether the gateway can store an idempotency key as it was written (`KEY_TEXT_RULE`)."""
-    return len(text) <= _KEY_TEXT_MAX and is_one_line(text) and bool(text.strip()) and text != _NIL_UUID
+    is_reserved = text == _NIL_UUID or parse_transaction_id(text) is not None
+    return len(text) <= _KEY_TEXT_MAX and is_one_line(text) and bool(text.strip()) and not is_reserved
 
 
 def is_bank_name(text: str) -> bool:

@@ -27,8 +27,8 @@ import apsw
 
 from interbank.errors import IdempotencyConflict
 from interbank.failpoints import failpoint
-from interbank.models import PaymentOrder, parse_key
-from interbank.names import fold_user
+from interbank.models import PaymentOrder, parse_name
+from interbank.names import fold_user, id_from_name, split_transaction_id, transaction_id_from_key
 
 EXPIRES_AFTER_S = 24 * 3600
 IN_FLIGHT_MAX_S = 300.0
@@ -116,6 +116,11 @@ class OutboxItem:
     reason: str
     saved_at: float
 
+    @property
+    def transaction_id(self) -> str:
+        """The public id that the payment has, or will have once the gateway receives it."""
+        return transaction_id_from_key(self.request.payment_id, self.user)
+
 
 class Outbox:
     """The outbox at ``path``. Every change is durable when its method returns.
@@ -193,7 +198,7 @@ class Outbox:
 
     def cancel(self, user: str, key: UUID | str) -> OutboxItem:
         """Cancel an item that was never sent, by its key or id. Raises `CannotCancel` for any other."""
-        user, payment_id = fold_user(user), parse_key(key)
+        user, payment_id = fold_user(user), _own_payment_id(user, key)
         with self._open() as connection:
             connection.execute(
                 "UPDATE item SET state = ?, reason = 'cancelled by the user'"
@@ -204,10 +209,10 @@ class Outbox:
             failpoint("client.outbox.after-cancel")
         item = self.find(user, payment_id)
         if item is None:
-            raise CannotCancel(f"there is no payment {payment_id} of {user} in the outbox")
+            raise CannotCancel(f"there is no payment {id_from_name(key)} of {user} in the outbox")
         if not is_done:
             why = "is already final" if item.state.is_final else "was sent, and its outcome is not known yet"
-            raise CannotCancel(f"payment {payment_id} cannot be cancelled: it {why}")
+            raise CannotCancel(f"payment {id_from_name(key)} cannot be cancelled: it {why}")
         return item
 
     def acknowledge(self, item: OutboxItem) -> None:
@@ -231,7 +236,7 @@ class Outbox:
 
     def find(self, user: str, key: UUID | str) -> OutboxItem | None:
         """Return the user's item with this idempotency key or id, or None."""
-        return next(iter(self._select(_ONE, (fold_user(user), parse_key(key)))), None)
+        return next(iter(self._select(_ONE, (fold_user(user), _own_payment_id(user, key)))), None)
 
     def items(self, user: str, limit: int = 50) -> list[OutboxItem]:
         """Return a user's newest ``limit`` items and all older ones that are not final, oldest first."""
@@ -392,3 +397,9 @@ def _rewrite_wal(connection: apsw.Connection) -> None:
             wal.xSync(apsw.SQLITE_SYNC_FULL)
     finally:
         wal.xClose()
+
+
+def _own_payment_id(user: str, name: UUID | str) -> str:
+    """Return the payment id for a key or a transaction id. It is empty for the transaction of another user."""
+    payment_id, initiator = split_transaction_id(parse_name(name))
+    return payment_id if initiator in ("", fold_user(user)) else ""

@@ -194,8 +194,7 @@ class OutboxSender:
         # Evaluated first: the response describes the moment of the lookup, however late it is read.
         may_arrive = self._outbox.may_be_in_flight(earlier)
         try:
-            # Anyone can have paid this user under the same id, hence the payer.
-            view = self._client.payment(item.request.payment_id, item.user, payer=item.user)
+            view = self._client.payment(item.transaction_id, item.user)
         except NotFound:
             if may_arrive:
                 return Disposition(None, f"{reason}; an earlier attempt is unanswered and may still arrive")

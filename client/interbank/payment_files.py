@@ -495,13 +495,25 @@ class FileResult:
             group = f"<OrgnlNbOfTxs>{self.file.count}</OrgnlNbOfTxs><GrpSts>{_summary(self.outcomes)}</GrpSts>"
             return pain.status_report(self.file.name, self.file.format, group, self._batches())
         writer = csv.writer(text := io.StringIO())
-        writer.writerow(("line", *_COLUMNS, "payment_id", "status", "reason_code", "reason", "creditor_reference"))
+        writer.writerow(
+            (
+                "line",
+                *_COLUMNS,
+                "payment_id",
+                "status",
+                "reason_code",
+                "reason",
+                "creditor_reference",
+                "transaction_id",
+            )
+        )
         for each, outcome in zip(self.file.instructions, self.outcomes, strict=True):
             status, code, reason = _status(outcome)
             payment = each.line, each.payer, each.payee, _decimal(each), each.currency
             texts = escape_formula(each.memo), escape_formula(each.end_to_end_id)
             last = escape_formula(reason), escape_formula(each.creditor_reference)
-            writer.writerow((*payment, *texts, outcome.payment_id, status, code, *last))
+            transaction_id = outcome.transaction_id if isinstance(outcome, PaymentResult) else ""
+            writer.writerow((*payment, *texts, outcome.payment_id, status, code, *last, transaction_id))
         return text.getvalue().encode()
 
     def _batches(self) -> Iterator[str]:

@@ -228,6 +228,8 @@ ENDINGS = _where(lambda traits: traits.refers_to == "authorization")
 """The kinds that end an authorization."""
 MANDATE_ENDINGS = _where(lambda traits: traits.refers_to == "end of mandate")
 MANDATE_USES = MANDATE_ENDINGS | _where(lambda traits: traits.refers_to == "allowance")
+INHERITING = ENDINGS | _where(lambda traits: traits.refers_to == "transfer")
+"""The kinds that show the references of the payment or the authorization which they follow."""
 REFUNDABLE = _where(lambda traits: traits.is_refundable)
 
 # -- by accounts ----------------------------------------------------------------

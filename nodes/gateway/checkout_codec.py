@@ -8,11 +8,10 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from interbank.money import PAYMENT_MAX
-from interbank.names import USER_NAME_RULE, fold_user, is_user_name, split_account
+from interbank.names import USER_NAME_RULE, fold_user, format_transaction_id, is_user_name, split_account
 from interbank.v1 import checkout_pb2 as pb
 from nodes.core.mandates import ENDS_AT_MAX_US
 from nodes.core.models import (
-    LOST_MEMO,
     PAYMENT_ID_BYTES,
     Decision,
     IdempotencyKey,
@@ -28,6 +27,7 @@ from nodes.core.validation import FieldViolation, ValidationError, annotate, for
 from nodes.gateway.codec import (
     MANDATE_PREFIX,
     format_mandate_id,
+    memo_of,
     metadata_of,
     payment_id_from_request,
     timestamp_to_proto,
@@ -168,16 +168,17 @@ def status_after(ended_by: Kind | None) -> pb.PaymentRequestStatus.ValueType:
 
 
 def request_to_proto(created: Decision, ending: Decision | None, base_url: str) -> pb.PaymentRequest:
-    """Encode a request for its merchant. ``ending`` is its approval, cancellation or expiry."""
+    """Encode a request for its merchant, as of its ``ending``: its approval, cancellation or expiry."""
     request, terms = created.transaction, created.transaction.request_terms or RequestTerms(b"")
     message = pb.PaymentRequest(
+        transaction_id=format_transaction_id(*request.key),
         request_id=format_payment_id(request.payment_id),
         status=status_after(ending.transaction.kind if ending else None),
         url=_format_url(request, base_url),
         payee_account=f"{request.payee}@{request.payee_bank}",
         amount_minor=request.amount_minor,
         currency=request.currency,
-        description=_description(request),
+        description=memo_of(request),
         end_to_end_id=request.end_to_end_id,
         metadata=metadata_of(request),
         idempotency_key=request.key_text,
@@ -193,8 +194,15 @@ def request_to_proto(created: Decision, ending: Decision | None, base_url: str) 
         # A request that a recovery has restored has no terms, but its merchant must still know to capture it.
         message.is_manual_capture = approval.kind is Kind.AUTHORIZATION
         message.payer_account = f"{approval.payer}@{approval.payer_bank}"
-        message.payment_id = format_payment_id(approval.payment_id) if approval.amount_minor else ""
         message.mandate_id = format_mandate_id(approval.key) if approval.mandate_terms else ""
+        if approval.amount_minor:
+            message.payment_transaction_id = format_transaction_id(*approval.key)
+            message.payment_id = format_payment_id(approval.payment_id)
+            message.authorized_minor = approval.amount_minor
+            message.captured_minor = 0 if message.is_manual_capture else approval.amount_minor
+            message.payment_state = (
+                pb.PAYMENT_STATE_AUTHORIZED if message.is_manual_capture else pb.PAYMENT_STATE_CAPTURED
+            )
     return message
 
 
@@ -235,17 +243,13 @@ def mandate_to_proto(
         currency=grant.currency,
         payer_account=f"{grant.payer}@{grant.payer_bank}",
         payee_account=f"{grant.payee}@{grant.payee_bank}",
-        description=_description(grant),
+        description=memo_of(grant),
         request_id=format_payment_id(grant.original_id),
         metadata=metadata_of(request.transaction) if request and user == grant.payee else {},
         created_at=timestamp_to_proto(granted.decided_at_us),
         revoked_at=timestamp_to_proto(ending.decided_at_us) if ending else None,
         revoked_by=ending.transaction.initiator if ending and is_revocation else "",
     )
-
-
-def _description(transaction: Transaction) -> str:
-    return "" if transaction.memo == LOST_MEMO else transaction.memo
 
 
 def _format_url(request: Transaction, base_url: str) -> str:

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from google.protobuf.timestamp_pb2 import Timestamp
 from msgspec import json
 
+from interbank.names import format_transaction_id
 from interbank.v1 import bank_pb2, payment_pb2
 from nodes.core.coordinator import (
     Answer,
@@ -74,19 +75,30 @@ def metadata_of(transaction: Transaction) -> dict[str, str]:
     return json.decode(transaction.metadata or "{}", type=dict[str, str])
 
 
-def payment_to_proto(record: Decision | PendingAttempt, user: str) -> payment_pb2.Payment:
-    """Encode a decided or in-flight transaction, as ``user`` sees it, who may be `BY_OPERATOR`."""
+def memo_of(transaction: Transaction) -> str:
+    """Return the memo of a transaction. It is empty if a recovery has lost it."""
+    return "" if transaction.memo == LOST_MEMO else transaction.memo
+
+
+def payment_to_proto(
+    record: Decision | PendingAttempt, user: str, origin: Transaction | None = None
+) -> payment_pb2.Payment:
+    """Encode a decided or in-flight transaction, as ``user`` sees it, who may be `BY_OPERATOR`.
+
+    A follow-up inherits the references of its ``origin`` (`nodes.gateway.services.views.load_origins`).
+    """
     transaction = record.transaction
     # Why an account was frozen is not for its owner to read.
     is_secret = transaction.other_initiator == BY_OPERATOR != user and transaction.kind not in FUNDING
     kind = transaction.kind if user == BY_OPERATOR else public_kind(transaction)
     message = payment_pb2.Payment(
+        transaction_id=format_transaction_id(*transaction.key),
         payment_id=format_payment_id(transaction.payment_id),
         payer_account=f"{transaction.payer}@{transaction.payer_bank}",
         payee_account=f"{transaction.payee}@{transaction.payee_bank}",
         amount_minor=transaction.amount_minor,
         currency=transaction.currency,
-        memo="" if transaction.memo == LOST_MEMO or is_secret else transaction.memo,
+        memo="" if is_secret else memo_of(transaction),
         end_to_end_id=transaction.end_to_end_id,
         creditor_reference=transaction.creditor_reference,
         outcome=payment_pb2.OUTCOME_PENDING,
@@ -102,16 +114,35 @@ def payment_to_proto(record: Decision | PendingAttempt, user: str) -> payment_pb
     if transaction.mandate:
         message.mandate_id = format_mandate_id(transaction.mandate)
     elif transaction.request_key:
-        message.request_id = format_payment_id(transaction.original_id)
+        _add_order(message, transaction)
         if transaction.mandate_terms and isinstance(record, Decision) and record.is_committed:
             message.mandate_id = format_mandate_id(transaction.key)
     elif transaction.reference:
+        message.original_transaction_id = format_transaction_id(*transaction.reference)
         message.original_id = format_payment_id(transaction.original_id)
+    if origin is not None:
+        _add_order(message, origin)
+        if mandate := mandate_of(origin):
+            message.original_mandate_id = format_mandate_id(mandate)
     if isinstance(record, Decision):
         message.outcome = payment_pb2.Outcome.ValueType(record.outcome)
         message.reason = payment_pb2.DeclineReason.ValueType(record.reason)
         message.decided_at.CopyFrom(timestamp_to_proto(record.decided_at_us))
     return message
+
+
+def mandate_of(transaction: Transaction) -> IdempotencyKey | None:
+    """Return the mandate that a transaction uses, or that it grants if it commits."""
+    return transaction.key if transaction.request_key and transaction.mandate_terms else transaction.mandate
+
+
+def _add_order(message: payment_pb2.Payment, payment: Transaction) -> None:
+    """Set the fields that say which order a payment or an authorization is for."""
+    message.end_to_end_id, message.creditor_reference = payment.end_to_end_id, payment.creditor_reference
+    message.description = memo_of(payment)
+    if payment.request_key:
+        message.request_transaction_id = format_transaction_id(*payment.request_key)
+        message.request_id = format_payment_id(payment.original_id)
 
 
 def _direction(transaction: Transaction, user: str) -> payment_pb2.Direction.ValueType:

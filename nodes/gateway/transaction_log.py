@@ -20,6 +20,7 @@ from typing import cast
 
 import msgspec
 
+from interbank.names import format_transaction_id
 from nodes.common.errors import ConfigError, print_error
 from nodes.core.kinds import GATEWAY_ONLY
 from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Reason, Transaction
@@ -182,6 +183,7 @@ def _to_line(decision: Decision) -> dict[str, object]:
     transaction = decision.transaction
     line: dict[str, object] = {
         "sequence": decision.sequence,
+        "transaction_id": format_transaction_id(*transaction.key),
         "payment_id": format_payment_id(transaction.payment_id),
         "kind": _KINDS[transaction.kind],
         "payer": f"{transaction.payer}@{transaction.payer_bank}",

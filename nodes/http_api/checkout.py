@@ -32,7 +32,7 @@ _UserQuery = Annotated[schemas.UserQuery, Query()]
 @router.post("/payment_requests", tags=["Payment requests"], **IDEMPOTENT_REQUEST)
 async def create_payment_request(
     request: Request, response: Response, caller: CurrentCaller, body: schemas.NewPaymentRequest
-) -> schemas.PaymentRequestResource:
+) -> schemas.PaymentRequestResult:
     """As a merchant, ask for money, and get the `url` at which the payer approves it."""
     fields = order_fields(request, body, "request_id")
     fields["is_manual_capture"] = fields.pop("capture") == "manual"
@@ -42,9 +42,10 @@ async def create_payment_request(
         created = await gateway.checkout.CreatePaymentRequest(
             pb.CreatePaymentRequestRequest(**fields), metadata=caller.metadata, timeout=deadlines.attempt_s
         )
+    result = schemas.PaymentRequestResult.from_proto(created.payment_request)
     if created.replayed:
-        response.headers[REPLAYED_HEADER] = "true"
-    return schemas.PaymentRequestResource.from_proto(created.payment_request)
+        response.headers[REPLAYED_HEADER], result.replayed = "true", True
+    return result
 
 
 @router.get("/payment_requests", tags=["Payment requests"])

@@ -18,8 +18,8 @@ from nodes.http_api.schemas import (
     Declined,
     FileProblem,
     FileResult,
-    Payment,
     ProblemDocument,
+    TransactionResult,
     WebhookTestEvent,
 )
 from nodes.http_server.problems import MEDIA_TYPE
@@ -83,7 +83,7 @@ CONFLICT: dict[int | str, dict[str, Any]] = {409: _problem("The present state fo
 _KEY_CONFLICT = _problem("The key belongs to another request. `errors` names the field that differs.")
 IDEMPOTENT: dict[str, Any] = {
     "status_code": 201,
-    "response_model": Payment,
+    "response_model": TransactionResult,
     "response_description": "Committed.",
     "responses": {
         201: {"headers": _REPLAYED},

@@ -108,11 +108,16 @@ def _respond(result: FileResult, report_type: str) -> Response:
 
 def _describe(instruction: Instruction, answer: Answer) -> schemas.FileOutcome:
     if isinstance(answer, ClientError):
-        outcome, reason = "unknown" if answer.may_have_moved else "declined", answer.message
+        outcome, reason, transaction_id = "unknown" if answer.may_have_moved else "declined", answer.message, None
     else:
-        outcome, reason = answer.outcome, answer.reason
+        outcome, reason, transaction_id = answer.outcome, answer.reason, answer.transaction_id
     return schemas.FileOutcome(
-        instruction.line, answer.payment_id or "", instruction.end_to_end_id or None, outcome, reason or None
+        instruction.line,
+        answer.payment_id or "",
+        instruction.end_to_end_id or None,
+        outcome,
+        reason or None,
+        transaction_id,
     )
 
 

@@ -3,14 +3,14 @@
 import re
 from collections.abc import Callable
 from http import HTTPStatus
-from typing import Annotated, Any, cast
+from typing import Annotated, Any, TypeVar, cast
 
 from fastapi import APIRouter, Path, Query, Request, Response
 from google.protobuf.duration_pb2 import Duration
 
 from interbank.deadlines import deadlines
 from interbank.models import PaymentFilter, describe_reason, filter_to_proto, require_known_outcome
-from interbank.names import is_key_text, normalize_account, payment_id_from_key
+from interbank.names import id_from_name, is_key_text, normalize_account, payment_id_from_key, split_name
 from interbank.v1 import checkout_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.http_api import schemas
@@ -22,7 +22,12 @@ from nodes.http_server.problems import Problem, invalid_request
 
 router = APIRouter(prefix="/v1", route_class=schemas.JsonRoute)
 
-IdOrKey = Annotated[str, Path(alias="id", description="An id, or its idempotency key.", examples=["order-1042"])]
+_ID_OR_KEY = (
+    "A `transaction_id`, or an idempotency key of your own. A bare UUID also works, unless several transactions"
+    " that you can see have it."
+)
+IdOrKey = Annotated[str, Path(alias="id", description=_ID_OR_KEY, examples=["order-1042"])]
+_Parsed = TypeVar("_Parsed")
 _QUOTED = re.compile(r'"((?:[^"\\]|\\["\\])*)"')
 """A string of RFC 9651, which is how the IETF's draft writes an idempotency key."""
 
@@ -42,6 +47,7 @@ async def create_payment(request: Request, body: schemas.PaymentOrCharge) -> Res
     is_own = payer.partition("@")[0] == payee.partition("@")[0]
     # The gateway has recorded exactly this request, so a second call need not fetch it.
     payment = pb.Payment(
+        transaction_id=result.transaction_id,
         payment_id=message.payment_id,
         kind=pb.TRANSACTION_KIND_PAYMENT,
         payer_account=payer,
@@ -80,7 +86,8 @@ async def get_payment(
     caller: CurrentCaller, key: IdOrKey, query: Annotated[schemas.PaymentQuery, Query()]
 ) -> schemas.PaymentDetails:
     """Return a transaction of any kind. A 404 is final only five minutes after the last attempt to create it."""
-    message = pb.GetPaymentRequest(payment_id=to_id(key, "id"), **query.model_dump())
+    found_id, own_key = _parse(split_name, key, "id")
+    message = pb.GetPaymentRequest(payment_id=found_id, idempotency_key=own_key, **query.model_dump())
     with caller.connect() as gateway:
         found = await gateway.payments.GetPayment(message, metadata=caller.metadata, timeout=deadlines.call_s)
     return schemas.PaymentDetails.from_proto(found.payment)
@@ -92,8 +99,10 @@ async def create_refund(request: Request, body: schemas.RefundRequest) -> Respon
     fields = order_fields(request, body)
     if bool(body.original_id) == bool(body.request_id):
         raise invalid_request(("original_id", "is required, unless you send request_id instead"))
-    field = "request_id" if body.request_id else "original_id"
-    fields[field] = to_id(fields[field], field)
+    if body.request_id:
+        fields["request_id"] = to_id(body.request_id, "request_id")
+    else:
+        fields |= _original_fields(body.original_id, "original_id")
     return await submit(request, lambda gateway: gateway.payments.Refund, pb.RefundRequest(**fields))
 
 
@@ -114,7 +123,7 @@ async def capture_authorization(
     body: schemas.CaptureRequest = schemas.CaptureRequest(),  # noqa: B008
 ) -> Response:
     """As its payee, take all or a part of an authorization, and release the rest."""
-    message = pb.CaptureRequest(**order_fields(request, body), original_id=to_id(key, "id"))
+    message = pb.CaptureRequest(**order_fields(request, body), **_original_fields(key, "id"))
     return await submit(request, lambda gateway: gateway.payments.Capture, message)
 
 
@@ -128,7 +137,7 @@ async def void_authorization(
     return await submit(
         request,
         lambda gateway: gateway.payments.Void,
-        pb.VoidRequest(**order_fields(request, body), original_id=to_id(key, "id")),
+        pb.VoidRequest(**order_fields(request, body), **_original_fields(key, "id")),
     )
 
 
@@ -149,7 +158,7 @@ def idempotency_key(request: Request) -> str:
 def order_fields(request: Request, body: schemas.StrictModel, id_field: str = "payment_id") -> dict[str, Any]:
     """Return the fields of the gateway's request: the members of the body, and the id and key from the header."""
     fields, key = body.model_dump(), idempotency_key(request)
-    fields[id_field] = to_id(key, KEY_HEADER)
+    fields[id_field] = _parse(payment_id_from_key, key, KEY_HEADER)
     # Any text is a key, even one that the gateway would not store.
     if key != fields[id_field] and is_key_text(key):
         fields["idempotency_key"] = key
@@ -159,12 +168,21 @@ def order_fields(request: Request, body: schemas.StrictModel, id_field: str = "p
     return fields
 
 
-def to_id(key: str, field: str) -> str:
-    """Return the id that an idempotency key or an id stands for. Raises `Problem`, which names ``field``."""
+def to_id(name: str, field: str) -> str:
+    """Return the id for the transaction id, id or key of the caller's payment request. Raises `Problem`."""
+    return _parse(id_from_name, name, field)
+
+
+def _original_fields(name: str, field: str) -> dict[str, Any]:
+    found_id, own_key = _parse(split_name, name, field)
+    return {"original_id": found_id, "original_idempotency_key": own_key}
+
+
+def _parse(parse: Callable[[str], _Parsed], text: str, field: str) -> _Parsed:
     try:
-        return payment_id_from_key(key)
-    except ValueError:
-        raise invalid_request((field, "must not be blank, nor the UUID of all zeros")) from None
+        return parse(text)
+    except ValueError as error:
+        raise invalid_request((field, str(error))) from None
 
 
 async def submit(request: Request, method: Callable[[Stubs], Any], message: object) -> Response:
@@ -177,7 +195,8 @@ async def submit(request: Request, method: Callable[[Stubs], Any], message: obje
 
 def _respond(recorded: pb.Payment, *, is_replayed: bool) -> Response:
     require_known_outcome(recorded.outcome)
-    payment = schemas.Payment.from_proto(recorded)
+    payment = schemas.TransactionResult.from_proto(recorded)
+    payment.replayed = is_replayed
     headers = {REPLAYED_HEADER: "true"} if is_replayed else None
     if payment.outcome != "committed":
         detail = f"the {payment.kind} was declined: {describe_reason(payment.reason or '')}"

@@ -115,10 +115,16 @@ class Page(Resource, Generic[_Item]):
 
 
 class Payment(Resource):
-    """A transaction of any kind. A committed authorization has moved no money, so check `kind` as well."""
+    """A transaction of any kind. A committed authorization has moved no money, so check `kind` as well.
 
+    A refund, capture, void or expiry inherits `end_to_end_id`, `creditor_reference`, `description`, `request_id`
+    and `mandate_id` from the payment or the authorization that it follows.
+    """
+
+    transaction_id: str
+    """The id that is unique in the cluster. It begins with `txn_`. Use it to refer to this transaction."""
     id: str = Field(validation_alias="payment_id")
-    """The UUID that follows from its idempotency key."""
+    """The UUID that follows from its idempotency key. Other users' transactions can have the same one."""
     kind: str = Field(description=_one_of(payment_pb2.TransactionKind.keys(), "TRANSACTION_KIND_"))
     outcome: OutcomeName
     reason: OptionalText = Field(description=_one_of(payment_pb2.DeclineReason.keys(), "DECLINE_REASON_"))
@@ -127,6 +133,8 @@ class Payment(Resource):
     amount_minor: Minor
     currency: str
     memo: str
+    description: str
+    """Of an approval: the description of its request. A follow-up inherits it, or else its original's memo."""
     end_to_end_id: OptionalText
     """Of a payment: the payer's reference."""
     creditor_reference: OptionalText
@@ -134,14 +142,18 @@ class Payment(Resource):
     direction: Literal["outgoing", "incoming", "between_own_accounts"]
     created_at: datetime
     decided_at: datetime | None
-    original_id: OptionalText
+    original_transaction_id: OptionalText
     """Of a refund, capture, void or expiry: the transaction that it refers to."""
+    original_id: OptionalText
+    """The `id` of the same transaction, which need not be unique."""
     expires_at: datetime | None
     """Of an authorization."""
     released_minor: Minor
     """Of a capture: the part of the authorization that it released."""
     request_id: OptionalText
-    """Of an approval: the payment request that it pays."""
+    """Of an approval: the `id` of the payment request that it pays."""
+    request_transaction_id: OptionalText
+    """The `transaction_id` of the same payment request."""
     mandate_id: OptionalText
     """Of a charge, and of a committed approval that granted a mandate."""
     metadata: dict[str, str]
@@ -153,7 +165,8 @@ class Payment(Resource):
     def _default_key_to_id(self) -> Self:
         # The gateway is sent no key that is the id, so that a UUID takes no space.
         if self.idempotency_key is None and self.kind in _ORDERED_BY_CUSTOMERS:
-            is_by_payee = self.kind in _ORDERED_BY_PAYEE or (self.mandate_id and not self.request_id)
+            is_charge = self.mandate_id and not (self.request_id or self.original_id)
+            is_by_payee = self.kind in _ORDERED_BY_PAYEE or is_charge
             if self.direction != ("outgoing" if is_by_payee else "incoming"):
                 self.idempotency_key = self.id
         return self
@@ -164,6 +177,13 @@ class Payment(Resource):
         return cls.model_validate(PaymentView.from_proto(payment))
 
 
+class TransactionResult(Payment):
+    """A transaction in the response to the request that ordered it."""
+
+    replayed: bool = False
+    """True if the idempotency key was used before. This is then the recorded outcome, and nothing was done."""
+
+
 class PaymentDetails(Payment):
     """A transaction, and what has happened to it since."""
 
@@ -171,10 +191,14 @@ class PaymentDetails(Payment):
     captured_minor: Minor
     authorization_state: OptionalText
     """Of a committed authorization: `authorized`, `captured`, `voided` or `expired`."""
-    refund_ids: list[str]
+    refund_transaction_ids: list[str]
     """The first 1,000 committed refunds. Empty in a list."""
-    ended_by_id: OptionalText
+    refund_ids: list[str]
+    """The `id` of each of the same refunds."""
+    ended_by_transaction_id: OptionalText
     """The capture, void or expiry that ended an authorization. Null in a list."""
+    ended_by_id: OptionalText
+    """The `id` of the same transaction."""
 
 
 class MandateTerms(Resource):
@@ -211,8 +235,13 @@ class _Asked(Resource):
 
 # The name PaymentRequest is taken by a deprecated alias: see `_RENAMED_SCHEMAS` in openapi.py.
 class PaymentRequestResource(_Asked):
-    """A merchant's request for money. It is `open` until it is `paid`, `cancelled` or `expired`, for good."""
+    """A merchant's request for money. It is `open` until it is `paid`, `cancelled` or `expired`, for good.
 
+    A request stays `paid` after a void or a refund. `payment_state` and the three amounts show those.
+    """
+
+    transaction_id: str
+    """The id of the request itself that is unique in the cluster."""
     url: OptionalText
     """Send the payer here. Whoever has it can see and pay the request. Null if a recovery has lost it."""
     return_url: OptionalText
@@ -227,8 +256,19 @@ class PaymentRequestResource(_Asked):
     """When it was paid, was cancelled or expired."""
     payer_account: OptionalText
     """The account that approved it."""
-    payment_id: OptionalText
+    payment_transaction_id: OptionalText
     """The payment or the authorization, once a request with an amount is paid."""
+    payment_id: OptionalText
+    """The `id` of the same transaction. The payer chooses it, so use `payment_transaction_id` instead."""
+    payment_state: OptionalText = Field(
+        description=f"Null without a payment. {_one_of(checkout_pb2.PaymentState.keys(), 'PAYMENT_STATE_')}"
+    )
+    authorized_minor: Minor
+    """The amount that the payer has approved, in minor units."""
+    captured_minor: Minor
+    """The amount that you have received, in minor units. With automatic capture, it equals `authorized_minor`."""
+    refunded_minor: Minor
+    """The amount that you have refunded, in minor units."""
     mandate_id: OptionalText
     """The mandate, once a request that asks for one is paid."""
 
@@ -236,7 +276,15 @@ class PaymentRequestResource(_Asked):
     def from_proto(cls, request: checkout_pb2.PaymentRequest) -> Self:
         """Convert a payment request."""
         key = request.idempotency_key or request.request_id
-        return cls.model_validate(_members(request) | {"idempotency_key": key})
+        members = _members(request) | {"idempotency_key": key}
+        return cls.model_validate(members if request.payment_state else members | {"payment_state": None})
+
+
+class PaymentRequestResult(PaymentRequestResource):
+    """A payment request in the response to its creation."""
+
+    replayed: bool = False
+    """True if the idempotency key was used before, so that this is an earlier request in its present state."""
 
 
 class Checkout(_Asked):
@@ -381,7 +429,7 @@ class ProblemDocument(Resource):
 class Declined(ProblemDocument):
     """The error for a transaction that was recorded as declined."""
 
-    payment: Payment
+    payment: TransactionResult
 
 
 class AlreadyPaid(ProblemDocument):
@@ -410,6 +458,7 @@ class FileOutcome:
     end_to_end_id: str | None
     outcome: str
     reason: str | None
+    transaction_id: str | None
 
 
 class FileResult(Resource):
@@ -645,7 +694,7 @@ class VoidRequest(_Annotated):
     """The details of a void."""
 
     original_payer: str = ""
-    """The user who paid. Required if several payers have used the original's id with the caller."""
+    """Optional: the user who must be the payer of the original."""
     memo: Memo = ""
 
 
@@ -660,7 +709,10 @@ class RefundRequest(CaptureRequest):
     """Without `amount_minor`, all that has not been refunded. `currency`, if given, must be the original's."""
 
     original_id: str = Field("", examples=["order-1042"])
-    """The id or the key of a payment, capture or captured authorization whose payee you are."""
+    """The `transaction_id` of a payment, capture or captured authorization whose payee you are.
+
+    It can also be your own idempotency key of a payment request, a capture or a charge.
+    """
     request_id: str = ""
     """Instead of `original_id`: the id or the key of your payment request that was paid."""
 
@@ -727,7 +779,7 @@ class PaymentQuery(UserQuery):
     """Selects one of the payments with an id."""
 
     payer: str = ""
-    """The user who paid. A payee should set it, because different payers may use the same id."""
+    """Optional: the user who must be the payer."""
 
 
 class PageQuery(UserQuery):
@@ -735,7 +787,7 @@ class PageQuery(UserQuery):
 
     limit: int = Field(20, ge=1, le=500)
     cursor: str = ""
-    """The `next_cursor` of the previous page. Repeat any conditions with it."""
+    """The `next_cursor` of the previous page. It remembers the conditions, and different ones are an error."""
 
 
 class PaymentRequestsQuery(PageQuery):
@@ -758,6 +810,10 @@ class PaymentsQuery(PageQuery):
     decided_from: _Time | None = None
     """Inclusive, such as `2026-04-01T00:00:00Z`."""
     decided_before: _Time | None = None
+    request_id: str | None = Field(None, min_length=1)
+    """The payment of this payment request, and its follow-ups: its `transaction_id`, or your own id or key."""
+    mandate_id: str | None = Field(None, min_length=1)
+    """The approval that granted this mandate, the charges under it, and their follow-ups."""
 
 
 class FeedQuery(UserQuery):
@@ -772,7 +828,7 @@ class EventsQuery(FeedQuery):
 
     limit: int = Field(100, ge=1, le=500)
     type: list[str] = Field([], examples=[["payment.committed"]])
-    """Only events of this `type`. Repeat the parameter to select any of several."""
+    """Only events of this `type`. Repeat the parameter to select any of several. `next_cursor` remembers them."""
 
 
 class BankQuery(UserQuery):

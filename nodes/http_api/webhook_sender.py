@@ -289,6 +289,7 @@ class Sender(Webhooks):
             event_id=delivery.event_id,
             event_type=delivery.event_type,
             payment_id=delivery.payment_id,
+            transaction_id=json.loads(delivery.payload).get("data", {}).get("transaction_id", ""),
             attempted_at=start,
             status_code=reply.status,
             error=error,

@@ -13,6 +13,7 @@ from pydantic import BaseModel, Field, computed_field
 
 from interbank.deadlines import deadlines
 from interbank.models import EVENT_TYPES
+from interbank.names import split_transaction_id
 from interbank.v1 import access_pb2, feed_pb2, webhook_pb2
 from nodes.http_api.caller import Caller, CurrentCaller, customer_with
 from nodes.http_api.openapi import CONFLICT
@@ -60,7 +61,7 @@ class WebhookEndpointUpdate(StrictModel):
 class WebhookReplayRequest(StrictModel):
     """Where a replay begins."""
 
-    cursor: str = Field(max_length=100)
+    cursor: str = Field(max_length=2000)
     """The cursor of an event, which is itself not sent; empty for the beginning of the feed, or `now`."""
 
 
@@ -105,8 +106,10 @@ class WebhookAttempt(Resource):
     endpoint_id: str
     event_id: str
     event_type: str
+    transaction_id: OptionalText
+    """The transaction or the payment request that the event is about."""
     payment_id: OptionalText
-    """The id of the transaction or the payment request that the event is about."""
+    """The `id` of the same transaction or payment request, which need not be unique."""
     attempted_at: datetime
     duration_ms: int
     status_code: int | None
@@ -129,9 +132,17 @@ class AttemptsQuery(BaseModel, extra="forbid"):
     """Selects a page of attempts."""
 
     endpoint: str = Field("", pattern=_ID, description="Only those to the endpoint with this id.")
-    payment_id: str = Field("", pattern=_ID, description="Only those for this transaction or payment request.")
+    payment_id: str = Field(
+        "",
+        pattern="^[0-9A-Za-z_-]{0,128}$",
+        description="Only those for the transaction or payment request with this `transaction_id` or `id`.",
+    )
     limit: int = Field(100, ge=1, le=500)
-    cursor: str = Field("", pattern=_ID, description="The `next_cursor` of the previous page.")
+    cursor: str = Field(
+        "",
+        pattern="^[0-9A-Za-z_-]{0,64}(~[0-9A-Za-z_-]{0,64}~[0-9A-Za-z_-]{0,128})?$",
+        description="The `next_cursor` of the previous page, which remembers the conditions.",
+    )
 
 
 async def _current_webhooks(request: Request) -> AsyncIterator[Webhooks]:
@@ -249,14 +260,21 @@ async def list_webhook_attempts(
     query: Annotated[AttemptsQuery, Query()], user: _Customer, webhooks: _Webhooks
 ) -> WebhookAttemptList:
     """List the attempts of the last 7 days, newest first."""
-    found = await webhooks.store.attempts(
-        user, query.limit + 1, endpoint_id=query.endpoint, payment_id=query.payment_id.lower(), before=query.cursor
-    )
+    before, *remembered = query.cursor.split("~")
+    endpoint_id, subject = remembered or (query.endpoint, query.payment_id)
+    if query.endpoint not in ("", endpoint_id) or query.payment_id not in ("", subject):
+        raise invalid_request(
+            ("cursor", "belongs to a list with other conditions: leave them out, or begin again")
+        )
+    payment_id, initiator = split_transaction_id(subject)  # Only the payment id has an index.
+    about = {"payment_id": payment_id.lower(), "transaction_id": subject if initiator else ""}
+    found = await webhooks.store.attempts(user, query.limit + 1, endpoint_id=endpoint_id, before=before, **about)
     data, has_more = (
         [WebhookAttempt.model_validate(each) for each in found[: query.limit]],
         len(found) > query.limit,
     )
-    return WebhookAttemptList(data=data, has_more=has_more, next_cursor=data[-1].id if has_more else None)
+    cursor = f"{data[-1].id}~{endpoint_id}~{subject}" if has_more else None
+    return WebhookAttemptList(data=data, has_more=has_more, next_cursor=cursor)
 
 
 def _found(endpoint: Endpoint | None) -> Endpoint:
@@ -312,4 +330,4 @@ async def _check_cursor(caller: Caller, cursor: str) -> str:
     with caller.connect() as gateway:
         request = feed_pb2.ListEventsRequest(after=cursor, page_size=1)
         page = await gateway.feed.ListEvents(request, metadata=caller.metadata, timeout=deadlines.call_s)
-    return page.cursor if cursor == "now" else cursor
+    return page.cursor if cursor == "now" else cursor.partition("~")[0]  # An endpoint has its own event types.

@@ -131,6 +131,7 @@ class DecisionFilter(Record, frozen=True):
     decided_before_us: int = 0
     amount_minor: int = 0
     end_to_end_id: str = ""
+    """Every `INHERITING` kind matches too, because its reference is stored only with the original."""
 
 
 class Counters(Record, frozen=True):

@@ -81,6 +81,7 @@ class Attempt(Record, frozen=True):
     """None if this was the last attempt."""
     id: str = field(default_factory=lambda: f"att_{time.time_ns():016x}{secrets.token_hex(4)}")
     """Ids ascend with time."""
+    transaction_id: str = ""
 
 
 class DumpPage(Record, frozen=True):
@@ -222,10 +223,17 @@ class WebhookStore:
         await self._run(*statements)
 
     async def attempts(
-        self, user: str, limit: int, *, endpoint_id: str = "", payment_id: str = "", before: str = ""
+        self,
+        user: str,
+        limit: int,
+        *,
+        endpoint_id: str = "",
+        payment_id: str = "",
+        transaction_id: str = "",
+        before: str = "",
     ) -> list[Attempt]:
         """Return a user's attempts, newest first. ``before`` is the id of the last one of the previous page."""
-        filters = {"payment_id =": payment_id, "id <": before}
+        filters = {"payment_id =": payment_id, "transaction_id =": transaction_id, "id <": before}
         filters = {test: value for test, value in filters.items() if value}
         where = "".join(f" AND {test} ${number}" for number, test in enumerate(filters, 3))
         sql = f"SELECT * FROM attempt WHERE endpoint_id = $1 {where} ORDER BY id DESC LIMIT $2"

@@ -96,9 +96,11 @@ class VoidAuthorizationRequest(google.protobuf.message.Message):
     actor: builtins.str
     memo: builtins.str
     original_id: builtins.str
-    """The payment_id of the authorization."""
+    """The transaction_id of the authorization or of its payment request. A bare payment_id is
+    accepted if it can mean only one of these.
+    """
     original_payer: builtins.str
-    """Its payer. Required if several payers have used that id."""
+    """Optional: the user who must be the payer of the authorization."""
     def __init__(
         self,
         *,

@@ -58,6 +58,44 @@ PAYMENT_REQUEST_STATUS_CANCELLED: PaymentRequestStatus.ValueType  # 3
 PAYMENT_REQUEST_STATUS_EXPIRED: PaymentRequestStatus.ValueType  # 4
 Global___PaymentRequestStatus: typing_extensions.TypeAlias = PaymentRequestStatus
 
+class _PaymentState:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _PaymentStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_PaymentState.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    PAYMENT_STATE_UNSPECIFIED: _PaymentState.ValueType  # 0
+    """The request is not paid, or it asked only for a mandate."""
+    PAYMENT_STATE_AUTHORIZED: _PaymentState.ValueType  # 1
+    """The amount is reserved, and the merchant can capture it. No money has moved."""
+    PAYMENT_STATE_CAPTURED: _PaymentState.ValueType  # 2
+    """The merchant has received captured_minor, and has refunded nothing."""
+    PAYMENT_STATE_PARTIALLY_REFUNDED: _PaymentState.ValueType  # 3
+    PAYMENT_STATE_REFUNDED: _PaymentState.ValueType  # 4
+    """The merchant has refunded everything that was captured."""
+    PAYMENT_STATE_VOIDED: _PaymentState.ValueType  # 5
+    """The reservation was released by a void, and no money has moved."""
+    PAYMENT_STATE_EXPIRED: _PaymentState.ValueType  # 6
+    """The reservation was released at its deadline, and no money has moved."""
+
+class PaymentState(_PaymentState, metaclass=_PaymentStateEnumTypeWrapper):
+    """What has become of the payment of a paid request."""
+
+PAYMENT_STATE_UNSPECIFIED: PaymentState.ValueType  # 0
+"""The request is not paid, or it asked only for a mandate."""
+PAYMENT_STATE_AUTHORIZED: PaymentState.ValueType  # 1
+"""The amount is reserved, and the merchant can capture it. No money has moved."""
+PAYMENT_STATE_CAPTURED: PaymentState.ValueType  # 2
+"""The merchant has received captured_minor, and has refunded nothing."""
+PAYMENT_STATE_PARTIALLY_REFUNDED: PaymentState.ValueType  # 3
+PAYMENT_STATE_REFUNDED: PaymentState.ValueType  # 4
+"""The merchant has refunded everything that was captured."""
+PAYMENT_STATE_VOIDED: PaymentState.ValueType  # 5
+"""The reservation was released by a void, and no money has moved."""
+PAYMENT_STATE_EXPIRED: PaymentState.ValueType  # 6
+"""The reservation was released at its deadline, and no money has moved."""
+Global___PaymentState: typing_extensions.TypeAlias = PaymentState
+
 class _Period:
     ValueType = typing.NewType("ValueType", builtins.int)
     V: typing_extensions.TypeAlias = ValueType
@@ -157,6 +195,7 @@ class PaymentRequest(google.protobuf.message.Message):
         ) -> None: ...
         def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
 
+    TRANSACTION_ID_FIELD_NUMBER: builtins.int
     REQUEST_ID_FIELD_NUMBER: builtins.int
     STATUS_FIELD_NUMBER: builtins.int
     URL_FIELD_NUMBER: builtins.int
@@ -175,9 +214,17 @@ class PaymentRequest(google.protobuf.message.Message):
     EXPIRES_AT_FIELD_NUMBER: builtins.int
     ENDED_AT_FIELD_NUMBER: builtins.int
     PAYER_ACCOUNT_FIELD_NUMBER: builtins.int
-    PAYMENT_ID_FIELD_NUMBER: builtins.int
+    PAYMENT_TRANSACTION_ID_FIELD_NUMBER: builtins.int
     MANDATE_ID_FIELD_NUMBER: builtins.int
+    PAYMENT_ID_FIELD_NUMBER: builtins.int
+    PAYMENT_STATE_FIELD_NUMBER: builtins.int
+    AUTHORIZED_MINOR_FIELD_NUMBER: builtins.int
+    CAPTURED_MINOR_FIELD_NUMBER: builtins.int
+    REFUNDED_MINOR_FIELD_NUMBER: builtins.int
+    transaction_id: builtins.str
+    """The public id of the request itself, which is unique in the cluster."""
     request_id: builtins.str
+    """The merchant's idempotency key as a UUID."""
     status: Global___PaymentRequestStatus.ValueType
     url: builtins.str
     """The link for the payer. Whoever has it can see and pay the request. It is only a path if the
@@ -196,8 +243,20 @@ class PaymentRequest(google.protobuf.message.Message):
     """Once it is paid: the account that approved it, the payment or authorization if it has an
     amount, and the mandate if it asks for one.
     """
-    payment_id: builtins.str
+    payment_transaction_id: builtins.str
     mandate_id: builtins.str
+    payment_id: builtins.str
+    """The payer's idempotency key, which may equal that of any other transaction. Use
+    payment_transaction_id instead.
+    """
+    payment_state: Global___PaymentState.ValueType
+    """The status stays PAID whatever happens to the payment. These fields show what has happened."""
+    authorized_minor: builtins.int
+    """The amount that the payer approved, the part of it that the merchant received, and the part of
+    that which the merchant has returned. With automatic capture, the first two are equal.
+    """
+    captured_minor: builtins.int
+    refunded_minor: builtins.int
     @property
     def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]: ...
     @property
@@ -213,6 +272,7 @@ class PaymentRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
+        transaction_id: builtins.str = ...,
         request_id: builtins.str = ...,
         status: Global___PaymentRequestStatus.ValueType = ...,
         url: builtins.str = ...,
@@ -231,11 +291,16 @@ class PaymentRequest(google.protobuf.message.Message):
         expires_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         ended_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         payer_account: builtins.str = ...,
-        payment_id: builtins.str = ...,
+        payment_transaction_id: builtins.str = ...,
         mandate_id: builtins.str = ...,
+        payment_id: builtins.str = ...,
+        payment_state: Global___PaymentState.ValueType = ...,
+        authorized_minor: builtins.int = ...,
+        captured_minor: builtins.int = ...,
+        refunded_minor: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["created_at", b"created_at", "ended_at", b"ended_at", "expires_at", b"expires_at", "mandate", b"mandate"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "created_at", b"created_at", "currency", b"currency", "description", b"description", "end_to_end_id", b"end_to_end_id", "ended_at", b"ended_at", "expires_at", b"expires_at", "idempotency_key", b"idempotency_key", "is_manual_capture", b"is_manual_capture", "mandate", b"mandate", "mandate_id", b"mandate_id", "metadata", b"metadata", "payee_account", b"payee_account", "payer", b"payer", "payer_account", b"payer_account", "payment_id", b"payment_id", "request_id", b"request_id", "return_url", b"return_url", "status", b"status", "url", b"url"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "authorized_minor", b"authorized_minor", "captured_minor", b"captured_minor", "created_at", b"created_at", "currency", b"currency", "description", b"description", "end_to_end_id", b"end_to_end_id", "ended_at", b"ended_at", "expires_at", b"expires_at", "idempotency_key", b"idempotency_key", "is_manual_capture", b"is_manual_capture", "mandate", b"mandate", "mandate_id", b"mandate_id", "metadata", b"metadata", "payee_account", b"payee_account", "payer", b"payer", "payer_account", b"payer_account", "payment_id", b"payment_id", "payment_state", b"payment_state", "payment_transaction_id", b"payment_transaction_id", "refunded_minor", b"refunded_minor", "request_id", b"request_id", "return_url", b"return_url", "status", b"status", "transaction_id", b"transaction_id", "url", b"url"]) -> None: ...
 
 Global___PaymentRequest: typing_extensions.TypeAlias = PaymentRequest
 
@@ -501,6 +566,7 @@ class GetPaymentRequestRequest(google.protobuf.message.Message):
     REQUEST_ID_FIELD_NUMBER: builtins.int
     USER_FIELD_NUMBER: builtins.int
     request_id: builtins.str
+    """The request_id or the transaction_id."""
     user: builtins.str
     """Whose request; empty for the caller's own. Other users require the role auditor."""
     def __init__(
@@ -532,7 +598,7 @@ Global___GetPaymentRequestResponse: typing_extensions.TypeAlias = GetPaymentRequ
 
 @typing.final
 class ListPaymentRequestsRequest(google.protobuf.message.Message):
-    """The first three fields are those of ListPaymentsRequest."""
+    """The first three fields are those of ListPaymentsRequest. A page token remembers the two conditions."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -587,6 +653,7 @@ class CancelPaymentRequestRequest(google.protobuf.message.Message):
 
     REQUEST_ID_FIELD_NUMBER: builtins.int
     request_id: builtins.str
+    """The request_id or the transaction_id."""
     def __init__(
         self,
         *,
@@ -675,7 +742,9 @@ class GetOwnCheckoutResponse(google.protobuf.message.Message):
     def checkout(self) -> Global___Checkout: ...
     @property
     def payment(self) -> interbank.v1.payment_pb2.Payment:
-        """The caller's approval that has committed, or else one that is in flight. Absent if there is neither."""
+        """The caller's approval that has committed, or else one that is in flight. Absent if there is neither.
+        It shows what has been captured, voided or refunded since.
+        """
 
     def __init__(
         self,

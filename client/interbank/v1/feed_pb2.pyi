@@ -95,7 +95,8 @@ class ListEventsRequest(google.protobuf.message.Message):
     @property
     def types(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """Only events of these types, such as payment.committed; empty for all. A call then examines at
-        most 500 events, so a page that is short or empty need not be the last.
+        most 500 events, so a page that is short or empty need not be the last. The cursor of
+        a page remembers the types, and other types fail with INVALID_ARGUMENT. That of an event does not.
         """
 
     def __init__(

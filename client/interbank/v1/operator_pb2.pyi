@@ -12,6 +12,7 @@ import google.protobuf.internal.containers
 import google.protobuf.message
 import google.protobuf.timestamp_pb2
 import interbank.v1.bank_pb2
+import interbank.v1.checkout_pb2
 import interbank.v1.payment_pb2
 import sys
 import typing
@@ -572,6 +573,7 @@ class TracePaymentRequest(google.protobuf.message.Message):
 
     PAYMENT_ID_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
+    """A transaction_id, or a bare payment_id for the transactions of everybody who has used it."""
     def __init__(
         self,
         *,
@@ -614,6 +616,7 @@ class PaymentTrace(google.protobuf.message.Message):
     INITIATOR_FIELD_NUMBER: builtins.int
     ACTOR_FIELD_NUMBER: builtins.int
     WINDOW_FIELD_NUMBER: builtins.int
+    PAYMENT_REQUEST_FIELD_NUMBER: builtins.int
     epoch: builtins.int
     resolution: builtins.str
     """The actor and the reason of a heuristic decision; empty if there was none."""
@@ -638,6 +641,10 @@ class PaymentTrace(google.protobuf.message.Message):
     def reference(self) -> interbank.v1.bank_pb2.PaymentKey:
         """The earlier transaction that this one refers to, if there is one."""
 
+    @property
+    def payment_request(self) -> interbank.v1.checkout_pb2.PaymentRequest:
+        """If the transaction is a payment request: its present state, without its link."""
+
     def __init__(
         self,
         *,
@@ -652,9 +659,10 @@ class PaymentTrace(google.protobuf.message.Message):
         initiator: builtins.str = ...,
         actor: builtins.str = ...,
         window: builtins.int = ...,
+        payment_request: interbank.v1.checkout_pb2.PaymentRequest | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payment", b"payment", "reference", b"reference"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "banks", b"banks", "epoch", b"epoch", "initiator", b"initiator", "kind", b"kind", "payee_voted_at_us", b"payee_voted_at_us", "payer_voted_at_us", b"payer_voted_at_us", "payment", b"payment", "reference", b"reference", "resolution", b"resolution", "window", b"window"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["payment", b"payment", "payment_request", b"payment_request", "reference", b"reference"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "banks", b"banks", "epoch", b"epoch", "initiator", b"initiator", "kind", b"kind", "payee_voted_at_us", b"payee_voted_at_us", "payer_voted_at_us", b"payer_voted_at_us", "payment", b"payment", "payment_request", b"payment_request", "reference", b"reference", "resolution", b"resolution", "window", b"window"]) -> None: ...
 
 Global___PaymentTrace: typing_extensions.TypeAlias = PaymentTrace
 
@@ -677,6 +685,7 @@ class SearchPaymentsRequest(google.protobuf.message.Message):
     AMOUNT_MINOR_FIELD_NUMBER: builtins.int
     END_TO_END_ID_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
+    """As in TracePaymentRequest."""
     user: builtins.str
     """The decisions in this user's history, which lacks the declined payments to the user."""
     bank: builtins.str
@@ -695,7 +704,7 @@ class SearchPaymentsRequest(google.protobuf.message.Message):
     amount_minor: builtins.int
     """The exact amount."""
     end_to_end_id: builtins.str
-    """The payer's reference, as in PayRequest. It must be complete and exact."""
+    """The payer's reference, as in PayRequest. It must be complete and exact. Follow-ups inherit it."""
     def __init__(
         self,
         *,
@@ -743,13 +752,18 @@ class FoundPayment(google.protobuf.message.Message):
     PAYMENT_FIELD_NUMBER: builtins.int
     INITIATOR_FIELD_NUMBER: builtins.int
     SEQUENCE_FIELD_NUMBER: builtins.int
+    PAYMENT_REQUEST_FIELD_NUMBER: builtins.int
     initiator: builtins.str
     """As in PaymentTrace."""
     sequence: builtins.int
     """The position in the decision log, from 1."""
     @property
     def payment(self) -> interbank.v1.payment_pb2.Payment:
-        """Without the fields that change over time."""
+        """As in a list of payments."""
+
+    @property
+    def payment_request(self) -> interbank.v1.checkout_pb2.PaymentRequest:
+        """As in PaymentTrace."""
 
     def __init__(
         self,
@@ -757,9 +771,10 @@ class FoundPayment(google.protobuf.message.Message):
         payment: interbank.v1.payment_pb2.Payment | None = ...,
         initiator: builtins.str = ...,
         sequence: builtins.int = ...,
+        payment_request: interbank.v1.checkout_pb2.PaymentRequest | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payment", b"payment"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["initiator", b"initiator", "payment", b"payment", "sequence", b"sequence"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["payment", b"payment", "payment_request", b"payment_request"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["initiator", b"initiator", "payment", b"payment", "payment_request", b"payment_request", "sequence", b"sequence"]) -> None: ...
 
 Global___FoundPayment: typing_extensions.TypeAlias = FoundPayment
 
@@ -870,7 +885,7 @@ class CollectInDoubtRequest(google.protobuf.message.Message):
 
     PAYMENT_ID_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
-    """If set, only the transactions with this id."""
+    """If set, only the transactions with this transaction_id or payment_id."""
     def __init__(
         self,
         *,

@@ -38,13 +38,17 @@ hyphens is itself, in lower case. Any other text, unless it is blank, becomes th
 version 5 of its exact UTF-8 bytes in the namespace 6f0c1f6e-5b0a-4c57-9d3e-1b7a2c8e4f90.
 For example, order-1042 becomes 9e1970a5-96dd-5123-ab9a-fe3c629d306e.
 
+A payment_id is unique only for the user who chose it. Every transaction therefore also has a
+transaction_id, which begins with txn_ and is unique in the cluster. Store the transaction_id,
+and use it whenever you refer to a transaction. A transaction_id is not a valid idempotency key.
+
 Refund, Authorize, Capture and Void follow the same rules, and share the caller's payment ids
 with Pay. A payee who looks for a payment must check `kind` as well as `outcome`: a committed
 authorization has moved no money yet.
 
 A rejection applies only to the attempt that received it. An earlier attempt that got
-no response may have been accepted, or may still arrive. Call GetPayment with the user
-as payer. Its NOT_FOUND is final only five minutes after the last attempt.
+no response may have been accepted, or may still arrive. Call GetPayment with the
+idempotency_key. Its NOT_FOUND is final only five minutes after the last attempt.
 """
 
 import builtins
@@ -615,6 +619,7 @@ class PayResponse(google.protobuf.message.Message):
     REPLAYED_FIELD_NUMBER: builtins.int
     DECIDED_AT_FIELD_NUMBER: builtins.int
     CREATED_AT_FIELD_NUMBER: builtins.int
+    TRANSACTION_ID_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     outcome: Global___Outcome.ValueType
     """COMMITTED or DECLINED, durably recorded before this response was sent."""
@@ -623,6 +628,8 @@ class PayResponse(google.protobuf.message.Message):
     """Set if this outcome was already recorded for an earlier attempt. Do not use it to count
     payments: if two attempts wait at the same time, neither response has it set.
     """
+    transaction_id: builtins.str
+    """The public id of the payment, which is unique in the cluster."""
     @property
     def decided_at(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
     @property
@@ -636,9 +643,10 @@ class PayResponse(google.protobuf.message.Message):
         replayed: builtins.bool = ...,
         decided_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         created_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        transaction_id: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["created_at", b"created_at", "decided_at", b"decided_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["created_at", b"created_at", "decided_at", b"decided_at", "outcome", b"outcome", "payment_id", b"payment_id", "reason", b"reason", "replayed", b"replayed"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["created_at", b"created_at", "decided_at", b"decided_at", "outcome", b"outcome", "payment_id", b"payment_id", "reason", b"reason", "replayed", b"replayed", "transaction_id", b"transaction_id"]) -> None: ...
 
 Global___PayResponse: typing_extensions.TypeAlias = PayResponse
 
@@ -687,11 +695,14 @@ class PayResult(google.protobuf.message.Message):
     REASON_FIELD_NUMBER: builtins.int
     REPLAYED_FIELD_NUMBER: builtins.int
     ERROR_FIELD_NUMBER: builtins.int
+    TRANSACTION_ID_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     """As in the request. An invalid one is truncated to 64 characters."""
     outcome: Global___Outcome.ValueType
     reason: Global___DeclineReason.ValueType
     replayed: builtins.bool
+    transaction_id: builtins.str
+    """The public id of the payment. It is empty if there is no outcome."""
     @property
     def error(self) -> Global___PayError:
         """Set if there is no outcome: the error that Pay would have returned. The comment at the
@@ -706,9 +717,10 @@ class PayResult(google.protobuf.message.Message):
         reason: Global___DeclineReason.ValueType = ...,
         replayed: builtins.bool = ...,
         error: Global___PayError | None = ...,
+        transaction_id: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["error", b"error"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["error", b"error", "outcome", b"outcome", "payment_id", b"payment_id", "reason", b"reason", "replayed", b"replayed"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["error", b"error", "outcome", b"outcome", "payment_id", b"payment_id", "reason", b"reason", "replayed", b"replayed", "transaction_id", b"transaction_id"]) -> None: ...
 
 Global___PayResult: typing_extensions.TypeAlias = PayResult
 
@@ -788,12 +800,16 @@ class RefundRequest(google.protobuf.message.Message):
     METADATA_FIELD_NUMBER: builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
     REQUEST_ID_FIELD_NUMBER: builtins.int
+    ORIGINAL_IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     """The idempotency key of this refund, as in PayRequest."""
     original_id: builtins.str
-    """The payment_id of the payment, capture or captured authorization, whose payee is the caller."""
+    """The transaction_id of a payment, a capture or a captured authorization whose payee is the caller,
+    or of the caller's paid request. A bare payment_id is accepted if it can mean only one of these.
+    Otherwise the call fails with INVALID_ARGUMENT, and the error lists the candidates.
+    """
     original_payer: builtins.str
-    """Its payer. Required if several payers have used that id with the caller."""
+    """Optional: the user who must be the payer of the original."""
     amount_minor: builtins.int
     """Positive. If absent, all that has not been refunded; a retry means the same amount."""
     memo: builtins.str
@@ -801,8 +817,12 @@ class RefundRequest(google.protobuf.message.Message):
     """The currency that the caller expects. If set, the request is invalid unless the original has the same."""
     idempotency_key: builtins.str
     request_id: builtins.str
-    """Instead of original_id and original_payer: the caller's payment request whose approval is the
-    original. Prefer it, because payers choose the ids of their payments, and may reuse other ids.
+    """Instead of original_id and original_payer: the request_id or the transaction_id of the caller's
+    payment request, whose payment is refunded.
+    """
+    original_idempotency_key: builtins.str
+    """Instead of original_id: the caller's own idempotency key of a capture, a charge or a payment
+    request. It never finds a transaction that somebody else ordered.
     """
     @property
     def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
@@ -820,9 +840,10 @@ class RefundRequest(google.protobuf.message.Message):
         metadata: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
         idempotency_key: builtins.str = ...,
         request_id: builtins.str = ...,
+        original_idempotency_key: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "currency", b"currency", "idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_payer", b"original_payer", "payment_id", b"payment_id", "request_id", b"request_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "currency", b"currency", "idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_idempotency_key", b"original_idempotency_key", "original_payer", b"original_payer", "payment_id", b"payment_id", "request_id", b"request_id"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_amount_minor", b"_amount_minor"]) -> typing.Literal["amount_minor"] | None: ...
 
 Global___RefundRequest: typing_extensions.TypeAlias = RefundRequest
@@ -966,12 +987,15 @@ class CaptureRequest(google.protobuf.message.Message):
     METADATA_FIELD_NUMBER: builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
     REQUEST_ID_FIELD_NUMBER: builtins.int
+    ORIGINAL_IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     """The idempotency key of this capture, as in PayRequest."""
     original_id: builtins.str
-    """The payment_id of the authorization, whose payee is the caller."""
+    """The transaction_id of an authorization whose payee is the caller, or of the caller's request
+    with manual capture. A bare payment_id is accepted as in RefundRequest.
+    """
     original_payer: builtins.str
-    """Its payer. Required if several payers have used that id with the caller."""
+    """Optional: the user who must be the payer of the authorization."""
     amount_minor: builtins.int
     """Positive. If absent, the authorized amount."""
     memo: builtins.str
@@ -979,7 +1003,8 @@ class CaptureRequest(google.protobuf.message.Message):
     """The currency that the caller expects. If set, the request is invalid unless the original has the same."""
     idempotency_key: builtins.str
     request_id: builtins.str
-    """As in RefundRequest."""
+    """These two are alternatives to original_id, as in RefundRequest."""
+    original_idempotency_key: builtins.str
     @property
     def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
         """As in PayRequest."""
@@ -996,9 +1021,10 @@ class CaptureRequest(google.protobuf.message.Message):
         metadata: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
         idempotency_key: builtins.str = ...,
         request_id: builtins.str = ...,
+        original_idempotency_key: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "currency", b"currency", "idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_payer", b"original_payer", "payment_id", b"payment_id", "request_id", b"request_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "currency", b"currency", "idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_idempotency_key", b"original_idempotency_key", "original_payer", b"original_payer", "payment_id", b"payment_id", "request_id", b"request_id"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_amount_minor", b"_amount_minor"]) -> typing.Literal["amount_minor"] | None: ...
 
 Global___CaptureRequest: typing_extensions.TypeAlias = CaptureRequest
@@ -1053,16 +1079,20 @@ class VoidRequest(google.protobuf.message.Message):
     METADATA_FIELD_NUMBER: builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
     REQUEST_ID_FIELD_NUMBER: builtins.int
+    ORIGINAL_IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     """The idempotency key of this void, as in PayRequest."""
     original_id: builtins.str
-    """The payment_id of the authorization, whose payee is the caller."""
+    """The transaction_id of an authorization whose payee is the caller, or of the caller's request
+    with manual capture. A bare payment_id is accepted as in RefundRequest.
+    """
     original_payer: builtins.str
-    """Its payer. Required if several payers have used that id with the caller."""
+    """Optional: the user who must be the payer of the authorization."""
     memo: builtins.str
     idempotency_key: builtins.str
     request_id: builtins.str
-    """As in RefundRequest."""
+    """These two are alternatives to original_id, as in RefundRequest."""
+    original_idempotency_key: builtins.str
     @property
     def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
         """As in PayRequest."""
@@ -1077,8 +1107,9 @@ class VoidRequest(google.protobuf.message.Message):
         metadata: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
         idempotency_key: builtins.str = ...,
         request_id: builtins.str = ...,
+        original_idempotency_key: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_payer", b"original_payer", "payment_id", b"payment_id", "request_id", b"request_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_idempotency_key", b"original_idempotency_key", "original_payer", b"original_payer", "payment_id", b"payment_id", "request_id", b"request_id"]) -> None: ...
 
 Global___VoidRequest: typing_extensions.TypeAlias = VoidRequest
 
@@ -1112,19 +1143,28 @@ class GetPaymentRequest(google.protobuf.message.Message):
     PAYMENT_ID_FIELD_NUMBER: builtins.int
     USER_FIELD_NUMBER: builtins.int
     PAYER_FIELD_NUMBER: builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
+    """The transaction_id. A bare payment_id is accepted if only one transaction that the user can see
+    has it. Otherwise the call fails with INVALID_ARGUMENT, and the error lists the candidates.
+    """
     user: builtins.str
     """Whose payment; empty for the caller's own. Other users require the role auditor."""
     payer: builtins.str
-    """The payer. If empty, the user's own payment with this id, or else any that they received."""
+    """Optional: the user who must be the payer."""
+    idempotency_key: builtins.str
+    """Instead of payment_id: the idempotency key, as text or as a UUID. It finds only a transaction
+    that the user ordered.
+    """
     def __init__(
         self,
         *,
         payment_id: builtins.str = ...,
         user: builtins.str = ...,
         payer: builtins.str = ...,
+        idempotency_key: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["payer", b"payer", "payment_id", b"payment_id", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["idempotency_key", b"idempotency_key", "payer", b"payer", "payment_id", b"payment_id", "user", b"user"]) -> None: ...
 
 Global___GetPaymentRequest: typing_extensions.TypeAlias = GetPaymentRequest
 
@@ -1165,6 +1205,7 @@ class Payment(google.protobuf.message.Message):
         ) -> None: ...
         def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
 
+    TRANSACTION_ID_FIELD_NUMBER: builtins.int
     PAYMENT_ID_FIELD_NUMBER: builtins.int
     PAYER_ACCOUNT_FIELD_NUMBER: builtins.int
     PAYEE_ACCOUNT_FIELD_NUMBER: builtins.int
@@ -1177,6 +1218,7 @@ class Payment(google.protobuf.message.Message):
     CREATED_AT_FIELD_NUMBER: builtins.int
     DECIDED_AT_FIELD_NUMBER: builtins.int
     KIND_FIELD_NUMBER: builtins.int
+    ORIGINAL_TRANSACTION_ID_FIELD_NUMBER: builtins.int
     ORIGINAL_ID_FIELD_NUMBER: builtins.int
     EXPIRES_AT_FIELD_NUMBER: builtins.int
     RELEASED_MINOR_FIELD_NUMBER: builtins.int
@@ -1184,14 +1226,22 @@ class Payment(google.protobuf.message.Message):
     CREDITOR_REFERENCE_FIELD_NUMBER: builtins.int
     METADATA_FIELD_NUMBER: builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
+    REQUEST_TRANSACTION_ID_FIELD_NUMBER: builtins.int
     REQUEST_ID_FIELD_NUMBER: builtins.int
     MANDATE_ID_FIELD_NUMBER: builtins.int
+    ORIGINAL_MANDATE_ID_FIELD_NUMBER: builtins.int
+    DESCRIPTION_FIELD_NUMBER: builtins.int
     REFUNDED_MINOR_FIELD_NUMBER: builtins.int
     AUTHORIZATION_STATE_FIELD_NUMBER: builtins.int
     CAPTURED_MINOR_FIELD_NUMBER: builtins.int
+    REFUND_TRANSACTION_IDS_FIELD_NUMBER: builtins.int
+    ENDED_BY_TRANSACTION_ID_FIELD_NUMBER: builtins.int
     REFUND_IDS_FIELD_NUMBER: builtins.int
     ENDED_BY_ID_FIELD_NUMBER: builtins.int
+    transaction_id: builtins.str
+    """The public id, which begins with txn_ and is unique in the cluster."""
     payment_id: builtins.str
+    """The idempotency key as a UUID. Other users can choose the same one, so it identifies nothing."""
     payer_account: builtins.str
     payee_account: builtins.str
     amount_minor: builtins.int
@@ -1201,18 +1251,34 @@ class Payment(google.protobuf.message.Message):
     reason: Global___DeclineReason.ValueType
     direction: Global___Direction.ValueType
     kind: Global___TransactionKind.ValueType
+    original_transaction_id: builtins.str
+    """For a refund, capture, void or expiry: the transaction_id and the payment_id of the transaction
+    that it refers to.
+    """
     original_id: builtins.str
-    """For a refund, capture, void or expiry: the payment_id of the transaction that it refers to."""
     released_minor: builtins.int
     """For a capture: the part of the authorization that it released."""
     end_to_end_id: builtins.str
-    """For a payment: as in PayRequest."""
+    """As in PayRequest. A refund, capture, void or expiry inherits them from the payment or the
+    authorization that it follows.
+    """
     creditor_reference: builtins.str
     idempotency_key: builtins.str
+    request_transaction_id: builtins.str
+    """For an approval and for its refunds, capture, void or expiry: the transaction_id and the
+    request_id of the merchant's payment request.
+    """
     request_id: builtins.str
-    """For an approval: the request_id of the payee's payment request."""
     mandate_id: builtins.str
     """For a charge, and for a committed approval that granted a mandate."""
+    original_mandate_id: builtins.str
+    """For a refund, capture, void or expiry: the mandate_id of the payment or authorization that it
+    follows. It is a separate field because clients of release 1.1 take a mandate_id for a charge.
+    """
+    description: builtins.str
+    """For an approval: the description of its payment request. For a refund, capture, void or expiry:
+    the description or the memo of the payment or authorization that it follows.
+    """
     refunded_minor: builtins.int
     """The remaining fields change over time. Only GetPayment and ListPayments set them.
 
@@ -1222,6 +1288,7 @@ class Payment(google.protobuf.message.Message):
     authorization_state: Global___AuthorizationState.ValueType
     """For a committed authorization."""
     captured_minor: builtins.int
+    ended_by_transaction_id: builtins.str
     ended_by_id: builtins.str
     @property
     def created_at(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
@@ -1238,14 +1305,19 @@ class Payment(google.protobuf.message.Message):
         """As in PayRequest. Only the user who ordered the transaction sees them."""
 
     @property
-    def refund_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
-        """GetPayment only: the ids of the first 1,000 committed refunds, and of the capture, void or
-        expiry that ended an authorization.
+    def refund_transaction_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """GetPayment only: the transaction_id of each of the first 1,000 committed refunds, and of the
+        capture, void or expiry that ended an authorization.
         """
+
+    @property
+    def refund_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The payment_id of each of the same transactions."""
 
     def __init__(
         self,
         *,
+        transaction_id: builtins.str = ...,
         payment_id: builtins.str = ...,
         payer_account: builtins.str = ...,
         payee_account: builtins.str = ...,
@@ -1258,6 +1330,7 @@ class Payment(google.protobuf.message.Message):
         created_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         decided_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         kind: Global___TransactionKind.ValueType = ...,
+        original_transaction_id: builtins.str = ...,
         original_id: builtins.str = ...,
         expires_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         released_minor: builtins.int = ...,
@@ -1265,16 +1338,21 @@ class Payment(google.protobuf.message.Message):
         creditor_reference: builtins.str = ...,
         metadata: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
         idempotency_key: builtins.str = ...,
+        request_transaction_id: builtins.str = ...,
         request_id: builtins.str = ...,
         mandate_id: builtins.str = ...,
+        original_mandate_id: builtins.str = ...,
+        description: builtins.str = ...,
         refunded_minor: builtins.int = ...,
         authorization_state: Global___AuthorizationState.ValueType = ...,
         captured_minor: builtins.int = ...,
+        refund_transaction_ids: collections.abc.Iterable[builtins.str] | None = ...,
+        ended_by_transaction_id: builtins.str = ...,
         refund_ids: collections.abc.Iterable[builtins.str] | None = ...,
         ended_by_id: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["created_at", b"created_at", "decided_at", b"decided_at", "expires_at", b"expires_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "authorization_state", b"authorization_state", "captured_minor", b"captured_minor", "created_at", b"created_at", "creditor_reference", b"creditor_reference", "currency", b"currency", "decided_at", b"decided_at", "direction", b"direction", "end_to_end_id", b"end_to_end_id", "ended_by_id", b"ended_by_id", "expires_at", b"expires_at", "idempotency_key", b"idempotency_key", "kind", b"kind", "mandate_id", b"mandate_id", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "outcome", b"outcome", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id", "reason", b"reason", "refund_ids", b"refund_ids", "refunded_minor", b"refunded_minor", "released_minor", b"released_minor", "request_id", b"request_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "authorization_state", b"authorization_state", "captured_minor", b"captured_minor", "created_at", b"created_at", "creditor_reference", b"creditor_reference", "currency", b"currency", "decided_at", b"decided_at", "description", b"description", "direction", b"direction", "end_to_end_id", b"end_to_end_id", "ended_by_id", b"ended_by_id", "ended_by_transaction_id", b"ended_by_transaction_id", "expires_at", b"expires_at", "idempotency_key", b"idempotency_key", "kind", b"kind", "mandate_id", b"mandate_id", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_mandate_id", b"original_mandate_id", "original_transaction_id", b"original_transaction_id", "outcome", b"outcome", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id", "reason", b"reason", "refund_ids", b"refund_ids", "refund_transaction_ids", b"refund_transaction_ids", "refunded_minor", b"refunded_minor", "released_minor", b"released_minor", "request_id", b"request_id", "request_transaction_id", b"request_transaction_id", "transaction_id", b"transaction_id"]) -> None: ...
 
 Global___Payment: typing_extensions.TypeAlias = Payment
 
@@ -1294,7 +1372,9 @@ class ListPaymentsRequest(google.protobuf.message.Message):
     """Whose payments; empty for the caller's own. Other users require the role auditor."""
     @property
     def filter(self) -> Global___PaymentFilter:
-        """Send the same one with each page."""
+        """A page token remembers the filter, so later pages need not repeat it. A condition that the
+        first page did not have fails with INVALID_ARGUMENT.
+        """
 
     def __init__(
         self,
@@ -1321,12 +1401,20 @@ class PaymentFilter(google.protobuf.message.Message):
     END_TO_END_ID_FIELD_NUMBER: builtins.int
     DECIDED_FROM_FIELD_NUMBER: builtins.int
     DECIDED_BEFORE_FIELD_NUMBER: builtins.int
+    REQUEST_ID_FIELD_NUMBER: builtins.int
+    MANDATE_ID_FIELD_NUMBER: builtins.int
     outcome: Global___Outcome.ValueType
     """COMMITTED or DECLINED."""
     counterparty: builtins.str
     """The other party: a user (bob), or one account (bob@HDFC)."""
     end_to_end_id: builtins.str
     """Exactly this one. The payer chooses it, so it proves nothing and need not be unique."""
+    request_id: builtins.str
+    """The approvals of one payment request, and their refunds, capture, void or expiry. Give the
+    request's transaction_id. Its merchant can also give the request_id.
+    """
+    mandate_id: builtins.str
+    """The approval that granted this mandate, the charges under it, and their follow-ups."""
     @property
     def kinds(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___TransactionKind.ValueType]:
         """Any of these."""
@@ -1346,9 +1434,11 @@ class PaymentFilter(google.protobuf.message.Message):
         end_to_end_id: builtins.str = ...,
         decided_from: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         decided_before: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        request_id: builtins.str = ...,
+        mandate_id: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["decided_before", b"decided_before", "decided_from", b"decided_from"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["counterparty", b"counterparty", "decided_before", b"decided_before", "decided_from", b"decided_from", "end_to_end_id", b"end_to_end_id", "kinds", b"kinds", "outcome", b"outcome"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["counterparty", b"counterparty", "decided_before", b"decided_before", "decided_from", b"decided_from", "end_to_end_id", b"end_to_end_id", "kinds", b"kinds", "mandate_id", b"mandate_id", "outcome", b"outcome", "request_id", b"request_id"]) -> None: ...
 
 Global___PaymentFilter: typing_extensions.TypeAlias = PaymentFilter
 

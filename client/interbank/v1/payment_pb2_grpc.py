@@ -175,8 +175,7 @@ class PaymentServiceServicer(object):
 
     def GetPayment(self, request, context):
         """Returns one payment of the calling user; an auditor may read any user's. NOT_FOUND
-        means that no such payment has arrived yet; it may still arrive. A payee should set
-        `payer`, because different payers may use the same payment_id.
+        means that no such payment has arrived yet; it may still arrive.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

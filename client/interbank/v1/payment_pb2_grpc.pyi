@@ -38,13 +38,17 @@ hyphens is itself, in lower case. Any other text, unless it is blank, becomes th
 version 5 of its exact UTF-8 bytes in the namespace 6f0c1f6e-5b0a-4c57-9d3e-1b7a2c8e4f90.
 For example, order-1042 becomes 9e1970a5-96dd-5123-ab9a-fe3c629d306e.
 
+A payment_id is unique only for the user who chose it. Every transaction therefore also has a
+transaction_id, which begins with txn_ and is unique in the cluster. Store the transaction_id,
+and use it whenever you refer to a transaction. A transaction_id is not a valid idempotency key.
+
 Refund, Authorize, Capture and Void follow the same rules, and share the caller's payment ids
 with Pay. A payee who looks for a payment must check `kind` as well as `outcome`: a committed
 authorization has moved no money yet.
 
 A rejection applies only to the attempt that received it. An earlier attempt that got
-no response may have been accepted, or may still arrive. Call GetPayment with the user
-as payer. Its NOT_FOUND is final only five minutes after the last attempt.
+no response may have been accepted, or may still arrive. Call GetPayment with the
+idempotency_key. Its NOT_FOUND is final only five minutes after the last attempt.
 """
 
 import abc
@@ -411,8 +415,7 @@ class PaymentServiceStub(typing.Generic[_PaymentServiceLoginType, _PaymentServic
 
     GetPayment: _PaymentServiceGetPaymentType
     """Returns one payment of the calling user; an auditor may read any user's. NOT_FOUND
-    means that no such payment has arrived yet; it may still arrive. A payee should set
-    `payer`, because different payers may use the same payment_id.
+    means that no such payment has arrived yet; it may still arrive.
     """
 
     ListPayments: _PaymentServiceListPaymentsType
@@ -568,8 +571,7 @@ class PaymentServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.payment_pb2.GetPaymentResponse, collections.abc.Awaitable[interbank.v1.payment_pb2.GetPaymentResponse]]:
         """Returns one payment of the calling user; an auditor may read any user's. NOT_FOUND
-        means that no such payment has arrived yet; it may still arrive. A payee should set
-        `payer`, because different payers may use the same payment_id.
+        means that no such payment has arrived yet; it may still arrive.
         """
 
     @abc.abstractmethod

@@ -8,11 +8,12 @@ from interbank.v1 import account_pb2 as pb
 from interbank.v1 import account_pb2_grpc, payment_pb2
 from nodes.core.coordinator import BankUnknown
 from nodes.core.followups import void_of
-from nodes.core.kinds import FROM_BANK, FUNDING, STATUS_CHANGES
+from nodes.core.kinds import FROM_BANK, FUNDING, RESERVATIONS, STATUS_CHANGES
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, THE_BANK, Kind, Transaction
 from nodes.core.validation import ValidationError, validate_followup
 from nodes.gateway.codec import payment_id_from_request, payment_to_proto, rejection_error
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.lookup import find_original, parse_id
 from nodes.gateway.services.transactions import Submitter, actor_of
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import invalid_fields
@@ -42,12 +43,13 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
     ) -> pb.VoidAuthorizationResponse:
         """Release an authorization without its payee."""
         key = _parse_order(request, None), BY_OPERATOR
-        found = await self._submitter.find_original(Kind.VOID, key, request.original_id, request.original_payer)
+        selector = parse_id("original_id", request.original_id).paid_by("original_payer", request.original_payer)
+        found = await self._engine.query(lambda state: find_original(state, Kind.VOID, key, selector))
         if found.other_initiator in (BY_OPERATOR, BY_GATEWAY):
             # Not a recorded decline: a void of a deposit, for example, would not be a well-formed record.
             raise invalid_fields(("original_id", "must be the id of an authorization"))
         answer = await self._submitter.submit(replace(void_of(found, *key, request.memo), actor=request.actor))
-        decided = payment_to_proto(answer.decision, BY_OPERATOR)
+        decided = payment_to_proto(answer.decision, BY_OPERATOR, found if found.kind in RESERVATIONS else None)
         return pb.VoidAuthorizationResponse(payment=decided, replayed=answer.replayed)
 
     async def ListAccounts(self, request: pb.ListAccountsRequest, context: Context) -> pb.ListAccountsResponse:

@@ -33,9 +33,18 @@ from nodes.gateway.codec import (
     timestamp_to_proto,
 )
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.services.history import format_page_token, page_size, parse_page_token, scan_history
+from nodes.gateway.services.history import (
+    format_page_token,
+    page_size,
+    parse_page_token,
+    remember_filter,
+    resume_filter,
+    scan_history,
+)
+from nodes.gateway.services.lookup import not_found, parse_request_id
 from nodes.gateway.services.subject import resolve_subject
-from nodes.gateway.services.transactions import Submitter, annotated, not_found
+from nodes.gateway.services.transactions import Submitter, annotated
+from nodes.gateway.services.views import describe_payment, describe_requests, find_endings
 from nodes.rpc.context import Context, current_principal
 from nodes.rpc.errors import RETRY_AFTER_S, PermissionDenied, Unavailable, invalid_fields
 from nodes.storage.interface import GatewayStore
@@ -106,33 +115,33 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         self, request: pb.GetPaymentRequestRequest, context: Context
     ) -> pb.GetPaymentRequestResponse:
         """Return one request of the user."""
-        key = payment_id_from_request(request.request_id, "request_id"), resolve_subject(self._audit, request.user)
+        key = parse_request_id(request.request_id, resolve_subject(self._audit, request.user))
         return pb.GetPaymentRequestResponse(payment_request=await self._read_request(key))
 
     async def CancelPaymentRequest(
         self, request: pb.CancelPaymentRequestRequest, context: Context
     ) -> pb.CancelPaymentRequestResponse:
         """End a request if it is open, and return how it has ended."""
-        key = payment_id_from_request(request.request_id, "request_id"), current_principal().user
-        created, ending = await self._engine.query(partial(_find_request, key))
-        if ending is None:
+        key = parse_request_id(request.request_id, current_principal().user)
+        message = await self._read_request(key)
+        if message.status == _OPEN:
             self._require_current_database()
-            now_us = _now_us()
-            order = request_expiry_of if now_us >= created.transaction.expires_at_us else cancellation_of
-            await self._end(order(created.transaction, now_us))
-            created, ending = await self._engine.query(partial(_find_request, key))
-        if ending is None:  # The deadline passed while the cancellation waited.
+            created, now_us = (await self._engine.query(partial(_find_request, key))).transaction, _now_us()
+            order = request_expiry_of if now_us >= created.expires_at_us else cancellation_of
+            await self._end(order(created, now_us))
+            message = await self._read_request(key)
+        if message.status == _OPEN:  # The deadline passed while the cancellation waited.
             raise Unavailable("the request is expiring; retry", retry_after_s=RETRY_AFTER_S)
-        return pb.CancelPaymentRequestResponse(
-            payment_request=codec.request_to_proto(created, ending, self._base_url)
-        )
+        return pb.CancelPaymentRequestResponse(payment_request=message)
 
     async def ListPaymentRequests(
         self, request: pb.ListPaymentRequestsRequest, context: Context
     ) -> pb.ListPaymentRequestsResponse:
         """Return a page of the user's requests, newest first."""
         user, page = resolve_subject(self._audit, request.user), pb.ListPaymentRequestsResponse()
-        if request.status not in pb.PaymentRequestStatus.values():
+        given = pb.ListPaymentRequestsRequest(status=request.status, end_to_end_id=request.end_to_end_id)
+        where = resume_filter(request.page_token, given)
+        if where.status not in pb.PaymentRequestStatus.values():
             raise invalid_fields(("status", "must be open, paid, cancelled or expired"))
 
         async def choose(store: GatewayStore, read: Sequence[Decision]) -> list[Decision]:
@@ -140,26 +149,24 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
                 each
                 for each in read
                 if each.transaction.kind is Kind.REQUEST
-                and request.end_to_end_id in ("", each.transaction.end_to_end_id)
+                and where.end_to_end_id in ("", each.transaction.end_to_end_id)
             ]
-            if not request.status:
+            if not where.status:
                 return found
             ended = {key: each.kind for key, each in (await store.load_followups(_keys(found))).items()}
-            return [
-                each for each in found if codec.status_after(ended.get(each.transaction.key)) == request.status
-            ]
+            return [each for each in found if codec.status_after(ended.get(each.transaction.key)) == where.status]
 
         async def add(store: GatewayStore, found: Sequence[Decision]) -> None:
-            endings = await _find_endings(store, _keys(found))
-            page.payment_requests.extend(
-                codec.request_to_proto(each, endings.get(each.transaction.key), self._base_url) for each in found
-            )
+            page.payment_requests.extend(await describe_requests(store, found, self._base_url))
 
-        page.next_page_token = await scan_history(self._engine, request, user, choose, add)
+        page.next_page_token = remember_filter(await scan_history(self._engine, request, user, choose, add), where)
         return page
 
     async def _read_request(self, key: IdempotencyKey) -> pb.PaymentRequest:
-        return codec.request_to_proto(*await self._engine.query(partial(_find_request, key)), self._base_url)
+        async def read(state: GatewayState) -> list[pb.PaymentRequest]:
+            return await describe_requests(state.store, [await _find_request(key, state)], self._base_url)
+
+        return (await self._engine.query(read))[0]
 
     # -- the payer's side -------------------------------------------------------
 
@@ -179,7 +186,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
 
     async def _view(self, link: tuple[bytes, bytes], user: str, state: GatewayState) -> pb.GetOwnCheckoutResponse:
         request = await _find_linked(link, state)
-        ending = (await _find_endings(state.store, [request.key])).get(request.key)
+        ending = (await find_endings(state.store, [request.key])).get(request.key)
         status = codec.status_after(ending.transaction.kind if ending else None)
         payee = await self._access.registry.load_enabled(request.payee, state)
         merchant = payee.merchant if payee else None
@@ -194,7 +201,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         )
         for record in [ending] if ending else state.coordinator.in_flight.values() if user else ():
             if record.transaction.payer == user and record.transaction.request_key == request.key:
-                view.payment.CopyFrom(payment_to_proto(record, user))
+                view.payment.CopyFrom(await describe_payment(state.store, record, user))
                 break
         return view
 
@@ -320,25 +327,13 @@ async def _is_known(state: GatewayState, key: IdempotencyKey) -> bool:
     return key in state.coordinator.in_flight or bool(await state.store.load_decisions([key]))
 
 
-async def _find_endings(
-    store: GatewayStore, references: Sequence[IdempotencyKey]
-) -> dict[IdempotencyKey, Decision]:
-    """Return what ended each of these requests or mandates, for those that have ended."""
-    endings = {}
-    for reference in await store.load_followups(references):
-        found = await store.read_followups(reference, 2)
-        # A recovery can find the payment of a request that had seemed unpaid. The payment counts.
-        endings[reference] = next((each for each in found if each.transaction.request_key), found[0])
-    return endings
-
-
-async def _find_request(key: IdempotencyKey, state: GatewayState) -> tuple[Decision, Decision | None]:
-    """Return a request, and what has ended it. Raises `RpcError`."""
+async def _find_request(key: IdempotencyKey, state: GatewayState) -> Decision:
+    """Return the decision that created a request. Raises `RpcError`."""
     created = (await state.store.load_decisions([key])).get(key)
     if created is None or created.transaction.kind is not Kind.REQUEST:
         request_id, user = key
         raise not_found(state, "request_id", f"{user} has no payment request {format_payment_id(request_id)}")
-    return created, (await _find_endings(state.store, [key])).get(key)
+    return created
 
 
 async def _find_linked(link: tuple[bytes, bytes], state: GatewayState) -> Transaction:
@@ -367,7 +362,7 @@ async def _read_mandate(mandate: IdempotencyKey, user: str, state: GatewayState)
 async def _describe_mandates(store: GatewayStore, granted: Sequence[Decision], user: str) -> list[pb.Mandate]:
     """Encode mandates in their present state."""
     now_us, grants = _now_us(), [each.transaction for each in granted]
-    endings = await _find_endings(store, [mandates.end_key(grant.key) for grant in grants])
+    endings = await find_endings(store, [mandates.end_key(grant.key) for grant in grants])
     requests = await store.load_decisions([grant.reference for grant in grants if grant.reference])
     payees = await store.registry.load_users({grant.payee for grant in grants})
     allowances = {

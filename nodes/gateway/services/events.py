@@ -11,11 +11,13 @@ from collections.abc import Mapping, Sequence, Set
 from typing import NamedTuple
 
 from interbank.v1 import feed_pb2 as pb
+from interbank.v1 import payment_pb2
 from nodes.core.models import LOST_MEMO, PAYMENT_ID_BYTES, Decision, IdempotencyKey, Kind
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.checkout_codec import mandate_to_proto, request_to_proto
-from nodes.gateway.codec import payment_to_proto, public_kind
+from nodes.gateway.codec import public_kind
 from nodes.gateway.services.history import FILTER_STEP, select
+from nodes.gateway.services.views import encode_payments
 from nodes.rpc.errors import invalid_fields
 from nodes.storage.interface import GatewayStore
 
@@ -58,8 +60,9 @@ async def read_events(
     # If a recovery has lost a request, nothing shows that its approval gave what it had asked for.
     requests = {key for key, each in related.items() if each.transaction.kind is Kind.REQUEST}
     found = [each for each in found if each.type != _PAID or each.decision.transaction.reference in requests]
+    payments = await encode_payments(store, [position.decision for position in found], user)
     return pb.ListEventsResponse(
-        events=[_event_of(position, user, related, base_url) for position in found],
+        events=[_event_of(*pair, user, related, base_url) for pair in zip(found, payments, strict=True)],
         cursor=_cursor_of(read[used - 1], user) if used else after or _BEGINNING,
         has_more=used < len(read),
     )
@@ -104,14 +107,18 @@ async def _load_related(store: GatewayStore, positions: Sequence[_Position]) -> 
 
 
 def _event_of(
-    position: _Position, user: str, related: Mapping[IdempotencyKey, Decision], base_url: str
+    position: _Position,
+    payment: payment_pb2.Payment,
+    user: str,
+    related: Mapping[IdempotencyKey, Decision],
+    base_url: str,
 ) -> pb.Event:
     decision, transaction = position.decision, position.decision.transaction
     event = pb.Event(
         # Without the time, which a recovery changes. With the outcome, because a lost decline may commit later.
         event_id="evt_" + _digest(position, user, int(decision.outcome))[:16].hex(),
         type=position.type,
-        payment=payment_to_proto(decision, user),
+        payment=payment,
         cursor=_cursor_of(position, user),
     )
     if position.type in (_GRANTED, _PAID):

@@ -22,6 +22,7 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry import Registry
 from nodes.gateway.services.balances import read_accounts
 from nodes.gateway.services.events import read_events
+from nodes.gateway.services.history import remember_filter, resume_filter, without_filter
 from nodes.gateway.services.statements import Statements, parse_period
 from nodes.gateway.services.subject import resolve_subject
 from nodes.rpc.context import Context, current_caller, current_principal
@@ -62,9 +63,14 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         """Return a page of the user's events, oldest first."""
         user = resolve_subject(self._audit, request.user)
         size = min(request.page_size, _PAGE_SIZE_MAX) if request.page_size > 0 else _PAGE_SIZE_DEFAULT
-        if not (types := frozenset(request.types)) <= EVENT_TYPES:
+        where = resume_filter(request.after, pb.ListEventsRequest(types=sorted(set(request.types))), "after")
+        if not (types := frozenset(where.types)) <= EVENT_TYPES:
             raise invalid_fields(("types", EVENT_TYPE_RULE))
-        return await self._engine.query(partial(self._read_events, user, request.after, size, types=types))
+        after = without_filter(request.after)
+        page = await self._engine.query(partial(self._read_events, user, after, size, types=types))
+        if types:
+            page.cursor = remember_filter(page.cursor, where)
+        return page
 
     async def WatchEvents(
         self, request: pb.WatchEventsRequest, context: Context
@@ -120,7 +126,7 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         self, user: str, cursor: str, wakeup: asyncio.Event, token_id: str | None
     ) -> AsyncIterator[pb.ListEventsResponse]:
         """Yield the first page, and then each one that has events. ``token_id`` is the caller's session."""
-        is_first = True
+        cursor, is_first = without_filter(cursor), True  # A stream has every type of event.
         while True:
             wakeup.clear()  # before the read, so that a decision during it is not missed
             page = await self._engine.query(partial(self._read_events, user, cursor, _PAGE_SIZE_DEFAULT))

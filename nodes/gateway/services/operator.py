@@ -25,10 +25,12 @@ from nodes.core.roles import Role
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.banks.connection import fan_out
 from nodes.gateway.batch import GatewayState
-from nodes.gateway.codec import keys_from_request, payment_id_from_request, payment_to_proto
+from nodes.gateway.codec import keys_from_request
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.lookup import Selector, parse_id
 from nodes.gateway.services.search import search_payments
-from nodes.gateway.services.transactions import actor_of, describe_payment
+from nodes.gateway.services.transactions import actor_of
+from nodes.gateway.services.views import describe_payment, describe_request_states
 from nodes.gateway.snapshots import SnapshotUnavailable
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, NotFound, PermissionDenied, Unavailable, invalid_fields
@@ -39,7 +41,16 @@ from nodes.wire.codec import head_to_proto, hold_from_proto, key_from_proto, ref
 _RETRY_AFTER_S = 1.0
 _IN_DOUBT_LISTED = 200
 _CUSTOMER_FIELDS = FieldMask(
-    paths=["payment", "epoch", "kind", "reference", "payer_voted_at_us", "payee_voted_at_us", "initiator"]
+    paths=[
+        "payment",
+        "epoch",
+        "kind",
+        "reference",
+        "payer_voted_at_us",
+        "payee_voted_at_us",
+        "initiator",
+        "payment_request",
+    ]
 )
 _CUSTOMER_BANK_FIELDS = FieldMask(paths=["key", "state", "reason", "at_us", "held_at_us"])
 
@@ -53,10 +64,11 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
 
     async def TracePayment(self, request: pb.TracePaymentRequest, context: Context) -> pb.TracePaymentResponse:
         """Return the gateway's and the banks' records of a payment id, for each initiator who used it."""
-        payment_id = payment_id_from_request(request.payment_id)
+        selector = parse_id("payment_id", request.payment_id)
+        payment_id = selector.payment_id
         principal = current_caller().principal
         viewer = principal.user if principal and principal.role == Role.CUSTOMER else BY_OPERATOR
-        if not await self._engine.query(lambda state: _traces(state, payment_id, viewer)):
+        if not await self._engine.query(lambda state: _traces(state, selector, viewer)):
             if viewer == BY_OPERATOR:
                 raise NotFound(f"no user has a payment {request.payment_id}")
             if (
@@ -68,7 +80,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
             self._engine.banks.sorted_connections(), lambda connection: connection.get_transactions(payment_id)
         )
         # Read again: a transaction may have been decided while the banks were queried.
-        traces = await self._engine.query(lambda state: _traces(state, payment_id, viewer))
+        traces = await self._engine.query(lambda state: _traces(state, selector, viewer))
         for initiator, trace in traces.items():
             trace.banks.extend(_bank_traces(responses, errors, initiator))
         return pb.TracePaymentResponse(
@@ -146,7 +158,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         self, request: pb.CollectInDoubtRequest, context: Context
     ) -> pb.CollectInDoubtResponse:
         """Return the oldest in-doubt attempts of the banks that respond."""
-        wanted = payment_id_from_request(request.payment_id) if request.payment_id else None
+        wanted = parse_id("payment_id", request.payment_id) if request.payment_id else None
         responses, errors = await fan_out(
             self._engine.banks.sorted_connections(), lambda each: each.list_in_doubt()
         )
@@ -154,7 +166,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
             (bank, hold)
             for bank, response in responses.items()
             for hold in response.holds
-            if wanted in (None, hold.key.payment_id)
+            if wanted is None or wanted.matches((hold.key.payment_id, hold.key.payer))
         ]
         # A bank chooses its times, so each gets a share of the list, and none can displace the others.
         ranks = {bank: count() for bank in responses}
@@ -177,7 +189,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
 
     async def RetryInDoubt(self, request: pb.RetryInDoubtRequest, context: Context) -> pb.RetryInDoubtResponse:
         """Make a bank send an inquiry."""
-        payment_id_from_request(request.payment_id)
+        parse_id("payment_id", request.payment_id)
         _validate_reason(request.reason)
         if request.bank not in self._engine.banks.connections:
             raise NotFound(f"there is no bank {request.bank[:40]!r}")
@@ -269,15 +281,18 @@ def _terms(bank: str, hold: Hold) -> tuple[object, ...]:
     return *banks, *amounts, hold.kind, hold.reference, hold.expires_at_us, hold.mandate, hold.mandate_terms
 
 
-async def _traces(state: GatewayState, payment_id: bytes, viewer: str) -> dict[str, pb.PaymentTrace]:
+async def _traces(state: GatewayState, selector: Selector, viewer: str) -> dict[str, pb.PaymentTrace]:
     """Return the gateway's part of the trace of each decided or in-flight transaction with an id, by initiator.
 
     ``viewer`` is `BY_OPERATOR`, or the customer to whose transactions the result is restricted.
     """
     resolutions = {each.attempt: f"{each.actor}: {each.reason}" for each in await state.store.resolutions()}
-    pending = [each for each in state.coordinator.in_flight.values() if each.transaction.payment_id == payment_id]
-    records: list[Decision | PendingAttempt] = [*await state.store.decisions_of(payment_id), *pending]
-    traces = {}
+    records: list[Decision | PendingAttempt] = [
+        *await state.store.decisions_of(selector.payment_id),
+        *state.coordinator.in_flight.values(),
+    ]
+    records = [record for record in records if selector.matches(record.transaction.key)]
+    requests, traces = await describe_request_states(state.store, records), {}
     for record in records:
         transaction = record.transaction
         is_visible = (
@@ -285,11 +300,9 @@ async def _traces(state: GatewayState, payment_id: bytes, viewer: str) -> dict[s
         )
         if not is_visible and viewer != BY_OPERATOR:
             continue
+        epoch, message, window = state.coordinator.epoch, await describe_payment(state.store, record, viewer), 0
         if isinstance(record, Decision):
-            epoch, message = record.epoch, await describe_payment(state.store, record, viewer)
-            window = state.windows.number_of(record.sequence)
-        else:
-            epoch, message, window = state.coordinator.epoch, payment_to_proto(record, viewer), 0
+            epoch, window = record.epoch, state.windows.number_of(record.sequence)
         if viewer == BY_OPERATOR:
             message.ClearField("direction")  # The operator is not a party.
         traces[transaction.initiator] = pb.PaymentTrace(
@@ -303,6 +316,7 @@ async def _traces(state: GatewayState, payment_id: bytes, viewer: str) -> dict[s
             payer_voted_at_us=record.payer_voted_at_us,
             payee_voted_at_us=record.payee_voted_at_us,
             window=window,
+            payment_request=requests.get(transaction.key),
         )
     return traces
 

@@ -6,13 +6,14 @@ only their own accounts, and other users' payments look as if they did not exist
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
-from interbank.names import fold_user
+from interbank.names import format_transaction_id
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
 from nodes.common.batch_queue import BatchQueue
@@ -21,16 +22,13 @@ from nodes.core.consent import fingerprint
 from nodes.core.coordinator import (
     Answer,
     Decided,
-    RecordConflict,
     Request,
 )
 from nodes.core.followups import AUTHORIZATION_DEFAULT_S, AUTHORIZATION_MAX_S, capture_of, refund_of, void_of
-from nodes.core.kinds import APPROVALS, LISTED
 from nodes.core.models import Consent, Kind, Transaction
 from nodes.core.validation import (
     ValidationError,
     add_creditor_reference,
-    format_payment_id,
     parse_payment,
     validate_followup,
 )
@@ -45,20 +43,20 @@ from nodes.gateway.codec import (
     timestamp_to_proto,
 )
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services import lookup
 from nodes.gateway.services.balances import BalanceMethods
 from nodes.gateway.services.history import list_payments
 from nodes.gateway.services.login import LoginMethods
 from nodes.gateway.services.subject import resolve_subject
-from nodes.gateway.services.transactions import Submitter, annotated, describe_payment
+from nodes.gateway.services.transactions import Submitter, annotated
+from nodes.gateway.services.views import describe_payment, load_origins
 from nodes.replica.service import Finish
 from nodes.rpc.context import Caller, Context, Principal, current_caller, current_principal
 from nodes.rpc.errors import (
     RETRY_AFTER_S,
-    NotFound,
     PermissionDenied,
     ResourceExhausted,
     RpcError,
-    Unavailable,
     invalid_fields,
 )
 from nodes.rpc.interceptors.limits import admit_items
@@ -160,11 +158,8 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
     async def Refund(self, request: pb.RefundRequest, context: Context) -> pb.RefundResponse:
         """Return all or a part of a payment that the user has received."""
         amount_minor = request.amount_minor if request.HasField("amount_minor") else None
-        original, payment_id = await self._find_original(Kind.REFUND, request, amount_minor)
-        refund = refund_of(original, payment_id, amount_minor, request.memo)
-        return pb.RefundResponse(
-            **await self._submit(annotated(refund, request.metadata, request.idempotency_key))
-        )
+        build = partial(refund_of, amount_minor=amount_minor, memo=request.memo)
+        return pb.RefundResponse(**await self._follow_up(Kind.REFUND, request, amount_minor, build))
 
     async def Authorize(self, request: pb.AuthorizeRequest, context: Context) -> pb.AuthorizeResponse:
         """Reserve an amount in the user's account for a payee."""
@@ -181,49 +176,51 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
     async def Capture(self, request: pb.CaptureRequest, context: Context) -> pb.CaptureResponse:
         """Capture all or a part of an authorization whose payee is the user, and release the rest."""
         amount_minor = request.amount_minor if request.HasField("amount_minor") else None
-        original, payment_id = await self._find_original(Kind.CAPTURE, request, amount_minor)
-        capture = capture_of(original, payment_id, amount_minor, request.memo)
-        return pb.CaptureResponse(
-            **await self._submit(annotated(capture, request.metadata, request.idempotency_key))
-        )
+        build = partial(capture_of, amount_minor=amount_minor, memo=request.memo)
+        return pb.CaptureResponse(**await self._follow_up(Kind.CAPTURE, request, amount_minor, build))
 
     async def Void(self, request: pb.VoidRequest, context: Context) -> pb.VoidResponse:
         """Void an authorization whose payee is the user."""
-        original, payment_id = await self._find_original(Kind.VOID, request, None)
-        void = void_of(original, payment_id, current_principal().user, request.memo)
-        return pb.VoidResponse(**await self._submit(annotated(void, request.metadata, request.idempotency_key)))
+        build = partial(void_of, initiator=current_principal().user, memo=request.memo)
+        return pb.VoidResponse(**await self._follow_up(Kind.VOID, request, None, build))
 
-    async def _find_original(
-        self, kind: Kind, request: pb.RefundRequest | pb.CaptureRequest | pb.VoidRequest, amount_minor: int | None
-    ) -> tuple[Transaction, bytes]:
-        """Validate the request for a follow-up, and return its original and its own id."""
-        payment_id = payment_id_from_request(request.payment_id)
-        key = payment_id, current_principal().user
+    async def _follow_up(
+        self,
+        kind: Kind,
+        request: pb.RefundRequest | pb.CaptureRequest | pb.VoidRequest,
+        amount_minor: int | None,
+        build: Callable[[Transaction, bytes], Transaction],
+    ) -> dict[str, Any]:
+        """Execute a follow-up, which ``build`` makes from its original and its own payment id."""
+        payment_id, user = payment_id_from_request(request.payment_id), current_principal().user
         try:
             validate_followup(amount_minor, request.memo)
         except ValidationError as error:
             raise invalid_fields(*error.violations) from error
         if not request.request_id:
-            original = await self._submitter.find_original(
-                kind,
-                key,
-                request.original_id,
-                request.original_payer,
-                is_remainder=kind is Kind.REFUND and amount_minor is None,
+            named = lookup.parse_id_or_key(
+                "original_id", request.original_id, request.original_idempotency_key, user
             )
-        elif request.original_id or request.original_payer:
+            find = partial(lookup.find_original, selector=named.paid_by("original_payer", request.original_payer))
+        elif request.original_id or request.original_payer or request.original_idempotency_key:
             raise invalid_fields(("request_id", "takes the place of original_id and original_payer: send only it"))
         else:
-            request_id = payment_id_from_request(request.request_id, "request_id")
-            original = await self._submitter.find_approval(kind, key, request_id)
-        if not isinstance(request, pb.VoidRequest) and request.currency not in ("", original.currency):
-            raise invalid_fields(("currency", f"must be {original.currency}, the currency of the original"))
-        return original, payment_id
+            find = partial(lookup.find_approval, request=lookup.parse_request_id(request.request_id, user))
 
-    async def _submit(self, transaction: Transaction) -> dict[str, Any]:
+        async def prepare(state: GatewayState) -> tuple[Transaction, Transaction | None]:
+            followup = build(await find(state, kind, (payment_id, user)), payment_id)
+            return followup, (await load_origins(state.store, [followup])).get(followup.key)
+
+        followup, origin = await self._engine.query(prepare)
+        if not isinstance(request, pb.VoidRequest) and request.currency not in ("", followup.currency):
+            raise invalid_fields(("currency", f"must be {followup.currency}, the currency of the original"))
+        return await self._submit(annotated(followup, request.metadata, request.idempotency_key), origin)
+
+    async def _submit(self, transaction: Transaction, origin: Transaction | None = None) -> dict[str, Any]:
         """Execute a transaction, and return the fields of its response."""
         answer = await self._submitter.submit(transaction)
-        return {"payment": payment_to_proto(answer.decision, transaction.initiator), "replayed": answer.replayed}
+        payment = payment_to_proto(answer.decision, transaction.initiator, origin)
+        return {"payment": payment, "replayed": answer.replayed}
 
     # -- queries ----------------------------------------------------------------
 
@@ -234,11 +231,13 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
         into account, and is not returned while the gateway's records are in question.
         """
         user = resolve_subject(self._audit, request.user)
-        payment_id = payment_id_from_request(request.payment_id)
-        payment = await self._engine.query(
-            lambda state: _find_payment(state, payment_id, user, fold_user(request.payer))
-        )
-        return pb.GetPaymentResponse(payment=payment)
+        selector = lookup.parse_id_or_key("payment_id", request.payment_id, request.idempotency_key, user)
+        selector = selector.paid_by("payer", request.payer)
+
+        async def read(state: GatewayState) -> pb.Payment:
+            return await describe_payment(state.store, await lookup.find_payment(state, selector, user), user)
+
+        return pb.GetPaymentResponse(payment=await self._engine.query(read))
 
     async def ListPayments(self, request: pb.ListPaymentsRequest, context: Context) -> pb.ListPaymentsResponse:
         """Return a page of the user's transactions, newest first."""
@@ -363,27 +362,6 @@ class _PaymentStream:
         self._user_window.release(len(requests))
 
 
-async def _find_payment(state: GatewayState, payment_id: bytes, user: str, payer: str) -> pb.Payment:
-    """Return a transaction that ``user`` sent or received, from ``payer`` if that is given. Raises `RpcError`."""
-    coordinator = state.coordinator
-    pending = coordinator.in_flight.get((payment_id, user))
-    if pending is not None and payer in ("", pending.transaction.payer):
-        return payment_to_proto(pending, user)
-    # The user's own transaction first: somebody who paid the user may have used the same id.
-    for decision in sorted(
-        await state.store.decisions_of(payment_id), key=lambda each: each.transaction.initiator != user
-    ):
-        is_payment = decision.transaction.kind in LISTED | APPROVALS
-        if is_payment and decision.is_visible_to(user) and payer in ("", decision.transaction.payer):
-            return await describe_payment(state.store, decision, user)
-    if (payment_id, user) in coordinator.contradicted:
-        raise rejection_error(RecordConflict(coordinator.contradicted[payment_id, user]))
-    if coordinator.may_lack_records:
-        message = "the gateway's records may be incomplete until it has compared them with every bank's"
-        raise Unavailable(message, retry_after_s=RETRY_AFTER_S)
-    raise NotFound(f"{user} has no payment {format_payment_id(payment_id)}")
-
-
 def _parse_own_payment(
     request: pb.PayRequest | pb.AuthorizeRequest, principal: Principal, end_to_end_id: str = ""
 ) -> Transaction:
@@ -412,6 +390,7 @@ def _respond(request: pb.PayRequest, answer: Answer) -> pb.PayResponse | RpcErro
         return rejection_error(answer)
     decision = answer.decision
     return pb.PayResponse(
+        transaction_id=format_transaction_id(*decision.transaction.key),
         payment_id=request.payment_id,
         outcome=pb.Outcome.ValueType(decision.outcome),
         reason=pb.DeclineReason.ValueType(decision.reason),
@@ -433,6 +412,8 @@ def _results_to_proto(results: Iterable[_Result]) -> pb.PayManyResponse:
         result: Any = add()
         result.payment_id = payment_id
         if isinstance(answer, Decided):
+            payment = answer.decision.transaction
+            result.transaction_id = format_transaction_id(payment.payment_id, payment.payer)
             result.outcome = answer.decision.outcome
             if answer.decision.reason or answer.replayed:
                 result.reason, result.replayed = answer.decision.reason, answer.replayed

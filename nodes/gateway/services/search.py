@@ -11,9 +11,10 @@ from interbank.sanitize import validate_memo
 from interbank.v1 import operator_pb2 as pb
 from nodes.core.models import BY_OPERATOR, Decision
 from nodes.gateway.batch import GatewayState
-from nodes.gateway.codec import payment_id_from_request, payment_to_proto
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.lookup import parse_id
 from nodes.gateway.services.settlement import find_window
+from nodes.gateway.services.views import describe_payments, describe_request_states, load_origins
 from nodes.rpc.errors import invalid_fields
 from nodes.storage.interface import DecisionFilter
 
@@ -42,13 +43,24 @@ async def search_payments(engine: PaymentEngine, request: pb.SearchPaymentsReque
         if len(found) > size or not before:
             break
     response = pb.SearchPaymentsResponse(next_before=found[size - 1].sequence if len(found) > size else before)
-    for decision in found[:size]:
-        payment = payment_to_proto(decision, BY_OPERATOR)
-        payment.ClearField("direction")  # The operator is not a party.
-        response.payments.add(
-            payment=payment, initiator=decision.transaction.initiator, sequence=decision.sequence
-        )
+    response.payments.extend(await engine.query(partial(_describe, found[:size])))
     return response
+
+
+async def _describe(decisions: list[Decision], state: GatewayState) -> list[pb.FoundPayment]:
+    requests, rows = await describe_request_states(state.store, decisions), []
+    payments = await describe_payments(state.store, decisions, BY_OPERATOR)
+    for decision, payment in zip(decisions, payments, strict=True):
+        payment.ClearField("direction")  # The operator is not a party.
+        rows.append(
+            pb.FoundPayment(
+                payment=payment,
+                initiator=decision.transaction.initiator,
+                sequence=decision.sequence,
+                payment_request=requests.get(decision.transaction.key),
+            )
+        )
+    return rows
 
 
 async def _step(
@@ -61,7 +73,9 @@ async def _step(
         after, until = window.after, window.until
     until = min(until, before - 1) if before else until
     if request.payment_id:
-        read = await state.store.decisions_of(payment_id_from_request(request.payment_id))
+        selector = parse_id("payment_id", request.payment_id)
+        read = await state.store.decisions_of(selector.payment_id)
+        read = [decision for decision in read if selector.matches(decision.transaction.key)]
         read, lowest = sorted(read, key=lambda each: -each.sequence), 0
     elif request.user:
         read = await state.store.history(request.user, until + 1, _HISTORY_STEP)
@@ -74,8 +88,18 @@ async def _step(
         where = DecisionFilter(
             request.outcome, request.kind, request.bank, *period, request.amount_minor, request.end_to_end_id
         )
+        # With an end-to-end id, the store also returns every follow-up, most of which do not match.
+        limit = max(limit, _HISTORY_STEP) if request.end_to_end_id else limit
         read = await state.store.search_decisions(lowest - 1, until, where, limit)
+        lowest = read[-1].sequence if len(read) == limit else lowest
     matches = [each for each in read if after < each.sequence <= until and _matches(request, each)]
+    if request.end_to_end_id:
+        origins = await load_origins(state.store, [decision.transaction for decision in matches])
+        matches = [
+            decision
+            for decision in matches
+            if origins.get(decision.transaction.key, decision.transaction).end_to_end_id == request.end_to_end_id
+        ]
     return matches, lowest if lowest > after + 1 else 0
 
 
@@ -88,6 +112,5 @@ def _matches(request: pb.SearchPaymentsRequest, decision: Decision) -> bool:
         and request.decided_from_us <= decision.decided_at_us
         and (not request.decided_before_us or decision.decided_at_us < request.decided_before_us)
         and request.amount_minor in (0, transaction.amount_minor)
-        and request.end_to_end_id in ("", transaction.end_to_end_id)
         and any(request.user in ("", user) and request.bank in ("", bank) for user, bank in accounts)
     )

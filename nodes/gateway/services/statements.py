@@ -18,10 +18,11 @@ from interbank.names import parse_time_zone
 from interbank.v1 import bank_pb2
 from interbank.v1 import feed_pb2 as pb
 from nodes.core.kinds import TRANSFERS
-from nodes.core.models import Decision
+from nodes.core.models import Decision, IdempotencyKey, Transaction
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import payment_to_proto, timestamp_to_proto
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.views import load_origins
 from nodes.rpc.errors import invalid_fields
 
 _BLOCK_SIZE = 500
@@ -91,14 +92,14 @@ class Statements:
             if block.latest_us < period.start_us or block.earliest_us >= period.end_us:
                 continue
             parts = {account: begin_part(account) for account in currencies}
-            for decision, account, change in _changes(
-                user, await self._read_block(user, block.after, block.until)
-            ):
+            decisions = await self._read_block(user, block.after, block.until)
+            origins = await self._load_origins(decisions)
+            for decision, account, change in _changes(user, decisions):
                 if account in parts and period.start_us <= decision.decided_at_us < period.end_us:
                     balances[account] += change
                     parts[account].closing_minor = balance_of(account)
                     parts[account].movements.add(
-                        payment=payment_to_proto(decision, user),
+                        payment=payment_to_proto(decision, user, origins.get(decision.transaction.key)),
                         change_minor=change,
                         balance_minor=balance_of(account),
                     )
@@ -118,6 +119,11 @@ class Statements:
             if len(decisions) == _BLOCK_SIZE:
                 self._full_blocks[user] = blocks.copy()
         return blocks
+
+    async def _load_origins(self, decisions: list[Decision]) -> dict[IdempotencyKey, Transaction]:
+        return await self._engine.query(
+            lambda state: load_origins(state.store, [it.transaction for it in decisions])
+        )
 
     async def _read_block(self, user: str, after: int, until: int) -> list[Decision]:
         decisions = await self._engine.query(lambda state: state.store.history_after(user, after, _BLOCK_SIZE))

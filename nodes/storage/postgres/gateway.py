@@ -21,7 +21,7 @@ from nodes.storage.interface import (
     Session,
     SessionChanges,
 )
-from nodes.storage.kind_conditions import HAS_BANKS, IS_NOT_REQUEST, IS_OPEN, IS_SHOWN
+from nodes.storage.kind_conditions import HAS_BANKS, IS_INHERITING, IS_NOT_REQUEST, IS_OPEN, IS_SHOWN
 from nodes.storage.postgres.connection import Connection
 from nodes.storage.postgres.store import PostgresStore
 from nodes.storage.postgres.tables import (
@@ -63,10 +63,11 @@ WHERE sequence = ANY (ARRAY(
 """
 _HISTORY_BEFORE = _HISTORY.format(start="<", stop=">=", order="DESC", is_shown=IS_SHOWN)
 _HISTORY_AFTER = _HISTORY.format(start=">", stop="<=", order="ASC", is_shown=IS_SHOWN)
-_SEARCH = """
+_SEARCH = f"""
 WHERE sequence > $1 AND sequence <= $2 AND $3::bigint IN (0, outcome) AND $4::bigint IN (0, kind)
 AND $5::text IN ('', payer_bank, payee_bank) AND decided_at_us >= $6 AND ($7::bigint = 0 OR decided_at_us < $7)
-AND $8::bigint IN (0, amount_minor) AND $9::text IN ('', end_to_end_id) ORDER BY sequence DESC LIMIT $10
+AND $8::bigint IN (0, amount_minor) AND ($9::text IN ('', end_to_end_id) OR {IS_INHERITING})
+ORDER BY sequence DESC LIMIT $10
 """
 _FOLLOWUPS = """
 WHERE reference_id = $1 AND reference_payer BETWEEN $2 AND $2 AND outcome <> 3

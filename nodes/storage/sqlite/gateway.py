@@ -26,7 +26,7 @@ from nodes.storage.interface import (
     Session,
     SessionChanges,
 )
-from nodes.storage.kind_conditions import HAS_BANKS, IS_NOT_OPEN, IS_NOT_REQUEST, IS_OPEN
+from nodes.storage.kind_conditions import HAS_BANKS, IS_INHERITING, IS_NOT_OPEN, IS_NOT_REQUEST, IS_OPEN
 from nodes.storage.registry import RegistryReader
 from nodes.storage.sqlite.database import closing_if_unusable, open_database
 from nodes.storage.sqlite.history_index import HistoryIndex
@@ -61,10 +61,10 @@ SELECT coalesce((
 ), 0)
 """
 """It excludes heuristic decisions, whose epoch can be ahead of the gateway's."""
-_SEARCH = """
+_SEARCH = f"""
 WHERE sequence > ?1 AND sequence <= ?2 AND ?3 IN (0, outcome) AND ?4 IN (0, kind)
 AND ?5 IN ('', payer_bank, payee_bank) AND decided_at_us >= ?6 AND (?7 = 0 OR decided_at_us < ?7)
-AND ?8 IN (0, amount_minor) AND ?9 IN ('', end_to_end_id) ORDER BY sequence DESC LIMIT ?10
+AND ?8 IN (0, amount_minor) AND (?9 IN ('', end_to_end_id) OR {IS_INHERITING}) ORDER BY sequence DESC LIMIT ?10
 """
 _DUE = """
 WHERE sequence IN (

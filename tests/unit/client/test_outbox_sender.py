@@ -32,6 +32,7 @@ from interbank import (
 )
 from interbank import outbox_sender as sender_module
 from interbank.errors import IdempotencyConflict, Internal, NotStarted, ResourceExhausted
+from interbank.names import split_transaction_id
 from interbank.outbox import EXPIRES_AFTER_S, IN_FLIGHT_MAX_S
 from interbank.outbox_sender import classify, lock_path
 
@@ -55,8 +56,9 @@ class Gateway:
         self.meanwhile()
         return _give(self.answers.pop(0))
 
-    def payment(self, payment_id, user, payer):
-        assert payer == user, "others may have paid the user under the same id"
+    def payment(self, transaction_id, user):
+        payment_id, initiator = split_transaction_id(transaction_id)
+        assert initiator == user, "others may have paid the user under the same id"
         found = _give(self.looked_up)
         return replace(found, payment_id=found.payment_id or payment_id)
 

@@ -16,7 +16,6 @@ from interbank import (
     describe_reason,
     retry,
 )
-from interbank.names import payment_id_from_key
 from interbank.v1 import checkout_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.core.kinds import TRANSFERS
@@ -24,7 +23,7 @@ from tests.unit.client.test_retry import ACCOUNTS, ID, TLS
 
 DONE = pb.RefundResponse(payment=pb.Payment(outcome=pb.OUTCOME_COMMITTED), replayed=True)
 KEY = {"payment_id": ID, "idempotency_key": "order-1"}
-ORIGINAL = {**KEY, "original_id": payment_id_from_key("a")}
+ORIGINAL = {**KEY, "original_idempotency_key": "a"}
 
 
 @pytest.fixture

@@ -52,6 +52,7 @@ async def test_the_line_of_a_payment_has_parties_amount_outcome_reason_and_times
     await sequences_after_start(path, store, 1)
     assert json.loads(path.read_text()) == {
         "sequence": 1,
+        "transaction_id": "txn_AQEBAQEBAQEBAQEBAQEBAWFsaWNlsRqN",
         "payment_id": "01010101-0101-0101-0101-010101010101",
         "kind": "payment",
         "payer": "alice@HDFC",

@@ -144,7 +144,7 @@ async def test_csv_has_plain_numbers_and_no_formula(gateway, service):
     )
     await record(gateway, 1, payment(5, "alice@ICICI", "bob@HDFC", memo=' -2, "a-b";@SUM(A1)'))
     rows = list(csv.reader(statements_to_csv((await statements_of(service, 1, 1))[1:]).splitlines()))
-    assert [[row[2], *row[4:]] for row in rows] == [
+    assert [[row[2], *row[4:9]] for row in rows] == [
         ["kind", "counterparty", "amount", "balance", "currency", "memo"],
         ["opening", "", "", "0.00", "INR", ""],
         ["deposit", "'@ICICI", "1234.56", "1234.56", "INR", "'=1+1"],

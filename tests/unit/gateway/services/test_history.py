@@ -126,7 +126,7 @@ async def test_the_cursor_of_a_filtered_feed_passes_the_other_events(gateway, si
         assert len(page.events) <= size
         numbers += [UUID(each.payment.payment_id).int for each in page.events]
     assert numbers == expected
-    assert page.cursor == (await list_events(gateway, after="now")).cursor
+    assert page.cursor == (await list_events(gateway, after="now", types=types)).cursor
 
 
 async def test_a_misspelt_event_type_is_an_error(gateway):

@@ -111,7 +111,9 @@ async def test_a_customer_cannot_name_another_user(service):
 async def test_the_payer_field_selects_between_payments_with_the_same_id(service, gateway):
     gateway.engine.begin([Request(payment(4, "alice", "carol"), Mock())])
     await settle(gateway.engine)
-    assert (await get_payment(service, 4)).outcome == pb.OUTCOME_PENDING
+    with pytest.raises(InvalidArgument, match="is the id of 2 transactions"):
+        await get_payment(service, 4)
+    assert (await get_payment(service, 4, payer="alice")).outcome == pb.OUTCOME_PENDING
     assert (await get_payment(service, 4, payer="dave")).payer_account == "dave@ICICI"
 
 

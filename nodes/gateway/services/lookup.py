@@ -1,0 +1,243 @@
+"""Finds the one transaction that a caller names. Nothing here ever chooses between two transactions.
+
+    a transaction id     names exactly one transaction.
+    an idempotency key   names the transaction that the caller ordered under that key, and nobody else's.
+    a bare payment id    is what clients sent before there were transaction ids. Anybody can order a transaction
+                         under any payment id, so it is an error if the caller can see several.
+
+A transaction that the caller may not see is treated as if it did not exist.
+"""
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from interbank.money import format_money
+from interbank.names import (
+    TRANSACTION_ID_PREFIX,
+    TRANSACTION_ID_RULE,
+    fold_user,
+    format_transaction_id,
+    is_payment_id,
+    is_user_name,
+    parse_transaction_id,
+    payment_id_from_key,
+)
+from nodes.core.coordinator import PendingAttempt, RecordConflict
+from nodes.core.kinds import APPROVALS, LISTED
+from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind, Transaction
+from nodes.core.validation import parse_payment_id
+from nodes.gateway.batch import GatewayState
+from nodes.gateway.codec import public_kind, rejection_error
+from nodes.rpc.errors import RETRY_AFTER_S, NotFound, PermissionDenied, RpcError, Unavailable, invalid_fields
+from nodes.storage.interface import GatewayStore
+
+_CANDIDATES_MAX = 5
+"""An error travels in the trailers of its call, which gRPC limits to 8 KiB."""
+
+_Record = Decision | PendingAttempt
+
+
+class Selector(NamedTuple):
+    """What the field ``field`` of a request says about a transaction. ``text`` is the value as it was sent."""
+
+    field: str
+    text: str
+    payment_id: bytes
+    initiator: str = ""
+    """Empty for a bare payment id."""
+    is_key: bool = False
+    payer: str = ""
+    """The user who must be the payer, or empty."""
+
+    def matches(self, key: IdempotencyKey) -> bool:
+        """Return whether the id can mean the transaction under ``key``."""
+        payment_id, initiator = key
+        return payment_id == self.payment_id and self.initiator in ("", initiator)
+
+    def paid_by(self, field: str, payer: str) -> "Selector":
+        """Return the selector with the payer that the request's ``field`` names. Raises `InvalidArgument`."""
+        if (payer := fold_user(payer)) and not is_user_name(payer):
+            raise invalid_fields((field, "must be a user name, without a bank"))
+        return self._replace(payer=payer)
+
+
+def parse_id(field: str, text: str) -> Selector:
+    """Return the selector of a transaction id or a bare payment id. Raises `InvalidArgument`."""
+    if key := parse_transaction_id(text):
+        return Selector(field, text, *key)
+    if not is_payment_id(text):
+        raise invalid_fields((field, f"{TRANSACTION_ID_RULE}, or a UUID in lower case with hyphens"))
+    return Selector(field, text, parse_payment_id(text))
+
+
+def parse_id_or_key(field: str, text: str, key_text: str, user: str) -> Selector:
+    """Like `parse_id`, for a request that may have an idempotency key of ``user`` instead of the id."""
+    if not key_text:
+        return parse_id(field, text)
+    if text:
+        raise invalid_fields((field, "must be empty if the transaction is named by its idempotency key"))
+    try:
+        return Selector(field, key_text, parse_payment_id(payment_id_from_key(key_text)), user, is_key=True)
+    except ValueError as error:
+        raise invalid_fields((field, str(error))) from None
+
+
+def parse_request_id(text: str, merchant: str) -> IdempotencyKey:
+    """Return the key of the merchant's request with this request id or transaction id. Raises `RpcError`."""
+    selector = parse_id("request_id", text)
+    if selector.initiator not in ("", merchant):
+        message = f"{merchant} has no payment request {text}"
+        raise NotFound(message, [("request_id", message)])
+    return selector.payment_id, merchant
+
+
+def not_found(state: GatewayState, field: str, message: str) -> RpcError:
+    """Return the error for a missing record. It is not final while the gateway may lack records."""
+    if state.coordinator.may_lack_records:
+        return Unavailable("the gateway's records may be incomplete", retry_after_s=RETRY_AFTER_S)
+    return NotFound(message, [(field, message)])
+
+
+async def find_payment(state: GatewayState, selector: Selector, user: str) -> _Record:
+    """Return a transaction that ``user`` has ordered, sent or received. Raises `RpcError`."""
+    records = await _find_visible(state, selector, user, LISTED | APPROVALS)
+    # A request and its approval are the same order. Any other payment under the request's id is not.
+    approved = {record.transaction.request_key for record in records}
+    records = [record for record in records if record.transaction.key not in approved]
+    if len(records) > 1:
+        raise _ambiguous(selector, [record.transaction for record in records])
+    if records and records[0].transaction.kind is not Kind.REQUEST:
+        return records[0]
+    if records:
+        advice = "look the request up, which shows its payment once it is paid"
+        raise not_found(
+            state, selector.field, f"this names a payment request of {user}, and not a payment: {advice}"
+        )
+    own_key = selector.payment_id, user
+    if selector.matches(own_key) and own_key in state.coordinator.contradicted:
+        raise rejection_error(RecordConflict(state.coordinator.contradicted[own_key]))
+    raise _missing(state, selector, user)
+
+
+async def find_original(state: GatewayState, kind: Kind, key: IdempotencyKey, selector: Selector) -> Transaction:
+    """Return what a follow-up of ``kind`` under ``key`` refers to. Raises `RpcError`.
+
+    The initiator in ``key`` must be the original's payee or `BY_OPERATOR`. A payment request stands for its
+    approval, and in a refund, a captured authorization stands for its capture.
+    """
+    _, user = key
+    visible = [record.transaction for record in await _find_visible(state, selector, user, LISTED)]
+    received = [transaction for transaction in visible if user in (transaction.payee, BY_OPERATOR)]
+    if visible and not received:
+        raise PermissionDenied(f"only the payee of a transaction may {kind.name.lower()} it")
+    chains = [await _follow(state.store, kind, transaction) for transaction in received]
+    if retried := await _find_retried(state, key, [step for chain in chains for step in chain]):
+        return retried
+    if len({chain[-1].key for chain in chains}) > 1:
+        raise _ambiguous(selector, received)
+    if not chains:
+        raise _missing(state, selector, user)
+    original = chains[0][-1]
+    if original.kind is Kind.REQUEST:
+        raise _unpaid(state, selector.field)
+    if selector.payer not in ("", original.payer):
+        raise not_found(state, selector.field, f"this payment request was not paid by {selector.payer}")
+    if original.key in state.coordinator.in_flight:
+        raise Unavailable("the original is still in flight; retry with the same id", retry_after_s=RETRY_AFTER_S)
+    return original
+
+
+async def find_approval(
+    state: GatewayState, kind: Kind, key: IdempotencyKey, request: IdempotencyKey
+) -> Transaction:
+    """Like `find_original`, for a follow-up that names a payment request, which a recovery may have lost."""
+    if (approval := await _load_approval(state.store, request)) is None:
+        raise _unpaid(state, "request_id")
+    chain = await _follow(state.store, kind, approval)
+    return await _find_retried(state, key, chain) or chain[-1]
+
+
+async def _find_visible(
+    state: GatewayState, selector: Selector, user: str, kinds: frozenset[Kind]
+) -> list[_Record]:
+    """Return the transactions of these kinds and the payment requests that a selector can mean, oldest first."""
+    decisions = sorted(await state.store.decisions_of(selector.payment_id), key=lambda found: found.sequence)
+    records: list[_Record] = [
+        decision
+        for decision in decisions
+        if (decision.is_committed if user == BY_OPERATOR else decision.is_visible_to(user))
+    ]
+    if pending := state.coordinator.in_flight.get((selector.payment_id, user)):
+        records.append(pending)
+    return [
+        record
+        for record in records
+        if selector.matches((found := record.transaction).key)
+        and (found.kind is Kind.REQUEST or (found.kind in kinds and selector.payer in ("", found.payer)))
+    ]
+
+
+async def _follow(store: GatewayStore, kind: Kind, named: Transaction) -> list[Transaction]:
+    """Return ``named``, followed by what it stands for in a follow-up of ``kind``."""
+    chain = [named]
+    if named.kind is Kind.REQUEST and (approval := await _load_approval(store, named.key)):
+        chain.append(approval)
+    if kind is Kind.REFUND and chain[-1].kind is Kind.AUTHORIZATION:
+        endings = await store.read_followups(chain[-1].key, 1)
+        chain += [ending.transaction for ending in endings if ending.transaction.kind is Kind.CAPTURE]
+    return chain
+
+
+async def _load_approval(store: GatewayStore, request: IdempotencyKey) -> Transaction | None:
+    endings = (ending.transaction for ending in await store.read_followups(request, 2))
+    return next((ending for ending in endings if ending.request_key and ending.amount_minor), None)
+
+
+async def _find_retried(
+    state: GatewayState, key: IdempotencyKey, candidates: Iterable[Transaction]
+) -> Transaction | None:
+    """Return the candidate that the transaction under ``key`` already refers to.
+
+    A retry must get its recorded outcome, even if the id has become ambiguous or the original was captured since.
+    """
+    earlier = state.coordinator.in_flight.get(key) or (await state.store.load_decisions([key])).get(key)
+    reference = earlier.transaction.reference if earlier else None
+    return next((found for found in candidates if found.key == reference and found.kind is not Kind.REQUEST), None)
+
+
+def _ambiguous(selector: Selector, candidates: list[Transaction]) -> RpcError:
+    listed = [_describe(transaction) for transaction in candidates[:_CANDIDATES_MAX]]
+    if len(candidates) > _CANDIDATES_MAX:
+        listed.append(f"and {len(candidates) - _CANDIDATES_MAX} more")
+    advice = f"use the transaction id of the one that you mean: {'; '.join(listed)}"
+    return invalid_fields(
+        (selector.field, f"{selector.text} is the id of {len(candidates)} transactions; {advice}")
+    )
+
+
+def _describe(transaction: Transaction) -> str:
+    amount, is_request = (
+        format_money(transaction.amount_minor, transaction.currency),
+        transaction.kind is Kind.REQUEST,
+    )
+    party = f"by {transaction.payee}" if is_request else f"from {transaction.payer or transaction.payer_bank}"
+    return (
+        f"{format_transaction_id(*transaction.key)} ({public_kind(transaction).name.lower()} of {amount} {party})"
+    )
+
+
+def _unpaid(state: GatewayState, field: str) -> RpcError:
+    return not_found(state, field, "this names no paid payment request with an amount: look the request up")
+
+
+def _missing(state: GatewayState, selector: Selector, user: str) -> RpcError:
+    if not selector.is_key:
+        owner = "there is" if user == BY_OPERATOR else f"{user} has"
+        return not_found(state, selector.field, f"{owner} no payment {selector.text}")
+    message = (
+        f"{user} has no payment with this idempotency key; a key finds only the transactions that you ordered, so"
+        f" name any other by its id, which begins with {TRANSACTION_ID_PREFIX}"
+    )
+    if selector.text.startswith(TRANSACTION_ID_PREFIX) and not state.coordinator.may_lack_records:
+        return invalid_fields((selector.field, TRANSACTION_ID_RULE))
+    return not_found(state, selector.field, message)
