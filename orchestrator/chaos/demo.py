@@ -26,6 +26,7 @@ from interbank import (
 )
 from interbank.connector import CLEARING, SUSPENSE
 from interbank.money import format_money
+from interbank.names import transaction_id_from_key
 from interbank.v1.bank_pb2 import ReconcileResponse
 from interbank.v1.operator_pb2 import OwnLedgerStatus
 from nodes.core.roles import Role
@@ -233,13 +234,14 @@ class Demo:
         """Start the payment. During the block, the payer's bank holds the money and the payee's is paused."""
         payer, payer_bank, _, payee_bank = self._accounts
         key, paused_process = self._request.payment_id, self._cluster.leader(payee_bank)
+        transaction_id = transaction_id_from_key(key, payer)
         with connect_bank(self._cluster.config, payer_bank) as bank, self._paused(paused_process):
             self._step(f"{paused_process} is paused: its vote has to wait")
             pool = ThreadPoolExecutor(1)
             response = pool.submit(pay, self._request)
             pool.shutdown(wait=False)
             amount = self._format(_AMOUNT_MINOR)
-            self._step(f"{payer} pays {self._request.payee_account} {amount} from {payer_bank}: {key}")
+            self._step(f"{payer} pays {self._request.payee_account} {amount} from {payer_bank}: {transaction_id}")
             self._await(lambda: bank.is_prepared(key), f"{payer_bank} voted yes")
             yield response
 

@@ -8,9 +8,16 @@ from typing import Any
 import click
 
 from interbank.money import format_money, parse_amount
-from interbank.names import fold_bank, fold_user, normalize_account, payment_id_from_key
+from interbank.names import (
+    fold_bank,
+    fold_user,
+    normalize_account,
+    payment_id_from_key,
+    split_name,
+    transaction_id_from_key,
+)
 from nodes.core.kinds import FROM_BANK, FUNDING
-from nodes.core.models import Kind, Reason
+from nodes.core.models import BY_OPERATOR, Kind, Reason
 from orchestrator.cli.options import Group, by_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
@@ -120,11 +127,13 @@ _add_change("close", Kind.CLOSE, "Close an empty account, permanently.", '--reas
 
 
 @click.command("void")
-@click.argument("original_id", metavar="ID|KEY", type=payment_id_from_key)
-@click.option("--of", "original_payer", type=fold_user, metavar="PAYER", help="If several payers used the id.")
+@click.argument("name", metavar="ID|KEY")
+@click.option("--of", "user", type=fold_user, default="", metavar="USER", help="The user whose key KEY is.")
 @_transaction_options
-def payment_void(*, output: str, folder: ClusterFolder, **fields: Any) -> None:
+def payment_void(*, name: str, user: str, output: str, folder: ClusterFolder, **fields: Any) -> None:
     """End an authorization without its payee, and release the reservation.
+
+    ID is the transaction id of the authorization or of its payment request.
 
     Exit code: 0, or 3 if it is declined.
 
@@ -136,6 +145,17 @@ def payment_void(*, output: str, folder: ClusterFolder, **fields: Any) -> None:
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.admin_client import connect_gateway
 
+    try:
+        found_id, key = split_name(name)
+        if key and not user:
+            raise ValueError("this is not a transaction id; if it is an idempotency key, name its user with --of")
+        fields |= (
+            {"original_id": transaction_id_from_key(key, user)}
+            if key
+            else {"original_id": found_id, "original_payer": user}
+        )
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="ID|KEY") from error
     with connect_gateway(load_config(folder.config)) as gateway:
         _order(gateway.void_authorization, VoidAuthorizationRequest(**fields), output)
 
@@ -148,11 +168,12 @@ def _order(call: Callable[[Any], Any], request: Any, output: str) -> None:
     from interbank.models import new_payment_id
 
     request.payment_id = request.payment_id or new_payment_id()
+    transaction_id = transaction_id_from_key(request.payment_id, BY_OPERATOR)
     try:
         response = Retrying(**retry.policy(_RETRY_FOR_S))(call, request)
     except FailedPrecondition as error:
         raise CommandError(
-            f"this --id was used for a different request: `cluster payment show {request.payment_id}` shows it"
+            f"this --id was used for a different request: `cluster payment show {transaction_id}` shows it"
         ) from error
     except ClientError as error:
         if retry.is_transient(error):
@@ -166,6 +187,11 @@ def _order(call: Callable[[Any], Any], request: Any, output: str) -> None:
     details = [f"{name}: {kind}{amount} {outcome}", reason.replace("_", " "), _ADVICE.get(reason)]
     replay = " (the recorded outcome of this --id; nothing was done again)" if response.replayed else ""
     fields = {"payment_id": decided.payment_id, "kind": kind, "account": name, "outcome": outcome}
-    fields |= {"reason": reason, "amount_minor": decided.amount_minor, "currency": decided.currency}
+    fields |= {
+        "transaction_id": transaction_id,
+        "reason": reason,
+        "amount_minor": decided.amount_minor,
+        "currency": decided.currency,
+    }
     print_result(output, ": ".join(filter(None, details)) + replay, **fields, replayed=response.replayed)
     sys.exit(DECLINED if reason else OK)

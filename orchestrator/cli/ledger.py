@@ -7,12 +7,13 @@ from collections.abc import Iterable
 from contextlib import nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+from uuid import UUID
 
 import click
 
 from interbank.money import format_money
-from interbank.names import fold_node, fold_user, payment_id_from_key
+from interbank.names import fold_node, fold_user, format_transaction_id, id_from_name, split_transaction_id
 from orchestrator.cli.accounts import payment_void
 from orchestrator.cli.options import (
     PAYMENT_ID,
@@ -146,12 +147,12 @@ def payment_ls(*, count: int, user: str, output: str, folder: ClusterFolder) -> 
     rows = [
         (
             format_local(datetime.fromisoformat(each["decided_at"])),
-            each["payment_id"],
+            each["transaction_id"],
             each.get("kind", "payment"),  # An upgrade keeps the older lines, which have no kind.
             "-" if each.get("kind") in WITHOUT_PAYER else each.get("debtor", each["payer"]),
             each.get("creditor", each["payee"]),
             format_money(each["amount_minor"], each["currency"]),
-            f"{each['outcome']}: {each['reason'].replace('_', ' ')}" if each["reason"] else each["outcome"],
+            _describe_line_outcome(each),
         )
         for each in payments
     ]
@@ -162,16 +163,24 @@ def payment_ls(*, count: int, user: str, output: str, folder: ClusterFolder) -> 
     )
 
 
+def _describe_line_outcome(line: dict[str, Any]) -> str:
+    if line.get("kind") == "request":  # The word "committed" would suggest that it was paid.
+        return "created"
+    return f"{line['outcome']}: {line['reason'].replace('_', ' ')}" if line["reason"] else str(line["outcome"])
+
+
 @payment.command("show")
-@click.argument("payment_id", metavar="ID|KEY", type=payment_id_from_key)
+@click.argument("payment_id", metavar="ID|KEY", type=id_from_name)
 @output_option
 @folder_option
 def payment_show(*, payment_id: str, output: str, folder: ClusterFolder) -> None:
     """Show the gateway's decision on a payment, and each bank's record of it.
 
+    With an idempotency key instead of a transaction id, it shows the payment of every user who has used that key.
+
     \b
     Examples:
-      cluster payment show 01890a5d-ac96-774b-bcce-b302099a8057
+      cluster payment show txn_AYkKXayWd0u8zrMCCZqAV2FsaWNlANEU
       cluster payment show salary-2026-12 -o json
     """
     from google.protobuf.json_format import MessageToDict
@@ -210,7 +219,7 @@ def _describe_trace(trace: "PaymentTrace") -> list[str]:
 
 
 @payment.command("explain")
-@click.argument("payment_id", metavar="ID|KEY", type=payment_id_from_key)
+@click.argument("payment_id", metavar="ID|KEY", type=id_from_name)
 @output_option
 @folder_option
 def payment_explain(*, payment_id: str, output: str, folder: ClusterFolder) -> None:
@@ -221,19 +230,24 @@ def payment_explain(*, payment_id: str, output: str, folder: ClusterFolder) -> N
 
     \b
     Examples:
-      cluster payment explain 01890a5d-ac96-774b-bcce-b302099a8057
+      cluster payment explain txn_AYkKXayWd0u8zrMCCZqAV2FsaWNlANEU
       cluster payment explain salary-2026-12 -o json
     """
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.explain import conclude, describe_transaction, gather_evidence, make_timeline
 
+    payment_uuid = UUID(split_transaction_id(payment_id)[0])
     for evidence in gather_evidence(load_config(folder.config), payment_id):
         rows = [(_timestamp(each.at_us), each.node, each.text) for each in make_timeline(evidence)]
         summary, conclusion = describe_transaction(evidence.trace) if evidence.trace else [], conclude(evidence)
         if output == "json":
             timeline = [{"at": at, "node": node, "event": event} for at, node, event in rows]
             parts = {"summary": summary, "timeline": timeline, "conclusion": conclusion}
-            click.echo(json.dumps({"payment_id": payment_id, **parts}))
+            ids = {
+                "transaction_id": format_transaction_id(payment_uuid.bytes, evidence.initiator),
+                "payment_id": str(payment_uuid),
+            }
+            click.echo(json.dumps(ids | parts))
         else:
             _echo([*summary, *render_table(rows), conclusion])
 
@@ -273,7 +287,7 @@ def indoubt_ls(*, output: str, folder: ClusterFolder) -> None:
             age = f"{max(0.0, time.time() - each.at_us / 1_000_000):.1f} s"
             amount = format_money(each.amount_minor, each.currency)
             rows.append(
-                (each.bank, each.payment_id, each.kind, each.payer, str(each.epoch), age, amount, each.gateway)
+                (each.bank, each.transaction_id, each.kind, each.payer, str(each.epoch), age, amount, each.gateway)
             )
         _echo(render_table(rows))
     elif not errors:
@@ -327,7 +341,7 @@ def indoubt_resolve(
 
     \b
     Examples:
-      cluster indoubt resolve HDFC 01890a5d-ac96-774b-bcce-b302099a8057 --abort --reason "restored"
+      cluster indoubt resolve HDFC txn_AYkKXayWd0u8zrMCCZqAV2FsaWNlANEU --abort --reason "restored"
     """
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.in_doubt import resolve_in_doubt
@@ -336,11 +350,11 @@ def indoubt_resolve(
         # With `required`, click would mention only --commit.
         raise click.UsageError("give the outcome: --commit or --abort")
     outcome = "committed" if commit else "aborted"
-    for payer in resolve_in_doubt(
-        load_config(folder.config), bank, payment_id, commit=commit, actor=actor, reason=reason
-    ):
-        message = f"{bank}: the payment {payment_id} of {payer} is resolved as {outcome}"
-        print_result(output, message, bank=bank, payment_id=payment_id, payer=payer, outcome=outcome)
+    key = resolve_in_doubt(load_config(folder.config), bank, payment_id, commit=commit, actor=actor, reason=reason)
+    transaction_id, (uuid, payer) = format_transaction_id(*key), key
+    message = f"{bank}: the payment {transaction_id} of {payer} is resolved as {outcome}"
+    ids = {"transaction_id": transaction_id, "payment_id": str(UUID(bytes=uuid))}
+    print_result(output, message, bank=bank, **ids, payer=payer, outcome=outcome)
 
 
 def _echo(lines: Iterable[str], *, err: bool = False) -> None:

@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 
 import click
 
-from interbank.names import is_address, is_bank_name, match_name
+from interbank.names import is_address, is_bank_name, match_name, split_transaction_id
 from nodes.common.errors import ConfigError
 from orchestrator.cli.options import (
     PAYMENT_ID,
@@ -193,7 +193,7 @@ def logs(
       cluster logs --payment 01932c07-5a7b-7c3e-9d0a-0f3c5a1b2c3d -o json
     """
     nodes = _select_logs(folder, nodes)
-    where = LogFilter(since or "", pattern, payment_id or "")
+    where = LogFilter(since or "", pattern, split_transaction_id(payment_id or "")[0])
     follower = LogFollower(folder.logs, nodes)
     for line in read_last(folder.logs, nodes, where, count, follower.ends):
         print_log_line(line, output)

@@ -10,10 +10,16 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from interbank.names import fold_bank, fold_user, is_user_name
+from interbank.names import (
+    TRANSACTION_ID_RULE,
+    fold_bank,
+    fold_user,
+    is_payment_id,
+    is_user_name,
+    parse_transaction_id,
+)
 from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError
-from nodes.core.validation import ValidationError, parse_payment_id
 from orchestrator.config.paths import ClusterFolder, find_config, has_content
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import parse_duration
@@ -60,15 +66,15 @@ class Duration(click.ParamType[float]):
 
 
 def _parse_payment_id(text: str) -> str:
-    try:
-        parse_payment_id(text.lower())
-    except ValidationError:
-        raise ValueError(f"{text!r} is not a payment id, such as 01890a5d-ac96-774b-bcce-b302099a8057") from None
+    if parse_transaction_id(text):
+        return text
+    if not is_payment_id(text.lower()):
+        raise ValueError(f"{text!r} is not a payment id: it {TRANSACTION_ID_RULE}, or a UUID")
     return text.lower()
 
 
 PAYMENT_ID = _parse_payment_id
-"""A UUID, converted to lower case."""
+"""A transaction id, or a UUID, which is converted to lower case."""
 DURATION = Duration()
 
 

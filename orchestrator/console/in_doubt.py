@@ -14,6 +14,7 @@ from pydantic import BaseModel, Field
 
 from interbank import ClientError, InvalidArgument, NotFound, PermissionDenied, Unauthenticated, Unavailable
 from interbank.deadlines import deadlines
+from interbank.names import format_transaction_id
 from interbank.v1 import bank_pb2
 from interbank.v1 import operator_pb2 as pb
 from nodes.core.heuristic import RESOLVE_HINT
@@ -155,7 +156,7 @@ async def act(
                 console, lambda gateway: gateway.operator.ResolveInDoubt, resolve, deadlines.attempt_s
             )
             options = f"--{order.verb}", "--reason", order.reason, "--by", session.user
-            arguments = ["resolve", bank, payment_id, *options]
+            arguments = ["resolve", bank, format_transaction_id(key.payment_id, key.payer), *options]
     except (Unauthenticated, PermissionDenied):
         raise
     except ClientError as error:

@@ -15,11 +15,20 @@ from pydantic import BaseModel, BeforeValidator, Field
 
 from interbank import OutcomeUnknown, Unavailable
 from interbank.money import format_amount, parse_amount
-from interbank.names import fold_bank, fold_user, is_payment_id, is_user_name, payment_id_from_key, split_account
+from interbank.names import (
+    fold_bank,
+    fold_user,
+    id_from_name,
+    is_payment_id,
+    is_user_name,
+    parse_transaction_id,
+    split_account,
+)
 from interbank.sanitize import escape_formula
 from interbank.v1 import operator_pb2
 from nodes.core.models import Kind, Outcome
 from nodes.http_server.problems import invalid_request
+from orchestrator.ops.explain import describe_request_state
 from orchestrator.ops.payments import WITHOUT_PAYER
 from orchestrator.portal.account import Day
 from orchestrator.portal.pages import live, page, redirect, render
@@ -30,6 +39,7 @@ from orchestrator.portal.state import Console, CurrentConsole
 _PAGE_SIZE = 25
 _EXPORT_PAGE_SIZE, _EXPORT_PAGES_MAX = 500, 20
 _CSV_HEADER = "time payment_id initiator kind outcome reason payer payee amount currency end_to_end_id memo"
+_CSV_HEADER += " transaction_id original_transaction_id request_id mandate_id request_state"
 _Number = Annotated[int, BeforeValidator(lambda text: text or 0), Field(ge=0, lt=2**63)]
 _Text = Annotated[str, BeforeValidator(str.strip)]
 
@@ -37,7 +47,7 @@ router = APIRouter(prefix="/payments")
 
 
 class Search(BaseModel):
-    """The query of the screen. ``q`` is a payment id, an idempotency key, a user, an account or a bank.
+    """The query of the screen. ``q`` is an id, an idempotency key, a user, an account or a bank.
 
     The days ``first`` and ``last`` are inclusive, and in the cluster's time zone.
     """
@@ -63,6 +73,8 @@ async def list_payments(
     request: Request, console: CurrentConsole, session: CurrentSession, search: Annotated[Search, Query()]
 ) -> Response:
     """Show a page of decisions. An id leads to its own page, which also finds a payment that is in flight."""
+    if parse_transaction_id(search.q):
+        return redirect(f"/payments/{search.q}")
     if is_payment_id(search.q.lower()):
         return redirect(f"/payments/{search.q.lower()}")
     try:
@@ -113,7 +125,11 @@ def _to_csv(rows: Iterable[operator_pb2.FoundPayment], zone: ZoneInfo, rest: str
         amount = format_amount(it.amount_minor, it.currency).replace(",", ""), it.currency
         payer = "" if KINDS[it.kind] in WITHOUT_PAYER else it.payer_account
         cells = at, it.payment_id, row.initiator, *state, payer, it.payee_account, *amount
-        writer.writerow(map(escape_formula, (*cells, it.end_to_end_id, it.memo)))
+        ids = it.transaction_id, it.original_transaction_id, it.request_id, it.mandate_id or it.original_mandate_id
+        request_state = describe_request_state(row.payment_request) if row.HasField("payment_request") else ""
+        writer.writerow(
+            map(escape_formula, (*cells, it.end_to_end_id, it.memo or it.description, *ids, request_state))
+        )
     if rest:
         writer.writerow([f"Truncated: older payments may match. Continue at {rest}"])
     return text.getvalue()
@@ -158,7 +174,7 @@ async def _search(
     if not user or is_user_name(user):
         conditions.append({"user": user, "bank": bank or search.bank})
     with suppress(ValueError):
-        conditions.append({"payment_id": payment_id_from_key(search.q)})
+        conditions.append({"payment_id": id_from_name(search.q)})
     requests = [operator_pb2.SearchPaymentsRequest(**filters | each) for each in conditions]
     pages = [
         await session.call(console, lambda gateway: gateway.operator.SearchPayments, each) for each in requests

@@ -20,7 +20,7 @@ _STAFF_SCREENS = Screens(
     [screen.router for screen in (overview, chaos, accounts, users, settlement, payments, in_doubt, audit_log)],
 )
 ALL_SCREENS = (_STAFF_SCREENS, CUSTOMER_SCREENS)
-"""In this order, because the customers' route /payments/{payment_id} would also match /payments/export."""
+"""In this order, because the customers' route /payments/{name} would also match /payments/export."""
 
 
 async def serve_everyone(config: ClusterConfig, server: WebServer, gateway: Gateway, stop: asyncio.Event) -> None:

@@ -15,7 +15,7 @@ It reads these environment variables:
 
 It follows three rules:
 
-1. Store what you will ask for before you ask, and derive the idempotency key from it.
+1. Store what you will ask for before you ask, and derive the idempotency key from the order's random id.
 2. An error is not a decline. Change nothing, and repeat the call later under the same key.
 3. Only the API says that an order is paid. A customer's return and a webhook are reasons to ask it.
 """
@@ -94,7 +94,12 @@ def create_request(order: sqlite3.Row) -> None:
     }
     response = api.post("/payment_requests", json=body, headers={"Idempotency-Key": f"order/{order['id']}"})
     request = response.raise_for_status().json()
-    sql("UPDATE orders SET request_id = ?, url = ? WHERE id = ?", request["id"], request["url"], order["id"])
+    sql(
+        "UPDATE orders SET request_id = ?, url = ? WHERE id = ?",
+        request["transaction_id"],
+        request["url"],
+        order["id"],
+    )
 
 
 def refresh(order_id: str) -> None:

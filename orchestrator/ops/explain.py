@@ -16,15 +16,16 @@ from operator import attrgetter, itemgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from interbank import NotFound, Outbox, OutboxItem, OutcomeUnknown, Unavailable
+from interbank import NotFound, Outbox, OutboxItem, OutcomeUnknown, PaymentRequestView, Unavailable
 from interbank.money import format_money
+from interbank.names import split_transaction_id
 from interbank.sanitize import escape_unprintable
 from interbank.v1 import bank_pb2, payment_pb2
+from interbank.v1.checkout_pb2 import PaymentRequest
 from interbank.v1.operator_pb2 import BankTrace, PaymentTrace
 from nodes.core.kinds import CUSTOMER_TRANSFERS, FUNDING, GATEWAY_ONLY, ORDERED_BY_PAYER, STATUS_CHANGES
 from nodes.core.models import BY_OPERATOR, Kind, Outcome, Reason
 from nodes.core.records import GATEWAY
-from nodes.core.validation import format_payment_id
 from nodes.telemetry.archives import list_logs, read_log
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.ops.admin_client import NO_RESPONSE, connect_gateway, query_banks
@@ -127,14 +128,14 @@ class Evidence:
 # -- evidence -------------------------------------------------------------------
 
 
-def gather_evidence(config: ClusterConfig, payment_id: str) -> list[Evidence]:
-    """Return the evidence for each user who used a payment id. Raises `CommandError` if there is none."""
-    logs = config.folder.logs
+def gather_evidence(config: ClusterConfig, name: str) -> list[Evidence]:
+    """Return the evidence for a transaction id, or for each user of a bare payment id. Raises `CommandError`."""
+    logs, (payment_id, initiator) = config.folder.logs, split_transaction_id(name)
     traces: dict[str, PaymentTrace] = {}
     errors: dict[str, str] = {}
     try:
         with suppress(NotFound), connect_gateway(config) as gateway:
-            found = gateway.show_payment(payment_id).traces
+            found = gateway.show_payment(name).traces
             traces = {trace.initiator: trace for trace in found}
     except (Unavailable, OutcomeUnknown):
         errors[GATEWAY] = NO_RESPONSE
@@ -144,18 +145,19 @@ def gather_evidence(config: ClusterConfig, payment_id: str) -> list[Evidence]:
         errors = {bank.bank: bank.error for bank in banks if bank.error}
     else:
         results, bank_errors = query_banks(config, lambda bank: bank.transactions(payment_id))
-        banks = [BankTrace(bank=name, transactions=transactions) for name, transactions in results.items()]
+        banks = [BankTrace(bank=bank, transactions=transactions) for bank, transactions in results.items()]
         if not errors:
             statuses = _in_doubt_statuses(config, banks)
         errors |= bank_errors
     saved = Outbox(config.folder.outbox).all_items()
     items = {item.user: item for item in saved if item.request.payment_id == payment_id}
     users = {*traces, *items, *(each.key.payer for bank in banks for each in bank.transactions)}
+    users = {user for user in users if initiator in ("", user)}
     if not users and errors:
         causes = "; ".join(f"{node}: {error}" for node, error in errors.items())
-        raise CommandError(f"found no record of a payment {payment_id}, but these could not be queried: {causes}")
+        raise CommandError(f"found no record of a payment {name}, but these could not be queried: {causes}")
     if not users:
-        raise CommandError(f"the gateway, the banks and the outbox have no record of a payment {payment_id}")
+        raise CommandError(f"the gateway, the banks and the outbox have no record of a payment {name}")
     requests = audit_log_events(logs, payment_id)
     node_events = read_node_events(logs)
     return [
@@ -331,23 +333,37 @@ def describe_transaction(trace: PaymentTrace) -> list[str]:
         Kind.REQUEST_EXPIRY: f"expiry of a request of {payee}",
     }
     lines = [headings.get(kind, f"{kind.name.lower()} of {payer if kind in STATUS_CHANGES else text}")]
+    lines.append(f"id: {payment.transaction_id}")
+    if trace.HasField("payment_request"):
+        lines.append(f"status: {describe_request_state(trace.payment_request)}")
     if trace.initiator.startswith("@"):
         lines.append(f"ordered by {trace.actor or trace.initiator}{f': {payment.memo}' if payment.memo else ''}")
-    if payment.request_id or (original.payer and not payment.mandate_id and kind is not Kind.SETTLEMENT):
-        label = "request" if payment.request_id or kind in GATEWAY_ONLY else "original"
-        lines.append(f"{label}: {format_payment_id(original.payment_id)} of {original.payer}")
-    if payment.mandate_id:
-        lines.append(f"mandate: {payment.mandate_id}")
+    if payment.original_transaction_id and kind is not Kind.SETTLEMENT:
+        label = "request" if kind in GATEWAY_ONLY else "original"
+        lines.append(f"{label}: {payment.original_transaction_id} of {original.payer}")
+    if payment.request_transaction_id:
+        lines.append(f"request: {payment.request_transaction_id}")
+    if mandate_id := payment.mandate_id or payment.original_mandate_id:
+        lines.append(f"mandate: {mandate_id}")
     if payment.HasField("expires_at"):
         lines.append(f"deadline: {payment.expires_at.ToDatetime(UTC):%Y-%m-%dT%H:%M:%SZ}")
     if payment.released_minor:
         lines.append(f"released: {released}")
     if payment.ended_by_id:
         state = payment_pb2.AuthorizationState.Name(payment.authorization_state).rpartition("_")[2].lower()
-        lines.append(f"{state} by {payment.ended_by_id}")
+        lines.append(f"{state} by {payment.ended_by_transaction_id}")
     if payment.refund_ids:
-        lines.append(f"refunded: {refunded} by {', '.join(payment.refund_ids)}")
+        lines.append(f"refunded: {refunded} by {', '.join(payment.refund_transaction_ids)}")
     return list(map(escape_unprintable, lines))
+
+
+def describe_request_state(request: PaymentRequest) -> str:
+    """Return what has become of a payment request, in one or two words, such as ``cancelled`` or ``refunded``."""
+    view = PaymentRequestView.from_proto(request)
+    if not view.payment_state:
+        return "granted" if view.status == "paid" else view.status
+    words = {"captured": "paid", "expired": "authorization expired"}
+    return words.get(view.payment_state, view.payment_state.replace("_", " "))
 
 
 def describe_outcome(payment: payment_pb2.Payment) -> str:

@@ -3,10 +3,11 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from interbank import NotFound, OutcomeUnknown, Unavailable
+from interbank import InvalidArgument, NotFound, OutcomeUnknown, Unavailable
+from interbank.names import format_transaction_id
 from interbank.v1 import bank_pb2, operator_pb2
-from nodes.core.models import Kind
-from nodes.core.validation import format_payment_id, parse_payment_id
+from nodes.core.models import IdempotencyKey, Kind
+from nodes.core.validation import format_payment_id
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.ops.admin_client import AdminClient, connect_bank, connect_gateway, query_banks
 from orchestrator.ops.audit import require_known_banks
@@ -16,6 +17,7 @@ class InDoubtTransaction(NamedTuple):
     """A transaction that a bank has prepared without knowing the decision."""
 
     bank: str
+    transaction_id: str
     payment_id: str
     payer: str
     """Who ordered it: the payer, or else the payee, ``@operator`` or ``@gateway``."""
@@ -38,6 +40,7 @@ def list_in_doubt(config: ClusterConfig) -> tuple[list[InDoubtTransaction], dict
     transactions = [
         InDoubtTransaction(
             bank=bank,
+            transaction_id=format_transaction_id(hold.key.payment_id, hold.key.payer),
             payment_id=format_payment_id(hold.key.payment_id),
             payer=hold.key.payer,
             kind=Kind(hold.kind).name.lower(),
@@ -75,22 +78,28 @@ def retry_in_doubt(
 
 def resolve_in_doubt(
     config: ClusterConfig, bank: str, payment_id: str, *, commit: bool, actor: str, reason: str
-) -> list[str]:
-    """Record a heuristic decision on what ``bank`` holds under a payment id, and return the payers.
+) -> IdempotencyKey:
+    """Record a heuristic decision on the transaction that ``bank`` holds under an id, and return its key.
 
-    Raises `interbank.ClientError` if the bank holds nothing under that id, or the gateway rejects the decision.
+    Raises `interbank.ClientError` if the bank holds none or several, or the gateway rejects the decision.
     """
     require_known_banks(config, [bank])
     with connect_bank(config, bank) as participant, connect_gateway(config) as gateway:
-        wanted = parse_payment_id(payment_id)
-        keys = [hold.key for hold in participant.list_in_doubt() if hold.key.payment_id == wanted]
-        if not keys:
+        held = {
+            format_transaction_id(hold.key.payment_id, hold.key.payer): hold.key
+            for hold in participant.list_in_doubt()
+        }
+        found = [name for name, key in held.items() if payment_id in (name, format_payment_id(key.payment_id))]
+        if not found:
             raise NotFound(f"{bank} holds no payment {payment_id} in doubt")
-        for key in keys:
-            gateway.resolve_in_doubt(
-                operator_pb2.ResolveInDoubtRequest(
-                    bank=bank, transaction=key, commit=commit, actor=actor, reason=reason
-                )
+        if len(found) > 1:
+            candidates = ", ".join(f"{name} of {held[name].payer}" for name in found)
+            raise InvalidArgument(f"{bank} holds several payments with this id; name one of them: {candidates}")
+        key = held[found[0]]
+        gateway.resolve_in_doubt(
+            operator_pb2.ResolveInDoubtRequest(
+                bank=bank, transaction=key, commit=commit, actor=actor, reason=reason
             )
+        )
         participant.retry_in_doubt()
-    return [key.payer for key in keys]
+    return key.payment_id, key.payer

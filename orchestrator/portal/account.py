@@ -27,8 +27,8 @@ from interbank.models import (
     TransactionResult,
     filter_to_proto,
     followup_request,
+    lookup_request,
     new_payment_id,
-    parse_key,
 )
 from interbank.v1 import feed_pb2
 from interbank.v1 import payment_pb2 as pb
@@ -55,6 +55,8 @@ class _History(BaseModel):
     outcome: Literal["", "committed", "declined"] = ""
     counterparty: str = ""
     end_to_end_id: str = ""
+    request_id: str = ""
+    mandate_id: str = ""
     first: Day = None
     last: Day = None
 
@@ -69,6 +71,8 @@ class _History(BaseModel):
             "outcome": self.outcome or None,
             "counterparty": self.counterparty.strip() or None,
             "end_to_end_id": self.end_to_end_id.strip() or None,
+            "request_id": self.request_id or None,
+            "mandate_id": self.mandate_id or None,
             "decided_from": datetime.combine(self.first, time(), zone) if self.first else None,
             "decided_before": datetime.combine(self.last + timedelta(days=1), time(), zone) if self.last else None,
         })  # fmt: skip
@@ -127,7 +131,6 @@ class _Order(BaseModel):
     bank: str = ""
     payee: str = ""
     original_id: str = ""
-    original_payer: str = ""
 
 
 @router.post("/transactions")
@@ -163,22 +166,22 @@ async def _send(console: Console, session: Session, order: _Order) -> tuple[Paym
             return result, f"pay {payment.payee_account} {result.amount} from {order.bank}"
         method: Any = order.action.title()
         amount = (order.amount, None, currency) if order.amount and order.action != "void" else (None, None, "")
-        followup = followup_request(method, (order.original_id, order.original_payer), key, order.memo, amount)
+        followup = followup_request(method, (order.original_id, ""), key, order.memo, amount)
         view = TransactionResult.from_proto(
             (await getattr(gateway.payments, method)(followup.message, **options)).payment
         )
     part = f" {view.amount}" if amount[0] else ""
-    return view, f"{order.action} {order.original_id}{part} of {order.original_payer}"
+    return view, f"{order.action} {order.original_id}{part}"
 
 
-@router.get("/payments/{payment_id}/actions")
+@router.get("/payments/{transaction_id}/actions")
 async def payment_actions(
-    request: Request, console: CurrentConsole, session: CurrentSession, payment_id: str, of: str = ""
+    request: Request, console: CurrentConsole, session: CurrentSession, transaction_id: str
 ) -> Response:
-    """Show a part of a payment's page: what its payee can do. ``of`` is its payer."""
+    """Show a part of a payment's page: what its payee can do."""
     if session.role != "customer":
         return Response()
-    query = pb.GetPaymentRequest(payment_id=parse_key(payment_id), payer=of)
+    query = lookup_request(transaction_id)
     with console.gateway.connect() as gateway:
         found = await gateway.payments.GetPayment(query, metadata=session.metadata, timeout=deadlines.call_s)
     payment = PaymentView.from_proto(found.payment)

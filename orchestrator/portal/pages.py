@@ -17,16 +17,15 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from interbank import ClientError, PaymentView, PermissionDenied, Unauthenticated
 from interbank.models import describe_reason, describe_role
 from interbank.money import format_money
+from interbank.names import transaction_id_from_key
 from nodes.core import kinds
 from nodes.http_server.problems import to_problem
+from orchestrator.ops.explain import describe_request_state
 from orchestrator.output.html import template_environment
 
 _KIND_SETS = {
     "customer_transfers": kinds.CUSTOMER_TRANSFERS,
     "in_history": kinds.FILTERABLE - kinds.HIDDEN - (kinds.FROM_BANK & kinds.TO_BANK),
-    "ordered_by_gateway": kinds.ORDERED_BY_GATEWAY,
-    "ordered_by_payee": kinds.ORDERED_BY_PAYEE,
-    "ordered_by_payer": kinds.ORDERED_BY_PAYER,
     "refundable": kinds.REFUNDABLE,
     "reserve_or_release": kinds.RESERVATIONS | kinds.RELEASES,
     "without_posting": kinds.WITHOUT_POSTING,
@@ -61,6 +60,7 @@ def load_templates(*packages: str) -> jinja2.Environment:
     templates = template_environment(*packages)
     templates.filters.update(money=format_money, time=_format_time, reason=describe_reason, sentence=_to_sentence)
     templates.filters.update(view=PaymentView.from_proto, role=describe_role, enum=_enum_name)
+    templates.filters.update(request_state=describe_request_state, transaction_id=transaction_id_from_key)
     templates.globals["kind_sets"] = {name: kinds.names_of(members) for name, members in _KIND_SETS.items()}
     return templates
 

@@ -1,12 +1,12 @@
 """The page of one payment. Customers see their own payments, and operators and auditors see all."""
 
 import asyncio
+from collections.abc import Sequence
 from typing import Annotated, Any
 
 from fastapi import APIRouter, Depends, Request, Response
 
-from interbank import NotFound
-from interbank.names import is_payment_id
+from interbank.names import TRANSACTION_ID_RULE, is_payment_id, parse_transaction_id, transaction_id_from_key
 from interbank.v1 import operator_pb2
 from nodes.core.kinds import GATEWAY_ONLY, WITHOUT_POSTING
 from nodes.core.models import Kind, Outcome, Reason
@@ -25,46 +25,50 @@ NAMES = {"kinds": KINDS, "outcomes": OUTCOMES, "reasons": REASONS, "without_paye
 router = APIRouter(prefix="/payments")
 
 
-async def _valid_id(payment_id: str) -> str:
-    if not is_payment_id(payment_id.lower()):
-        raise invalid_request(("payment_id", "must be a UUID; the search box also takes an idempotency key"))
-    return payment_id.lower()
+async def _valid_id(name: str, of: str = "") -> str:
+    """Return a transaction id or a bare payment id. The links of release 1.1 name the initiator in ``of``."""
+    if parse_transaction_id(name):
+        return name
+    if not is_payment_id(name.lower()):
+        raise invalid_request(("id", f"{TRANSACTION_ID_RULE}; the search box also takes an idempotency key"))
+    return transaction_id_from_key(name, of) if of else name.lower()
 
 
-PaymentId = Annotated[str, Depends(_valid_id)]
+_Name = Annotated[str, Depends(_valid_id)]
 
 
-@router.get("/{payment_id}")
+@router.get("/{name}")
 async def show_payment(
-    request: Request, console: CurrentConsole, session: CurrentSession, payment_id: PaymentId, of: str = ""
+    request: Request, console: CurrentConsole, session: CurrentSession, found: _Name
 ) -> Response:
-    """Show the payment that ``of`` ordered under this id, by default the user's own or else the first."""
-    return page(request, "payment.html.j2", **await _describe(console, session, payment_id, of))
+    """Show a transaction. If a bare payment id belongs to several, list them instead."""
+    traces = await _trace(console, session, found)
+    if len(traces) > 1:
+        return page(request, "payment_candidates.html.j2", 400, name=found, traces=traces)
+    return page(request, "payment.html.j2", **await _describe(console, session, traces[0]))
 
 
-@router.get("/{payment_id}/live")
-async def watch_payment(
-    request: Request, console: CurrentConsole, session: CurrentSession, payment_id: PaymentId, of: str = ""
-) -> Response:
-    """Keep a payment's page current."""
+@router.get("/{name}/live")
+async def watch_payment(request: Request, console: CurrentConsole, session: CurrentSession, name: str) -> Response:
+    """Keep the page of the transaction with this transaction id current."""
+    if not parse_transaction_id(name):
+        raise invalid_request(("id", TRANSACTION_ID_RULE))
 
     async def fragment() -> str:
-        return render(request, "payment_details.html.j2", **await _describe(console, session, payment_id, of))
+        [trace] = await _trace(console, session, name)
+        return render(request, "payment_details.html.j2", **await _describe(console, session, trace))
 
     return await live(request, fragment, interval_s=2)
 
 
-async def _describe(console: Console, session: Session, payment_id: str, of: str) -> dict[str, Any]:
-    """Return the context of a payment's page, with only what the session may see. Raises `ClientError`."""
-    request = operator_pb2.TracePaymentRequest(payment_id=payment_id)
-    traces = (await session.call(console, lambda gateway: gateway.operator.TracePayment, request)).traces
-    # A history does not say whether the payee or an operator ordered a void.
-    matching = [each for each in traces if of in ("", each.initiator)] or [
-        each for each in traces if Kind(each.kind) is Kind.VOID
-    ]
-    if not matching:
-        raise NotFound(f"{of} has no payment {payment_id}")
-    trace = min(matching, key=lambda each: (each.initiator != session.user, each.initiator))
+async def _trace(console: Console, session: Session, name: str) -> Sequence[operator_pb2.PaymentTrace]:
+    """Return the transactions with an id that the session may see, of which there is at least one."""
+    request = operator_pb2.TracePaymentRequest(payment_id=name)
+    return (await session.call(console, lambda gateway: gateway.operator.TracePayment, request)).traces
+
+
+async def _describe(console: Console, session: Session, trace: operator_pb2.PaymentTrace) -> dict[str, Any]:
+    """Return the context of a payment's page."""
     evidence = Evidence(
         trace=trace,
         initiator=trace.initiator,
@@ -73,13 +77,11 @@ async def _describe(console: Console, session: Session, payment_id: str, of: str
         node_events=await asyncio.to_thread(read_node_events, console.config.folder.logs),
     )
     return {
-        "payment_id": payment_id,
         "evidence": evidence,
         "payment": trace.payment,
         "has_banks": Kind(trace.kind) not in GATEWAY_ONLY,
         "has_posting": Kind(trace.kind) not in WITHOUT_POSTING,
         "settled_window": Kind(trace.kind) is Kind.SETTLEMENT and int.from_bytes(trace.reference.payment_id[:8]),
-        "others": sorted({each.initiator for each in traces} - {trace.initiator}),
         "conclusion": conclude(evidence),
         "diagram": make_diagram(evidence),
         "timeline": [] if session.role == "customer" else make_timeline(evidence),

@@ -172,18 +172,19 @@ def _parse_amount(option: str, text: str, currency: str) -> int:
 
 def _render_request(request: PaymentRequestView) -> Output:
     rows = [
-        ("Request", request.request_id),
-        ("Key", request.idempotency_key),
+        ("Request", request.transaction_id),
+        ("Key", request.idempotency_key or request.request_id),
         ("Status", _describe_status(request)),
         ("Amount", f"{_describe_amount(request)} to {request.payee_account}"),
         ("For", request.description),
         ("Terms", _describe_terms(request.mandate, request.currency) if request.mandate else ""),
         ("Payer", request.payer),
-        ("Payment", request.payment_id),
+        ("Payment", request.payment_transaction_id),
         ("Mandate", request.mandate_id),
     ]
     link = [request.url] if request.status == "open" else []  # outside the table, whose cells may wrap
-    lines = render_table([row for row in rows if row[1]]) + link
+    replay = ["No new request was created: this one already had that key."] if request.replayed else []
+    lines = render_table([row for row in rows if row[1]]) + replay + link
     return Output(lines, {"payment_request": json_fields(request)})
 
 
@@ -191,7 +192,7 @@ def _render_requests(requests: Sequence[PaymentRequestView], *, has_more: bool) 
     rows = [
         (
             format_local(each.created_at),
-            each.request_id,
+            each.transaction_id,
             _describe_amount(each),
             _describe_status(each),
             each.description,
@@ -214,7 +215,15 @@ def _describe_status(request: PaymentRequestView) -> str:
     if request.status != "paid":
         return request.status
     done = "authorized" if request.capture == "manual" else "paid" if request.amount_minor else "granted"
-    return f"{done} by {request.payer_account}"
+    parts = [f"{done} by {request.payer_account}"]
+    if request.payment_state in ("voided", "expired"):
+        parts.append(request.payment_state)
+    amounts = {
+        "captured": request.captured_minor * (request.capture == "manual"),
+        "refunded": request.refunded_minor,
+    }
+    parts += [f"{format_money(minor, request.currency)} {name}" for name, minor in amounts.items() if minor]
+    return ", ".join(parts)
 
 
 def _render_mandates(mandates: Sequence[Mandate]) -> Output:
@@ -241,7 +250,7 @@ def render_event(user: str, event: Event) -> Output:
     """Render an event for `watch`. An approval has up to three, and only its payment is shown as a payment."""
     if request := event.payment_request:
         fields = {"payment_request": json_fields(request)}
-        cells = request.request_id, f"request for {_describe_amount(request)}: {_describe_status(request)}"
+        cells = request.transaction_id, f"request for {_describe_amount(request)}: {_describe_status(request)}"
         description = request.description
     elif mandate := event.mandate:
         fields = {"mandate": json_fields(mandate)}

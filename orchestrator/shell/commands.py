@@ -30,7 +30,7 @@ from interbank import (
     statements_to_csv,
 )
 from interbank.camt053 import Version
-from interbank.names import payment_id_from_key
+from interbank.names import id_from_name, payment_id_from_key
 from interbank.retry import is_transient
 from interbank.sanitize import quote
 from orchestrator.output.console import fit_terminal
@@ -122,7 +122,7 @@ def _errors_with_key(key: str) -> Iterator[None]:
     try:
         yield
     except (NotFound, CannotCancel) as error:
-        raise CommandError(str(error).replace(payment_id_from_key(key), quote(key))) from error
+        raise CommandError(str(error).replace(id_from_name(key), quote(key))) from error
 
 
 def _require_banks(known: Collection[str], *banks: str) -> None:
@@ -330,7 +330,7 @@ class Interpreter:
             with self._notice_if_slow():
                 item, wait_reason = self._session.pay(command)
             if item.state is OutboxState.CANCELLED:
-                raise CommandError(f"payment {item.request.payment_id} was cancelled; use a new id to pay")
+                raise CommandError(f"payment {item.transaction_id} was cancelled; use a new id to pay")
             self._requested.add(item.request.payment_id)
             code = self._print(rendering.render_payment(item, wait_reason, is_repeat=is_repeat))
             self._acknowledge(item)
@@ -362,8 +362,6 @@ class Interpreter:
             raise
         except ClientError as error:
             message = error.message
-            if isinstance(command, parser.FollowUp):
-                message = message.replace(payment_id_from_key(command.original), quote(command.original))
             if error.may_have_moved or is_transient(error):
                 message += f". {unknown}" if error.may_have_moved else f". This attempt was not started. {repeat}."
             code = OUTCOME_UNKNOWN if error.may_have_moved else FAILED

@@ -21,6 +21,7 @@ from interbank.models import PaymentFilter, filter_to_proto
 from interbank.names import (
     fold_bank,
     fold_user,
+    id_from_name,
     is_bank_name,
     is_user_name,
     normalize_account,
@@ -44,7 +45,8 @@ refund ID [AMOUNT]                           return a payment, or a part of it
 authorize USER@BANK AMOUNT from BANK         reserve money; add: for 3d
 capture ID [AMOUNT]                          take what was authorized for you
 void ID                                      release what was authorized for you
-refund, capture, void ... of PAYER           if several payers have used the ID
+refund, capture, void REQUEST ...            by your request's ID or KEY
+refund, capture, void ... of PAYER           only if that user is the payer
 refund, authorize, ... [memo "..."] id KEY   once, however often it is run
 refund, authorize, ... --force               even if it looks like a repeat
 approve URL from BANK                        show a merchant's request, and ask
@@ -63,7 +65,8 @@ history [-n COUNT]                           your payments, newest first
 history ... [kind refund,capture]            only these kinds
 history ... [outcome declined] [with USER]   ... one outcome; one other party
 history ... [ref TEXT] [during 2026-12]      ... an end-to-end id; some days
-payment ID                                   one payment, by its ID or KEY
+history ... [request ID] [under MANDATE]     ... one order; one mandate
+payment ID                                   one payment, by its ID or your KEY
 statement [2026-12 | 2026-12-31]             your accounts in a month or a day
 statement 2026-04-01..2027-03-31             ... or in a range of days or months
 statement ... [at BANK] [in ZONE]            one account; days in a time zone
@@ -112,10 +115,11 @@ _OPTIONS |= {"--dry-run": "--dry-run", "--report": "--report PATH", "limit": "li
 _OPTIONS |= {"accept": "accept AMOUNT", "--mandate": "--mandate", "--manual": "--manual", "from": "from PAYER"}
 _OPTIONS |= {"mandate": "mandate AMOUNT", "per": "per month", "each": "each AMOUNT", "until": "until 2027-12-31"}
 _OPTIONS |= {"-n": "-n COUNT", "kind": "kind refund", "outcome": "outcome declined", "with": "with USER"}
-_OPTIONS |= {"ref": "ref TEXT", "during": "during 2026-12"}
+_OPTIONS |= {"ref": "ref TEXT", "during": "during 2026-12", "request": "request ID", "under": "under MANDATE"}
 _FLAGS = ("--force", "--dry-run", "--mandate", "--manual")
 _REQUEST_OPTIONS = ("memo", "for", "from", "ref", "id", "--manual", "mandate", "per", "each", "until")
 _HISTORY_FILTERS = {"kind": "kind", "outcome": "outcome", "with": "counterparty", "ref": "end_to_end_id"}
+_HISTORY_FILTERS |= {"request": "request_id", "under": "mandate_id"}
 _WORD = re.compile(r"\S+")
 
 
@@ -187,8 +191,9 @@ class Authorize:
 
 @dataclass(frozen=True)
 class FollowUp:
-    """Refund, capture or void the transaction with the id or key ``original``. No ``amount`` means all of it.
+    """Refund, capture or void a transaction, or the payment of a request. No ``amount`` means all of it.
 
+    ``original`` is a transaction id, or the user's own key.
     For the verb charge, ``original`` is the id of a mandate.
     """
 
@@ -491,9 +496,9 @@ def _parse_balance(words: list[str]) -> Command:
     return ShowBalance(bank, user)
 
 
-def _parse_key(text: str) -> str:
+def _parse_key(text: str, parse: Callable[[str], str] = id_from_name) -> str:
     try:
-        payment_id_from_key(text)
+        parse(text)
     except ValueError as error:
         raise ParseError(str(error)) from error
     return text
@@ -502,7 +507,7 @@ def _parse_key(text: str) -> str:
 def _parse_id_option(options: dict[str, str]) -> str:
     if "id" in options and "--force" in options:
         raise ParseError("a payment with an id is never made twice; omit --force, and use a new id to pay again")
-    return _parse_key(options["id"]) if "id" in options else ""
+    return _parse_key(options["id"], payment_id_from_key) if "id" in options else ""
 
 
 def _parse_pay(verb: str, words: list[str]) -> Command:
@@ -691,7 +696,7 @@ def _parse_count(command: str, text: str) -> int:
 def _parse_payment(words: list[str]) -> Command:
     words, user = _split_user(words)
     if len(words) != 1:
-        raise ParseError('write: payment 01890a5d-ac96-774b-bcce-b302099a8057, or payment "rent 2026-12"')
+        raise ParseError('write: payment ID, with an ID from `history`, or payment "rent 2026-12" with your key')
     return ShowPayment(_parse_key(words[0]), user)
 
 

@@ -151,10 +151,10 @@ def render_lookup(user: str, view: PaymentView) -> Output:
     """Render `payment`: its row of the history, and the transactions that it is linked with."""
     output = render_history(user, [view])
     links = [
-        (f"{view.kind.capitalize()} of", view.original_id),
-        (f"{view.authorization_state.capitalize()} by", view.ended_by_id),
-        *(("Refunded by", refund_id) for refund_id in view.refund_ids),
-        ("Request", view.request_id),
+        (f"{view.kind.capitalize()} of", view.original_transaction_id),
+        (f"{view.authorization_state.capitalize()} by", view.ended_by_transaction_id),
+        *(("Refunded by", refund_id) for refund_id in view.refund_transaction_ids),
+        ("Request", view.request_transaction_id),
         ("Mandate", view.mandate_id),
     ]
     return output._replace(lines=output.lines + [f"{label} {linked}" for label, linked in links if linked])
@@ -173,8 +173,8 @@ def render_transaction(result: PaymentView, *, is_repeat: bool = False) -> Outpu
     else:
         released = f"; {format_money(result.released_minor, result.currency)} released"
         line = f"{done.capitalize()} {what}{released if result.released_minor else ''}"
-    lines = [f"{line}.  {result.payment_id}"]
-    if result.mandate_id and not result.is_charge:
+    lines = [f"{line}.  {result.transaction_id}"]
+    if result.mandate_id and result.request_id and not result.original_id:
         lines.append(f"To end the mandate: mandate revoke {result.mandate_id}")
     if is_repeat:
         lines.append(_describe_repeat(result.kind, result.created_at))
@@ -219,25 +219,25 @@ def describe_pending(items: Sequence[OutboxItem], what_next: str) -> list[str]:
 
 def describe_item(item: OutboxItem, wait_reason: str = "") -> str:
     """Describe the state of a payment in one sentence."""
-    request, payment_id = item.request, item.request.payment_id
+    request, transaction_id = item.request, item.transaction_id
     what = f"{format_money(request.amount_minor, request.currency)} to {request.payee_account}"
     match item.state:
         case OutboxState.COMMITTED:
-            return f"Paid {what} from {request.payer_account}.  {payment_id}"
+            return f"Paid {what} from {request.payer_account}.  {transaction_id}"
         case OutboxState.NEVER_SENT:
-            return f"Queued as {payment_id}, {what}: {_describe_wait(request, wait_reason)}"
+            return f"Queued as {transaction_id}, {what}: {_describe_wait(request, wait_reason)}"
         case OutboxState.UNKNOWN:
             why = f" ({relabel_fields(wait_reason)})" if wait_reason else ""
-            return f"Sent, outcome unknown: {payment_id}, {what}{why}; do not repeat it: the shell will retry."
+            return f"Sent, outcome unknown: {transaction_id}, {what}{why}; do not repeat it: the shell will retry."
         case OutboxState.CANCELLED:
-            return f"Cancelled {what}.  {payment_id}"
+            return f"Cancelled {what}.  {transaction_id}"
         case _:
-            return f"Not paid, {what}: {_describe_state(item).removesuffix('.')}.  {payment_id}"
+            return f"Not paid, {what}: {_describe_state(item).removesuffix('.')}.  {transaction_id}"
 
 
 def describe_interrupted(item: OutboxItem) -> str:
     """Describe a payment whose `pay` command was interrupted."""
-    return f"The payment is saved as {item.request.payment_id} ({_describe_state(item)}): `outbox ls` lists it."
+    return f"The payment is saved as {item.transaction_id} ({_describe_state(item)}): `outbox ls` lists it."
 
 
 def describe_conflict(key: str, known: OutboxItem) -> str:
@@ -304,7 +304,7 @@ def _history_row(view: PaymentView, user: str) -> tuple[str, ...]:
         )
     return (
         format_local(view.decided_at or view.created_at),
-        view.payment_id,
+        view.transaction_id,
         f"{direction} {own.removeprefix(f'{user}@')}",
         counterparty,
         amount,
@@ -318,7 +318,7 @@ def _statement_lines(statement: Statement) -> list[str]:
     movements = [
         (
             f"{local(each.payment.decided_at):%Y-%m-%d %H:%M:%S}",
-            each.payment.payment_id,
+            each.payment.transaction_id,
             each.payment.kind,
             each.counterparty,
             ("+" if each.change_minor > 0 else "") + format_money(each.change_minor, currency),
@@ -347,7 +347,7 @@ def _outbox_table(items: Sequence[OutboxItem]) -> list[str]:
     rows = [
         (
             format_local(datetime.fromtimestamp(item.saved_at, UTC)),
-            item.request.payment_id,
+            item.transaction_id,
             f"to {item.request.payee_account} from {item.request.payer_account}",
             format_money(item.request.amount_minor, item.request.currency),
             _describe_state(item),
@@ -369,7 +369,8 @@ def _json_value(value: object) -> object:
 
 
 def _item_fields(item: OutboxItem) -> dict[str, Any]:
-    return {**json_fields(item.request), "state": item.state.name.lower(), "reason": item.reason}
+    state = {"transaction_id": item.transaction_id, "state": item.state.name.lower(), "reason": item.reason}
+    return json_fields(item.request) | state
 
 
 def _utc(at: datetime) -> str:

@@ -37,7 +37,7 @@ from interbank import (
 from interbank.failpoints import failpoint
 from interbank.models import PaymentFilter
 from interbank.money import parse_amount
-from interbank.names import Identity, PeerKind, payment_id_from_key
+from interbank.names import Identity, PeerKind, id_from_name, transaction_id_from_key
 from interbank.retry import policy
 from interbank.sanitize import validate_memo
 from nodes.core.validation import ValidationError, parse_payment
@@ -394,7 +394,7 @@ class ShellSession:
             validate_memo(command.memo)
         except ValueError as error:
             raise CommandError(f"memo: {error}") from error
-        original_id = payment_id_from_key(command.original)
+        original_id = id_from_name(command.original)
         return [command.verb, user, original_id, command.payer, amount_minor, command.memo]
 
     def open_unfinished(self) -> UnfinishedLines:
@@ -410,7 +410,7 @@ class ShellSession:
         if item := self.find(payment_id):
             return item.state not in NEVER_STARTED
         try:
-            self.query(lambda client: client.payment(payment_id))
+            self.query(lambda client: client.payment(transaction_id_from_key(payment_id, self.user)))
         except NotFound:
             return False
         return True
@@ -420,7 +420,7 @@ class ShellSession:
         if item.state is not OutboxState.CANCELLED:
             return item.state in NEVER_STARTED
         try:
-            self.query(lambda client: client.payment(item.request.payment_id, payer=self.user))
+            self.query(lambda client: client.payment(item.transaction_id))
         except NotFound:
             return False  # it stays cancelled
         return True
@@ -453,7 +453,7 @@ class ShellSession:
     def cancel(self, key: str) -> OutboxItem:
         """Cancel a payment that was never sent. Raises `CannotCancel`."""
         self._require_worker()
-        return self.pending.cancel(payment_id_from_key(key))
+        return self.pending.cancel(id_from_name(key))
 
     def outbox_items(self) -> list[OutboxItem]:
         """Return the user's recent and pending payments in the outbox, oldest first."""

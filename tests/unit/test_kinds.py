@@ -18,7 +18,7 @@ from nodes.core.kinds import TRAITS, names_of
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, THE_BANK, Kind, Outcome
 from nodes.gateway import checkout_codec, expiry
 from nodes.gateway.codec import payment_to_proto
-from nodes.gateway.services import events, transactions
+from nodes.gateway.services import events, views
 from nodes.http_api import schemas
 from nodes.storage.kind_conditions import IS_NOT_REQUEST, IS_OPEN, sql_list
 from orchestrator.chaos.harness import checker
@@ -81,7 +81,7 @@ def test_a_kind_has_a_row_in_the_table(kind):
     [
         (ledger, "_STATUS_AFTER", kinds.STATUS_CHANGES),
         (followups, "_ALREADY", kinds.ENDINGS),
-        (transactions, "_STATE_AFTER", kinds.ENDINGS),
+        (views, "_STATE_AFTER", kinds.ENDINGS),
         (payment_requests, "_UNPAID", kinds.REQUEST_ENDINGS - kinds.APPROVALS),
         (checkout_codec, "_STATUS_AFTER", kinds.REQUEST_ENDINGS - kinds.APPROVALS),
     ],
@@ -202,12 +202,6 @@ def test_the_pages_have_a_badge_for_a_committed_kind(kind):
 def test_the_pages_summarize_a_kind_for_customers(kind):
     """If this fails although the client knows whether the kind moves money, extend the macro ``summary``."""
     assert re.search("alice|bob", macros("parts.html.j2").summary(view_of(kind)))
-
-
-@for_kinds(SEEN_BY_CUSTOMERS & kinds.LISTED)
-def test_the_link_to_a_transaction_names_its_initiator(kind):
-    link = macros("account_parts.html.j2").link(view_of(kind))
-    assert link.replace("%40", "@").endswith(f"?of={initiators_of(kind)[0]}")
 
 
 @for_kinds(ACCOUNT_CHANGES)

@@ -2,6 +2,8 @@
 
 import json
 
+from interbank.names import payment_id_from_key, transaction_id_from_key
+
 
 def test_logs_about_a_payment_are_found_by_its_id_in_any_case_and_never_by_a_part_of_it(run, tmp_path):
     (tmp_path / "cluster.yaml").write_text("banks: {}")
@@ -20,14 +22,21 @@ def test_the_latest_payments_of_a_user_are_listed_first(run, tmp_path):
     (tmp_path / "logs").mkdir()
     with (tmp_path / "logs" / "transactions.json").open("w") as file:
         for number, payer in enumerate(["alice", "malice", "alice", "alice"]):
-            line = {"payment_id": f"id-{number}", "payer": f"{payer}@HDFC", "payee": "bob@HDFC"}
+            line = {
+                "payment_id": payment_id_from_key(f"id-{number}"),
+                "payer": f"{payer}@HDFC",
+                "payee": "bob@HDFC",
+            }
             line |= {"amount_minor": 100, "currency": "INR", "decided_at": "2026-03-01T12:00:00Z"}
             line |= {"outcome": "declined", "reason": "insufficient_funds"}
             line |= {"kind": "refund"} if number == 3 else {}  # Lines from before an upgrade have none.
             file.write(json.dumps(line) + "\n")
         file.write('{"payment_id": "id-4", "payer": "alice@HD')
     _, *rows = run("payment", "ls", "--of", "Alice", "-n", "2").stdout.splitlines()
-    assert [row.split()[2:4] for row in rows] == [["id-3", "refund"], ["id-2", "payment"]]
+    assert [row.split()[2:4] for row in rows] == [
+        [transaction_id_from_key("id-3", "alice"), "refund"],
+        [transaction_id_from_key("id-2", "alice"), "payment"],
+    ]
     assert rows[0].endswith("₹1.00  declined: insufficient funds")
     listed = json.loads(run("payment", "ls", "--of", "bob", "-o", "json").stdout)["payments"]
-    assert [each["payment_id"] for each in listed] == ["id-3", "id-2", "id-1", "id-0"]
+    assert [each["payment_id"] for each in listed] == [payment_id_from_key(f"id-{n}") for n in (3, 2, 1, 0)]

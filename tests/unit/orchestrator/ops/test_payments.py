@@ -1,6 +1,7 @@
 """The list of the latest payments."""
 
 import json
+from uuid import UUID
 
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.payments import read_latest
@@ -11,7 +12,11 @@ def test_the_latest_payments_continue_into_the_archives(tmp_path):
     folder = ClusterFolder(tmp_path)
     log = folder.transaction_log("gateway")
     folder.logs.mkdir()
-    lines = [json.dumps({"sequence": n, "payer": "bob@SBI" if n % 2 else "eve@SBI"}) + "\n" for n in range(1, 7)]
+    lines = [
+        json.dumps({"sequence": n, "payment_id": str(UUID(int=n)), "payer": "bob@SBI" if n % 2 else "eve@SBI"})
+        + "\n"
+        for n in range(1, 7)
+    ]
     log.write_text("".join(lines[:4]))
     archive_now(log)
     log.write_text("".join(lines[4:]) + '{"sequence": 7, "payer": "bob@S')

@@ -16,6 +16,7 @@ from interbank import (
     Unavailable,
 )
 from interbank.models import SessionInfo
+from interbank.names import split_transaction_id, transaction_id_from_key
 
 OPENING = {"alice@HDFC": 500_000, "alice@ICICI": 1_000_000, "bob@HDFC": 300_000}
 
@@ -74,8 +75,9 @@ class FakeGateway:
         view = self.views[request.payment_id]
         return PaymentResult(view.payment_id, view.outcome, view.reason, replayed=False)
 
-    def payment(self, payment_id, user="", payer=""):
+    def payment(self, name, user="", payer=""):
         self._require_session()
+        payment_id, _ = split_transaction_id(name)
         if payment_id not in self.views:
             raise NotFound(f"{self._user} has no payment {payment_id}")
         return self.views[payment_id]
@@ -115,6 +117,7 @@ class FakeGateway:
             direction="outgoing",
             created_at=datetime.now(UTC),
             decided_at=datetime.now(UTC),
+            transaction_id=transaction_id_from_key(request.payment_id, self._user),
         )
 
     def _require_up(self):

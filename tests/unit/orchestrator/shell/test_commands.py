@@ -180,7 +180,7 @@ def test_an_interrupted_payment_is_reported_as_saved_or_not(open_shell, capsys, 
     printed = capsys.readouterr().err
     if is_saved:
         [item] = outbox.items("alice")
-        assert f"The payment is saved as {item.request.payment_id}" in printed
+        assert f"The payment is saved as {item.transaction_id}" in printed
         wait_until(lambda: shell.gateway.sent, "it goes out by itself")
     else:
         assert "Nothing was saved" in printed
@@ -224,7 +224,8 @@ def test_repeating_a_recent_payment_asks_for_confirmation(open_shell, capsys, mo
     shell = open_shell(is_interactive=True, answers=["", "yes"])
     shell.run("login alice", PAY, PAY)
     assert len(shell.gateway.sent) == 1
-    assert f"payment. Paid ₹1.00 to bob@HDFC from alice@ICICI.  {shell.gateway.sent[0]}" in capsys.readouterr().err
+    [view] = shell.gateway.views.values()
+    assert f"payment. Paid ₹1.00 to bob@HDFC from alice@ICICI.  {view.transaction_id}" in capsys.readouterr().err
     shell.run(PAY, f"{PAY} memo another")
     assert len(shell.gateway.sent) == 3
     monkeypatch.setattr(session, "_DUPLICATE_WINDOW_S", 0.0)
@@ -241,7 +242,7 @@ def test_repeating_a_waiting_payment_asks_for_confirmation(open_shell, capsys):
     [item] = shell.session.pending.items
     printed = capsys.readouterr().err
     assert "You have already requested the same payment" in printed
-    assert item.request.payment_id in printed
+    assert item.transaction_id in printed
     assert "the gateway is unavailable" in printed, "and not that it waits for another payment"
     shell.run("pay bob@HDFC 2 from ICICI", PAY, keep_going=True)
     assert [item.request.amount_minor for item in shell.session.pending.items] == [100, 200, 100]
@@ -385,11 +386,11 @@ def test_ctrl_c_at_the_password_prompt_of_a_payment_leaves_it_queued(open_shell,
         run_repl(shell.interpreter, shell.session, tmp_path / "shell_history")
     shown = capsys.readouterr()
     [item] = shell.session.pending.items
-    assert f"The payment is saved as {item.request.payment_id}" in shown.err
+    assert f"The payment is saved as {item.transaction_id}" in shown.err
     assert "1 queued and sent after you log in: login alice." in shown.out
     _, _, after = shown.out.partition("history [-n COUNT]")
     assert "are sent when alice logs in again" in after
-    assert item.request.payment_id in after
+    assert item.transaction_id in after
 
 
 def test_a_failed_outbox_send_gives_the_reason_and_has_its_own_exit_code(shell, capsys):

@@ -16,7 +16,7 @@ def view(kind, payer="alice@ICICI", payee="bob@HDFC", amount_minor=500, outcome=
     now, direction = datetime.now(UTC), "outgoing" if payer.startswith("alice") else "incoming"
     reason = "already_voided" if outcome == "declined" else ""
     fields = "id", payer, payee, amount_minor, "INR", "", outcome, reason, direction, now, now, kind
-    return TransactionResult(*fields, **more)
+    return TransactionResult(*fields, transaction_id="txn_id", **more)
 
 
 @pytest.mark.parametrize(

@@ -25,6 +25,7 @@ from interbank import (
     new_payment_id,
 )
 from interbank.deadlines import deadlines
+from interbank.names import transaction_id_from_key
 from orchestrator.output.errors import CommandError
 from orchestrator.shell import outbox_worker
 from orchestrator.shell import session as shell_session
@@ -174,7 +175,7 @@ def test_payments_made_while_the_gateway_is_down_are_sent_in_order_later(alice):
         alice.do("balance HDFC")
     queued = [alice.do(f"pay bob@HDFC {amount} from ICICI") for amount in (1, 2, 3)]
     ids = [sent.payments[0].request.payment_id for sent in queued]
-    assert f"Queued as {ids[-1]}" in queued[-1].lines[0]
+    assert f"Queued as {queued[-1].payments[0].transaction_id}" in queued[-1].lines[0]
     assert "the gateway is unavailable; the payment will be sent when the gateway is back" in queued[-1].lines[0]
     assert len(alice.session.pending.items) == 3
     alice.gateway.is_down = False
@@ -213,7 +214,7 @@ def test_an_unanswered_payment_is_unknown_and_retried_with_the_same_id(alice):
     alice.gateway.send = pay_and_lose_the_answer
     sent = alice.do("pay bob@HDFC 1 from ICICI")
     payment_id = sent.payments[0].request.payment_id
-    assert sent.lines[0].startswith(f"Sent, outcome unknown: {payment_id}")
+    assert sent.lines[0].startswith(f"Sent, outcome unknown: {sent.payments[0].transaction_id}")
     assert alice.next_outcome().state is OutboxState.COMMITTED
     assert alice.gateway.sent == [payment_id, payment_id]
     assert alice.gateway.balances_minor["bob@HDFC"] == 300_100
@@ -261,7 +262,7 @@ def test_payments_left_by_a_dead_shell_are_shown_and_sent_at_the_next_login(open
     later = open_shell(alice.gateway)
     logged_in = later.do("login alice")
     assert [item["payment_id"] for item in logged_in.fields["waiting"]] == [left]
-    assert left in "\n".join(logged_in.lines)
+    assert transaction_id_from_key(left, "alice") in "\n".join(logged_in.lines)
     assert later.next_outcome().state is OutboxState.COMMITTED
 
 
@@ -322,7 +323,7 @@ def test_every_waiting_payment_is_listed_however_many_are_newer(alice):
 
 def test_logout_lists_waiting_payments_though_the_gateway_is_down(alice):
     alice.gateway.is_down = True
-    left = alice.item("pay bob@HDFC 1 from ICICI").request.payment_id
+    left = alice.item("pay bob@HDFC 1 from ICICI").transaction_id
     assert left in alice.text("logout")
 
 
