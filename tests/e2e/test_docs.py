@@ -33,7 +33,7 @@ PAGES = sorted(
 )
 PAGES = [page for page in PAGES if not page.parent.name.startswith(".")]
 VARIABLE = re.compile(
-    r"(?P<amount>\d[\d,]*\.\d\d\b(?! s))|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|\d+([,.]\d+)*"
+    r"(?P<amount>\d[\d,]*\.\d\d\b(?! s))|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|txn_[\w-]{27,}|\d+([,.]\d+)*"
 )
 
 
