@@ -31,6 +31,8 @@ class Principal(NamedTuple):
     """What banks receive with this user's payments (`nodes.security.tokens`)."""
     scopes: tuple[int, ...] | None = None
     """Those of an API key, as in interbank.v1.Scope. None for a session."""
+    is_for_approval: bool = False
+    """Whether the token is limited to what the approval page needs."""
 
     @property
     def api_key_id(self) -> str:

@@ -17,6 +17,7 @@ request has the subject ``@operator``, which no user can have. That of an API ke
 with the names of the key's scopes between spaces. A key has no access token.
 
 Every token of a customer whom a bank has enrolled has the claim ``bank``, with the name of that bank.
+An approval token is an access token with the claim ``approval``, which limits it to what the approval page needs.
 """
 
 import math
@@ -74,6 +75,7 @@ class AccessToken(NamedTuple):
     key_id: str
     scopes: tuple[Scope, ...] | None = None
     bank: str = ""
+    is_for_approval: bool = False
 
 
 class TokenError(Exception):
@@ -121,6 +123,7 @@ def decode_token(token: str, cluster: str, keys: Mapping[str, ec.EllipticCurvePu
         kid,
         scopes,
         claims.get("bank", ""),
+        "approval" in claims,
     )
 
 
@@ -163,12 +166,23 @@ class TokenIssuer:
         now = self._clock()
         return [pem for pem, until in self._published.items() if until + _IN_FLIGHT_S > now]
 
-    def issue(
-        self, user: str, role: int, *, token_id: str, thumbprint: str, now: float, bank: str = ""
+    def issue(  # noqa: PLR0913 - one for each claim
+        self,
+        user: str,
+        role: int,
+        *,
+        token_id: str,
+        thumbprint: str,
+        now: float,
+        bank: str = "",
+        is_for_approval: bool = False,
     ) -> tuple[str, float]:
         """Return a token that is bound to the certificate with ``thumbprint``, and the Unix time of its expiry."""
         expires_at = int(now) + LIFETIME_S_MAX
-        return self._sign(user, role, int(now), expires_at, token_id, thumbprint, bank=bank), expires_at
+        token = self._sign(
+            user, role, int(now), expires_at, token_id, thumbprint, bank=bank, is_for_approval=is_for_approval
+        )
+        return token, expires_at
 
     def bank_token(self, claims: AccessToken) -> str:
         """Return the token that banks receive in place of the verified access token with these ``claims``."""
@@ -201,6 +215,7 @@ class TokenIssuer:
         thumbprint: str,
         scopes: tuple[Scope, ...] | None = None,
         bank: str = "",
+        is_for_approval: bool = False,
     ) -> str:
         claims = {
             "iss": _issuer(self._cluster),
@@ -217,6 +232,8 @@ class TokenIssuer:
             claims["scope"] = " ".join(scope.name.lower() for scope in scopes)
         if bank:
             claims["bank"] = bank
+        if is_for_approval:
+            claims["approval"] = True
         return jwt.encode(claims, self._signing_key, _ALGORITHM, {"typ": _TYPE, "kid": self.key_id})
 
     def verify(self, token: str, thumbprint: str, now: float) -> AccessToken:

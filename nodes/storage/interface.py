@@ -94,6 +94,8 @@ class Session(Record, frozen=True):
     """What its token is bound to (`nodes.rpc.context.Caller.binding`)."""
     created_at: float
     expires_at: float
+    is_for_approval: bool = False
+    """Whether every token of the session is limited to what the approval page needs."""
 
 
 class SessionChanges(Record, frozen=True):

@@ -125,6 +125,7 @@ class AccessRule(google.protobuf.message.Message):
     ROLES_FIELD_NUMBER: builtins.int
     CONSOLE_FIELD_NUMBER: builtins.int
     SCOPES_FIELD_NUMBER: builtins.int
+    APPROVAL_ROLES_FIELD_NUMBER: builtins.int
     @property
     def peers(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___PeerKind.ValueType]:
         """The kinds of peer that may call. Empty only if `console` is present."""
@@ -143,6 +144,12 @@ class AccessRule(google.protobuf.message.Message):
         accepted from the HTTP API, for a caller who has no certificate.
         """
 
+    @property
+    def approval_roles(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___Role.ValueType]:
+        """Those of `roles` that may also call with an approval token (LoginResponse.approval_token), so
+        nobody may if this is empty. Set it only for RPCs that the approval page needs.
+        """
+
     def __init__(
         self,
         *,
@@ -150,9 +157,10 @@ class AccessRule(google.protobuf.message.Message):
         roles: collections.abc.Iterable[Global___Role.ValueType] | None = ...,
         console: Global___ConsoleRule | None = ...,
         scopes: collections.abc.Iterable[Global___Scope.ValueType] | None = ...,
+        approval_roles: collections.abc.Iterable[Global___Role.ValueType] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["console", b"console"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["console", b"console", "peers", b"peers", "roles", b"roles", "scopes", b"scopes"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["approval_roles", b"approval_roles", "console", b"console", "peers", b"peers", "roles", b"roles", "scopes", b"scopes"]) -> None: ...
 
 Global___AccessRule: typing_extensions.TypeAlias = AccessRule
 

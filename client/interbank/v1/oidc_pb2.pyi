@@ -95,6 +95,7 @@ class CompleteLoginRequest(google.protobuf.message.Message):
     CODE_FIELD_NUMBER: builtins.int
     STATE_FIELD_NUMBER: builtins.int
     ISSUER_FIELD_NUMBER: builtins.int
+    SCOPE_FIELD_NUMBER: builtins.int
     provider: builtins.str
     """As in BeginLoginRequest, but taken from the URL to which the browser has returned."""
     redirect_uri: builtins.str
@@ -103,6 +104,7 @@ class CompleteLoginRequest(google.protobuf.message.Message):
     """The parameters `code`, `state` and `iss` of that URL."""
     state: builtins.str
     issuer: builtins.str
+    scope: interbank.v1.payment_pb2.SessionScope.ValueType
     def __init__(
         self,
         *,
@@ -112,8 +114,9 @@ class CompleteLoginRequest(google.protobuf.message.Message):
         code: builtins.str = ...,
         state: builtins.str = ...,
         issuer: builtins.str = ...,
+        scope: interbank.v1.payment_pb2.SessionScope.ValueType = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["code", b"code", "issuer", b"issuer", "provider", b"provider", "redirect_uri", b"redirect_uri", "state", b"state", "ticket", b"ticket"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["code", b"code", "issuer", b"issuer", "provider", b"provider", "redirect_uri", b"redirect_uri", "scope", b"scope", "state", b"state", "ticket", b"ticket"]) -> None: ...
 
 Global___CompleteLoginRequest: typing_extensions.TypeAlias = CompleteLoginRequest
 

@@ -379,6 +379,32 @@ DIRECTION_BETWEEN_OWN_ACCOUNTS: Direction.ValueType  # 3
 """Between two accounts of the same user."""
 Global___Direction: typing_extensions.TypeAlias = Direction
 
+class _SessionScope:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _SessionScopeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_SessionScope.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    SESSION_SCOPE_UNSPECIFIED: _SessionScope.ValueType  # 0
+    """Any user may log in, and the session may do whatever the user's role allows."""
+    SESSION_SCOPE_CUSTOMER: _SessionScope.ValueType  # 1
+    """Only a customer may log in."""
+    SESSION_SCOPE_APPROVAL: _SessionScope.ValueType  # 2
+    """Only a customer may log in, and the session's only token is an approval token."""
+
+class SessionScope(_SessionScope, metaclass=_SessionScopeEnumTypeWrapper):
+    """Who may start a session, and what the session may do. A user whom the scope excludes is refused
+    exactly like one with a wrong password. The gateway rejects a scope that it does not know.
+    """
+
+SESSION_SCOPE_UNSPECIFIED: SessionScope.ValueType  # 0
+"""Any user may log in, and the session may do whatever the user's role allows."""
+SESSION_SCOPE_CUSTOMER: SessionScope.ValueType  # 1
+"""Only a customer may log in."""
+SESSION_SCOPE_APPROVAL: SessionScope.ValueType  # 2
+"""Only a customer may log in, and the session's only token is an approval token."""
+Global___SessionScope: typing_extensions.TypeAlias = SessionScope
+
 @typing.final
 class LoginRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -386,19 +412,22 @@ class LoginRequest(google.protobuf.message.Message):
     USER_FIELD_NUMBER: builtins.int
     PASSWORD_FIELD_NUMBER: builtins.int
     NEW_PASSWORD_FIELD_NUMBER: builtins.int
+    SCOPE_FIELD_NUMBER: builtins.int
     user: builtins.str
     """Sensitive because people sometimes type their password here."""
     password: builtins.str
     new_password: builtins.str
     """Empty to keep the password. If no response arrives, either password may be valid: try both."""
+    scope: Global___SessionScope.ValueType
     def __init__(
         self,
         *,
         user: builtins.str = ...,
         password: builtins.str = ...,
         new_password: builtins.str = ...,
+        scope: Global___SessionScope.ValueType = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["new_password", b"new_password", "password", b"password", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["new_password", b"new_password", "password", b"password", "scope", b"scope", "user", b"user"]) -> None: ...
 
 Global___LoginRequest: typing_extensions.TypeAlias = LoginRequest
 
@@ -410,9 +439,14 @@ class LoginResponse(google.protobuf.message.Message):
     EXPIRES_AT_FIELD_NUMBER: builtins.int
     USER_FIELD_NUMBER: builtins.int
     ROLE_FIELD_NUMBER: builtins.int
+    APPROVAL_TOKEN_FIELD_NUMBER: builtins.int
     token: builtins.str
     user: builtins.str
     role: interbank.v1.access_pb2.Role.ValueType
+    approval_token: builtins.str
+    """A token of the same session that can only read balances, approve payment requests, and see and
+    end that session. It is set for the console, and for SESSION_SCOPE_APPROVAL, where it equals `token`.
+    """
     @property
     def expires_at(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
     def __init__(
@@ -422,9 +456,10 @@ class LoginResponse(google.protobuf.message.Message):
         expires_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         user: builtins.str = ...,
         role: interbank.v1.access_pb2.Role.ValueType = ...,
+        approval_token: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["expires_at", b"expires_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["expires_at", b"expires_at", "role", b"role", "token", b"token", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["approval_token", b"approval_token", "expires_at", b"expires_at", "role", b"role", "token", b"token", "user", b"user"]) -> None: ...
 
 Global___LoginResponse: typing_extensions.TypeAlias = LoginResponse
 

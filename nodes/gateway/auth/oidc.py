@@ -31,6 +31,7 @@ from nodes.common.limits import source_of
 from nodes.core.providers import STAFF, TICKET_LIFETIME_S, Provider
 from nodes.core.registry import ProviderIdentity, User
 from nodes.gateway.auth.provider_client import CodeRefused, ProviderClient, ProviderError
+from nodes.gateway.auth.session_scope import SessionScope
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import RunQuery
 from nodes.gateway.registry import Registry, secret_note
@@ -100,7 +101,7 @@ class OidcLogins:
         url = f"{endpoint}{'&' if '?' in endpoint else '?'}{urlencode(parameters)}"
         return pb.BeginLoginResponse(authorization_url=url, ticket=ticket)
 
-    async def complete(self, request: pb.CompleteLoginRequest, host: str) -> User:
+    async def complete(self, request: pb.CompleteLoginRequest, host: str, scope: SessionScope) -> User:
         """Return the enabled user who has logged in, and use up the ticket. Raises `RpcError`."""
         with self._calling(request.provider, host) as party:
             provider, since = party.client.provider, self._clock() - self._check_ticket(party, request)
@@ -111,7 +112,7 @@ class OidcLogins:
             subject = await self._redeem(party, request, since)
         identity = ProviderIdentity(provider.name, provider.issuer, subject)
         user = await self._query(partial(_find_user, identity))
-        if user is None:
+        if user is None or not scope.admits(user):
             remedy = "an operator" if provider.name == STAFF else provider.name
             raise Unauthenticated(f"your login is valid, but you are not a user here: ask {remedy} to add you")
         if not self._registry.admits(user):
@@ -128,7 +129,7 @@ class OidcLogins:
         if not _is_equal(signature, party.derive("ticket", payload, request.redirect_uri)):
             raise Unauthenticated("this login was interrupted, or was not begun here: log in again")
         if not _is_equal(request.state, party.derive("state", request.ticket)):
-            raise Unauthenticated("this is not the login that this browser began last: log in again")
+            raise Unauthenticated("this is not the login that this browser began: log in again")
         if request.ticket in party.used:
             raise Unauthenticated("this login has been used already: log in again")
         age_s = self._monotonic() - self._started_s - int(payload.partition(".")[0])

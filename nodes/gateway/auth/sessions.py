@@ -8,6 +8,7 @@ Each change is applied in memory at once, and its commit is queued in the same o
 rejected before that is durable, and a logout or a password change also ends a session whose commit is pending.
 
 A failed login does not reveal whether the user exists: an unknown user gets the same error after the same work.
+A user whom the login's scope excludes is treated as if the password were wrong, even by the rate limit.
 
 Only the users who have had a session or have been charged in this term are kept in memory.
 """
@@ -33,6 +34,7 @@ from nodes.common.platform import lower_thread_priority
 from nodes.core.registry import User, digest_password
 from nodes.gateway.auth.api_keys import ApiKeyVerifier
 from nodes.gateway.auth.login_limiter import LoginLimiter
+from nodes.gateway.auth.session_scope import SessionScope
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import RunQuery
 from nodes.gateway.registry import NOT_APPLIED, Registry
@@ -73,6 +75,8 @@ class LoginResult:
     user: str
     role: int
     token_id: str
+    approval_token: str = field(repr=False)
+    """A token of the same session for the approval page; empty unless the console or the scope needs one."""
 
 
 class SessionManager:
@@ -168,7 +172,9 @@ class SessionManager:
         ):
             self._require_loaded()
             raise Unauthenticated("this session has ended: log in again", about=claims.user)
-        return Principal(claims.user, claims.role, claims.token_id, self._tokens.bank_token(claims))
+        is_for_approval = session.is_for_approval or claims.is_for_approval
+        bank_token = self._tokens.bank_token(claims)
+        return Principal(claims.user, claims.role, claims.token_id, bank_token, is_for_approval=is_for_approval)
 
     def require_durable_endings(self) -> None:
         """Raise `Unavailable` while a session that has ended here would still be valid at the next leader."""
@@ -184,7 +190,14 @@ class SessionManager:
         return self.api_keys.remaining_s(token_id)
 
     async def log_in(
-        self, name: str, password: str, caller: Caller, new_password: str = "", *, host: str = ""
+        self,
+        name: str,
+        password: str,
+        caller: Caller,
+        new_password: str = "",
+        *,
+        host: str = "",
+        scope: SessionScope = SessionScope.ANY,
     ) -> LoginResult:
         """Create a session that is bound to ``caller``, whose IP address is ``host``.
 
@@ -194,18 +207,18 @@ class SessionManager:
         name = fold_user(name)
         if not is_user_name(name):
             raise invalid_fields(("user", f"must be {USER_NAME_RULE}"))
-        user, new_hash = await self._check_password(name, password, caller, host, new_password)
+        user, new_hash = await self._check_password(name, password, caller, host, new_password, scope=scope)
         if new_hash:
             user = await self._query(partial(self._change_password, user, new_hash, caller))
-        return await self._create_session(user, caller)
+        return await self._create_session(user, caller, scope)
 
-    async def log_in_verified(self, user: User, caller: Caller) -> LoginResult:
+    async def log_in_verified(self, user: User, caller: Caller, scope: SessionScope) -> LoginResult:
         """Create a session for a user whom a provider has just authenticated. Raises `Unauthenticated`."""
         self._require_loaded()
         await self._query(partial(self.follow_user, user.name))
         if not self._is_current(user.name, user.credential_digest):
             raise Unauthenticated(f"the user {user.name} was changed meanwhile: log in again", about=user.name)
-        return await self._create_session(user, caller)
+        return await self._create_session(user, caller, scope)
 
     def provider_of(self, name: str) -> str:
         """Return the name of the provider at which a user with a session logs in; empty if there is none."""
@@ -235,7 +248,14 @@ class SessionManager:
         return user
 
     async def _check_password(
-        self, name: str, password: str, caller: Caller, host: str, new_password: str
+        self,
+        name: str,
+        password: str,
+        caller: Caller,
+        host: str,
+        new_password: str,
+        *,
+        scope: SessionScope = SessionScope.ANY,
     ) -> tuple[User, str]:
         if not is_password(password):
             raise invalid_fields(("password", f"must be {PASSWORD_RULE}"))
@@ -251,7 +271,7 @@ class SessionManager:
                 if new_password:
                     # Validate it first. Otherwise this error would confirm a guess without an audit log entry.
                     await self._validate_new_password(name, new_password)
-                return await self._verify_password(name, password, source, new_password)
+                return await self._verify_password(name, password, source, new_password, scope)
 
     async def log_out(self, principal: Principal, *, everywhere: bool = False) -> None:
         """End a session, or all sessions of its user, durably."""
@@ -298,14 +318,16 @@ class SessionManager:
         """Call ``function`` on the hashing thread, which has a lower priority than payments."""
         return asyncio.wrap_future(self._hashing.submit(function, *arguments))
 
-    async def _verify_password(self, name: str, password: str, source: str, new_password: str) -> tuple[User, str]:
+    async def _verify_password(
+        self, name: str, password: str, source: str, new_password: str, scope: SessionScope
+    ) -> tuple[User, str]:
         """Return the user, who stays in memory from now on, and the hash of any new password."""
         self._limiter.charge(name, source)
         # The dummy hash is computed for existing users too, so that both cases take equally long.
         (user, password_hash), dummy = await self._query(partial(_read_login, name)), self._dummy_hash(name)
         is_correct = await self._offload(verify_password, password, password_hash or dummy)
         is_refused = self._registry.refuses_demo_passwords and password == f"{name}123"
-        if user is None or not password_hash or not is_correct or is_refused:
+        if user is None or not password_hash or not is_correct or is_refused or not scope.admits(user):
             raise _wrong_password(name if user else "")
         await self._query(partial(self.follow_user, name))
         self._limiter.refund(name, source)
@@ -345,21 +367,33 @@ class SessionManager:
         excess = max(0, len(sessions) + 1 - SESSIONS_PER_USER_MAX)
         return [session for session in sessions if session.expires_at <= now] or sessions[:excess]
 
-    async def _create_session(self, user: User, caller: Caller) -> LoginResult:
+    async def _create_session(self, user: User, caller: Caller, scope: SessionScope) -> LoginResult:
         # Nothing suspends from here until the commit is queued, so a later change of the user ends this session.
         if not self._is_current(user.name, user.credential_digest):
             raise _wrong_password(user.name)
         now, token_id = self._clock(), secrets.token_hex(16)
-        token, expires_at = self._tokens.issue(
-            user.name, user.role, token_id=token_id, thumbprint=caller.binding, now=now, bank=user.enrolled_by
+        is_for_approval = scope is SessionScope.APPROVAL
+        issue = partial(
+            self._tokens.issue, token_id=token_id, thumbprint=caller.binding, now=now, bank=user.enrolled_by
         )
+        token, expires_at = issue(user.name, user.role, is_for_approval=is_for_approval)
+        approval_token = token if is_for_approval else ""
+        if caller.identity.is_console and not is_for_approval:
+            approval_token, _ = issue(user.name, user.role, is_for_approval=True)
         session = Session(
-            token_id, user.name, user.credential_digest, caller.identity.path, caller.binding, now, expires_at
+            token_id,
+            user.name,
+            user.credential_digest,
+            caller.identity.path,
+            caller.binding,
+            now,
+            expires_at,
+            is_for_approval,
         )
         await self._commit(ended=self._sessions_to_evict(user.name), created=[session])
         if token_id in self._sessions[user.name]:
             self._activate(session)
-        return LoginResult(token, expires_at, user.name, user.role, token_id)
+        return LoginResult(token, expires_at, user.name, user.role, token_id, approval_token)
 
     def _commit(self, *, ended: Collection[Session], created: Collection[Session] = ()) -> Awaitable[None]:
         """Change the cache, and queue the same change of the database. The result need not be awaited."""

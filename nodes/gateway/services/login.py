@@ -4,6 +4,7 @@ from interbank.v1 import access_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.failpoints import failpoint
 from nodes.gateway.audit_log import PaymentAuditLog
+from nodes.gateway.auth.session_scope import parse_session_scope
 from nodes.gateway.auth.sessions import LoginResult, SessionManager
 from nodes.gateway.codec import (
     timestamp_to_proto,
@@ -12,6 +13,7 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.context import Context, current_caller, current_principal, peer_host
 from nodes.rpc.errors import (
     NotFound,
+    PermissionDenied,
 )
 
 
@@ -26,7 +28,12 @@ class LoginMethods:
         """Start a session, and change the password if the request has a new one."""
         caller, host = current_caller(), peer_host(context)
         result = await self._sessions.log_in(
-            request.user, request.password, caller, request.new_password, host=host
+            request.user,
+            request.password,
+            caller,
+            request.new_password,
+            host=host,
+            scope=parse_session_scope(request.scope),
         )
         action = "change-password" if request.new_password else "login"
         self._audit.record(caller, action, user=result.user, session=result.token_id, host=host)
@@ -36,6 +43,8 @@ class LoginMethods:
     async def Logout(self, request: pb.LogoutRequest, context: Context) -> pb.LogoutResponse:
         """End the session of this call, another one of its user, or all of them."""
         principal, ended = current_principal(), {}
+        if principal.is_for_approval and (request.everywhere or request.session_id):
+            raise PermissionDenied("a login for the approval page may end only its own session")
         if request.session_id:
             if all(each.token_id != request.session_id for each in self._sessions.list_sessions(principal.user)):
                 await self._engine.confirm_lease()  # and with it, that an earlier logout is durable
@@ -48,7 +57,7 @@ class LoginMethods:
         return pb.LogoutResponse()
 
     async def ListSessions(self, request: pb.ListSessionsRequest, context: Context) -> pb.ListSessionsResponse:
-        """List the user's active sessions."""
+        """List the user's active sessions. An approval token sees only its own."""
         await self._engine.confirm_lease()
         principal = current_principal()
         return pb.ListSessionsResponse(
@@ -61,6 +70,7 @@ class LoginMethods:
                     id=session.token_id,
                 )
                 for session in self._sessions.list_sessions(principal.user)
+                if session.token_id == principal.token_id or not principal.is_for_approval
             ],
             user=principal.user,
             role=access_pb2.Role.ValueType(principal.role),
@@ -72,6 +82,7 @@ def login_to_proto(result: LoginResult) -> pb.LoginResponse:
     """Encode a new session."""
     return pb.LoginResponse(
         token=result.token,
+        approval_token=result.approval_token,
         expires_at=timestamp_to_proto(int(result.expires_at * 1_000_000)),
         user=result.user,
         role=access_pb2.Role.ValueType(result.role),

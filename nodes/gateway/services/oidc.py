@@ -6,6 +6,7 @@ from nodes.core.providers import is_url
 from nodes.gateway.access import Access
 from nodes.gateway.admin_codec import check_field
 from nodes.gateway.audit_log import PaymentAuditLog
+from nodes.gateway.auth.session_scope import parse_session_scope
 from nodes.gateway.services.login import login_to_proto
 from nodes.rpc.context import Context, current_caller, peer_host
 
@@ -33,8 +34,9 @@ class OidcService(oidc_pb2_grpc.OidcServiceServicer):
         """Redeem the code, verify the ID token, and start a session of its subject."""
         check_field("code", 0 < len(request.code) <= _CODE_MAX, f"must have 1 to {_CODE_MAX} characters")
         caller, host = current_caller(), peer_host(context)
-        user = await self._access.oidc.complete(request, host)
-        result = await self._access.sessions.log_in_verified(user, caller)
+        scope = parse_session_scope(request.scope)
+        user = await self._access.oidc.complete(request, host, scope)
+        result = await self._access.sessions.log_in_verified(user, caller, scope)
         self._audit.record(
             caller, "login", user=result.user, session=result.token_id, host=host, provider=request.provider
         )

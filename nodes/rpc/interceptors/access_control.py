@@ -5,6 +5,7 @@ the user. A call is denied unless a rule allows it, and a server that has a meth
 
 Some methods for operators have a second rule, under which the console calls them with the token of its user.
 An API key also needs one of the rule's scopes, so a method that declares none refuses every key.
+Likewise, an approval token is accepted only if the rule lists the user's role in ``approval_roles``.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -33,6 +34,7 @@ class AccessRule(NamedTuple):
     roles: frozenset[int]
     console: "AccessRule | None" = None
     scopes: frozenset[int] = frozenset()
+    approval_roles: frozenset[int] = frozenset()
 
     @property
     def is_read_only(self) -> bool:
@@ -83,6 +85,8 @@ class AccessControlInterceptor(Interceptor):
         if rule.roles:
             assert caller.principal is not None
             user, role = caller.principal.user, caller.principal.role
+            if caller.principal.is_for_approval and role not in rule.approval_roles:
+                raise PermissionDenied(f"a login for the approval page may not call {_name(call)}: log in again")
             if role not in rule.roles:
                 allowed = " or ".join(sorted(map(describe_role, rule.roles)))
                 raise PermissionDenied(
@@ -129,7 +133,11 @@ def _access_rule(method: MethodDescriptor) -> AccessRule:
             f"/{service}/{method.name} has no access rule: declare who may call it in its .proto file"
         )
     return AccessRule(
-        frozenset(map(PeerKind, declared.peers)), frozenset(declared.roles), console, frozenset(declared.scopes)
+        frozenset(map(PeerKind, declared.peers)),
+        frozenset(declared.roles),
+        console,
+        frozenset(declared.scopes),
+        frozenset(declared.approval_roles),
     )
 
 

@@ -449,7 +449,7 @@ async def test_an_open_is_neither_in_a_history_nor_a_payment_of_its_bank(gateway
 
 async def test_sessions_are_created_and_removed(gateway):
     a, b, c = (
-        Session(id_, "alice", "d", "client/shell", "t", at, 9.5)
+        Session(id_, "alice", "d", "client/shell", "t", at, 9.5, is_for_approval=id_ == "a")
         for id_, at in zip("abc", (3.5, 2, 1), strict=True)
     )
     await gateway.store.commit_sessions(SessionChanges(created=[a, b]))

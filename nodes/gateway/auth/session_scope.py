@@ -1,0 +1,28 @@
+"""The scope that a login asks for: who may start the session, and what the session may do."""
+
+from enum import IntEnum
+
+from interbank.v1 import payment_pb2 as pb
+from nodes.core.registry import User
+from nodes.core.roles import Role
+from nodes.rpc.errors import invalid_fields
+
+
+class SessionScope(IntEnum):
+    """The values of interbank.v1.SessionScope."""
+
+    ANY = pb.SESSION_SCOPE_UNSPECIFIED
+    CUSTOMER = pb.SESSION_SCOPE_CUSTOMER
+    APPROVAL = pb.SESSION_SCOPE_APPROVAL
+
+    def admits(self, user: User) -> bool:
+        """Return whether ``user`` may start a session with this scope."""
+        return self is SessionScope.ANY or user.role == Role.CUSTOMER
+
+
+def parse_session_scope(number: int) -> SessionScope:
+    """Return the scope of a request. Raises `InvalidArgument`, because an unknown scope cannot be enforced."""
+    try:
+        return SessionScope(number)
+    except ValueError:
+        raise invalid_fields(("scope", "must be a SessionScope that this gateway knows")) from None
