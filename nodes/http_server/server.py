@@ -51,6 +51,9 @@ _BODY_BYTES_PER_S = 4096
 _DRAIN_S = 2
 _LINK_SECRET = re.compile(r"(?i)(?<=/pay/)/*[^/]+")
 """The part of a payment link that lets its holder see and pay the request."""
+_HSTS = b"strict-transport-security", b"max-age=31536000"
+"""Without includeSubDomains, because the names below the console's may belong to other services."""
+_PROXY_HEADERS = "x-forwarded-for", "x-forwarded-proto", "x-forwarded-host", "forwarded"
 _RESPONSE_HEADERS = [
     (
         "content-security-policy",
@@ -89,6 +92,8 @@ class WebServer:
     Behind a reverse proxy, ``public_url`` is the origin that browsers use, such as ``https://pay.example.org``,
     and ``request.url`` begins with it. ``request.client.host`` is always an IP address: the peer's or, if the peer
     is in one of the networks ``trusted_proxies``, the last one of X-Forwarded-For that is in none of them.
+    Responses through the proxy carry Strict-Transport-Security if ``public_url`` is HTTPS and not on loopback.
+    ``request.state.may_be_plain_http`` is true if the browser may have bypassed that proxy and used plain HTTP.
     """
 
     def __init__(
@@ -183,11 +188,14 @@ class WebServer:
     async def _handle(self, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["path"] == "/readyz":  # before the check of Host: a probe may use any address
             return await self._readiness(scope)(scope, receive, send)
-        started_s, status = time.perf_counter(), 0
+        started_s, status, needs_hsts = time.perf_counter(), 0, self._needs_hsts(scope)
+        scope["state"]["may_be_plain_http"] = self._security == "plain" and self._may_be_direct(scope)
 
         async def send_and_note(message: Message) -> None:
             nonlocal status
             status = message.get("status", status)
+            if needs_hsts and message["type"] == "http.response.start":
+                message["headers"] = [*message.get("headers", ()), _HSTS]
             await send(message)
 
         if not (scope["client"] and _is_ip_address(scope["client"][0])):  # uvicorn takes any text from a proxy
@@ -225,8 +233,7 @@ class WebServer:
         """Refuse DNS rebinding, requests that a page of another origin makes, and changes of protocol."""
         headers = Headers(scope=scope)
         host = headers.get("host", "").lower()
-        name = host[1:].partition("]")[0] if host.startswith("[") else host.partition(":")[0]
-        public = urlsplit(self._public_url)
+        name, public = _host_name(host), urlsplit(self._public_url)
         # Unless told otherwise, a proxy sends the address or the label of its upstream, which DNS cannot rebind.
         is_proxied = self._public_url and (name == public.hostname or "." not in name or _is_ip_address(name))
         advice = (
@@ -247,11 +254,39 @@ class WebServer:
             return Problem(400, "invalid_request", detail, headers={"Connection": "close"})
         return None
 
+    def _may_be_direct(self, scope: Scope) -> bool:
+        """Return whether the request names this server itself, and shows no sign of having passed the proxy."""
+        headers = Headers(scope=scope)
+        host = headers.get("host", "").lower()
+        return (
+            _host_name(host) in self._hosts
+            and host != urlsplit(self._public_url).netloc
+            and headers.get("origin") != self._public_url
+            and not any(name in headers for name in _PROXY_HEADERS)
+        )
+
+    def _needs_hsts(self, scope: Scope) -> bool:
+        """HSTS applies to every port of a host, so on localhost it would break all other local web servers."""
+        public = urlsplit(self._public_url)
+        if (
+            public.scheme != "https"
+            or f".{public.hostname}".endswith(".localhost")
+            or _is_ip_address(public.hostname or "")
+        ):
+            return False
+        # A proxy may send nothing but the IP address of its upstream. Browsers ignore HSTS from an IP address.
+        return not self._may_be_direct(scope) or _is_ip_address(_host_name(Headers(scope=scope)["host"]))
+
     def _use_public_url(self, scope: Scope) -> None:
         """Make ``request.url`` public, unless the request's Origin shows that the browser bypasses the proxy."""
         headers = MutableHeaders(scope=scope)
         if headers.get("origin", self._public_url).lower() == self._public_url:
             scope["scheme"], headers["host"] = self._public_url.split("://")
+
+
+def _host_name(host: str) -> str:
+    """Return the value of a Host header without its port and brackets."""
+    return host[1:].partition("]")[0] if host.startswith("[") else host.partition(":")[0]
 
 
 def _is_ip_address(text: str) -> bool:

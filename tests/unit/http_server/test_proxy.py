@@ -96,3 +96,24 @@ async def test_a_refusal_says_what_to_set_in_a_page_or_a_problem_document(serve,
     assert page.headers["content-type"].startswith("text/html")
     assert "console.public_url" in page.text
     assert "<b>" not in page.text
+
+
+@pytest.mark.parametrize(
+    ("public_url", "headers", "has_hsts"),
+    [
+        (PUBLIC, {"Host": "pay.example.org"}, True),
+        (PUBLIC, {"Host": "backend"}, True),
+        (PUBLIC, {"Host": "127.0.0.1:5080"}, True),
+        (PUBLIC, {"Host": "localhost:5080", "X-Forwarded-For": "192.0.2.1"}, True),
+        (PUBLIC, {"Host": "pay.example.org", "Origin": "null"}, True),
+        (PUBLIC, {"Host": "localhost:5080"}, False),
+        ("https://localhost:8443", {"Host": "localhost:8443"}, False),
+        ("https://pay.localhost", {"Host": "pay.localhost"}, False),
+        ("https://[::1]:8443", {"Host": "[::1]:8443"}, False),
+        ("http://localhost:8080", {"Host": "localhost:8080"}, False),
+        ("", {}, False),
+    ],
+)
+async def test_hsts_is_sent_for_an_https_public_url_but_never_for_localhost(serve, public_url, headers, has_hsts):
+    response = await post(await serve(public_url=public_url), headers)
+    assert response.headers.get("strict-transport-security") == ("max-age=31536000" if has_hsts else None)
