@@ -108,7 +108,9 @@ def respond_with_error(request: Request, error: Exception) -> Response:
         return redirect(APPROVAL_PATH + quote(link))  # a stale form has approved nothing; the page has a new one
     if code < 429:
         return _page(request, "unknown", link, code=404)
-    return _page(request, "waiting" if attempts.may_have_attempt(request) else "unavailable", link, code=code)
+    return _page(
+        request, "waiting" if attempts.may_have_attempt(request, link) else "unavailable", link, code=code
+    )
 
 
 async def show_login(
@@ -129,7 +131,7 @@ async def show_login(
         "error": error,
         "providers": [each for each in await list_providers(request, console) if each != STAFF],
         "offered": offered[:_DEMO_USERS_MAX],
-        "has_attempt": attempts.may_have_attempt(request),
+        "has_attempt": attempts.may_have_attempt(request, link),
     }
     return _page(request, "login", link, checkout, code, **context)
 
@@ -161,8 +163,8 @@ async def _show_to_customer(request: Request, console: Console, session: Session
         )
         tried = attempt.bank if attempt else ""
         response = _page(request, "form", link, checkout, funds=funds, failure=failure, tried=tried)
-    if attempts.may_have_attempt(request):
-        attempts.delete_attempt(response, link)
+    if attempts.may_have_attempt(request, link):
+        attempts.delete_attempt(request, response, link)
     return response
 
 

@@ -1,7 +1,7 @@
 """A payer's attempt to approve a request, which the browser keeps until its outcome is known.
 
-The approval page repeats the attempt that it finds in this cookie, so nobody else may be able to write one. A page
-on another port of the same host can set cookies. The value is therefore signed for one link and one session.
+The approval page repeats the attempt that it finds in the link's cookie, so nobody else may be able to write one.
+A page on another port of the same host can set cookies. The value is therefore signed for one link and session.
 """
 
 import hmac
@@ -10,10 +10,8 @@ from typing import NamedTuple
 from fastapi import Request, Response
 
 from nodes.security.tokens import LIFETIME_S_MAX
-from orchestrator.portal.cookies import APPROVAL_PATH
+from orchestrator.portal import cookie_jar
 from orchestrator.portal.sessions import Session
-
-_NAME = "attempt"
 
 
 class Attempt(NamedTuple):
@@ -27,34 +25,30 @@ class Attempt(NamedTuple):
 def write_attempt(request: Request, response: Response, link: str, session: Session, attempt: Attempt) -> None:
     """Give the browser ``attempt``, for the page of ``link`` alone."""
     value = f"{attempt.payment_id}.{attempt.bank}.{attempt.grants_mandate:d}"
-    response.set_cookie(
-        _NAME,
-        f"{value}.{_sign(value, link, session)}",
-        max_age=int(LIFETIME_S_MAX),
-        path=APPROVAL_PATH + link,
-        secure=request.url.scheme == "https",
-        httponly=True,
-        samesite="lax",
-    )
+    cookie_jar.start_flow(request, response, _name(link), f"{value}.{_sign(value, link, session)}", LIFETIME_S_MAX)
 
 
 def read_attempt(request: Request, link: str, session: Session) -> Attempt | None:
     """Return the attempt that this session has made for ``link``, if any."""
-    value, _, signature = request.cookies.get(_NAME, "").rpartition(".")
+    value, _, signature = cookie_jar.get_cookie(request, _name(link)).rpartition(".")
     if not hmac.compare_digest(signature.encode(), _sign(value, link, session).encode()):
         return None
     payment_id, bank, grants_mandate = value.split(".")
     return Attempt(payment_id, bank, grants_mandate == "1")
 
 
-def may_have_attempt(request: Request) -> bool:
-    """Return whether the browser has an attempt, which may be forged or of a session that has ended."""
-    return _NAME in request.cookies
+def may_have_attempt(request: Request, link: str) -> bool:
+    """Return whether the browser has an attempt for ``link``, even a forged one or one of an ended session."""
+    return bool(cookie_jar.get_cookie(request, _name(link)))
 
 
-def delete_attempt(response: Response, link: str) -> None:
+def delete_attempt(request: Request, response: Response, link: str) -> None:
     """Tell the browser to forget its attempt."""
-    response.delete_cookie(_NAME, APPROVAL_PATH + link)
+    cookie_jar.delete_cookie(request, response, _name(link))
+
+
+def _name(link: str) -> str:
+    return cookie_jar.flow_cookie_name("attempt", link)
 
 
 def _sign(value: str, link: str, session: Session) -> str:

@@ -5,6 +5,7 @@ can verify it, so they share no secret. It survives a restart and a renewal, but
 
 The console's cookie is SameSite=Strict, so a browser withholds it when it follows a shop's link. The approval page
 therefore has a second, Lax cookie. A login to the console sets both, and one on that page only the second.
+The second cookie always contains an approval token, which the gateway accepts only for what that page needs.
 """
 
 import hashlib
@@ -20,8 +21,12 @@ from interbank.tls import Tls
 from interbank.v1.certificate_pb2 import Proof
 from nodes.security.proofs import prove, verify_proof
 from nodes.security.tokens import LIFETIME_S_MAX
+from orchestrator.portal import cookie_jar
 
 APPROVAL_PATH = "/pay/"
+
+_Kind = Literal["session", "checkout"]
+"""The console's cookie, or the approval page's."""
 
 
 class Cookie(NamedTuple):
@@ -37,41 +42,44 @@ class Cookie(NamedTuple):
 
 
 def write_cookie(request: Request, response: Response, tls: Tls, token: str, page: str) -> Cookie:
-    """Give the browser ``token`` in a signed cookie, after a login on the page with the path ``page``."""
-    proof = prove(tls, _statement(token))
+    """Give the browser ``token`` in the signed cookie that the page with the path ``page`` reads."""
+    kind = _kind_for(page)
+    proof = prove(tls, _statement(kind, token))
     value = f"{token}.{urlsafe_b64encode(proof.SerializeToString()).decode().rstrip('=')}"
-    is_secure = request.url.scheme == "https"
-    for name, path, same_site in _scopes(page, tls):
-        response.set_cookie(name, value, path=path, secure=is_secure, httponly=True, samesite=same_site)
+    same_site: Literal["strict", "lax"] = "strict" if kind == "session" else "lax"
+    cookie_jar.set_cookie(request, response, _name(kind, tls), value, same_site=same_site)
     return Cookie(token, proof)
 
 
 def read_cookie(request: Request, tls: Tls) -> Cookie:
     """Return the request's cookie. Raises `Unauthenticated` unless `write_cookie` made that, at any replica."""
-    name, _, _ = _scopes(request.url.path, tls)[0]
-    token, _, encoded = request.cookies.get(name, "").rpartition(".")
+    kind = _kind_for(request.url.path)
+    token, _, encoded = cookie_jar.get_cookie(request, _name(kind, tls)).rpartition(".")
     try:
         proof = Proof.FromString(urlsafe_b64decode(f"{encoded}=="))
-        verify_proof(proof, _statement(token), tls.identity, tls, lifetime_s=LIFETIME_S_MAX)
+        verify_proof(proof, _statement(kind, token), tls.identity, tls, lifetime_s=LIFETIME_S_MAX)
     except (ValueError, DecodeError):
         raise Unauthenticated("log in first") from None
     return Cookie(token, proof)
 
 
 def delete_cookie(request: Request, response: Response, tls: Tls) -> None:
-    """Tell the browser to delete what `write_cookie` would set."""
-    for name, path, _ in _scopes(request.url.path, tls):
-        response.delete_cookie(name, path)
+    """Tell the browser to delete the approval page's cookie and, on any other page, the console's too."""
+    if _kind_for(request.url.path) == "session":
+        cookie_jar.delete_cookie(request, response, _name("session", tls))
+    cookie_jar.delete_cookie(request, response, _name("checkout", tls))
 
 
-def _statement(token: str) -> bytes:
-    return f"session {token}".encode()
+def _kind_for(page: str) -> _Kind:
+    return "checkout" if page.startswith(APPROVAL_PATH) else "session"
 
 
-def _scopes(page: str, tls: Tls) -> list[tuple[str, str, Literal["strict", "lax"]]]:
-    """Return the name, the path and SameSite of each cookie that a login on ``page`` sets, its own first."""
+def _statement(kind: _Kind, token: str) -> bytes:
+    # The kind is signed, so a renamed cookie is invalid. Release 1.1 signed "session TOKEN" for both kinds,
+    # so its cookies must not match either.
+    return f"{kind} cookie {token}".encode()
+
+
+def _name(kind: _Kind, tls: Tls) -> str:
     # Browsers do not separate cookies by port, and one host may run the consoles of several clusters.
-    cluster = hashlib.sha256(tls.ca_pem).hexdigest()[:8]
-    if page.startswith(APPROVAL_PATH):
-        return [(f"checkout-{cluster}", APPROVAL_PATH, "lax")]
-    return [(f"session-{cluster}", "/", "strict"), (f"checkout-{cluster}", APPROVAL_PATH, "lax")]
+    return f"{kind}-{hashlib.sha256(tls.ca_pem).hexdigest()[:8]}"

@@ -3,11 +3,15 @@
 The gateway is the provider's client (`nodes.gateway.auth.oidc`), so the console sees no ID token and no secret. It
 sends the browser to the provider, and passes on what the browser brings back. Meanwhile a cookie has the login's
 ticket and the page to return to. It is SameSite=Lax, because the browser returns from another site.
+
+Each login has its own cookie, named after the ``state`` parameter that the provider returns, so logins in several
+tabs do not disturb each other. A completed login keeps its cookie, without the ticket, for a repeated callback.
 """
 
-import re
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from contextlib import suppress
 from typing import Annotated
-from urllib.parse import quote, unquote, urlencode
+from urllib.parse import parse_qsl, urlencode, urlsplit
 
 from fastapi import APIRouter, Path, Request, Response
 
@@ -17,17 +21,19 @@ from interbank.v1 import oidc_pb2 as pb
 from nodes.core.providers import STAFF, TICKET_LIFETIME_S
 from nodes.http_server.problems import to_problem
 from nodes.rpc.context import FORWARDED_FOR_KEY
-from orchestrator.portal import approval
-from orchestrator.portal.cookies import APPROVAL_PATH
+from orchestrator.portal import approval, cookie_jar
 from orchestrator.portal.pages import page, redirect
-from orchestrator.portal.sessions import adopt_session, local_target, login_page, source_address
+from orchestrator.portal.sessions import adopt_session, login_page, login_scope, source_address
 from orchestrator.portal.state import Console, CurrentConsole
+from orchestrator.portal.targets import APPROVAL_PAGE, allowed_target
 
 _Provider = Annotated[str, Path(pattern="^[A-Za-z0-9-]{1,32}$")]
-_COOKIE = "login"
+_COOKIE_LIFETIME_S = 6 * TICKET_LIFETIME_S
+"""Outlasts the ticket, so that a late browser still finds its page."""
+_COMPLETED = "completed"
+"""Replaces the ticket in the cookie of a login that has succeeded."""
 _PROVIDER_ALLOWANCE_S = 15.0
 """Longer than the gateway waits for a provider, so that the page can say what has failed."""
-_APPROVAL = re.compile(APPROVAL_PATH + "([A-Za-z0-9_-]{43})")
 
 router = APIRouter(prefix="/login/{provider}")
 
@@ -35,10 +41,10 @@ router = APIRouter(prefix="/login/{provider}")
 @router.get("")
 async def begin(request: Request, console: CurrentConsole, provider: _Provider) -> Response:
     """Send the browser to the provider. The parameter ``next`` is the page to return to."""
-    target = local_target(request.query_params.get("next", ""))
+    target = allowed_target(request.query_params.get("next", ""))
     # A hostile provider needs no click to complete a login, so a link from elsewhere leads to the buttons.
     if request.headers.get("sec-fetch-site", "same-origin") != "same-origin":
-        return redirect(target if _APPROVAL.fullmatch(target) else f"/login?{urlencode({'next': target})}")
+        return redirect(target if APPROVAL_PAGE.fullmatch(target) else f"/login?{urlencode({'next': target})}")
     order = pb.BeginLoginRequest(provider=provider, redirect_uri=_redirect_uri(request, provider))
     try:
         _require_audience(console, provider)
@@ -49,23 +55,19 @@ async def begin(request: Request, console: CurrentConsole, provider: _Provider) 
     except ClientError as error:
         return await _show_failure(request, console, target, error)
     response = redirect(begun.authorization_url)
-    response.set_cookie(
-        _COOKIE,
-        f"{begun.ticket}:{quote(target, safe='')}",
-        max_age=6 * TICKET_LIFETIME_S,  # outlasts the ticket, so that a late browser still finds its page
-        path=_callback_path(provider),
-        secure=request.url.scheme == "https",
-        httponly=True,
-        samesite="lax",
-    )
+    name = _cookie_name(provider, dict(parse_qsl(urlsplit(begun.authorization_url).query))["state"])
+    cookie_jar.start_flow(request, response, name, _encode_login(begun.ticket, target), _COOKIE_LIFETIME_S)
     return response
 
 
 @router.get("/callback")
 async def complete(request: Request, console: CurrentConsole, provider: _Provider) -> Response:
     """Have the gateway redeem the provider's code, and go on to the page on which the login began."""
-    ticket, _, quoted = request.cookies.get(_COOKIE, "").partition(":")
-    target, parameters = local_target(unquote(quoted)), request.query_params
+    parameters = request.query_params
+    name = _cookie_name(provider, parameters.get("state", ""))
+    ticket, target = _decode_login(cookie_jar.get_cookie(request, name))
+    if ticket == _COMPLETED:
+        return _continue_to(request, target)
     order = pb.CompleteLoginRequest(
         provider=provider,
         redirect_uri=_redirect_uri(request, provider),
@@ -73,6 +75,7 @@ async def complete(request: Request, console: CurrentConsole, provider: _Provide
         code=parameters.get("code", ""),
         state=parameters.get("state", ""),
         issuer=parameters.get("iss", ""),
+        scope=login_scope(console, target),
     )
     try:
         _require_audience(console, provider)
@@ -83,13 +86,33 @@ async def complete(request: Request, console: CurrentConsole, provider: _Provide
             done = await gateway.oidc.CompleteLogin(
                 order, metadata=_metadata(request), timeout=deadlines.call_s + _PROVIDER_ALLOWANCE_S
             )
-        is_approval = target.startswith(APPROVAL_PATH)
-        response = redirect(target) if is_approval else page(request, "logged_in.html.j2", target=target)
-        adopt_session(request, console, done.login, response, target)
     except ClientError as error:
         return await _show_failure(request, console, target, error)
-    response.delete_cookie(_COOKIE, _callback_path(provider))
+    response = adopt_session(request, console, done.login, _continue_to(request, target), target)
+    cookie_jar.set_cookie(request, response, name, _encode_login(_COMPLETED, target), max_age_s=_COOKIE_LIFETIME_S)
     return response
+
+
+def _continue_to(request: Request, target: str) -> Response:
+    return (
+        redirect(target) if APPROVAL_PAGE.fullmatch(target) else page(request, "logged_in.html.j2", target=target)
+    )
+
+
+def _cookie_name(provider: str, state: str) -> str:
+    return cookie_jar.flow_cookie_name("login", f"{provider} {state}")
+
+
+def _encode_login(ticket: str, target: str) -> str:
+    return f"{ticket}:{urlsafe_b64encode(target.encode()).decode().rstrip('=')}"
+
+
+def _decode_login(value: str) -> tuple[str, str]:
+    """Return the ticket and the target in a login's cookie, or "" and "/" if it is missing or damaged."""
+    ticket, _, encoded = value.partition(":")
+    with suppress(ValueError):
+        return ticket, allowed_target(urlsafe_b64decode(f"{encoded}==").decode())
+    return "", "/"
 
 
 async def _show_failure(request: Request, console: Console, target: str, error: ClientError) -> Response:
@@ -97,7 +120,7 @@ async def _show_failure(request: Request, console: Console, target: str, error: 
     is_explained = isinstance(error, Rejected | Unauthenticated) or error.retry_after_s
     message = error.message if is_explained else "you cannot be logged in at the moment; try again shortly"
     status = to_problem(error).status
-    if link := _APPROVAL.fullmatch(target):
+    if link := APPROVAL_PAGE.fullmatch(target):
         return await approval.show_login(request, console, link[1], status, message)
     return await login_page(request, console, target, status, message)
 
@@ -107,12 +130,8 @@ def _require_audience(console: Console, provider: str) -> None:
         raise NotFound("this console is only for customers")
 
 
-def _callback_path(provider: str) -> str:
-    return f"/login/{provider}/callback"
-
-
 def _redirect_uri(request: Request, provider: str) -> str:
-    return f"{request.url.scheme}://{request.url.netloc}{_callback_path(provider)}"
+    return f"{request.url.scheme}://{request.url.netloc}/login/{provider}/callback"
 
 
 def _metadata(request: Request) -> tuple[tuple[str, str], ...]:

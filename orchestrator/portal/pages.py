@@ -22,6 +22,7 @@ from nodes.core import kinds
 from nodes.http_server.problems import to_problem
 from orchestrator.ops.explain import describe_request_state
 from orchestrator.output.html import template_environment
+from orchestrator.portal.targets import allowed_target
 
 _KIND_SETS = {
     "customer_transfers": kinds.CUSTOMER_TRANSFERS,
@@ -151,8 +152,8 @@ async def respond_with_error(request: Request, error: Exception) -> Response:
         asked = urlsplit(
             request.headers.get("hx-current-url", str(request.url) if request.method == "GET" else "")
         )
-        target = f"{asked.path}?{asked.query}".removesuffix("?")
-        login = "/login" if target in ("", "/") else f"/login?{urlencode({'next': target})}"
+        target = allowed_target(f"{asked.path}?{asked.query}")
+        login = "/login" if target == "/" else f"/login?{urlencode({'next': target})}"
         return Response(status_code=401, headers={"HX-Redirect": login}) if is_htmx else redirect(login)
     if is_htmx:
         return toast(request, problem.detail, status=problem.status)

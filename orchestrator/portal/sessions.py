@@ -7,7 +7,6 @@ undoing of a fault (`Session.authorize`).
 """
 
 import asyncio
-import re
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Collection
@@ -15,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Annotated, TypeVar
-from urllib.parse import unquote, urlencode
+from urllib.parse import urlencode
 
 from cachetools import LRUCache
 from fastapi import APIRouter, Depends, Form, Request, Response
@@ -34,13 +33,10 @@ from orchestrator.portal import cookies
 from orchestrator.portal.demo_users import working_demo_users
 from orchestrator.portal.pages import page, redirect
 from orchestrator.portal.state import Console, CurrentConsole
+from orchestrator.portal.targets import allowed_target
 
 _CONFIRM_INTERVAL_S = 2.0
 _CONFIRM_TIMEOUT_S = 1.0
-_LOCAL_PATH = re.compile(r"/(?![/\\])[!-~]*")
-"""Browsers take //host and /\\host for another site, and ignore tabs and line breaks within them."""
-_PROVIDER_PATH = re.compile(r"[/\\]login[/\\]")
-"""Such a page leads to a bank's provider, which could ask for the password again, or replace the session."""
 
 _Response = TypeVar("_Response")
 
@@ -160,10 +156,18 @@ async def current_session(request: Request, console: CurrentConsole) -> Session:
 CurrentSession = Annotated[Session, Depends(current_session)]
 
 
+def login_scope(console: Console, path: str) -> pb.SessionScope.ValueType:
+    """Return the scope of a login for the page at ``path``. The gateway enforces it."""
+    if path.startswith(cookies.APPROVAL_PATH):
+        return pb.SESSION_SCOPE_APPROVAL
+    return pb.SESSION_SCOPE_CUSTOMER if console.is_customers_only else pb.SESSION_SCOPE_UNSPECIFIED
+
+
 async def start_session(
     request: Request, console: Console, login: pb.LoginRequest, response: Response
 ) -> Response:
-    """Log in at the gateway, and return ``response`` with the session's cookie. Raises `ClientError`."""
+    """Log in at the gateway, and return ``response`` with the session's cookies. Raises `ClientError`."""
+    login.scope = login_scope(console, request.url.path)
     with console.gateway.connect() as gateway:
         metadata = ((FORWARDED_FOR_KEY, source_address(request)),)
         started = await gateway.payments.Login(login, metadata=metadata, timeout=deadlines.call_s)
@@ -173,13 +177,15 @@ async def start_session(
 def adopt_session(
     request: Request, console: Console, started: pb.LoginResponse, response: Response, path: str
 ) -> Response:
-    """Return ``response`` with the cookie of a new session, for the page at ``path``. Raises `ClientError`."""
-    if console.is_customers_only and describe_role(started.role) != "customer":
-        _start_logout(console, Session(started.token, "", expires_at=started.expires_at.seconds))
-        raise Unauthenticated("user or password is wrong")  # the gateway's words, which confirm no password
-    session = _find_session(cookies.write_cookie(request, response, console.server.tls, started.token, path))
-    session.user, session.role = started.user, describe_role(started.role)
-    session.expires_at = started.expires_at.seconds
+    """Return ``response`` with the cookies of a new session, for the page at ``path``."""
+    tokens = {"/": started.token, cookies.APPROVAL_PATH: started.approval_token}
+    if path.startswith(cookies.APPROVAL_PATH):
+        del tokens["/"]
+    for page_path, token in tokens.items():
+        if token:  # a gateway of release 1.1 issues no approval token
+            session = _find_session(cookies.write_cookie(request, response, console.server.tls, token, page_path))
+            session.user, session.role = started.user, describe_role(started.role)
+            session.expires_at = started.expires_at.seconds
     return response
 
 
@@ -190,11 +196,6 @@ async def list_providers(request: Request, console: Console) -> list[str]:
         query = oidc_pb2.ListProvidersRequest()
         listed = await gateway.oidc.ListProviders(query, metadata=metadata, timeout=deadlines.call_s)
     return [each for each in listed.providers if each != STAFF or not console.is_customers_only]
-
-
-def local_target(target: str) -> str:
-    """Return the page to go to after a login: ``target``, unless that could lead to another site."""
-    return target if _LOCAL_PATH.fullmatch(target) and not _PROVIDER_PATH.search(unquote(target)) else "/"
 
 
 @router.get("/")
@@ -218,7 +219,8 @@ async def login_page(
         providers = await list_providers(request, console)
         working = await working_demo_users(console.gateway, console.demo_users)
         offered = {each.name: describe_role(each.role) for each in working}
-    context = {"offered": offered, "providers": providers, "query": urlencode({"next": target}) if target else ""}
+    query = urlencode({"next": allowed_target(target)}) if target else ""
+    context = {"offered": offered, "providers": providers, "query": query}
     return page(request, "login.html.j2", status, error=error, user=user, **context)
 
 
@@ -228,7 +230,7 @@ async def log_in(
 ) -> Response:
     """Start a session at the gateway. The check of Origin keeps other sites from logging a browser in."""
     target = request.query_params.get("next", "")
-    response = redirect(local_target(target))
+    response = redirect(allowed_target(target))
     try:
         return await start_session(request, console, pb.LoginRequest(user=user, password=password), response)
     except ClientError as error:
@@ -243,17 +245,13 @@ async def log_out(request: Request, console: CurrentConsole, session: CurrentSes
 
 async def end_session(request: Request, console: Console, session: Session, response: Response) -> Response:
     """End the session: here at once, and at the gateway as soon as that is available. Return ``response``."""
-    await asyncio.wait([_start_logout(console, session)], timeout=_CONFIRM_TIMEOUT_S)
-    cookies.delete_cookie(request, response, console.server.tls)
-    return response
-
-
-def _start_logout(console: Console, session: Session) -> asyncio.Task[None]:
     session.has_ended = True
     logout = asyncio.create_task(_end_at_gateway(console, session))
     _logouts.add(logout)
     logout.add_done_callback(_logouts.discard)
-    return logout
+    await asyncio.wait([logout], timeout=_CONFIRM_TIMEOUT_S)
+    cookies.delete_cookie(request, response, console.server.tls)
+    return response
 
 
 async def _end_at_gateway(console: Console, session: Session) -> None:

@@ -6,6 +6,7 @@ The shop is on 127.0.0.1 and the console on localhost, which a browser takes for
 import os
 import re
 import signal
+import ssl
 import subprocess
 import threading
 from contextlib import contextmanager, suppress
@@ -21,6 +22,7 @@ from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import checkout_pb2_grpc, payment_pb2, payment_pb2_grpc
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
+from orchestrator.portal.cookie_jar import flow_cookie_name
 from orchestrator.supervisor.planner import node_command
 from tests.support.browser import assert_finished, button
 from tests.support.running_cluster import DEADLINE_S, RunningCluster, environment
@@ -266,7 +268,8 @@ def test_no_other_page_can_frame_it_approve_or_log_a_browser_in(cluster, shop, s
                 button(page, "Win").click()
                 expect_heading(page, "Request refused")
         page.goto(site.same_host_url)  # It shares the console's cookies.
-        page.evaluate(f"document.cookie = 'attempt={uuid4()}.{bank}.0.{'0' * 64}; path={path_of(request)}'")
+        name = flow_cookie_name("attempt", request.url.rpartition("/")[2])
+        page.evaluate(f"document.cookie = '{name}={uuid4()}.{bank}.0.{'0' * 64}; path=/'")
         context.request.post(request.url, form={"bank": bank, "csrf_token": "guessed"})
         page.goto(request.url)
         expect(page.get_by_role("main")).to_contain_text("Logged in as alice")
@@ -309,7 +312,7 @@ def test_an_unknown_outcome_keeps_waiting_under_one_key_across_reload_and_back(c
     with paused(cluster, "gateway"):
         button(page, "Pay ₹250.00").click()
         expect_heading(page, "Waiting for confirmation")
-        [attempt] = (each["value"] for each in page.context.cookies() if each["name"] == "attempt")
+        [attempt] = (each["value"] for each in page.context.cookies() if each["name"].startswith("attempt-"))
         page.goto(site.url)
         page.go_back()
         expect_heading(page, "Waiting for confirmation")
@@ -332,8 +335,68 @@ def test_a_console_for_customers_has_nothing_for_operators(cluster):
             assert client.get(path).status_code == 404, path
 
 
+@pytest.mark.parametrize("is_approval_page", [False, True])
+def test_an_operators_right_password_counts_as_a_failure_where_only_customers_log_in(
+    cluster, shop, is_approval_page
+):
+    url = f"{cluster.console_url}{path_of(shop.ask())}" if is_approval_page else cluster.public_url
+    source = httpx.HTTPTransport(local_address=f"127.0.0.{20 + is_approval_page}")  # spares other tests' limits
+    with httpx.Client(transport=source, trust_env=False, timeout=DEADLINE_S) as client:
+        form = {"user": "dave", "password": "dave123"}
+        login = f"{url}/login".replace("localhost", "127.0.0.1")
+        assert {client.post(login, data=form).status_code for _ in range(15)} == {401, 429}
+
+
+@pytest.mark.parametrize("is_approval_page", [False, True])
+def test_the_approval_pages_cookie_opens_nothing_else_under_any_name(cluster, shop, is_approval_page):
+    path, config = path_of(shop.ask()), load_config(cluster.folder / "cluster.yaml")
+    with httpx.Client(base_url=cluster.console_url, trust_env=False, timeout=DEADLINE_S) as client:
+        client.post(f"{path if is_approval_page else ''}/login", data={"user": "alice", "password": "alice123"})
+        assert "Logged in as" in client.get(path).text
+        [(name, value)] = (cookie for cookie in client.cookies.items() if cookie[0].startswith("checkout-"))
+        client.cookies = {name: value, name.replace("checkout", "session"): value}
+        mandates = client.get("/account/mandates", headers={"accept": "text/html"})
+        assert mandates.headers["location"] == "/login?next=%2Faccount%2Fmandates"
+    # Not even the console's own certificate gets more out of the token, here through the HTTP API.
+    tls = ssl.create_default_context(cafile=config.folder.ca_certificate)
+    tls.load_cert_chain(config.folder.certificate("console"), config.folder.key("console"))
+    bearer = {"authorization": f"Bearer {value.rpartition('.')[0]}"}
+    with httpx.Client(
+        base_url=cluster.api_url, verify=tls, headers=bearer, trust_env=False, timeout=DEADLINE_S
+    ) as api:
+        assert len(api.get("/v1/sessions").json()["data"]) == 1
+        order = {
+            "payer_account": "alice@ICICI",
+            "payee_account": "bob@HDFC",
+            "amount_minor": "1",
+            "currency": "INR",
+        }
+        paid = api.post("/v1/payments", json=order, headers={"Idempotency-Key": str(uuid4())})
+        for response in paid, api.get("/v1/payments"), api.get("/v1/webhook_endpoints"):
+            assert "a login for the approval page may not call" in response.json()["detail"]
+
+
+def test_cookies_have_the_host_prefix_behind_a_tls_proxy_and_still_work_on_loopback(cluster, tmp_path):
+    form, public = {"user": "alice", "password": "alice123"}, "https://pay.example.org"
+    with console_for_customers(cluster, tmp_path, "--public-url", public) as client:
+
+        def is_accepted(cookies):
+            header = "; ".join(f"{cookie.name}={cookie.value}" for cookie in cookies.jar)
+            return client.get("/security", headers={"X-Forwarded-For": "192.0.2.1", "Cookie": header}).is_success
+
+        proxied = client.post("/login", data=form, headers={"Origin": public})
+        assert [(cookie.name[:7], cookie.secure) for cookie in proxied.cookies.jar] == [("__Host-", True)] * 2
+        assert "strict-transport-security" in proxied.headers
+        assert sum(len(name) + len(value) for name, value in proxied.headers.raw) < 3900, "nginx buffers 4 KiB"
+        assert is_accepted(proxied.cookies)
+        direct = client.post("/login", data=form, headers={"Origin": str(client.base_url).removesuffix("/")})
+        assert "strict-transport-security" not in direct.headers
+        assert client.get("/security").is_success
+        assert not is_accepted(direct.cookies)
+
+
 @contextmanager
-def console_for_customers(cluster, folder):
+def console_for_customers(cluster, folder, *options):
     """Run the supervisor's command for that console on another port, and provide an HTTP client for it.
 
     When the process exits, it writes the names of its modules to ``folder / "modules"``.
@@ -342,6 +405,7 @@ def console_for_customers(cluster, folder):
     member = next(member for member in config.web_members if member.name == "console-2")
     command = node_command(config, config.folder, member)
     command += ["--listen", address, "--log", folder / "console.log", "--certificate-store", folder / "store"]
+    command += options
     command[command.index("-m")] = (
         "-cimport atexit, runpy, sys\n"
         "atexit.register(lambda: print(*sys.modules))\n"

@@ -72,14 +72,18 @@ def as_hdfc(cluster, *args):
 
 @pytest.fixture
 def link(cluster):
-    """Return the URL of a new request of the shop for 250.00."""
+    return ask(cluster, 25_000)
+
+
+def ask(cluster, amount_minor):
+    """Return the URL of a new request of the shop."""
     files = ("ca/ca.crt", "client/shell.key", "client/shell.crt")
     credentials = grpc.ssl_channel_credentials(*((cluster.folder / "certs" / each).read_bytes() for each in files))
     with grpc.secure_channel(f"localhost:{cluster.gateway_port}", credentials) as channel:
         login = payment_pb2.LoginRequest(user="shop", password="shop123")
         metadata = [("authorization", f"Bearer {payment_pb2_grpc.PaymentServiceStub(channel).Login(login).token}")]
         request = checkout_pb2.CreatePaymentRequestRequest(
-            request_id=str(uuid4()), payee_account="shop@HDFC", amount_minor=25_000, currency="INR"
+            request_id=str(uuid4()), payee_account="shop@HDFC", amount_minor=amount_minor, currency="INR"
         )
         created = checkout_pb2_grpc.CheckoutServiceStub(channel).CreatePaymentRequest(request, metadata=metadata)
     return created.payment_request.url
@@ -92,6 +96,10 @@ def go_to_provider(page, label):
 
 def log_in(page, label, subject, *, is_first=True):
     go_to_provider(page, label)
+    sign_in(page, subject, is_first=is_first)
+
+
+def sign_in(page, subject, *, is_first=True):
     page.locator("[name=login]").fill(subject)
     page.locator("[name=password]").fill("any")
     button(page, "Sign-in").click()
@@ -127,6 +135,27 @@ def test_the_approval_page_says_why_a_login_has_failed(cluster, open_page, link)
     expect(other.get_by_text("was not begun here")).to_be_visible()
 
 
+def test_logins_in_two_tabs_each_return_to_their_own_payment_even_if_repeated_or_failed(cluster, open_page):
+    small, large = ask(cluster, 1_100), ask(cluster, 39_900)
+    first = open_page(cluster, "", small, **PHONE)
+    second, callbacks = first.context.new_page(), []
+    first.on("request", lambda request: callbacks.append(request.url) if "/callback?" in request.url else None)
+    second.goto(large)
+    for page in first, second:
+        go_to_provider(page, "Log in with HDFC")
+        expect(page.locator("[name=login]")).to_be_visible()
+    sign_in(first, "c-1001")
+    expect(button(first, "Pay ₹11.00")).to_be_visible()
+    first.goto(callbacks[0])
+    expect(button(first, "Pay ₹11.00")).to_be_visible()
+    second.get_by_role("link", name="Cancel").click()
+    expect(second.get_by_role("alert")).to_contain_text("The login was cancelled")
+    expect(second.get_by_role("main")).to_contain_text("₹399.00")
+    first.goto("/login/HDFC/callback?code=stolen&state=unknown")
+    expect(first.get_by_text("was not begun here")).to_be_visible()
+    expect(first.get_by_role("main")).not_to_contain_text("₹")
+
+
 def test_another_site_cannot_begin_a_login_which_a_hostile_provider_would_complete_unseen(cluster, open_page):
     page = open_page(cluster, "", "/login")
     link = f'<a href="{cluster.console_url}/login/ICICI?next=/account">Win</a>'
@@ -136,7 +165,10 @@ def test_another_site_cannot_begin_a_login_which_a_hostile_provider_would_comple
     expect(page).to_have_url(f"{cluster.console_url}/login?next=%2Faccount")
 
 
-@pytest.mark.parametrize("target", ["/login/ICICI", "/a/../%6cogin%2fICICI", "/a\\..\\login\\ICICI"])
+@pytest.mark.parametrize(
+    "target",
+    ["/login/ICICI", "/a/../%6cogin%2fICICI", "/a\\..\\login\\ICICI", "/in-doubt/%252e%252e/login%252FICICI/"],
+)
 def test_the_page_after_a_login_is_never_a_provider(cluster, target):
     form, url = {"user": "bob", "password": "bob123"}, cluster.console_url
     response = httpx.post(

@@ -1,0 +1,73 @@
+"""Setting, reading and deleting the console's cookies, all of which are HttpOnly and have the path /.
+
+Over HTTPS, each name gets the prefix ``__Host-``. A browser accepts such a cookie only from this exact host and
+over HTTPS, so neither a sibling domain nor an attacker on the network can plant one. Callers omit the prefix.
+"""
+
+import hashlib
+import re
+from typing import Literal
+
+from fastapi import Request, Response
+
+_HOST_PREFIX = "__Host-"
+_FLOW_NAME = re.compile("[a-z]+-[0-9a-f]{16}")
+FLOWS_MAX = 10
+"""How many cookies a browser keeps for each kind of flow. Proxies refuse a Cookie header above about 8 KiB."""
+
+
+def set_cookie(
+    request: Request,
+    response: Response,
+    name: str,
+    value: str,
+    *,
+    same_site: Literal["strict", "lax"] = "lax",
+    max_age_s: int | None = None,
+) -> None:
+    """Give the browser a cookie. Without ``max_age_s``, it lasts until the browser is closed."""
+    prefix = _prefixes(request)[0]
+    response.set_cookie(prefix + name, value, max_age_s, secure=bool(prefix), httponly=True, samesite=same_site)
+
+
+def get_cookie(request: Request, name: str) -> str:
+    """Return the value of a cookie, or "" if the request has none of that name."""
+    received = _received(request)
+    return next((received[prefix + name] for prefix in _prefixes(request) if prefix + name in received), "")
+
+
+def delete_cookie(request: Request, response: Response, name: str) -> None:
+    """Tell the browser to delete a cookie."""
+    for prefix in _prefixes(request):
+        response.delete_cookie(prefix + name, secure=bool(prefix))
+
+
+def flow_cookie_name(kind: str, key: str) -> str:
+    """Return the cookie's name for one of several concurrent flows, such as logins. It does not reveal ``key``."""
+    return f"{kind}-{hashlib.sha256(key.encode(errors='replace')).hexdigest()[:16]}"
+
+
+def start_flow(request: Request, response: Response, name: str, value: str, max_age_s: int) -> None:
+    """Set a cookie whose name is from `flow_cookie_name`, and delete the oldest of its kind beyond `FLOWS_MAX`."""
+    kind = name.rpartition("-")[0]
+    starts = tuple(f"{prefix}{kind}-" for prefix in _prefixes(request))
+    # Browsers send the cookies of one path in the order of their creation (RFC 6265, section 5.4).
+    names = [found.removeprefix(_HOST_PREFIX) for found in _received(request) if found.startswith(starts)]
+    others = [other for other in names if _FLOW_NAME.fullmatch(other) and other != name]
+    for oldest in others[: 1 - FLOWS_MAX]:
+        delete_cookie(request, response, oldest)
+    set_cookie(request, response, name, value, max_age_s=max_age_s)
+
+
+def _prefixes(request: Request) -> list[str]:
+    """Return the prefixes under which cookies are read. New cookies get the first."""
+    if request.url.scheme != "https":
+        return [""]
+    # With a public URL, a request on loopback has that URL too, although its browser has cookies of plain HTTP.
+    return [_HOST_PREFIX, ""] if getattr(request.state, "may_be_plain_http", False) else [_HOST_PREFIX]
+
+
+def _received(request: Request) -> dict[str, str]:
+    # Starlette strips Unicode spaces from names, which would give the prefix to a cookie that any host can plant.
+    pairs = (pair.strip(" ").partition("=") for pair in ";".join(request.headers.getlist("cookie")).split(";"))
+    return {name: value for name, _, value in pairs}

@@ -1,0 +1,53 @@
+"""The allow list of pages to which a browser may be sent after a login.
+
+Anybody can write the parameter ``next``. A target must never lead to another site, or to ``/login/PROVIDER``,
+where a bank's provider could ask for the password again or replace the session. Browsers, proxies and redirects
+each decode and normalize a path in their own way, so only paths that none of them would change are allowed.
+"""
+
+import re
+
+from orchestrator.portal.cookies import APPROVAL_PATH
+
+PAGES = (
+    "/",
+    "/account",
+    "/account/api-keys",
+    "/account/mandates",
+    "/account/mandates/{}",
+    "/account/requests",
+    "/account/statement",
+    "/account/webhooks",
+    "/accounts",
+    "/accounts/{}",
+    "/audit-log",
+    "/chaos",
+    "/in-doubt",
+    "/in-doubt/{}/{}",
+    "/overview",
+    "/payments",
+    "/payments/{}",
+    "/security",
+    "/settlement",
+    "/settlement/{}",
+    "/users",
+    "/users/{}",
+)
+"""The console's pages, besides the approval page. Each ``{}`` stands for a name or an ID."""
+APPROVAL_PAGE = re.compile(APPROVAL_PATH + "([A-Za-z0-9_-]{43})")
+
+_SEGMENT = "[A-Za-z0-9_](?:[A-Za-z0-9_.@-]|%40)*"
+_PAGE = re.compile("|".join(path.replace("{}", _SEGMENT) for path in PAGES))
+_QUERY = re.compile("[A-Za-z0-9_.~%+=&@:,*-]+")
+_LENGTH_MAX = 200
+"""A target is kept in a cookie during a login at a provider."""
+
+
+def allowed_target(target: str) -> str:
+    """Return ``target`` if it is one of the console's pages, and otherwise "/". An unusual query is dropped."""
+    path, _, query = target.partition("?")
+    if APPROVAL_PAGE.fullmatch(path):
+        return path
+    if len(path) > _LENGTH_MAX or not _PAGE.fullmatch(path):
+        return "/"
+    return target if len(target) <= _LENGTH_MAX and _QUERY.fullmatch(query) else path
