@@ -299,7 +299,7 @@ def list_payment_requests(
 
 
 def approval_request(
-    link: str, payer_account: str, key: UUID | str | None, *, grants_mandate: bool
+    link: str, payer_account: str, key: UUID | str | None, *, grants_mandate: bool, password: str = ""
 ) -> TransactionRequest:
     """Return the request to approve a link. Raises `InvalidArgument`."""
     with building(key) as payment_id:
@@ -310,6 +310,7 @@ def approval_request(
             link=require_text("link", link),
             payer_account=parse_field("payer_account", normalize_account, payer_account),
             grants_mandate=grants_mandate,
+            password=password,
             idempotency_key=key_text(key, payment_id),
         )
         return TransactionRequest(payment_id, "Approve", message, is_checkout=True)

@@ -89,8 +89,8 @@ def _may_order(transaction: Transaction) -> bool:  # noqa: PLR0911 - one for eac
             return not other_initiator
         case "payee":
             return other_initiator == transaction.payee
-        case "payer or payee":
-            return other_initiator in ("", transaction.payee)
+        case "payer or operator" | "payer or payee or operator":
+            return False  # only the gateway records these kinds
         case "payee or operator":
             return other_initiator in (transaction.payee, BY_OPERATOR)
         case "operator":

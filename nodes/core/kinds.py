@@ -41,7 +41,15 @@ class Kind(IntEnum):
 class Traits(Struct, frozen=True, kw_only=True):
     """How the rules treat a kind. No field has a default, so a new kind must answer every question."""
 
-    ordered_by: Literal["payer", "payee", "payer or payee", "payee or operator", "operator", "gateway"]
+    ordered_by: Literal[
+        "payer",
+        "payee",
+        "payer or operator",
+        "payee or operator",
+        "payer or payee or operator",
+        "operator",
+        "gateway",
+    ]
     """Who may be the initiator."""
     effect: Literal["transfer", "reserve", "release", "set status", "journal only", "gateway only"]
     """What the banks do on commit. They only record "journal only", and take no part in "gateway only"."""
@@ -172,7 +180,7 @@ TRAITS = {
     ),
     # Ends a payment request unpaid, before its deadline.
     Kind.CANCELLATION: Traits(
-        ordered_by="payer", effect="gateway only", accounts="merchant only",
+        ordered_by="payer or operator", effect="gateway only", accounts="merchant only",
         refers_to="request", amount="zero", blocked_by="nothing",
         shown_as=Kind.CANCELLATION, api_key_scope=None, is_spending=False, is_refundable=False,
     ),
@@ -184,7 +192,7 @@ TRAITS = {
     ),
     # Makes the gateway decline the charges of a mandate.
     Kind.REVOCATION: Traits(
-        ordered_by="payer or payee", effect="gateway only", accounts="customer to customer",
+        ordered_by="payer or payee or operator", effect="gateway only", accounts="customer to customer",
         refers_to="end of mandate", amount="zero", blocked_by="nothing",
         shown_as=Kind.REVOCATION, api_key_scope=None, is_spending=False, is_refundable=False,
     ),
@@ -214,6 +222,7 @@ ORDERED_BY_PAYER = _where(lambda traits: traits.ordered_by == "payer") - GATEWAY
 ORDERED_BY_PAYEE = _where(lambda traits: traits.ordered_by in ("payee", "payee or operator"))
 """The kinds that the payee may order, and the payer may not."""
 ORDERED_BY_OPERATOR = _where(lambda traits: traits.ordered_by in ("operator", "payee or operator"))
+"""The kinds that a bank accepts from the operator."""
 ORDERED_BY_GATEWAY = _where(lambda traits: traits.ordered_by == "gateway")
 
 # -- by reference ---------------------------------------------------------------

@@ -117,7 +117,7 @@ def charge_of(grant: Transaction, payment_id: bytes, amount_minor: int, now_us: 
 
 
 def revocation_of(grant: Transaction, user: str, now_us: int) -> Transaction:
-    """Return the order of the payer or the payee to revoke the mandate of ``grant``."""
+    """Return the order of the payer, the payee or `BY_OPERATOR` to revoke the mandate of ``grant``."""
     accounts = grant.payer, grant.payer_bank, grant.payee, grant.payee_bank
     payment_id, reference = new_gateway_id(grant.key, now_us), end_key(grant.key)
     revocation = Transaction(payment_id, *accounts, 0, grant.currency, "", Kind.REVOCATION, reference)
@@ -128,4 +128,5 @@ def termination_of(revocation: Transaction, now_us: int) -> Transaction:
     """Return the gateway's order to tell the banks of ``revocation``. Each has a new id, as a decline is final."""
     assert revocation.reference is not None
     payment_id = new_gateway_id(revocation.reference, now_us)
-    return replace(revocation, payment_id=payment_id, memo="", kind=Kind.TERMINATION, other_initiator=BY_GATEWAY)
+    termination = replace(revocation, payment_id=payment_id, kind=Kind.TERMINATION, other_initiator=BY_GATEWAY)
+    return replace(termination, memo="", actor="")

@@ -1,7 +1,7 @@
 """Payment requests: a merchant asks for money, and whoever has the link can approve it.
 
     open -> paid        by an approval: a payment, an authorization or a mandate that refers to the request
-    open -> cancelled   by the merchant
+    open -> cancelled   by the merchant, or by an operator who secures the merchant's account
     open -> expired     by the gateway. From the deadline on, nothing else can start.
 
 A request is a decision in which no bank takes part, and these three are its follow-ups (`nodes.core.followups`).

@@ -43,6 +43,7 @@ ACCESS_FIELDS = (
     "api_keys",
     "identity",
     "is_unenrolled",
+    "secured_at_us",
 )
 
 
@@ -118,6 +119,8 @@ class User(Record, frozen=True):
     """In place of a password."""
     is_unenrolled: bool = False
     """Whether the bank that enrolled the user has removed them (`nodes.core.enrolment`)."""
+    secured_at_us: int = 0
+    """When an operator last secured the user (`secure`), or 0. No older webhook endpoint can be confirmed."""
 
     @property
     def enrolled_by(self) -> str:
@@ -389,6 +392,30 @@ def set_disabled(user: User, is_disabled: bool) -> User:
     )
 
 
+def secure(user: User, now_us: int) -> User:
+    """Return the user without any way to log in, until an operator sets a password or enables the user.
+
+    The cluster cannot change a login at a provider, so a user who has one is disabled instead.
+    """
+    return replace(
+        user,
+        password_digest="",
+        is_disabled=user.is_disabled or user.identity is not None,
+        secured_at_us=max(now_us, user.secured_at_us + 1),
+    )
+
+
+def bypasses_staff_provider(old: User | None, new: User) -> bool:
+    """Return whether a change gives or restores access to an operator or an auditor who has no subject."""
+    if new.role == Role.CUSTOMER or new.identity:
+        return False
+    return (
+        old is None
+        or (old.role, old.password_digest, old.identity) != (new.role, new.password_digest, None)
+        or (new.is_enabled and not old.is_enabled)
+    )
+
+
 def set_limits(user: User, changed: Mapping[str, int | None]) -> User:
     """Return the user with some fields of `UserLimits` changed."""
     limits = replace(user.limits or NO_LIMITS, **changed)
@@ -477,13 +504,15 @@ def declare_as(user: User, declared: Declaration | None) -> User:
 def _credentials(user: User) -> tuple[object, ...]:
     # A new ``disabled_at`` is all that shows a user was disabled and enabled while the cluster was down.
     disabled_at = user.declared.disabled_at if user.declared else ""
-    return user.role, user.password_digest, user.identity, user.is_enabled, disabled_at
+    return user.role, user.password_digest, user.identity, user.is_enabled, disabled_at, user.secured_at_us
 
 
 def describe_change(old: User | None, new: User) -> str:
     """Return what differs, for people. It is empty if only the declaration does."""
     if old is None:
         return "enrolled" if new.enrolled_by else "created"
+    if old.secured_at_us != new.secured_at_us:
+        return "secured"
     if old.is_unenrolled != new.is_unenrolled:
         return "removed by the bank" if new.is_unenrolled else "enrolled again"
     fields = {"password": "password_digest", "subject": "identity"} | {

@@ -270,7 +270,7 @@ class Gateway(Node[GatewayStore]):
             payments,
             CheckoutService(engine, audit, submitter, access, time_zone=time_zone, base_url=base_url),
             AccountService(engine, submitter),
-            AdminService(engine, audit, access),
+            AdminService(engine, audit, access, submitter),
             api_keys := ApiKeyService(engine, access),
             api_keys,
             WebhookService(registry, sessions, engine, audit, lambda: self._server.tls.revoked),

@@ -764,6 +764,8 @@ class ApprovalRequest(CheckoutRequest):
     """An account of the caller."""
     grants_mandate: bool = False
     """Must be `true` exactly if the request asks for a mandate, so that nobody grants one unawares."""
+    password: str = Field("", json_schema_extra={"format": "password"})
+    """Your password again, to grant a mandate more than five minutes after the login. A wrong one is a 403."""
 
 
 class UserQuery(BaseModel):

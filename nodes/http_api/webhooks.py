@@ -193,7 +193,7 @@ async def get_webhook_endpoint(endpoint: _OwnEndpoint) -> WebhookEndpoint:
     return WebhookEndpoint.model_validate(endpoint)
 
 
-@router.patch("/webhook_endpoints/{endpoint_id}")
+@router.patch("/webhook_endpoints/{endpoint_id}", responses=CONFLICT)
 async def update_webhook_endpoint(
     body: WebhookEndpointUpdate, endpoint: _OwnEndpoint, caller: CurrentCaller, webhooks: _Webhooks
 ) -> WebhookEndpoint:

@@ -276,8 +276,17 @@ class GatewayStore(Store):
         """
 
     @abstractmethod
-    async def mandates_of(self, user: str, before: int, limit: int) -> list[Decision]:
-        """Like `history`, but only the committed decisions that granted a mandate."""
+    async def due_keys(self, after: IdempotencyKey, limit: int) -> list[IdempotencyKey]:
+        """Return the next ``limit`` keys of what `due_decisions` will ever return, in a fixed order.
+
+        The first page follows ``(b"", "")``. A revocation appears under its reference.
+        """
+
+    @abstractmethod
+    async def mandates_of(
+        self, user: str, before: int, limit: int, *, granted_only: bool = False
+    ) -> list[Decision]:
+        """Like `history`, but only the committed decisions that granted a mandate, optionally as its payer."""
 
     @abstractmethod
     async def totals(self) -> Totals:

@@ -10,6 +10,8 @@ import google.protobuf.internal.containers
 import google.protobuf.message
 import google.protobuf.timestamp_pb2
 import interbank.v1.access_pb2
+import interbank.v1.checkout_pb2
+import interbank.v1.payment_pb2
 import sys
 import typing
 
@@ -427,6 +429,7 @@ class AddUserRequest(google.protobuf.message.Message):
     IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
     MERCHANT_FIELD_NUMBER: builtins.int
     SUBJECT_FIELD_NUMBER: builtins.int
+    OPERATOR_PASSWORD_FIELD_NUMBER: builtins.int
     name: builtins.str
     role: interbank.v1.access_pb2.Role.ValueType
     password_hash: builtins.str
@@ -438,6 +441,8 @@ class AddUserRequest(google.protobuf.message.Message):
     """Up to 64 characters. The request is not repeated if the user's latest change had this key."""
     subject: builtins.str
     """In place of `password_hash`, for an operator or an auditor: the subject at the provider for staff."""
+    operator_password: builtins.str
+    """At the console: the password of the operator who acts, unless that operator logs in at a provider."""
     @property
     def accounts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___UserAccount]:
         """Each is opened by a transaction, as soon as its bank is available."""
@@ -461,9 +466,10 @@ class AddUserRequest(google.protobuf.message.Message):
         idempotency_key: builtins.str = ...,
         merchant: Global___Merchant | None = ...,
         subject: builtins.str = ...,
+        operator_password: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["limits", b"limits", "merchant", b"merchant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "actor", b"actor", "idempotency_key", b"idempotency_key", "limits", b"limits", "merchant", b"merchant", "name", b"name", "password_hash", b"password_hash", "reason", b"reason", "role", b"role", "subject", b"subject"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "actor", b"actor", "idempotency_key", b"idempotency_key", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "role", b"role", "subject", b"subject"]) -> None: ...
 
 Global___AddUserRequest: typing_extensions.TypeAlias = AddUserRequest
 
@@ -503,6 +509,8 @@ class ChangeUserRequest(google.protobuf.message.Message):
     MERCHANT_FIELD_NUMBER: builtins.int
     REMOVE_MERCHANT_FIELD_NUMBER: builtins.int
     SUBJECT_FIELD_NUMBER: builtins.int
+    OPERATOR_PASSWORD_FIELD_NUMBER: builtins.int
+    KEEP_MANDATES_FIELD_NUMBER: builtins.int
     name: builtins.str
     role: interbank.v1.access_pb2.Role.ValueType
     password_hash: builtins.str
@@ -520,6 +528,10 @@ class ChangeUserRequest(google.protobuf.message.Message):
     """Binds an operator or an auditor to this subject at the provider for staff, and ends the password.
     An empty one undoes that, after which the user needs a new password.
     """
+    operator_password: builtins.str
+    """As in AddUserRequest. It is not needed to disable a user, to end sessions or to remove a merchant."""
+    keep_mandates: builtins.bool
+    """With `password_hash`: leave the mandates that the user has granted in force."""
     @property
     def limits(self) -> Global___UserLimits:
         """The limits to set. An absent one stays as it is, unless it is removed below."""
@@ -550,9 +562,11 @@ class ChangeUserRequest(google.protobuf.message.Message):
         merchant: Global___Merchant | None = ...,
         remove_merchant: builtins.bool = ...,
         subject: builtins.str | None = ...,
+        operator_password: builtins.str = ...,
+        keep_mandates: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "password_hash", b"password_hash", "role", b"role", "subject", b"subject"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "accounts", b"accounts", "actor", b"actor", "end_sessions", b"end_sessions", "idempotency_key", b"idempotency_key", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "name", b"name", "password_hash", b"password_hash", "reason", b"reason", "remove_merchant", b"remove_merchant", "remove_per_day_limit", b"remove_per_day_limit", "remove_per_payment_limit", b"remove_per_payment_limit", "role", b"role", "subject", b"subject"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "accounts", b"accounts", "actor", b"actor", "end_sessions", b"end_sessions", "idempotency_key", b"idempotency_key", "is_disabled", b"is_disabled", "keep_mandates", b"keep_mandates", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "remove_merchant", b"remove_merchant", "remove_per_day_limit", b"remove_per_day_limit", "remove_per_payment_limit", b"remove_per_payment_limit", "role", b"role", "subject", b"subject"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_is_disabled", b"_is_disabled"]) -> typing.Literal["is_disabled"] | None: ...
     @typing.overload
@@ -569,17 +583,174 @@ class ChangeUserResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     USER_FIELD_NUMBER: builtins.int
+    REVOKED_MANDATES_FIELD_NUMBER: builtins.int
     @property
     def user(self) -> Global___User: ...
+    @property
+    def revoked_mandates(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.checkout_pb2.Mandate]:
+        """The mandates that this call has revoked."""
+
     def __init__(
         self,
         *,
         user: Global___User | None = ...,
+        revoked_mandates: collections.abc.Iterable[interbank.v1.checkout_pb2.Mandate] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["user", b"user"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["revoked_mandates", b"revoked_mandates", "user", b"user"]) -> None: ...
 
 Global___ChangeUserResponse: typing_extensions.TypeAlias = ChangeUserResponse
+
+@typing.final
+class SecureUserRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    ACTOR_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    actor: builtins.str
+    """As in AddUserRequest."""
+    reason: builtins.str
+    idempotency_key: builtins.str
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        actor: builtins.str = ...,
+        reason: builtins.str = ...,
+        idempotency_key: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "idempotency_key", b"idempotency_key", "name", b"name", "reason", b"reason"]) -> None: ...
+
+Global___SecureUserRequest: typing_extensions.TypeAlias = SecureUserRequest
+
+@typing.final
+class SecureUserResponse(google.protobuf.message.Message):
+    """What this call has revoked. A repeated call does not report again what an earlier one revoked."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    USER_FIELD_NUMBER: builtins.int
+    ENDED_SESSIONS_FIELD_NUMBER: builtins.int
+    ENDED_API_KEY_IDS_FIELD_NUMBER: builtins.int
+    REVOKED_MANDATES_FIELD_NUMBER: builtins.int
+    CANCELLED_REQUESTS_FIELD_NUMBER: builtins.int
+    OPEN_AUTHORIZATIONS_FIELD_NUMBER: builtins.int
+    ended_sessions: builtins.int
+    cancelled_requests: builtins.int
+    @property
+    def user(self) -> Global___User: ...
+    @property
+    def ended_api_key_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def revoked_mandates(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.checkout_pb2.Mandate]: ...
+    @property
+    def open_authorizations(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.payment_pb2.Payment]:
+        """The authorizations that still reserve the user's money. Their payees can capture them until an
+        operator voids them.
+        """
+
+    def __init__(
+        self,
+        *,
+        user: Global___User | None = ...,
+        ended_sessions: builtins.int = ...,
+        ended_api_key_ids: collections.abc.Iterable[builtins.str] | None = ...,
+        revoked_mandates: collections.abc.Iterable[interbank.v1.checkout_pb2.Mandate] | None = ...,
+        cancelled_requests: builtins.int = ...,
+        open_authorizations: collections.abc.Iterable[interbank.v1.payment_pb2.Payment] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["user", b"user"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["cancelled_requests", b"cancelled_requests", "ended_api_key_ids", b"ended_api_key_ids", "ended_sessions", b"ended_sessions", "open_authorizations", b"open_authorizations", "revoked_mandates", b"revoked_mandates", "user", b"user"]) -> None: ...
+
+Global___SecureUserResponse: typing_extensions.TypeAlias = SecureUserResponse
+
+@typing.final
+class ListUserMandatesRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    USER_FIELD_NUMBER: builtins.int
+    PAGE_SIZE_FIELD_NUMBER: builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    user: builtins.str
+    page_size: builtins.int
+    """As in ListMandatesRequest."""
+    page_token: builtins.str
+    def __init__(
+        self,
+        *,
+        user: builtins.str = ...,
+        page_size: builtins.int = ...,
+        page_token: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["page_size", b"page_size", "page_token", b"page_token", "user", b"user"]) -> None: ...
+
+Global___ListUserMandatesRequest: typing_extensions.TypeAlias = ListUserMandatesRequest
+
+@typing.final
+class ListUserMandatesResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MANDATES_FIELD_NUMBER: builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    next_page_token: builtins.str
+    """Empty on the last page."""
+    @property
+    def mandates(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.checkout_pb2.Mandate]: ...
+    def __init__(
+        self,
+        *,
+        mandates: collections.abc.Iterable[interbank.v1.checkout_pb2.Mandate] | None = ...,
+        next_page_token: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["mandates", b"mandates", "next_page_token", b"next_page_token"]) -> None: ...
+
+Global___ListUserMandatesResponse: typing_extensions.TypeAlias = ListUserMandatesResponse
+
+@typing.final
+class RevokeUserMandateRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    USER_FIELD_NUMBER: builtins.int
+    MANDATE_ID_FIELD_NUMBER: builtins.int
+    ACTOR_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    user: builtins.str
+    """The mandate's payer or merchant."""
+    mandate_id: builtins.str
+    actor: builtins.str
+    """As in AddUserRequest."""
+    reason: builtins.str
+    def __init__(
+        self,
+        *,
+        user: builtins.str = ...,
+        mandate_id: builtins.str = ...,
+        actor: builtins.str = ...,
+        reason: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "mandate_id", b"mandate_id", "reason", b"reason", "user", b"user"]) -> None: ...
+
+Global___RevokeUserMandateRequest: typing_extensions.TypeAlias = RevokeUserMandateRequest
+
+@typing.final
+class RevokeUserMandateResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MANDATE_FIELD_NUMBER: builtins.int
+    @property
+    def mandate(self) -> interbank.v1.checkout_pb2.Mandate: ...
+    def __init__(
+        self,
+        *,
+        mandate: interbank.v1.checkout_pb2.Mandate | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["mandate", b"mandate"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["mandate", b"mandate"]) -> None: ...
+
+Global___RevokeUserMandateResponse: typing_extensions.TypeAlias = RevokeUserMandateResponse
 
 @typing.final
 class ListUsersRequest(google.protobuf.message.Message):

@@ -28,6 +28,10 @@ if _version_not_supported:
 class AdminServiceStub(object):
     """Served by the gateway. When a call returns, its change is durable, is in the hash chain and in the
     audit log with its actor, and is in force on all replicas. Every call is safe to repeat.
+
+    At the console, a change that can create access needs fresh authentication, and otherwise fails with
+    PERMISSION_DENIED: `operator_password`, or a login at the provider within the last five minutes.
+    While there is a provider for staff, the console gives no operator or auditor a login with a password.
     """
 
     def __init__(self, channel):
@@ -56,6 +60,21 @@ class AdminServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_admin__pb2.ChangeUserRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_admin__pb2.ChangeUserResponse.FromString,
                 _registered_method=True)
+        self.SecureUser = channel.unary_unary(
+                '/interbank.v1.AdminService/SecureUser',
+                request_serializer=interbank_dot_v1_dot_admin__pb2.SecureUserRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_admin__pb2.SecureUserResponse.FromString,
+                _registered_method=True)
+        self.ListUserMandates = channel.unary_unary(
+                '/interbank.v1.AdminService/ListUserMandates',
+                request_serializer=interbank_dot_v1_dot_admin__pb2.ListUserMandatesRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_admin__pb2.ListUserMandatesResponse.FromString,
+                _registered_method=True)
+        self.RevokeUserMandate = channel.unary_unary(
+                '/interbank.v1.AdminService/RevokeUserMandate',
+                request_serializer=interbank_dot_v1_dot_admin__pb2.RevokeUserMandateRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_admin__pb2.RevokeUserMandateResponse.FromString,
+                _registered_method=True)
         self.ListUsers = channel.unary_unary(
                 '/interbank.v1.AdminService/ListUsers',
                 request_serializer=interbank_dot_v1_dot_admin__pb2.ListUsersRequest.SerializeToString,
@@ -71,6 +90,10 @@ class AdminServiceStub(object):
 class AdminServiceServicer(object):
     """Served by the gateway. When a call returns, its change is durable, is in the hash chain and in the
     audit log with its actor, and is in force on all replicas. Every call is safe to repeat.
+
+    At the console, a change that can create access needs fresh authentication, and otherwise fails with
+    PERMISSION_DENIED: `operator_password`, or a login at the provider within the last five minutes.
+    While there is a provider for staff, the console gives no operator or auditor a login with a password.
     """
 
     def ApplyUsers(self, request, context):
@@ -97,7 +120,32 @@ class AdminServiceServicer(object):
 
     def ChangeUser(self, request, context):
         """Sets the fields that are present. A change of the password, the role or the status ends the
-        user's sessions, and suspends the user's webhook endpoints.
+        user's sessions, and suspends the user's webhook endpoints. A new password also revokes the
+        mandates that the user has granted, unless `keep_mandates` is set.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SecureUser(self, request, context):
+        """Revokes everything that a thief of a user's credentials may have left behind. It first removes the
+        password, or disables a user who logs in at a provider, and ends the sessions, API keys and webhook
+        endpoints. It then revokes the mandates that the user has granted, and cancels the user's open
+        payment requests. After an error, repeat the call to complete it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListUserMandates(self, request, context):
+        """Returns a page of the mandates that a user has granted or received, newest first.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RevokeUserMandate(self, request, context):
+        """Revokes a mandate that a user has granted or received, with the effect of RevokeMandate.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -141,6 +189,21 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     request_deserializer=interbank_dot_v1_dot_admin__pb2.ChangeUserRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_admin__pb2.ChangeUserResponse.SerializeToString,
             ),
+            'SecureUser': grpc.unary_unary_rpc_method_handler(
+                    servicer.SecureUser,
+                    request_deserializer=interbank_dot_v1_dot_admin__pb2.SecureUserRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_admin__pb2.SecureUserResponse.SerializeToString,
+            ),
+            'ListUserMandates': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListUserMandates,
+                    request_deserializer=interbank_dot_v1_dot_admin__pb2.ListUserMandatesRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_admin__pb2.ListUserMandatesResponse.SerializeToString,
+            ),
+            'RevokeUserMandate': grpc.unary_unary_rpc_method_handler(
+                    servicer.RevokeUserMandate,
+                    request_deserializer=interbank_dot_v1_dot_admin__pb2.RevokeUserMandateRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_admin__pb2.RevokeUserMandateResponse.SerializeToString,
+            ),
             'ListUsers': grpc.unary_unary_rpc_method_handler(
                     servicer.ListUsers,
                     request_deserializer=interbank_dot_v1_dot_admin__pb2.ListUsersRequest.FromString,
@@ -162,6 +225,10 @@ def add_AdminServiceServicer_to_server(servicer, server):
 class AdminService(object):
     """Served by the gateway. When a call returns, its change is durable, is in the hash chain and in the
     audit log with its actor, and is in force on all replicas. Every call is safe to repeat.
+
+    At the console, a change that can create access needs fresh authentication, and otherwise fails with
+    PERMISSION_DENIED: `operator_password`, or a login at the provider within the last five minutes.
+    While there is a provider for staff, the console gives no operator or auditor a login with a password.
     """
 
     @staticmethod
@@ -262,6 +329,87 @@ class AdminService(object):
             '/interbank.v1.AdminService/ChangeUser',
             interbank_dot_v1_dot_admin__pb2.ChangeUserRequest.SerializeToString,
             interbank_dot_v1_dot_admin__pb2.ChangeUserResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SecureUser(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.AdminService/SecureUser',
+            interbank_dot_v1_dot_admin__pb2.SecureUserRequest.SerializeToString,
+            interbank_dot_v1_dot_admin__pb2.SecureUserResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListUserMandates(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.AdminService/ListUserMandates',
+            interbank_dot_v1_dot_admin__pb2.ListUserMandatesRequest.SerializeToString,
+            interbank_dot_v1_dot_admin__pb2.ListUserMandatesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RevokeUserMandate(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.AdminService/RevokeUserMandate',
+            interbank_dot_v1_dot_admin__pb2.RevokeUserMandateRequest.SerializeToString,
+            interbank_dot_v1_dot_admin__pb2.RevokeUserMandateResponse.FromString,
             options,
             channel_credentials,
             insecure,

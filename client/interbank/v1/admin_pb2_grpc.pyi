@@ -89,6 +89,54 @@ _AdminServiceChangeUserType = typing_extensions.TypeVar(
     ],
 )
 
+_AdminServiceSecureUserType = typing_extensions.TypeVar(
+    '_AdminServiceSecureUserType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.SecureUserRequest,
+        interbank.v1.admin_pb2.SecureUserResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.SecureUserRequest,
+        interbank.v1.admin_pb2.SecureUserResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.SecureUserRequest,
+        interbank.v1.admin_pb2.SecureUserResponse,
+    ],
+)
+
+_AdminServiceListUserMandatesType = typing_extensions.TypeVar(
+    '_AdminServiceListUserMandatesType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.ListUserMandatesRequest,
+        interbank.v1.admin_pb2.ListUserMandatesResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.ListUserMandatesRequest,
+        interbank.v1.admin_pb2.ListUserMandatesResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.ListUserMandatesRequest,
+        interbank.v1.admin_pb2.ListUserMandatesResponse,
+    ],
+)
+
+_AdminServiceRevokeUserMandateType = typing_extensions.TypeVar(
+    '_AdminServiceRevokeUserMandateType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.RevokeUserMandateRequest,
+        interbank.v1.admin_pb2.RevokeUserMandateResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.RevokeUserMandateRequest,
+        interbank.v1.admin_pb2.RevokeUserMandateResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.RevokeUserMandateRequest,
+        interbank.v1.admin_pb2.RevokeUserMandateResponse,
+    ],
+)
+
 _AdminServiceListUsersType = typing_extensions.TypeVar(
     '_AdminServiceListUsersType',
     grpc.UnaryUnaryMultiCallable[
@@ -121,9 +169,13 @@ _AdminServiceMatchUsersType = typing_extensions.TypeVar(
     ],
 )
 
-class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminServiceApplyBanksType, _AdminServiceAddUserType, _AdminServiceChangeUserType, _AdminServiceListUsersType, _AdminServiceMatchUsersType]):
+class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminServiceApplyBanksType, _AdminServiceAddUserType, _AdminServiceChangeUserType, _AdminServiceSecureUserType, _AdminServiceListUserMandatesType, _AdminServiceRevokeUserMandateType, _AdminServiceListUsersType, _AdminServiceMatchUsersType]):
     """Served by the gateway. When a call returns, its change is durable, is in the hash chain and in the
     audit log with its actor, and is in force on all replicas. Every call is safe to repeat.
+
+    At the console, a change that can create access needs fresh authentication, and otherwise fails with
+    PERMISSION_DENIED: `operator_password`, or a login at the provider within the last five minutes.
+    While there is a provider for staff, the console gives no operator or auditor a login with a password.
     """
 
     @typing.overload
@@ -143,6 +195,18 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.admin_pb2.ChangeUserRequest,
             interbank.v1.admin_pb2.ChangeUserResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.admin_pb2.SecureUserRequest,
+            interbank.v1.admin_pb2.SecureUserResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.admin_pb2.ListUserMandatesRequest,
+            interbank.v1.admin_pb2.ListUserMandatesResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.admin_pb2.RevokeUserMandateRequest,
+            interbank.v1.admin_pb2.RevokeUserMandateResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.admin_pb2.ListUsersRequest,
@@ -173,6 +237,18 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
             interbank.v1.admin_pb2.ChangeUserResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.admin_pb2.SecureUserRequest,
+            interbank.v1.admin_pb2.SecureUserResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.admin_pb2.ListUserMandatesRequest,
+            interbank.v1.admin_pb2.ListUserMandatesResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.admin_pb2.RevokeUserMandateRequest,
+            interbank.v1.admin_pb2.RevokeUserMandateResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.admin_pb2.ListUsersRequest,
             interbank.v1.admin_pb2.ListUsersResponse,
         ],
@@ -195,8 +271,22 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
 
     ChangeUser: _AdminServiceChangeUserType
     """Sets the fields that are present. A change of the password, the role or the status ends the
-    user's sessions, and suspends the user's webhook endpoints.
+    user's sessions, and suspends the user's webhook endpoints. A new password also revokes the
+    mandates that the user has granted, unless `keep_mandates` is set.
     """
+
+    SecureUser: _AdminServiceSecureUserType
+    """Revokes everything that a thief of a user's credentials may have left behind. It first removes the
+    password, or disables a user who logs in at a provider, and ends the sessions, API keys and webhook
+    endpoints. It then revokes the mandates that the user has granted, and cancels the user's open
+    payment requests. After an error, repeat the call to complete it.
+    """
+
+    ListUserMandates: _AdminServiceListUserMandatesType
+    """Returns a page of the mandates that a user has granted or received, newest first."""
+
+    RevokeUserMandate: _AdminServiceRevokeUserMandateType
+    """Revokes a mandate that a user has granted or received, with the effect of RevokeMandate."""
 
     ListUsers: _AdminServiceListUsersType
     """Returns a page of users, ordered by name."""
@@ -224,6 +314,18 @@ AdminServiceAsyncStub: typing_extensions.TypeAlias = AdminServiceStub[
         interbank.v1.admin_pb2.ChangeUserResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.SecureUserRequest,
+        interbank.v1.admin_pb2.SecureUserResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.ListUserMandatesRequest,
+        interbank.v1.admin_pb2.ListUserMandatesResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.RevokeUserMandateRequest,
+        interbank.v1.admin_pb2.RevokeUserMandateResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.admin_pb2.ListUsersRequest,
         interbank.v1.admin_pb2.ListUsersResponse,
     ],
@@ -236,6 +338,10 @@ AdminServiceAsyncStub: typing_extensions.TypeAlias = AdminServiceStub[
 class AdminServiceServicer(metaclass=abc.ABCMeta):
     """Served by the gateway. When a call returns, its change is durable, is in the hash chain and in the
     audit log with its actor, and is in force on all replicas. Every call is safe to repeat.
+
+    At the console, a change that can create access needs fresh authentication, and otherwise fails with
+    PERMISSION_DENIED: `operator_password`, or a login at the provider within the last five minutes.
+    While there is a provider for staff, the console gives no operator or auditor a login with a password.
     """
 
     @abc.abstractmethod
@@ -271,8 +377,37 @@ class AdminServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.admin_pb2.ChangeUserResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.ChangeUserResponse]]:
         """Sets the fields that are present. A change of the password, the role or the status ends the
-        user's sessions, and suspends the user's webhook endpoints.
+        user's sessions, and suspends the user's webhook endpoints. A new password also revokes the
+        mandates that the user has granted, unless `keep_mandates` is set.
         """
+
+    @abc.abstractmethod
+    def SecureUser(
+        self,
+        request: interbank.v1.admin_pb2.SecureUserRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.admin_pb2.SecureUserResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.SecureUserResponse]]:
+        """Revokes everything that a thief of a user's credentials may have left behind. It first removes the
+        password, or disables a user who logs in at a provider, and ends the sessions, API keys and webhook
+        endpoints. It then revokes the mandates that the user has granted, and cancels the user's open
+        payment requests. After an error, repeat the call to complete it.
+        """
+
+    @abc.abstractmethod
+    def ListUserMandates(
+        self,
+        request: interbank.v1.admin_pb2.ListUserMandatesRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.admin_pb2.ListUserMandatesResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.ListUserMandatesResponse]]:
+        """Returns a page of the mandates that a user has granted or received, newest first."""
+
+    @abc.abstractmethod
+    def RevokeUserMandate(
+        self,
+        request: interbank.v1.admin_pb2.RevokeUserMandateRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.admin_pb2.RevokeUserMandateResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.RevokeUserMandateResponse]]:
+        """Revokes a mandate that a user has granted or received, with the effect of RevokeMandate."""
 
     @abc.abstractmethod
     def ListUsers(

@@ -409,7 +409,7 @@ class Mandate(google.protobuf.message.Message):
     """That of the request."""
     request_id: builtins.str
     revoked_by: builtins.str
-    """The user who revoked it. Empty if a recovery could not tell."""
+    """The user who revoked it, or "@operator". Empty if a recovery could not tell."""
     merchant_name: builtins.str
     """The remaining fields change over time. An event does not set them.
 
@@ -736,8 +736,13 @@ class GetOwnCheckoutResponse(google.protobuf.message.Message):
     CHECKOUT_FIELD_NUMBER: builtins.int
     IS_FOR_ANOTHER_PAYER_FIELD_NUMBER: builtins.int
     PAYMENT_FIELD_NUMBER: builtins.int
+    NEEDS_FRESH_AUTHENTICATION_FIELD_NUMBER: builtins.int
     is_for_another_payer: builtins.bool
     """Whether the request names a payer who is not the caller."""
+    needs_fresh_authentication: builtins.bool
+    """Whether the request asks for a mandate that this session can grant only with the password, or after
+    another login.
+    """
     @property
     def checkout(self) -> Global___Checkout: ...
     @property
@@ -752,9 +757,10 @@ class GetOwnCheckoutResponse(google.protobuf.message.Message):
         checkout: Global___Checkout | None = ...,
         is_for_another_payer: builtins.bool = ...,
         payment: interbank.v1.payment_pb2.Payment | None = ...,
+        needs_fresh_authentication: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["checkout", b"checkout", "payment", b"payment"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["checkout", b"checkout", "is_for_another_payer", b"is_for_another_payer", "payment", b"payment"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["checkout", b"checkout", "is_for_another_payer", b"is_for_another_payer", "needs_fresh_authentication", b"needs_fresh_authentication", "payment", b"payment"]) -> None: ...
 
 Global___GetOwnCheckoutResponse: typing_extensions.TypeAlias = GetOwnCheckoutResponse
 
@@ -767,6 +773,7 @@ class ApproveRequest(google.protobuf.message.Message):
     PAYER_ACCOUNT_FIELD_NUMBER: builtins.int
     GRANTS_MANDATE_FIELD_NUMBER: builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
+    PASSWORD_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     """The idempotency key of this approval, as in PayRequest."""
     link: builtins.str
@@ -779,6 +786,11 @@ class ApproveRequest(google.protobuf.message.Message):
     """
     idempotency_key: builtins.str
     """As in PayRequest."""
+    password: builtins.str
+    """The caller's password, which granting a mandate needs unless the login is at most five minutes old.
+    At the console, a login with a password counts only for its LoginRequest.payment_link. A user who
+    logs in at a provider always needs a recent login. A retry of a known approval needs neither.
+    """
     def __init__(
         self,
         *,
@@ -787,8 +799,9 @@ class ApproveRequest(google.protobuf.message.Message):
         payer_account: builtins.str = ...,
         grants_mandate: builtins.bool = ...,
         idempotency_key: builtins.str = ...,
+        password: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["grants_mandate", b"grants_mandate", "idempotency_key", b"idempotency_key", "link", b"link", "payer_account", b"payer_account", "payment_id", b"payment_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["grants_mandate", b"grants_mandate", "idempotency_key", b"idempotency_key", "link", b"link", "password", b"password", "payer_account", b"payer_account", "payment_id", b"payment_id"]) -> None: ...
 
 Global___ApproveRequest: typing_extensions.TypeAlias = ApproveRequest
 
@@ -932,24 +945,28 @@ Global___GetMandateResponse: typing_extensions.TypeAlias = GetMandateResponse
 
 @typing.final
 class ListMandatesRequest(google.protobuf.message.Message):
-    """The fields are those of ListPaymentsRequest."""
+    """The first three fields are those of ListPaymentsRequest."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     PAGE_SIZE_FIELD_NUMBER: builtins.int
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
     USER_FIELD_NUMBER: builtins.int
+    GRANTED_ONLY_FIELD_NUMBER: builtins.int
     page_size: builtins.int
     page_token: builtins.str
     user: builtins.str
+    granted_only: builtins.bool
+    """Only the mandates that the user has granted, and not those received as a merchant."""
     def __init__(
         self,
         *,
         page_size: builtins.int = ...,
         page_token: builtins.str = ...,
         user: builtins.str = ...,
+        granted_only: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["page_size", b"page_size", "page_token", b"page_token", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["granted_only", b"granted_only", "page_size", b"page_size", "page_token", b"page_token", "user", b"user"]) -> None: ...
 
 Global___ListMandatesRequest: typing_extensions.TypeAlias = ListMandatesRequest
 

@@ -142,7 +142,8 @@ class CheckoutServiceServicer(object):
     def Approve(self, request, context):
         """Pays a request from an account of the caller, and grants any mandate that it asks for, in one
         transaction. At most one approval of a request ever commits. A declined one leaves it open.
-        If the request names another payer, the call fails with PERMISSION_DENIED.
+        If the request names another payer, the call fails with PERMISSION_DENIED. So does a new approval
+        that grants a mandate without fresh authentication (see ApproveRequest.password).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -334,7 +334,8 @@ class CheckoutServiceStub(typing.Generic[_CheckoutServiceCreatePaymentRequestTyp
     Approve: _CheckoutServiceApproveType
     """Pays a request from an account of the caller, and grants any mandate that it asks for, in one
     transaction. At most one approval of a request ever commits. A declined one leaves it open.
-    If the request names another payer, the call fails with PERMISSION_DENIED.
+    If the request names another payer, the call fails with PERMISSION_DENIED. So does a new approval
+    that grants a mandate without fresh authentication (see ApproveRequest.password).
     """
 
     Charge: _CheckoutServiceChargeType
@@ -461,7 +462,8 @@ class CheckoutServiceServicer(metaclass=abc.ABCMeta):
     ) -> typing.Union[interbank.v1.checkout_pb2.ApproveResponse, collections.abc.Awaitable[interbank.v1.checkout_pb2.ApproveResponse]]:
         """Pays a request from an account of the caller, and grants any mandate that it asks for, in one
         transaction. At most one approval of a request ever commits. A declined one leaves it open.
-        If the request names another payer, the call fails with PERMISSION_DENIED.
+        If the request names another payer, the call fails with PERMISSION_DENIED. So does a new approval
+        that grants a mandate without fresh authentication (see ApproveRequest.password).
         """
 
     @abc.abstractmethod

@@ -413,12 +413,15 @@ class LoginRequest(google.protobuf.message.Message):
     PASSWORD_FIELD_NUMBER: builtins.int
     NEW_PASSWORD_FIELD_NUMBER: builtins.int
     SCOPE_FIELD_NUMBER: builtins.int
+    PAYMENT_LINK_FIELD_NUMBER: builtins.int
     user: builtins.str
     """Sensitive because people sometimes type their password here."""
     password: builtins.str
     new_password: builtins.str
     """Empty to keep the password. If no response arrives, either password may be valid: try both."""
     scope: Global___SessionScope.ValueType
+    payment_link: builtins.str
+    """The link of the payment request for whose approval the user logs in, if any (ApproveRequest.password)."""
     def __init__(
         self,
         *,
@@ -426,8 +429,9 @@ class LoginRequest(google.protobuf.message.Message):
         password: builtins.str = ...,
         new_password: builtins.str = ...,
         scope: Global___SessionScope.ValueType = ...,
+        payment_link: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["new_password", b"new_password", "password", b"password", "scope", b"scope", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["new_password", b"new_password", "password", b"password", "payment_link", b"payment_link", "scope", b"scope", "user", b"user"]) -> None: ...
 
 Global___LoginRequest: typing_extensions.TypeAlias = LoginRequest
 

@@ -47,6 +47,7 @@ class Grant(google.protobuf.message.Message):
     CLIENTS_FIELD_NUMBER: builtins.int
     REVOCATIONS_DIGEST_FIELD_NUMBER: builtins.int
     API_KEYS_FIELD_NUMBER: builtins.int
+    SECURED_AT_US_FIELD_NUMBER: builtins.int
     credential_digest: builtins.str
     """Changes with the user's role, password and status, and never returns to an earlier value."""
     credential_version: builtins.int
@@ -54,6 +55,10 @@ class Grant(google.protobuf.message.Message):
     revocations_digest: builtins.str
     """Of an endpoint from release 1.0.0, whose client is unknown: a digest of all revocations of
     clients, so that any further one ends the grant.
+    """
+    secured_at_us: builtins.int
+    """When an operator had last secured the user at the endpoint's creation, in microseconds since 1970,
+    or 0. Once the user is secured again, confirming the endpoint fails with FAILED_PRECONDITION.
     """
     @property
     def clients(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
@@ -73,8 +78,9 @@ class Grant(google.protobuf.message.Message):
         clients: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
         revocations_digest: builtins.str = ...,
         api_keys: collections.abc.Iterable[builtins.str] | None = ...,
+        secured_at_us: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["api_keys", b"api_keys", "clients", b"clients", "credential_digest", b"credential_digest", "credential_version", b"credential_version", "revocations_digest", b"revocations_digest"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["api_keys", b"api_keys", "clients", b"clients", "credential_digest", b"credential_digest", "credential_version", b"credential_version", "revocations_digest", b"revocations_digest", "secured_at_us", b"secured_at_us"]) -> None: ...
 
 Global___Grant: typing_extensions.TypeAlias = Grant
 

@@ -60,7 +60,7 @@ LOGINS_IN_FLIGHT_MAX = 64
 SESSIONS_PER_USER_MAX = 1000
 """One more login ends the user's oldest session."""
 RECENT_LOGIN_S = 300
-"""For this long, a login at a provider takes the place of a password that is typed again."""
+"""For this long, a login can take the place of a password that is typed again (`authenticate_afresh`)."""
 _NICE_INCREMENT = 5
 """Leaves the hashing thread a quarter of a saturated core, on which a login takes 0.1 s."""
 _IMITATED_HASHES = 100
@@ -120,6 +120,8 @@ class SessionManager:
         """By user and token id, oldest first."""
         self._deadlines: dict[str, float] = {}
         """The monotonic expiry of each durable session, so that setting the clock back extends no session."""
+        self._login_purposes: dict[str, object] = {}
+        """By token id. They are not stored, so after a restart or a failover the user logs in again."""
         registry.on_changed.append(self._use_changes)
         self.api_keys = ApiKeyVerifier(registry, tokens, query, clock, monotonic)
         # Looked up at each call, because both are replaced later.
@@ -225,27 +227,61 @@ class SessionManager:
         user = self._users.get(name)
         return user.identity.provider if user and user.identity else ""
 
-    def confirm_recent_login(self, principal: Principal) -> User:
-        """Return the user of a session that is at most `RECENT_LOGIN_S` old. Raises `PermissionDenied`."""
-        if (
-            self._deadlines.get(principal.token_id, -math.inf) - LIFETIME_S_MAX + RECENT_LOGIN_S
-            < self._monotonic()
-        ):
-            raise PermissionDenied(
-                f"this needs a login within the last {RECENT_LOGIN_S // 60} minutes: log in again, and repeat it"
-            )
-        return self._users[principal.user]
+    def require_current(self, caller: Caller) -> None:
+        """Raise `Unauthenticated` if the caller's session or API key has ended since the call began.
 
-    async def confirm_password(self, name: str, password: str, caller: Caller, host: str) -> User:
-        """Return a logged-in user who has typed the password again, under the limits of `log_in`.
-
-        A wrong one raises `PermissionDenied`, because `Unauthenticated` would say that the session has ended.
+        Call it just before a change that outlasts the session, with nothing that suspends in between.
         """
-        try:
-            user, _ = await self._check_password(name, password, caller, host, "")
-        except Unauthenticated:
-            raise PermissionDenied("the password is wrong", [("password", "is wrong")]) from None
-        return user
+        if caller.principal:
+            self.authenticate(caller.token, caller.binding)
+
+    async def authenticate_afresh(self, caller: Caller, password: str, host: str, purpose: object = None) -> User:
+        """Require more than a session, before a change that outlasts it, and return the user as verified.
+
+        The user types the password again, under the limits of `log_in`, unless `is_login_fresh` holds for the
+        ``purpose``. Raises `PermissionDenied`, because `Unauthenticated` would say that the session has ended.
+        """
+        assert caller.principal is not None
+        name = caller.principal.user
+        if password and not self.provider_of(name):
+            try:
+                user, _ = await self._check_password(name, password, caller, host, "")
+            except Unauthenticated:
+                raise PermissionDenied("the password is wrong", [("password", "is wrong")]) from None
+            return user
+        if not self.is_login_fresh(caller, purpose):
+            if self.provider_of(name):
+                minutes = RECENT_LOGIN_S // 60
+                raise PermissionDenied(
+                    f"this needs a login within the last {minutes} minutes: log in again, and repeat it"
+                )
+            raise PermissionDenied("this needs your password again", [("password", "is required")])
+        return self._users[name]
+
+    def is_login_fresh(self, caller: Caller, purpose: object = None) -> bool:
+        """Return whether the caller's login counts as fresh authentication. It must be recent.
+
+        A login at a provider then always counts, and one with a password only for a change that has a ``purpose``.
+        The console's cookie works without a certificate, so there the login must have had that same purpose.
+        """
+        assert caller.principal is not None
+        name, token_id = caller.principal.user, caller.principal.token_id
+        session = self._sessions.get(name, {}).get(token_id)
+        if (
+            session is None
+            or session.expires_at - session.created_at - self.remaining_s(token_id) > RECENT_LOGIN_S
+        ):
+            return False
+        if self.provider_of(name):
+            return True
+        if purpose is None:
+            return False
+        return not caller.identity.is_console or self._login_purposes.get(token_id) == purpose
+
+    def note_purpose(self, login: LoginResult, purpose: object) -> None:
+        """Remember the change for which a user has just logged in."""
+        if login.token_id in self._deadlines:
+            self._login_purposes[login.token_id] = purpose
 
     async def _check_password(
         self,
@@ -400,6 +436,7 @@ class SessionManager:
         for session in ended:
             del self._sessions[session.user][session.token_id]
             self._deadlines.pop(session.token_id, None)
+            self._login_purposes.pop(session.token_id, None)
         for session in created:
             self._sessions.setdefault(session.user, {})[session.token_id] = session
         token_ids = [session.token_id for session in ended]

@@ -1,5 +1,6 @@
 """The operator's service for the registry (`nodes.core.registry`). Each change is one query of the engine."""
 
+import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -10,8 +11,10 @@ from msgspec.structs import replace
 
 from interbank.names import fold_user, is_user_name
 from interbank.v1 import admin_pb2 as pb
-from interbank.v1 import admin_pb2_grpc
+from interbank.v1 import admin_pb2_grpc, checkout_pb2
 from nodes.core import registry as rules
+from nodes.core.api_keys import KeyStatus
+from nodes.core.models import BY_OPERATOR
 from nodes.core.providers import STAFF
 from nodes.core.registry import (
     Bank,
@@ -28,10 +31,13 @@ from nodes.gateway.access import Access
 from nodes.gateway.admin_codec import USERS_PAGE, check_field
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.batch import GatewayState
+from nodes.gateway.checkout_codec import parse_mandate_id
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry import secret_note, start_note
-from nodes.gateway.services.transactions import actor_of
-from nodes.rpc.context import Context, current_caller
+from nodes.gateway.services.checkout import find_grant, list_mandates
+from nodes.gateway.services.revocations import Revoker
+from nodes.gateway.services.transactions import Submitter, actor_of
+from nodes.rpc.context import Caller, Context, current_caller, peer_host
 from nodes.rpc.errors import Aborted, FailedPrecondition, NotFound, invalid_fields
 from nodes.storage.interface import GatewayChanges
 from nodes.storage.registry import USERS_NOTE, RegistryReader, RegistryWrites
@@ -42,13 +48,18 @@ _APPLY = "cluster apply"
 """The reason that an apply records."""
 _LAST_NAME = "~"
 """Follows every user name."""
+_PROTECTIVE_FIELDS = frozenset({"name", "actor", "reason", "idempotency_key", "end_sessions", "remove_merchant"})
+"""A `ChangeUserRequest` that has only these, or also disables the user, gives nobody any access."""
 
 
 class AdminService(admin_pb2_grpc.AdminServiceServicer):
     """Implements admin.proto."""
 
-    def __init__(self, engine: PaymentEngine, audit: PaymentAuditLog, access: Access) -> None:
+    def __init__(
+        self, engine: PaymentEngine, audit: PaymentAuditLog, access: Access, submitter: Submitter
+    ) -> None:
         self._engine = engine
+        self._revoker = Revoker(engine, submitter)
         self._audit = audit
         self._access = access
         self._registry = access.registry
@@ -207,6 +218,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         declared = DeclaredUser(name, role, password_hash, limits=limits, merchant=merchant)
         user = rules.new_user(declared, password_hash, why[0])
         user = replace(user, accounts=self._parse_accounts(request.accounts, why[0]))
+        await self._authenticate_afresh(caller, request.operator_password, context)
         await self._require_openable(name, user.accounts)
         has_account = await self._has_account(name)
 
@@ -220,6 +232,8 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
                 raise RegistryError(f"{name} is the name of an earlier user, who has an account: choose another")
             else:
                 new = rules.check_user(await self._bind(user, subject, state)) if subject else user
+                self._require_staff_provider(None, new)
+                self._access.sessions.require_current(caller)
                 keyed = replace(new, idempotency_key=request.idempotency_key)
                 [known] = await self._registry.commit_users(
                     state, caller, why, [(None, keyed)], {} if subject else {name: password_hash}
@@ -228,6 +242,18 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             return (await self._describe(state, [known]))[0]
 
         return pb.AddUserResponse(user=await self._query(add))
+
+    async def _authenticate_afresh(self, caller: Caller, password: str, context: Context) -> None:
+        """Check a person at the console. The operator's certificate has no session that could be stolen."""
+        if caller.principal:
+            await self._access.sessions.authenticate_afresh(caller, password, peer_host(context))
+
+    def _require_staff_provider(self, old: User | None, new: User) -> None:
+        if STAFF in self._registry.providers and rules.bypasses_staff_provider(old, new):
+            raise RegistryError(
+                f"operators and auditors log in at the provider for staff, which {new.name} would bypass with a"
+                f" password: use `cluster user {'set' if old else 'add'} {new.name}` with --role and --subject"
+            )
 
     async def _bind(self, user: User, subject: str, state: GatewayState) -> User:
         """Return the user with a subject at the provider for staff in place of a password, or with none."""
@@ -284,11 +310,12 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         if request.HasField("password_hash"):
             password_hashes[name] = codec.parse_password_hash(request.password_hash)
             fields["password_digest"] = rules.digest_password(request.password_hash)
+        if not _is_protective(request):
+            await self._authenticate_afresh(caller, request.operator_password, context)
         await self._require_openable(name, accounts)
 
         async def change(state: GatewayState) -> User:
-            if (old := (await state.store.registry.load_users([name])).get(name)) is None:
-                raise NotFound(f"there is no user {name}: `cluster user ls` lists them")
+            old = await _load_user(name, state)
             if request.idempotency_key and old.idempotency_key == request.idempotency_key:
                 return old
             new = await self._bind(old, subject, state) if request.HasField("subject") else old
@@ -303,6 +330,9 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             new = rules.set_disabled(new, request.is_disabled) if request.HasField("is_disabled") else new
             if new == old and not password_hashes:
                 return old
+            if caller.principal:  # the operator's certificate is the way back in when the provider fails
+                self._require_staff_provider(old, new)
+            self._access.sessions.require_current(caller)
             new = replace(new, idempotency_key=request.idempotency_key)
             [new] = await self._registry.commit_users(state, caller, why, [(old, new)], password_hashes)
             if accounts:
@@ -313,8 +343,54 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         if request.end_sessions:
             self._audit.record(caller, "end_sessions", about_user=name, actor=why[0], reason=why[1])
             await self._access.sessions.end_sessions(name)
+        is_reset = password_hashes and not request.keep_mandates
+        revoked = await self._revoker.revoke_granted_mandates(name, why) if is_reset else []
         [described] = await self._query(partial(self._describe, users=[user]))
-        return pb.ChangeUserResponse(user=described)
+        return pb.ChangeUserResponse(user=described, revoked_mandates=revoked)
+
+    async def SecureUser(self, request: pb.SecureUserRequest, context: Context) -> pb.SecureUserResponse:
+        """End the user's credentials, and then what was created with them."""
+        caller, why, name = current_caller(), _parse_why(request), codec.parse_name(request.name)
+        self._registry.require_open()
+        response = pb.SecureUserResponse()
+
+        async def lock_out(state: GatewayState) -> User:
+            old, now_us = await _load_user(name, state), time.time_ns() // 1000
+            if request.idempotency_key and old.idempotency_key == request.idempotency_key:
+                return old
+            response.ended_sessions = len(self._access.sessions.list_sessions(name))
+            response.ended_api_key_ids.extend(
+                key.id for key in old.api_keys if old.status_of(key, now_us) is KeyStatus.ACTIVE
+            )
+            new = replace(rules.secure(old, now_us), idempotency_key=request.idempotency_key)
+            return (await self._registry.commit_users(state, caller, why, [(old, new)], {}))[0]
+
+        user = await self._query(lock_out)
+        response.revoked_mandates.extend(await self._revoker.revoke_granted_mandates(name, why))
+        response.cancelled_requests, authorizations = await self._revoker.cancel_requests(name, why)
+        response.open_authorizations.extend(authorizations)
+        [described] = await self._query(partial(self._describe, users=[user]))
+        response.user.CopyFrom(described)
+        return response
+
+    async def ListUserMandates(
+        self, request: pb.ListUserMandatesRequest, context: Context
+    ) -> pb.ListUserMandatesResponse:
+        """Return a page of any user's mandates."""
+        name = codec.parse_name(request.user)
+        query = checkout_pb2.ListMandatesRequest(page_size=request.page_size, page_token=request.page_token)
+        await self._query(partial(_load_user, name))
+        page = await self._query(partial(list_mandates, query, name, BY_OPERATOR))
+        return pb.ListUserMandatesResponse(mandates=page.mandates, next_page_token=page.next_page_token)
+
+    async def RevokeUserMandate(
+        self, request: pb.RevokeUserMandateRequest, context: Context
+    ) -> pb.RevokeUserMandateResponse:
+        """Revoke a mandate of any user."""
+        why = codec.parse_actor(actor_of(current_caller(), request.actor)), codec.parse_reason(request.reason)
+        mandate, name = parse_mandate_id(request.mandate_id), codec.parse_name(request.user)
+        granted = await self._query(partial(find_grant, mandate, name))
+        return pb.RevokeUserMandateResponse(mandate=await self._revoker.revoke_mandate(granted, why))
 
     async def ListUsers(self, request: pb.ListUsersRequest, context: Context) -> pb.ListUsersResponse:
         """Return a page of users, without anything that derives from their passwords."""
@@ -376,7 +452,18 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         ]
 
 
-def _parse_why(request: pb.AddUserRequest | pb.ChangeUserRequest) -> tuple[str, str]:
+async def _load_user(name: str, state: GatewayState) -> User:
+    if (user := (await state.store.registry.load_users([name])).get(name)) is None:
+        raise NotFound(f"there is no user {name}: `cluster user ls` lists them")
+    return user
+
+
+def _is_protective(request: pb.ChangeUserRequest) -> bool:
+    others = {field.name for field, _ in request.ListFields()} - _PROTECTIVE_FIELDS
+    return not others or (others == {"is_disabled"} and request.is_disabled)
+
+
+def _parse_why(request: pb.AddUserRequest | pb.ChangeUserRequest | pb.SecureUserRequest) -> tuple[str, str]:
     """Return the actor and the reason, and validate the idempotency key."""
     if not codec.is_key(request.idempotency_key):
         raise invalid_fields(("idempotency_key", codec.KEY_RULE))

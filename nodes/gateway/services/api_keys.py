@@ -43,10 +43,7 @@ class ApiKeyService(api_key_pb2_grpc.ApiKeyServiceServicer, api_key_pb2_grpc.Api
         """Verify the password or a recent login, and store the hash of a new key."""
         caller, name = current_caller(), current_principal().user
         _validate(request)
-        if self._sessions.provider_of(name):
-            verified = self._sessions.confirm_recent_login(current_principal())
-        else:
-            verified = await self._sessions.confirm_password(name, request.password, caller, peer_host(context))
+        verified = await self._sessions.authenticate_afresh(caller, request.password, peer_host(context))
         secret = new_api_key(name)
 
         async def create(state: GatewayState) -> pb.ApiKey:

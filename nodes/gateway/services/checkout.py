@@ -16,7 +16,7 @@ from interbank.names import split_account
 from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import checkout_pb2_grpc
 from nodes.core import mandates
-from nodes.core.coordinator import Decided, IdempotencyConflict, Superseded
+from nodes.core.coordinator import IdempotencyConflict
 from nodes.core.models import Decision, IdempotencyKey, Kind, Transaction
 from nodes.core.payment_requests import approval_of, cancellation_of, is_approval_of, request_expiry_of
 from nodes.core.registry import Merchant, User
@@ -45,7 +45,7 @@ from nodes.gateway.services.lookup import not_found, parse_request_id
 from nodes.gateway.services.subject import resolve_subject
 from nodes.gateway.services.transactions import Submitter, annotated
 from nodes.gateway.services.views import describe_payment, describe_requests, find_endings
-from nodes.rpc.context import Context, current_principal
+from nodes.rpc.context import Context, current_caller, current_principal, peer_host
 from nodes.rpc.errors import RETRY_AFTER_S, PermissionDenied, Unavailable, invalid_fields
 from nodes.storage.interface import GatewayStore
 
@@ -82,6 +82,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         created = codec.parse_request(request, user, self._access.currency, self._time_zone, now_us)
         self._require_current_database()
         created = await self._engine.query(partial(self._admit_request, created))
+        self._access.sessions.require_current(current_caller())
         answer = await self._submitter.submit(created)
         if answer.replayed or not created.expires_at_us:
             message = await self._read_request(created.key)
@@ -128,7 +129,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
             self._require_current_database()
             created, now_us = (await self._engine.query(partial(_find_request, key))).transaction, _now_us()
             order = request_expiry_of if now_us >= created.expires_at_us else cancellation_of
-            await self._end(order(created, now_us))
+            await self._submitter.end(order(created, now_us))
             message = await self._read_request(key)
         if message.status == _OPEN:  # The deadline passed while the cancellation waited.
             raise Unavailable("the request is expiring; retry", retry_after_s=RETRY_AFTER_S)
@@ -180,9 +181,11 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         self, request: pb.GetOwnCheckoutRequest, context: Context
     ) -> pb.GetOwnCheckoutResponse:
         """Return what a link is for, and what the user has done with it."""
-        return await self._engine.query(
-            partial(self._view, codec.parse_link(request.link), current_principal().user)
-        )
+        link = codec.parse_link(request.link)
+        view = await self._engine.query(partial(self._view, link, current_principal().user))
+        if view.checkout.HasField("mandate"):
+            view.needs_fresh_authentication = not self._access.sessions.is_login_fresh(current_caller(), link)
+        return view
 
     async def _view(self, link: tuple[bytes, bytes], user: str, state: GatewayState) -> pb.GetOwnCheckoutResponse:
         request = await _find_linked(link, state)
@@ -232,6 +235,11 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
             raise invalid_fields(
                 ("grants_mandate", problem if asked.mandate_terms else "must be false for this request")
             )
+        caller, sessions = current_caller(), self._access.sessions
+        # A retry gets its outcome however old the login is by now.
+        if asked.mandate_terms and not await self._engine.query(partial(_is_known, key=(payment_id, user))):
+            await sessions.authenticate_afresh(caller, request.password, peer_host(context), link)
+        sessions.require_current(caller)
         approval = annotated(approval_of(asked, payment_id, account, _now_us()), {}, request.idempotency_key)
         answer = await self._submitter.submit(approval)
         return pb.ApproveResponse(payment=payment_to_proto(answer.decision, user), replayed=answer.replayed)
@@ -248,7 +256,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
             raise invalid_fields(*error.violations) from error
 
         async def find(state: GatewayState) -> Transaction:
-            found = (await _find_grant(mandate, user, state)).transaction
+            found = (await find_grant(mandate, user, state)).transaction
             if found.payee != user:
                 raise PermissionDenied("only the merchant of a mandate may charge it")
             if not await _is_known(state, (payment_id, user)):
@@ -274,29 +282,15 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
 
     async def ListMandates(self, request: pb.ListMandatesRequest, context: Context) -> pb.ListMandatesResponse:
         """Return a page of the user's mandates, newest first."""
-        user, size = resolve_subject(self._audit, request.user), page_size(request)
-
-        async def read(state: GatewayState) -> pb.ListMandatesResponse:
-            before = await parse_page_token(state.store, request.page_token, user)
-            found = await state.store.mandates_of(user, before, size + 1)
-            return pb.ListMandatesResponse(
-                mandates=await _describe_mandates(state.store, found[:size], user),
-                next_page_token=format_page_token(found[size - 1]) if found[size:] else "",
-            )
-
-        return await self._engine.query(read)
+        user = resolve_subject(self._audit, request.user)
+        return await self._engine.query(partial(list_mandates, request, user, user))
 
     async def RevokeMandate(self, request: pb.RevokeMandateRequest, context: Context) -> pb.RevokeMandateResponse:
         """Revoke a mandate unless that has been done, and return it."""
         mandate, user = codec.parse_mandate_id(request.mandate_id), current_principal().user
-        granted = await self._engine.query(partial(_find_grant, mandate, user))
-        await self._end(mandates.revocation_of(granted.transaction, user, _now_us()))
+        granted = await self._engine.query(partial(find_grant, mandate, user))
+        await self._submitter.end(mandates.revocation_of(granted.transaction, user, _now_us()))
         return pb.RevokeMandateResponse(mandate=await self._engine.query(partial(_read_mandate, mandate, user)))
-
-    async def _end(self, ending: Transaction) -> None:
-        """Return once ``ending``, or something that came first, is durable."""
-        if not isinstance(answer := await self._submitter.order(ending), Decided | Superseded):
-            raise rejection_error(answer)
 
     # -- checks -----------------------------------------------------------------
 
@@ -345,7 +339,7 @@ async def _find_linked(link: tuple[bytes, bytes], state: GatewayState) -> Transa
     raise not_found(state, "link", codec.unknown_link().message)
 
 
-async def _find_grant(mandate: IdempotencyKey, user: str, state: GatewayState) -> Decision:
+async def find_grant(mandate: IdempotencyKey, user: str, state: GatewayState) -> Decision:
     """Return the decision that granted a mandate of which ``user`` is a party. Raises `RpcError`."""
     found = (await state.store.load_decisions([mandate])).get(mandate)
     is_grant = found and found.is_committed and found.transaction.request_key and found.transaction.mandate_terms
@@ -354,12 +348,24 @@ async def _find_grant(mandate: IdempotencyKey, user: str, state: GatewayState) -
     return found
 
 
+async def list_mandates(
+    request: pb.ListMandatesRequest, user: str, viewer: str, state: GatewayState
+) -> pb.ListMandatesResponse:
+    """Return a page of the mandates of ``user`` as ``viewer`` sees them, who may be `BY_OPERATOR`."""
+    size, before = page_size(request), await parse_page_token(state.store, request.page_token, user)
+    found = await state.store.mandates_of(user, before, size + 1, granted_only=request.granted_only)
+    return pb.ListMandatesResponse(
+        mandates=await describe_mandates(state.store, found[:size], viewer),
+        next_page_token=format_page_token(found[size - 1]) if found[size:] else "",
+    )
+
+
 async def _read_mandate(mandate: IdempotencyKey, user: str, state: GatewayState) -> pb.Mandate:
-    [message] = await _describe_mandates(state.store, [await _find_grant(mandate, user, state)], user)
+    [message] = await describe_mandates(state.store, [await find_grant(mandate, user, state)], user)
     return message
 
 
-async def _describe_mandates(store: GatewayStore, granted: Sequence[Decision], user: str) -> list[pb.Mandate]:
+async def describe_mandates(store: GatewayStore, granted: Sequence[Decision], user: str) -> list[pb.Mandate]:
     """Encode mandates in their present state."""
     now_us, grants = _now_us(), [each.transaction for each in granted]
     endings = await find_endings(store, [mandates.end_key(grant.key) for grant in grants])

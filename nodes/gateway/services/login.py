@@ -6,6 +6,7 @@ from nodes.common.failpoints import failpoint
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.auth.session_scope import parse_session_scope
 from nodes.gateway.auth.sessions import LoginResult, SessionManager
+from nodes.gateway.checkout_codec import parse_link
 from nodes.gateway.codec import (
     timestamp_to_proto,
 )
@@ -27,6 +28,7 @@ class LoginMethods:
     async def Login(self, request: pb.LoginRequest, context: Context) -> pb.LoginResponse:
         """Start a session, and change the password if the request has a new one."""
         caller, host = current_caller(), peer_host(context)
+        link = parse_link(request.payment_link) if request.payment_link else None
         result = await self._sessions.log_in(
             request.user,
             request.password,
@@ -35,6 +37,8 @@ class LoginMethods:
             host=host,
             scope=parse_session_scope(request.scope),
         )
+        if link:
+            self._sessions.note_purpose(result, link)
         action = "change-password" if request.new_password else "login"
         self._audit.record(caller, action, user=result.user, session=result.token_id, host=host)
         failpoint("gateway.login.before-response")

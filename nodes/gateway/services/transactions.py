@@ -4,7 +4,7 @@ import time
 from collections.abc import Mapping
 
 from nodes.core.consent import fingerprint
-from nodes.core.coordinator import Answer, Decided
+from nodes.core.coordinator import Answer, Decided, Superseded
 from nodes.core.models import BY_OPERATOR, Consent, Transaction
 from nodes.core.validation import ValidationError, annotate
 from nodes.gateway.audit_log import PaymentAuditLog
@@ -45,6 +45,12 @@ class Submitter:
         if not isinstance(answer, Decided):
             raise rejection_error(answer)
         return answer
+
+    async def end(self, ending: Transaction) -> bool:
+        """Order the end of a request or a mandate. Return False if something else has ended it first."""
+        if not isinstance(answer := await self.order(ending), Decided | Superseded):
+            raise rejection_error(answer)
+        return isinstance(answer, Decided) and answer.decision.is_committed
 
     async def order(self, transaction: Transaction, accepted_at_us: int = 0) -> Answer:
         """Like `submit`, but return any answer. ``accepted_at_us`` is the time of the consent, by default now."""

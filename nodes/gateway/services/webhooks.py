@@ -20,6 +20,7 @@ from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry import Registry
 from nodes.rpc.context import Context, current_caller, current_principal, peer_host
+from nodes.rpc.errors import FailedPrecondition
 from nodes.rpc.interceptors.base import current_call
 from nodes.telemetry.audit_log import AuditLog
 
@@ -49,7 +50,14 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         self._sessions.authenticate(caller.token, caller.binding)  # so that the credentials are the session's
         response = pb.AuthorizeEndpointChangeResponse(grant=request.grant)
         grant = response.grant
+        if user and request.change == "create":
+            grant.secured_at_us = user.secured_at_us
         if request.confirm:
+            if user and grant.secured_at_us < user.secured_at_us:
+                raise FailedPrecondition(
+                    "an operator has secured your account since this endpoint was created, so a thief may have set"
+                    " its URL or may know its secret: delete it, and create a new one if you still need it"
+                )
             grant.ClearField("revocations_digest")
             if user and self._end_reason(user, grant):
                 # Its clients stay, so that only the revocations up to now are forgiven.
@@ -86,7 +94,11 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
     def _end_reason(self, user: User | None, grant: pb.Grant) -> str | None:
         if user is None:
             return "the user is disabled, removed or no longer a customer"
-        if grant.credential_digest != user.credential_digest or grant.credential_version < user.credential_version:
+        if (
+            grant.credential_digest != user.credential_digest
+            or grant.credential_version < user.credential_version
+            or grant.secured_at_us < user.secured_at_us
+        ):
             return "the user's password, role or status has changed"
         if ended := set(grant.api_keys) - _active_api_keys(user):
             return f"the API key {min(ended)} was revoked or has expired"

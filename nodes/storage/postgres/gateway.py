@@ -80,13 +80,17 @@ WHERE sequence = ANY (ARRAY(
     ORDER BY expires_at_us, sequence LIMIT $3
 )) ORDER BY expires_at_us, sequence
 """
+_DUE_KEYS = """
+SELECT payment_id, payer FROM open_authorization WHERE (payment_id, payer) > ($1, $2)
+ORDER BY payment_id, payer LIMIT $3
+"""
 _MANDATES = f"""
 WHERE sequence = ANY (ARRAY(
     (SELECT sequence FROM decision WHERE payer >= $1 AND (payer, sequence) < ($1, $2)
      AND mandate_terms IS NOT NULL AND outcome <> 3 AND {IS_NOT_REQUEST}
      ORDER BY payer DESC, sequence DESC LIMIT $3)
     UNION ALL
-    (SELECT sequence FROM decision WHERE payee >= $1 AND (payee, sequence) < ($1, $2)
+    (SELECT sequence FROM decision WHERE payee >= $4 AND (payee, sequence) < ($4, $2)
      AND mandate_terms IS NOT NULL AND outcome <> 3 AND {IS_NOT_REQUEST}
      ORDER BY payee DESC, sequence DESC LIMIT $3)
 )) ORDER BY sequence DESC LIMIT $3
@@ -211,8 +215,18 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
     async def due_decisions(self, now_us: int, banks: Collection[str], limit: int) -> list[Decision]:
         return await DECISION.select(self._connection, _DUE, now_us, array(banks), limit)
 
-    async def mandates_of(self, user: str, before: int, limit: int) -> list[Decision]:
-        return [] if "\0" in user else await DECISION.select(self._connection, _MANDATES, user, before, limit)
+    async def due_keys(self, after: IdempotencyKey, limit: int) -> list[IdempotencyKey]:
+        rows = await self._connection.execute(_DUE_KEYS, *after, limit)
+        return [(payment_id, initiator) for payment_id, initiator in rows]
+
+    async def mandates_of(
+        self, user: str, before: int, limit: int, *, granted_only: bool = False
+    ) -> list[Decision]:
+        if "\0" in user:
+            return []
+        return await DECISION.select(
+            self._connection, _MANDATES, user, before, limit, "" if granted_only else user
+        )
 
     async def totals(self) -> Totals:
         return gateway_rows.totals_from_rows(await self._connection.execute(gateway_rows.READ_TOTALS))

@@ -73,13 +73,17 @@ WHERE sequence IN (
     ORDER BY expires_at_us, sequence LIMIT ?3
 ) ORDER BY expires_at_us, sequence
 """
+_DUE_KEYS = """
+SELECT payment_id, payer FROM open_authorization WHERE (payment_id, payer) > (?, ?)
+ORDER BY payment_id, payer LIMIT ?
+"""
 _MANDATES = f"""
 WHERE sequence IN (
     SELECT * FROM (
         SELECT sequence FROM decision WHERE payer = ?1 AND sequence < ?2
         AND mandate_terms IS NOT NULL AND outcome = 2 AND {IS_NOT_REQUEST} ORDER BY sequence DESC LIMIT ?3
     ) UNION ALL SELECT * FROM (
-        SELECT sequence FROM decision WHERE payee = ?1 AND sequence < ?2
+        SELECT sequence FROM decision WHERE payee = ?4 AND sequence < ?2
         AND mandate_terms IS NOT NULL AND outcome = 2 AND {IS_NOT_REQUEST} ORDER BY sequence DESC LIMIT ?3
     )
 ) ORDER BY sequence DESC LIMIT ?3
@@ -230,8 +234,13 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
     async def due_decisions(self, now_us: int, banks: Collection[str], limit: int) -> list[Decision]:
         return DECISION.select(self._connection, _DUE, now_us, json.encode(list(banks)).decode(), limit)
 
-    async def mandates_of(self, user: str, before: int, limit: int) -> list[Decision]:
-        return DECISION.select(self._connection, _MANDATES, user, before, limit)
+    async def due_keys(self, after: IdempotencyKey, limit: int) -> list[IdempotencyKey]:
+        return list(self._execute(_DUE_KEYS, (*after, limit)))
+
+    async def mandates_of(
+        self, user: str, before: int, limit: int, *, granted_only: bool = False
+    ) -> list[Decision]:
+        return DECISION.select(self._connection, _MANDATES, user, before, limit, "" if granted_only else user)
 
     async def totals(self) -> Totals:
         return gateway_rows.totals_from_rows(self._execute(gateway_rows.READ_TOTALS))

@@ -9,6 +9,7 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 
 from interbank.names import payment_id_from_key
+from interbank.v1 import admin_pb2
 from interbank.v1 import checkout_pb2 as pb
 from nodes.core.mandates import charge_of, revocation_of, termination_of
 from nodes.core.models import Transaction
@@ -43,6 +44,11 @@ def random_transaction(rng: random.Random) -> Transaction:
     charge = charge_of(_GRANTED, payment_id, rng.randint(1, 120), now_us)
     [chosen] = rng.choices([grant, charge, termination], [10, 10, 1])
     return replace(chosen, payment_id=payment_id)
+
+
+def revoke_as_operator(rng: random.Random) -> Message:
+    """Return an operator's request to revoke a mandate of alice."""
+    return admin_pb2.RevokeUserMandateRequest(user="alice", mandate_id=_mandate_id(rng), actor="eve", reason="why")
 
 
 def _new_key(rng: random.Random) -> str:

@@ -388,6 +388,9 @@ class FuzzCluster:
         dialer: Any = SimpleNamespace(admit=self._admit)
         self._access = Access(self.gateway, Registry(_NullAuditLog()), dialer, issuer, "INR")
         self.sessions = self._access.sessions
+        # The tokens of the calls have no sessions (`_gateway_services`).
+        self.sessions.require_current = lambda _caller: None  # type: ignore[method-assign, assignment]
+        self.sessions.is_login_fresh = lambda *_: True  # type: ignore[method-assign, assignment]
         self.sessions._limiter = LoginLimiter(count().__next__)
         alice = complete(self.store.registry.load_users(["alice"]))["alice"]
         change, users = (
@@ -397,6 +400,8 @@ class FuzzCluster:
         complete(store_registry_change(self.store, state.chain, change, users))
         complete(self.store.commit(GatewayChanges(registry=RegistryWrites(opened=[("carol", "HDFC")]))))
         complete(self._access.put_into_force(state))
+        for user in ("alice", OPERATOR_USER):  # as a login would
+            complete(self.sessions.follow_user(user, state))
         self.banks = {name: LocalBank(name, self.gateway, issuer) for name in BANKS}
         for bank in self.banks.values():
             self.gateway.banks.add(bank)  # type: ignore[arg-type]
@@ -541,7 +546,7 @@ class FuzzCluster:
         accounts = AccountService(self.gateway, submitter)
         account_pb2_grpc.add_AccountServiceServicer_to_server(accounts, services)
         admin_pb2_grpc.add_AdminServiceServicer_to_server(
-            AdminService(self.gateway, audit_log, self._access), services
+            AdminService(self.gateway, audit_log, self._access, submitter), services
         )
         api_keys = ApiKeyService(self.gateway, self._access)
         api_key_pb2_grpc.add_ApiKeyServiceServicer_to_server(api_keys, services)

@@ -439,6 +439,9 @@ def all_targets() -> list[Target]:
         RpcTarget(
             "AdminService/ListUsers", CONSOLE, lambda _: admin_pb2.ListUsersRequest(prefix="a", page_size=1)
         ),
+        RpcTarget("AdminService/SecureUser", OPERATOR, lambda _: _SECURE_USER),
+        RpcTarget("AdminService/ListUserMandates", CONSOLE, lambda _: _LIST_USER_MANDATES),
+        RpcTarget("AdminService/RevokeUserMandate", OPERATOR, checkout.revoke_as_operator),
         RpcTarget("ApiKeyService/CreateApiKey", SHELL, lambda _: _CREATE_API_KEY),
         RpcTarget("ApiKeyService/ListApiKeys", SHELL, lambda _: api_key_pb2.ListApiKeysRequest()),
         RpcTarget("ApiKeyService/RevokeApiKey", SHELL, lambda _: api_key_pb2.RevokeApiKeyRequest(id=API_KEY.id)),
@@ -547,6 +550,8 @@ _CREATE_API_KEY = api_key_pb2.CreateApiKeyRequest(
     password="alice123", name="till", scopes=["SCOPE_PAY"], daily_limit_minor=5, expires_in={"seconds": 60}
 )
 _REVOKE_API_KEY = api_key_pb2.RevokeUserApiKeyRequest(user="alice", id=API_KEY.id, actor="dave", reason="why")
+_SECURE_USER = admin_pb2.SecureUserRequest(name="eve", actor="dave", reason="why", idempotency_key="1")
+_LIST_USER_MANDATES = admin_pb2.ListUserMandatesRequest(user="alice", page_size=1)
 _LOG_IN = payment_pb2.LoginRequest(user="alice", password="alice123")
 _HEAD = bank_pb2.ChainHead(number=1, last_sequence=1, hash=bytes(32))
 _SHELL_LINES = [

@@ -19,8 +19,14 @@ REQUESTS = {
     "AddUser": pb.AddUserRequest(name="mallory", role=Role.OPERATOR, password_hash=cached_hash("x"), **WHY),
     "ChangeUser": pb.ChangeUserRequest(name="eve", role=Role.OPERATOR, **WHY),
     "ListUsers": pb.ListUsersRequest(),
+    "SecureUser": pb.SecureUserRequest(name="bob", **WHY),
+    "ListUserMandates": pb.ListUserMandatesRequest(user="bob"),
+    "RevokeUserMandate": pb.RevokeUserMandateRequest(user="bob", **WHY),
 }
-ALLOWED = {("console", "dave"): {"AddUser", "ChangeUser", "ListUsers"}, ("console", "eve"): {"ListUsers"}}
+ALLOWED = {
+    ("console", "dave"): REQUESTS.keys() - {"ApplyUsers", "ApplyBanks"},
+    ("console", "eve"): {"ListUsers", "ListUserMandates"},
+}
 
 
 def list_users(target, **caller):
@@ -56,8 +62,9 @@ def test_the_user_of_a_token_is_the_actor_whatever_the_request_says(target, acto
     caller = {"files": target.operator}
     if actor == "dave":
         caller = {"files": console, "metadata": target.as_user("dave", console)}
+    added = {"role": Role.AUDITOR, "password_hash": cached_hash("x"), "operator_password": "dave123"}
     for rpc, request in (
-        ("AddUser", pb.AddUserRequest(name=name, role=Role.AUDITOR, password_hash=cached_hash("x"), **WHY)),
+        ("AddUser", pb.AddUserRequest(name=name, **added, **WHY)),
         ("ChangeUser", pb.ChangeUserRequest(name=name, is_disabled=True, **WHY)),
     ):
         assert target.call(f"AdminService/{rpc}", request, **caller).code is CODE.OK

@@ -18,6 +18,7 @@ from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.batch import begin_epoch
 from nodes.gateway.registry import Registry
 from nodes.gateway.services.admin import AdminService
+from nodes.gateway.services.transactions import Submitter
 from nodes.rpc.context import Caller, set_caller
 from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import TokenKeys
@@ -66,7 +67,8 @@ class Administered:
         with patch.multiple("nodes.gateway.access", SessionManager=manager, OidcLogins=logins):
             issuer = TokenIssuer(TokenKeys(KEY), "payments.local")
             self.access = Access(self.engine, self.registry, banks, issuer, "INR")
-        self.sessions, self.admin = self.access.sessions, AdminService(self.engine, self.audit, self.access)
+        self.sessions, self.submitter = self.access.sessions, Submitter(self.engine, self.audit, issuer)
+        self.admin = AdminService(self.engine, self.audit, self.access, self.submitter)
         self._started.append((self.access, asyncio.create_task(self.engine.run())))
         await self.engine.query(self.access.put_into_force)
         return self.sessions

@@ -583,6 +583,9 @@ async def test_an_authorization_is_due_from_its_deadline_until_a_committed_decis
     )
     await gateway.restart()
     assert await due() == [2, 7]
+    first_page = await gateway.store.due_keys((b"", ""), 2)
+    second_page = await gateway.store.due_keys(first_page[-1], 2)
+    assert sorted(first_page + second_page) == sorted(first[index].transaction.key for index in (1, 3, 6))
     await gateway.stop()
     with gateway.database.read_gateway() as records:
         assert not records.file_errors
@@ -607,6 +610,8 @@ async def test_an_open_request_and_an_untold_revocation_are_due_and_mandates_are
     pages = ("bob", 99, 9), ("bob", 99, 1), ("bob", 7, 9), ("alice", 99, 9), ("amy", 99, 9), ("dave", 99, 9)
     found = [sequences(await gateway.store.mandates_of(*page)) for page in pages]
     assert found == [[7, 4], [7], [4], [4], [], []]
+    granted_by = partial(gateway.store.mandates_of, before=99, limit=9, granted_only=True)
+    assert (sequences(await granted_by("alice")), sequences(await granted_by("bob"))) == ([4], [])
     await gateway.stop()
     with gateway.database.read_gateway() as records:
         assert not records.file_errors

@@ -7,10 +7,12 @@ from unittest.mock import Mock
 import pytest
 
 from interbank.names import Identity, PeerKind
+from interbank.v1 import admin_pb2
 from interbank.v1 import webhook_pb2 as pb
 from nodes.core.roles import Role
 from nodes.gateway.services.webhooks import WebhookService
 from nodes.rpc.context import forwarded_host, set_caller
+from nodes.rpc.errors import FailedPrecondition
 from nodes.rpc.interceptors.base import current_call
 from tests.unit.gateway.administered import entry, hash_cheaply
 from tests.unit.gateway.support import ALICE
@@ -33,10 +35,10 @@ class Grants:
         self.service = WebhookService(gateway.registry, Mock(), gateway.engine, Mock(), lambda: self.revoked)
         return self
 
-    async def change(self, grant=None, *, client=TILL, valid_from=100, confirm=True):
+    async def change(self, grant=None, *, client=TILL, valid_from=100, confirm=True, change=""):
         set_caller(ALICE._replace(identity=client))
         current_call.set(Mock(peer=Mock(valid_from=valid_from)))
-        request = pb.AuthorizeEndpointChangeRequest(grant=grant, confirm=confirm)
+        request = pb.AuthorizeEndpointChangeRequest(grant=grant, confirm=confirm, change=change)
         return (await self.service.AuthorizeEndpointChange(request, None)).grant
 
     async def check(self, grant):
@@ -127,3 +129,17 @@ async def test_a_grant_that_release_1_0_had_ended_stays_so_if_the_old_password_r
     administered.store._connection.execute("INSERT INTO credential_version VALUES ('alice', 'another', 1)")
     grants = await Grants(administered).start()
     assert not await grants.check(pb.Grant(credential_digest=digest, credential_version=1))
+
+
+async def test_an_endpoint_from_before_a_user_was_secured_can_never_be_confirmed(administered):
+    grants = await Grants(administered).start()
+    old = await grants.change(change="create")
+    await administered.call("SecureUser", admin_pb2.SecureUserRequest(name="alice", actor="eve", reason="theft"))
+    await administered.change("alice", password_hash=NEW_HASH)
+    await grants.start()
+    for grant in (old, None):  # an endpoint of release 1.0.0 has no grant
+        assert not await grants.check(grant)
+        with pytest.raises(FailedPrecondition, match="delete it, and create a new one"):
+            await grants.change(grant, change="enable")
+    new = await grants.change(change="create")
+    assert await grants.check(await grants.change(new, change="enable"))

@@ -1,0 +1,285 @@
+"""A stolen session creates nothing that lasts, and an operator can revoke whatever a thief has left behind."""
+
+import asyncio
+from datetime import UTC
+from uuid import uuid4
+
+import pytest
+
+from interbank.v1 import admin_pb2, bank_pb2, checkout_pb2, payment_pb2
+from nodes.core.models import Reason, Vote, VoteKind
+from nodes.core.roles import Role
+from nodes.gateway.auth.sessions import RECENT_LOGIN_S
+from nodes.gateway.banks.handshake import Challenge
+from nodes.gateway.services import revocations
+from nodes.gateway.services.checkout import CheckoutService
+from nodes.gateway.services.payments import PaymentService
+from nodes.rpc.context import set_caller
+from nodes.rpc.errors import FailedPrecondition, NotFound, PermissionDenied, Unauthenticated
+from nodes.wire.codec import votes_to_proto
+from tests.support.timing import Clock
+from tests.unit.gateway.administered import BANKS, caller, hash_cheaply
+from tests.unit.gateway.enrolling import CONSOLE, CONTEXT
+from tests.unit.gateway.services.conftest import FakeConnection
+from tests.unit.gateway.support import settle
+
+SHELL, NEW_HASH = caller(), hash_cheaply("new")
+WHY = {"actor": "eve", "reason": "theft"}
+TERMS = {"per_charge_minor": 5, "per_period_minor": 5, "period": checkout_pb2.PERIOD_DAY}
+
+
+class Switch:
+    """Has the merchants alice and bob, and the operator dave. HDFC votes yes when `vote` is called."""
+
+    def __init__(self, enrolling):
+        self.enrolling, self.gateway = enrolling, enrolling.administered
+
+    async def connect(self):
+        gateway, engine = self.gateway, self.gateway.engine
+        for bank in BANKS:
+            engine.banks.add(FakeConnection(bank))
+            engine.bank_connected(bank, bank_pb2.TransactResponse())
+            await engine.divergence.check(
+                gateway.state, bank, Challenge(None, None), bank_pb2.CompareHeadsResponse()
+            )
+        await settle(engine)
+        engine.coordinator.opening.clear()
+        parts = engine, gateway.audit, gateway.submitter
+        self.checkout = CheckoutService(*parts, gateway.access, time_zone=UTC, base_url="")
+        self.payments = PaymentService(gateway.sessions, *parts)
+
+    def as_token(self, token, client=CONSOLE):
+        return client._replace(principal=self.gateway.sessions.authenticate(token, client.binding), token=token)
+
+    async def log_in(self, user, client=SHELL, link=""):
+        set_caller(client)
+        request = payment_pb2.LoginRequest(user=user, password=f"{user}123", payment_link=link)
+        return self.as_token((await self.payments.Login(request, CONTEXT)).token, client)
+
+    async def call(self, session, method, **fields):
+        set_caller(session)
+        is_admin = hasattr(self.gateway.admin, method)
+        service, messages = (self.gateway.admin, admin_pb2) if is_admin else (self.checkout, checkout_pb2)
+        return await getattr(service, method)(getattr(messages, f"{method}Request")(**fields), CONTEXT)
+
+    async def ask(self, merchant="bob", **fields):
+        """Return the link of a new request, which by default is for a mandate."""
+        order = {"request_id": str(uuid4()), "payee_account": f"{merchant}@HDFC", "currency": "INR"}
+        fields = order | (fields or {"mandate": TERMS})
+        return (await self.call(await self.log_in(merchant), "CreatePaymentRequest", **fields)).payment_request.url
+
+    async def begin_approval(self, session, link, **fields):
+        """Return the task of an approval, once it has ended or is in flight."""
+        usual = {
+            "payment_id": str(uuid4()),
+            "payer_account": f"{session.principal.user}@HDFC",
+            "grants_mandate": True,
+        }
+        task = asyncio.create_task(self.call(session, "Approve", link=link, **usual | fields))
+        while not (task.done() or self.gateway.engine.coordinator.in_flight):
+            await settle(self.gateway.engine)
+        return task
+
+    def vote(self):
+        engine = self.gateway.engine
+        votes = [Vote(*key, engine.epoch, VoteKind.YES, Reason.NONE) for key in engine.coordinator.in_flight]
+        engine.bank_responded("HDFC", bank_pb2.TransactResponse(votes=votes_to_proto(votes)))
+
+    async def approve(self, session, link, **fields):
+        task = await self.begin_approval(session, link, **fields)
+        self.vote()
+        return (await task).payment
+
+    async def grant(self, payer="alice", merchant="bob"):
+        return (await self.approve(await self.log_in(payer), await self.ask(merchant))).mandate_id
+
+    async def secure(self, name="alice"):
+        return await self.gateway.call("SecureUser", admin_pb2.SecureUserRequest(name=name, **WHY))
+
+    async def active_mandates(self, user="alice"):
+        listed = await self.gateway.call("ListUserMandates", admin_pb2.ListUserMandatesRequest(user=user))
+        return {item.mandate_id for item in listed.mandates if item.status == checkout_pb2.MANDATE_STATUS_ACTIVE}
+
+
+@pytest.fixture
+async def switch(enrolling):
+    switch, merchant = Switch(enrolling), {"merchant": {"name": "Shop"}, "accounts": [{"bank": "HDFC"}]}
+    await enrolling.declare(staff=None)
+    await switch.gateway.change("alice", **merchant)
+    await switch.gateway.add("bob", **merchant)
+    await switch.connect()
+    return switch
+
+
+# -- mandates -------------------------------------------------------------------
+
+
+async def test_after_five_minutes_a_mandate_needs_the_password_but_a_retry_and_a_payment_do_not(switch):
+    alice, first, second = await switch.log_in("alice"), await switch.ask(), await switch.ask()
+    granted = await switch.approve(alice, first)
+    switch.gateway.clock.now_s += RECENT_LOGIN_S + 1
+    assert await switch.approve(alice, first, payment_id=granted.payment_id) == granted
+    for password, message in (("", "needs your password"), ("a guess", "password is wrong")):
+        with pytest.raises(PermissionDenied, match=message):
+            await switch.approve(alice, second, password=password)
+    assert await switch.active_mandates() == {granted.mandate_id}
+    assert (await switch.approve(alice, second, password="alice123")).mandate_id
+    paid = await switch.approve(alice, await switch.ask(amount_minor=5), grants_mandate=False)
+    assert paid.outcome == payment_pb2.OUTCOME_COMMITTED
+
+
+async def test_a_restart_does_not_make_a_login_recent_again(switch):
+    alice, link = await switch.log_in("alice"), await switch.ask()
+    switch.gateway.clock.now_s += RECENT_LOGIN_S + 1
+    await switch.gateway.start(monotonic=Clock())
+    await switch.connect()
+    with pytest.raises(PermissionDenied, match="needs your password"):
+        await switch.approve(alice, link)
+
+
+async def test_a_login_at_the_console_grants_only_the_mandate_for_which_it_was_made(switch):
+    wanted, of_accomplice = await switch.ask(), await switch.ask()
+    on_page = await switch.log_in("alice", CONSOLE, wanted)
+    for stolen in (await switch.log_in("alice", CONSOLE), on_page):
+        assert (await switch.call(stolen, "GetOwnCheckout", link=of_accomplice)).needs_fresh_authentication
+        with pytest.raises(PermissionDenied, match="needs your password"):
+            await switch.approve(stolen, of_accomplice)
+    assert (await switch.approve(on_page, wanted)).mandate_id
+
+
+async def test_an_operators_reset_revokes_the_granted_mandates_unless_it_keeps_them(switch):
+    granted, received = await switch.grant(), await switch.grant("bob", "alice")
+    await switch.gateway.change("alice", password_hash=NEW_HASH, keep_mandates=True)
+    assert await switch.active_mandates() == {granted, received}
+    await switch.gateway.change("alice", password_hash=NEW_HASH)
+    assert await switch.active_mandates() == {received}
+
+
+async def test_an_operator_revokes_one_mandate_of_the_named_user_without_a_password(switch):
+    mandate_id, dave = await switch.grant(), await switch.log_in("dave", CONSOLE)
+    with pytest.raises(NotFound):
+        await switch.call(dave, "RevokeUserMandate", user="dave", mandate_id=mandate_id, **WHY)
+    for _ in range(2):
+        revoked = await switch.call(dave, "RevokeUserMandate", user="alice", mandate_id=mandate_id, **WHY)
+        assert (revoked.mandate.revoked_by, await switch.active_mandates()) == ("@operator", set())
+
+
+# -- securing an account --------------------------------------------------------
+
+
+async def test_securing_revokes_everything_on_every_page_and_is_safe_to_repeat(switch, monkeypatch):
+    monkeypatch.setattr(revocations, "PAGE_SIZE", 2)
+    granted, received = {await switch.grant() for _ in range(3)}, await switch.grant("bob", "alice")
+    links, of_bob = [await switch.ask("alice") for _ in range(3)], await switch.ask()
+    alice, to_reserve = await switch.log_in("alice"), await switch.ask(amount_minor=5, is_manual_capture=True)
+    reserved = await switch.approve(alice, to_reserve, grants_mandate=False)
+    first, second = await switch.secure(), await switch.secure()
+    assert ({mandate.mandate_id for mandate in first.revoked_mandates}, first.cancelled_requests) == (granted, 3)
+    assert (list(second.revoked_mandates), second.cancelled_requests, second.user.sessions) == ([], 0, 0)
+    for report in (first, second):
+        assert [payment.payment_id for payment in report.open_authorizations] == [reserved.payment_id]
+    assert await switch.active_mandates() == {received}
+    statuses = [(await switch.call(SHELL, "GetCheckout", link=link)).checkout.status for link in (*links, of_bob)]
+    assert statuses == [checkout_pb2.PAYMENT_REQUEST_STATUS_CANCELLED] * 3 + [
+        checkout_pb2.PAYMENT_REQUEST_STATUS_OPEN
+    ]
+    await switch.enrolling.start()
+    with pytest.raises(Unauthenticated):
+        await switch.gateway.log_in("alice")
+
+
+async def test_securing_revokes_a_mandate_whose_approval_is_in_flight(switch):
+    approval = await switch.begin_approval(await switch.log_in("alice"), await switch.ask())
+    securing = asyncio.create_task(switch.secure())
+    for _ in range(20):
+        await settle(switch.gateway.engine)
+    switch.vote()
+    assert [mandate.mandate_id for mandate in (await securing).revoked_mandates] == [
+        (await approval).payment.mandate_id
+    ]
+
+
+async def test_a_call_that_was_authenticated_before_the_account_was_secured_creates_nothing(switch):
+    alice = await switch.log_in("alice")
+    link = await switch.ask(amount_minor=5, is_manual_capture=True)
+    await switch.secure()
+    with pytest.raises(Unauthenticated):
+        await switch.approve(alice, link, grants_mandate=False)
+    order = {"request_id": str(uuid4()), "payee_account": "alice@HDFC", "currency": "INR", "amount_minor": 1}
+    with pytest.raises(Unauthenticated):
+        await switch.call(alice, "CreatePaymentRequest", **order)
+
+
+async def test_a_user_who_logs_in_at_a_provider_is_disabled_until_an_operator_enables_them(switch):
+    await switch.enrolling.enrol("ICICI", carol="c-1")
+    assert (await switch.secure("carol")).user.is_disabled
+    with pytest.raises((Unauthenticated, PermissionDenied)):
+        await switch.enrolling.log_in("ICICI", "c-1")
+    await switch.gateway.change("carol", is_disabled=False)
+    assert await switch.enrolling.log_in("ICICI", "c-1")
+
+
+# -- operators ------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("method", "fields"),
+    [
+        ("AddUser", {"name": "mallory", "role": Role.OPERATOR, "password_hash": NEW_HASH}),
+        ("ChangeUser", {"name": "alice", "password_hash": NEW_HASH}),
+        ("ChangeUser", {"name": "dave", "password_hash": NEW_HASH}),
+        ("ChangeUser", {"name": "bob", "role": Role.OPERATOR, "remove_merchant": True, "is_disabled": True}),
+        ("ChangeUser", {"name": "dave", "subject": ""}),
+        ("ChangeUser", {"name": "alice", "is_disabled": False}),
+        ("ChangeUser", {"name": "alice", "remove_per_day_limit": True}),
+        ("ChangeUser", {"name": "alice", "merchant": {"name": "Shop", "origins": ["https://thief.example"]}}),
+        ("ChangeUser", {"name": "bob", "accounts": [{"bank": "ICICI"}]}),
+    ],
+)
+async def test_an_operators_new_session_changes_no_access_without_the_operators_password(switch, method, fields):
+    dave, before = await switch.log_in("dave", CONSOLE), await switch.gateway.users()
+    for password in ("", "alice123"):
+        with pytest.raises(PermissionDenied):
+            await switch.call(dave, method, operator_password=password, **fields, **WHY)
+    assert await switch.gateway.users() == before
+    await switch.call(dave, method, operator_password="dave123", **fields, **WHY)
+
+
+async def test_protective_changes_need_no_fresh_authentication(switch):
+    dave = await switch.log_in("dave", CONSOLE)
+    await switch.call(
+        dave, "ChangeUser", name="bob", is_disabled=True, end_sessions=True, remove_merchant=True, **WHY
+    )
+    await switch.call(dave, "SecureUser", name="alice", **WHY)
+
+
+@pytest.fixture
+async def staff(switch):
+    """Return a session of grace, an operator with a subject. dave still has a password, and is disabled."""
+    await switch.enrolling.declare()
+    await switch.gateway.add("grace", role=Role.OPERATOR, password_hash="", subject="g-1")
+    await switch.gateway.change("dave", is_disabled=True)
+    return switch.as_token(await switch.enrolling.log_in("staff", "g-1"))
+
+
+async def test_an_operator_at_a_provider_needs_a_recent_login(switch, staff):
+    await switch.call(staff, "ChangeUser", name="alice", password_hash=NEW_HASH, **WHY)
+    switch.gateway.clock.now_s += RECENT_LOGIN_S + 1
+    with pytest.raises(PermissionDenied, match="log in again"):
+        await switch.call(staff, "ChangeUser", name="bob", password_hash=NEW_HASH, operator_password="any", **WHY)
+
+
+async def test_under_a_provider_for_staff_only_the_certificate_gives_staff_a_password(switch, staff):
+    changes = [
+        {"name": "bob", "role": Role.AUDITOR, "remove_merchant": True},
+        {"name": "dave", "password_hash": NEW_HASH},
+        {"name": "dave", "is_disabled": False},
+        {"name": "grace", "subject": ""},
+    ]
+    with pytest.raises(FailedPrecondition, match="provider for staff"):
+        await switch.call(staff, "AddUser", name="mallory", role=Role.OPERATOR, password_hash=NEW_HASH, **WHY)
+    for change in changes:
+        with pytest.raises(FailedPrecondition, match="provider for staff"):
+            await switch.call(staff, "ChangeUser", **change, **WHY)
+    for change in changes:
+        await switch.gateway.change(**change)
