@@ -210,17 +210,94 @@ def user_enable(**options: Any) -> None:
 
 
 @user.command("passwd")
+@click.option("--keep-mandates", is_flag=True, help="Do not revoke the mandates that the user has granted.")
 @password_option
 @_change_options
-def user_passwd(*, password: str | None, **options: Any) -> None:
-    """Set a user's password, and end the user's sessions and API keys.
+def user_passwd(*, keep_mandates: bool, password: str | None, **options: Any) -> None:
+    """Set a user's password, end the user's sessions and API keys, and revoke the mandates that the user granted.
+
+    While the cluster is down, mandates cannot be revoked, so a cluster that has run before needs --keep-mandates.
 
     \b
     Examples:
       cluster user passwd alice
+      cluster user passwd alice --keep-mandates --reason "she forgot it"
     """
-    fields = {"password_hash": _hash_new_password(password, [options["name"]])}
-    _Change(**options).make("password changed", fields, fields)
+    from orchestrator.ops.users import has_served, is_running
+
+    change = _Change(**options)
+    if not keep_mandates and has_served(change.config) and not is_running(change.config):
+        raise CommandError(
+            f"the mandates of {change.name} cannot be revoked while the cluster is down: run `cluster up` first,"
+            " or add --keep-mandates"
+        )
+    in_file = {"password_hash": _hash_new_password(password, [change.name])}
+    change.make("password changed", {**in_file, "keep_mandates": keep_mandates}, in_file)
+
+
+@user.command("secure")
+@_name_argument
+@click.option("--reason", required=True, help="Why; recorded permanently.")
+@by_option
+@output_option
+@folder_option
+def user_secure(*, name: str, reason: str, actor: str, output: str, folder: ClusterFolder) -> None:
+    """Secure a compromised account: revoke everything that a thief may have left behind.
+
+    This removes the password, or disables a user who logs in at a provider. It ends the sessions, API keys and
+    webhook endpoints, revokes the mandates that the user has granted, and cancels the user's open payment
+    requests. It then lists the authorizations that are still open. The cluster must be running. If the command is
+    interrupted, repeat it.
+
+    \b
+    Examples:
+      cluster user secure alice --reason "ticket 977: phished"
+    """
+    from interbank import Mandate, PaymentView
+    from interbank.money import format_money
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.ops.users import describe_revoked, secure_user
+    from orchestrator.shell.rendering import json_fields
+
+    report = secure_user(load_config(folder.config), name, actor, reason)
+    authorizations = [PaymentView.from_proto(payment) for payment in report.open_authorizations]
+    lines = [
+        f"{name}: secured",
+        f"disabled the user, who logs in at {report.user.provider}"
+        if report.user.provider
+        else "removed the password",
+        f"sessions ended: {report.ended_sessions}",
+        f"API keys ended: {', '.join(report.ended_api_key_ids) or 0}",
+        "any webhook endpoints receive nothing more, and cannot be enabled again",
+        *([describe_revoked(mandate) for mandate in report.revoked_mandates] or ["mandates revoked: 0"]),
+        f"payment requests cancelled: {report.cancelled_requests}",
+    ]
+    next_steps = []
+    for authorization in authorizations:
+        next_steps.append(f"cluster payment void {authorization.payment_id} --of {name} --reason WHY")
+        amount = format_money(authorization.amount_minor, authorization.currency)
+        lines.append(
+            f"still open: an authorization of {amount} for {authorization.payee_account}; unless {name} recognizes"
+            f" it, run `{next_steps[-1]}`"
+        )
+    readmissions = [] if report.user.provider else [f"cluster user passwd {name}"]
+    readmissions += [f"cluster user enable {name}"] if report.user.is_disabled else []
+    when = "the login at the provider is safe again" if report.user.provider else "you have verified who is asking"
+    lines.append(f"once {when}, run {' and '.join(f'`{command}`' for command in readmissions)}")
+    print_result(
+        output,
+        "\n".join(lines),
+        user=name,
+        change="secured",
+        password_removed=not report.user.provider,
+        is_disabled=report.user.is_disabled,
+        ended_sessions=report.ended_sessions,
+        ended_api_key_ids=list(report.ended_api_key_ids),
+        revoked_mandates=[json_fields(Mandate.from_proto(mandate)) for mandate in report.revoked_mandates],
+        cancelled_requests=report.cancelled_requests,
+        open_authorizations=[*map(json_fields, authorizations)],
+        next_steps=next_steps + readmissions,
+    )
 
 
 @user.command("set")
@@ -322,6 +399,53 @@ def user_revoke_key(
     with connect_gateway(load_config(folder.config)) as gateway:
         key = gateway.revoke_api_key(name, key_id, actor, reason or "cluster user revoke-key")
     print_result(output, f"{name}: API key {key.id} revoked", user=name, api_key=api_key_to_json(key))
+
+
+@user.command("mandates")
+@_name_argument
+@output_option
+@folder_option
+def user_mandates(*, name: str, output: str, folder: ClusterFolder) -> None:
+    """List the mandates that a user has granted or received. The cluster must be running.
+
+    \b
+    Examples:
+      cluster user mandates alice
+    """
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.ops.admin_client import connect_gateway
+    from orchestrator.output.mandates import render_mandates
+    from orchestrator.shell.rendering import json_fields
+
+    with connect_gateway(load_config(folder.config)) as gateway:
+        mandates = list(gateway.list_mandates(name))
+    is_json = output == "json"
+    click.echo(
+        json.dumps({"mandates": [*map(json_fields, mandates)]})
+        if is_json
+        else "\n".join(render_mandates(mandates))
+    )
+
+
+@user.command("revoke-mandate")
+@_change_options
+@click.argument("mandate_id", metavar="ID")
+def user_revoke_mandate(
+    *, name: str, mandate_id: str, reason: str, actor: str, output: str, folder: ClusterFolder
+) -> None:
+    """Revoke a mandate that a user has granted or received. The cluster must be running.
+
+    \b
+    Examples:
+      cluster user revoke-mandate alice ID --reason "she does not know the merchant"
+    """
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.ops.admin_client import connect_gateway
+    from orchestrator.shell.rendering import json_fields
+
+    with connect_gateway(load_config(folder.config)) as gateway:
+        mandate = gateway.revoke_mandate(name, mandate_id, actor, reason or "cluster user revoke-mandate")
+    print_result(output, f"{name}: mandate {mandate.mandate_id} revoked", user=name, mandate=json_fields(mandate))
 
 
 @user.command("hash-password")

@@ -1,7 +1,8 @@
 """The Users screen: the users in the gateway's registry, and the changes that an operator orders.
 
 A change takes two requests. The first shows what it will do, in a form with an idempotency key. The second
-orders it, and is the only one with a password.
+orders it, and is the only one with a password. That includes the operator's own, which the gateway requires for
+every change that is not protective.
 """
 
 import asyncio
@@ -15,6 +16,7 @@ from fastapi import APIRouter, Form, Query, Request, Response
 from pydantic import BaseModel, BeforeValidator, Field, SecretStr
 
 from interbank import ApiKey, ClientError, InvalidArgument, NotFound, PermissionDenied, Unauthenticated
+from interbank.deadlines import deadlines
 from interbank.money import format_amount, parse_amount
 from interbank.names import fold_user, normalize_user
 from interbank.v1 import admin_pb2 as pb
@@ -70,6 +72,7 @@ class _Change(BaseModel):
         "end-sessions",
         "merchant",
         "no-merchant",
+        "secure",
     ] = ""
     role: Literal["customer", "operator", "auditor"] = "customer"
     per_payment: str = ""
@@ -153,13 +156,18 @@ def _parse_name(text: str) -> str:
         raise InvalidArgument(str(error)) from error
 
 
+class _Shown(_Change):
+    after: str = ""
+    """The token of a page of the user's mandates."""
+
+
 @router.get("/{name}")
 async def show_user(
     request: Request,
     console: CurrentConsole,
     session: CurrentSession,
     name: _Name,
-    change: Annotated[_Change, Query()],
+    change: Annotated[_Shown, Query()],
 ) -> Response:
     """Show a user and, with a change, what that will do and the form that orders it."""
     if (user := await _find_user(console, session, name)) is None:
@@ -167,6 +175,8 @@ async def show_user(
     query = api_key_pb2.ListUserApiKeysRequest(user=name)
     listed = await session.call(console, lambda gateway: gateway.api_key_admin.ListUserApiKeys, query)
     shown: dict[str, Any] = {"user": user, "change": change, "keys": [*map(ApiKey.from_proto, listed.api_keys)]}
+    mandates = pb.ListUserMandatesRequest(user=name, page_size=_PAGE_SIZE, page_token=change.after)
+    shown["listed"] = await session.call(console, lambda gateway: gateway.admin.ListUserMandates, mandates)
     try:
         preview = _preview(console, change)
     except InvalidArgument as error:
@@ -181,6 +191,8 @@ class _Order(_Change):
     reason: str = ""
     password: SecretStr = SecretStr("")
     repeated: SecretStr = SecretStr("")
+    operator_password: SecretStr = SecretStr("")
+    keep_mandates: bool = False
 
     def key(self, session: Session) -> str:
         """Return the request's idempotency key, which differs if the form is sent again with another password.
@@ -204,12 +216,16 @@ async def change_user(
     try:
         fields, arguments = await _translate(console, session, name, order)
         fields |= {"name": name, "reason": order.reason, "idempotency_key": order.key(session)}
-        if order.verb == "add":
-            addition = pb.AddUserRequest(**fields)
-            user = (await session.call(console, lambda gateway: gateway.admin.AddUser, addition)).user
+        report: pb.AddUserResponse | pb.SecureUserResponse | pb.ChangeUserResponse
+        if order.verb == "secure":
+            securing, timeout_s = pb.SecureUserRequest(**fields), deadlines.slow_call_s
+            report = await session.call(console, lambda gateway: gateway.admin.SecureUser, securing, timeout_s)
+        elif order.verb == "add":
+            addition = pb.AddUserRequest(**fields, operator_password=order.operator_password.get_secret_value())
+            report = await session.call(console, lambda gateway: gateway.admin.AddUser, addition)
         else:
-            change = pb.ChangeUserRequest(**fields)
-            user = (await session.call(console, lambda gateway: gateway.admin.ChangeUser, change)).user
+            change = pb.ChangeUserRequest(**fields, operator_password=order.operator_password.get_secret_value())
+            report = await session.call(console, lambda gateway: gateway.admin.ChangeUser, change)
     except (Unauthenticated, PermissionDenied):
         raise
     except ClientError as error:
@@ -217,6 +233,7 @@ async def change_user(
         return page(request, "users_answer.html.j2", problem.status, problem=problem)
     if not order.verb:  # only now, so that the gateway has recorded a caller who may not change users
         raise InvalidArgument("the form does not say what to change")
+    user = report.user
     if user.name == session.user and not user.sessions:
         session.has_ended = True  # at once, and so that an outage does not revive it
         return load_page("/login")
@@ -224,7 +241,7 @@ async def change_user(
     command = shlex.join(
         ["./cluster", "user", verb, name, *options, "--reason", order.reason, "--by", session.user]
     )
-    return receipt(request, "users_receipt.html.j2", user=user, verb=order.verb, command=command)
+    return receipt(request, "users_receipt.html.j2", user=user, report=report, verb=order.verb, command=command)
 
 
 async def _translate(
@@ -254,17 +271,20 @@ async def _translate(
     if merchant := order.merchant():
         fields["merchant"] = {"name": merchant.name, "origins": merchant.origins}
         options += ["--merchant", merchant.name, *(f"--origin={origin}" for origin in merchant.origins)]
-    if order.verb == "no-merchant":
-        fields["remove_merchant"] = True
-        options.append("--no-merchant")
     if order.verb == "enable":
         await _refuse_demo_password(console, name)
     if order.verb in ("disable", "enable"):
         fields["is_disabled"] = order.verb == "disable"
-    if order.verb == "end-sessions":
-        fields["end_sessions"] = True
-        options.append("--end-sessions")
-    return fields, [order.verb if order.verb in ("add", "disable", "enable", "passwd") else "set", *options]
+    for field, option, is_set in (
+        ("remove_merchant", "--no-merchant", order.verb == "no-merchant"),
+        ("end_sessions", "--end-sessions", order.verb == "end-sessions"),
+        ("keep_mandates", "--keep-mandates", order.verb == "passwd" and order.keep_mandates),
+    ):
+        if is_set:
+            fields[field] = True
+            options.append(option)
+    is_command = order.verb in ("add", "disable", "enable", "passwd", "secure")
+    return fields, [order.verb if is_command else "set", *options]
 
 
 def _hash_new_password(order: _Order, context_words: list[str]) -> str:
@@ -300,4 +320,22 @@ async def revoke_api_key(
     command = shlex.join(
         ["./cluster", "user", "revoke-key", name, key_id, "--reason", reason, "--by", session.user]
     )
-    return receipt(request, "api_keys_revoked.html.j2", name=name, key_id=key_id, command=command)
+    return receipt(request, "users_revoked.html.j2", name=name, revoked=key_id, command=command)
+
+
+@router.post("/{name}/mandates/{mandate_id}/revoke")
+async def revoke_mandate(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    name: str,
+    mandate_id: str,
+    reason: Annotated[str, Form()] = "",
+) -> Response:
+    """Revoke a mandate of any user, as an operator."""
+    order = pb.RevokeUserMandateRequest(user=name, mandate_id=mandate_id, reason=reason)
+    await session.call(console, lambda gateway: gateway.admin.RevokeUserMandate, order)
+    command = shlex.join(
+        ["./cluster", "user", "revoke-mandate", name, mandate_id, "--reason", reason, "--by", session.user]
+    )
+    return receipt(request, "users_revoked.html.j2", name=name, revoked="a mandate", command=command)

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
-from interbank import ApiKey, ClientError, OutcomeUnknown, Unavailable
+from interbank import ApiKey, ClientError, Mandate, OutcomeUnknown, Unavailable
 from interbank.connection import Connection
 from interbank.deadlines import deadlines
 from interbank.errors import Internal
@@ -39,6 +39,7 @@ NO_RESPONSE = "it does not respond"
 """The reason given for a node that is down or timed out."""
 _RECONCILE_TIMEOUT_S = 3600.0
 """The bank reads every transfer that it has ever made, and gives up on a ledger that stops answering."""
+_MANDATES_PAGE = 200
 _FAILOVER_PAUSES_S = 0.5, 1.0, 1.5
 """Between the attempts of a call to a node with replicas, which is unavailable while its leader changes."""
 
@@ -121,9 +122,28 @@ class AdminClient(Connection):
         """Add a user. It is safe to repeat a request that has an idempotency key."""
         return self._call(lambda: self._admin.AddUser, request).user
 
-    def change_user(self, request: admin_pb2.ChangeUserRequest) -> admin_pb2.User:
+    def change_user(self, request: admin_pb2.ChangeUserRequest) -> admin_pb2.ChangeUserResponse:
         """Set the fields of a user that the request has. It is safe to repeat the same request."""
-        return self._call(lambda: self._admin.ChangeUser, request).user
+        return self._call(lambda: self._admin.ChangeUser, request, timeout=deadlines.slow_call_s)
+
+    def secure_user(self, request: admin_pb2.SecureUserRequest) -> admin_pb2.SecureUserResponse:
+        """Revoke everything that a thief may have left behind. After an error, repeat it."""
+        return self._call(lambda: self._admin.SecureUser, request, timeout=deadlines.slow_call_s)
+
+    def list_mandates(self, user: str) -> Iterator[Mandate]:
+        """Yield the mandates that a user has granted or received, newest first."""
+        request = admin_pb2.ListUserMandatesRequest(user=user, page_size=_MANDATES_PAGE)
+        while True:
+            page = self._call(lambda: self._admin.ListUserMandates, request)
+            yield from map(Mandate.from_proto, page.mandates)
+            if not page.next_page_token:
+                return
+            request.page_token = page.next_page_token
+
+    def revoke_mandate(self, user: str, mandate_id: str, actor: str, reason: str) -> Mandate:
+        """Revoke one of a user's mandates. It is safe to repeat."""
+        request = admin_pb2.RevokeUserMandateRequest(user=user, mandate_id=mandate_id, actor=actor, reason=reason)
+        return Mandate.from_proto(self._call(lambda: self._admin.RevokeUserMandate, request).mandate)
 
     def list_users(self, **fields: Any) -> admin_pb2.ListUsersResponse:
         """Return a page of users. ``fields`` are those of `ListUsersRequest`."""

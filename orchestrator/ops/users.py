@@ -3,8 +3,10 @@
 import os
 import stat
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
+from typing import TypeVar
 from uuid import uuid4
 
 import msgspec
@@ -12,7 +14,7 @@ from tenacity import Retrying
 
 from interbank import OutcomeUnknown, Unavailable, retry
 from interbank.deadlines import deadlines
-from interbank.v1 import admin_pb2
+from interbank.v1 import admin_pb2, checkout_pb2
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.config.lock import cluster_lock
@@ -27,6 +29,7 @@ _RETRY_FOR_S = 15.0
 """Longer than a takeover or a restart of the gateway."""
 _POLL_INTERVAL_S = 0.02
 
+_Response = TypeVar("_Response")
 Request = admin_pb2.AddUserRequest | admin_pb2.ChangeUserRequest
 
 
@@ -56,27 +59,52 @@ def list_users(config: ClusterConfig, prefix: str = "") -> Iterator[admin_pb2.Us
 
 
 def send_change(config: ClusterConfig, request: Request) -> list[str]:
-    """Repeat a request until it is confirmed, and return a note for each new account that is not open yet.
+    """Repeat a request until it is confirmed, and return a note for each revoked mandate and unopened account.
 
     Raises `interbank.ClientError`.
     """
     request.idempotency_key, banks = uuid4().hex, {each.bank for each in request.accounts}
     with connect_gateway(config) as gateway:
-        call = gateway.add_user if isinstance(request, admin_pb2.AddUserRequest) else gateway.change_user
-        try:
-            user: admin_pb2.User = Retrying(**retry.policy(_RETRY_FOR_S))(call, request)
-        except (Unavailable, OutcomeUnknown) as error:
-            error.add_note("the change may not be in force: repeat the command when the gateway responds")
-            raise
+        notes = []
+        if isinstance(request, admin_pb2.AddUserRequest):
+            user = _confirm(partial(gateway.add_user, request))
+        else:
+            changed = _confirm(partial(gateway.change_user, request))
+            user, notes = changed.user, [describe_revoked(mandate) for mandate in changed.revoked_mandates]
         deadline_s = time.monotonic() + deadlines.call_s
         with suppress(Unavailable, OutcomeUnknown):
             while _pending(user, banks) and time.monotonic() < deadline_s:
                 time.sleep(_POLL_INTERVAL_S)
                 [user] = gateway.list_users(prefix=user.name, page_size=1).users
-    return [
+    return notes + [
         f"{user.name}@{bank} is not open yet: {bank} opens it when it is available, as `cluster status` shows"
         for bank in _pending(user, banks)
     ]
+
+
+def secure_user(config: ClusterConfig, name: str, actor: str, reason: str) -> admin_pb2.SecureUserResponse:
+    """Secure a user's account, and repeat that until it is complete. Raises `interbank.ClientError`."""
+    request = admin_pb2.SecureUserRequest(name=name, actor=actor, reason=reason, idempotency_key=uuid4().hex)
+    with connect_gateway(config) as gateway:
+        return _confirm(partial(gateway.secure_user, request))
+
+
+def describe_revoked(mandate: checkout_pb2.Mandate) -> str:
+    """Return a line that reports the revocation of a mandate."""
+    return f"revoked the mandate {mandate.mandate_id}, from {mandate.payer_account} to {mandate.payee_account}"
+
+
+def has_served(config: ClusterConfig) -> bool:
+    """Return whether a gateway has had users in this folder, who may therefore have granted mandates."""
+    return any(config.folder.logs.rglob("has-served"))
+
+
+def _confirm(call: Callable[[], _Response]) -> _Response:
+    try:
+        return Retrying(**retry.policy(_RETRY_FOR_S))(call)
+    except (Unavailable, OutcomeUnknown) as error:
+        error.add_note("the change may not be in force: repeat the command when the gateway responds")
+        raise
 
 
 def _pending(user: admin_pb2.User, banks: Collection[str]) -> list[str]:

@@ -88,7 +88,7 @@ async def log_in(
     password: Annotated[str, Form()] = "",
 ) -> Response:
     """Start a session for approval pages. The check of Origin keeps other sites from logging a browser in."""
-    login = payment_pb2.LoginRequest(user=user.strip(), password=password)
+    login = payment_pb2.LoginRequest(user=user.strip(), password=password, payment_link=link)
     try:
         return await start_session(request, console, login, redirect(APPROVAL_PATH + link))
     except ClientError as error:
@@ -116,7 +116,7 @@ def respond_with_error(request: Request, error: Exception) -> Response:
 async def show_login(
     request: Request, console: Console, link: str, code: int = 200, error: str = "", *, user: str = ""
 ) -> Response:
-    """Show the request to somebody who is not logged in as a customer.
+    """Show the request to somebody who is not logged in as a customer, or must log in again to grant a mandate.
 
     ``code`` is the status of a failed login, and ``error`` says why one at a provider has failed.
     """
@@ -156,6 +156,8 @@ async def _show_to_customer(request: Request, console: Console, session: Session
         response = _page(request, "closed", link, checkout)
     elif view.is_for_another_payer:
         response = _page(request, "another_payer", link, checkout)
+    elif view.needs_fresh_authentication:  # a new login, so that no attempt has to keep a password
+        response = await show_login(request, console, link, user=session.user)
     else:
         query = payment_pb2.GetBalanceRequest()
         funds = Balances.from_proto(

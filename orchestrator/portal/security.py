@@ -5,11 +5,12 @@ from typing import Annotated
 from fastapi import APIRouter, Form, Request, Response
 
 from interbank import Unauthenticated
+from interbank.v1 import checkout_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.http_server.problems import invalid_request
 from orchestrator.portal.pages import load_page, page
-from orchestrator.portal.sessions import CurrentSession, start_session
-from orchestrator.portal.state import CurrentConsole
+from orchestrator.portal.sessions import CurrentSession, Session, start_session
+from orchestrator.portal.state import Console, CurrentConsole
 
 _Field = Annotated[str, Form(min_length=1)]
 
@@ -22,7 +23,27 @@ async def security(
 ) -> Response:
     """Show the user's sessions, and the form for a new password, which may just have been ``changed``."""
     listed = await session.call(console, lambda gateway: gateway.payments.ListSessions, pb.ListSessionsRequest())
-    return page(request, "security.html.j2", sessions=listed.sessions, changed=changed)
+    mandates = await _active_mandates(console, session) if changed and session.role == "customer" else []
+    return page(request, "security.html.j2", sessions=listed.sessions, changed=changed, mandates=mandates)
+
+
+async def _active_mandates(console: Console, session: Session) -> list[checkout_pb2.Mandate]:
+    """Return all that the user has granted, so that a thief cannot hide one behind a page of revoked ones."""
+    query, active = checkout_pb2.ListMandatesRequest(page_size=500, granted_only=True), []
+    while True:
+        listed = await session.call(console, lambda gateway: gateway.checkout.ListMandates, query)
+        active += [mandate for mandate in listed.mandates if mandate.status == checkout_pb2.MANDATE_STATUS_ACTIVE]
+        if not listed.next_page_token:
+            return active
+        query.page_token = listed.next_page_token
+
+
+@router.post("/mandates/{mandate_id}/revoke")
+async def revoke_mandate(console: CurrentConsole, session: CurrentSession, mandate_id: str) -> Response:
+    """Revoke one of the mandates that are listed after a change of the password, and return to that list."""
+    order = checkout_pb2.RevokeMandateRequest(mandate_id=mandate_id)
+    await session.call(console, lambda gateway: gateway.checkout.RevokeMandate, order)
+    return load_page(f"{router.prefix}?changed=true")
 
 
 @router.post("/sessions/{session_id}/end")

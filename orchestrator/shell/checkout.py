@@ -10,12 +10,13 @@ from itertools import islice
 
 import click
 
-from interbank import Checkout, ClientError, Event, Mandate, MandateTerms, PaymentRequestView, new_payment_id
+from interbank import Checkout, ClientError, Event, MandateTerms, PaymentRequestView, new_payment_id
 from interbank.money import format_money, parse_amount
 from interbank.sanitize import quote
 from orchestrator.output.console import render_table
 from orchestrator.output.errors import DECLINED, OK, CommandError
 from orchestrator.output.local_time import format_local
+from orchestrator.output.mandates import describe_terms, render_mandates
 from orchestrator.shell import parser
 from orchestrator.shell.rendering import Output, json_fields, render_history, render_transaction
 from orchestrator.shell.session import ShellSession
@@ -55,10 +56,11 @@ def approve(
     if not _is_confirmed(asked, command, prompt):
         return Output(["Not approved. Nothing was paid."], {"payment": None}), OK
     key, grants_mandate = new_payment_id(), asked.mandate is not None
+    password = session.ask_password_again() if grants_mandate else ""
     try:
         result = session.retry(
             lambda client: client.approve(
-                command.link, account, grants_mandate=grants_mandate, idempotency_key=key
+                command.link, account, grants_mandate=grants_mandate, password=password, idempotency_key=key
             )
         )
     except (KeyboardInterrupt, SystemExit):
@@ -98,15 +100,24 @@ def _describe_checkout(asked: Checkout, account: str) -> list[str]:
         ("Now", now if asked.amount_minor else "nothing"),
     ]
     if asked.mandate:
-        terms = _describe_terms(asked.mandate, asked.currency)
+        terms = describe_terms(asked.mandate, asked.currency)
         rows.append(("Mandate", f"The merchant may take more later, without asking you again: {terms}."))
     return render_table(rows)
 
 
-def _describe_terms(terms: MandateTerms, currency: str) -> str:
-    each, total = (format_money(minor, currency) for minor in (terms.per_charge_minor, terms.per_period_minor))
-    end = f"until {format_local(terms.ends_at)} unless it is revoked" if terms.ends_at else "until it is revoked"
-    return f"up to {each} at a time and {total} each calendar {terms.period}, {end}"
+def review_mandates(session: ShellSession, prompt: Callable[[str], str] | None) -> None:
+    """After a change of the password, list the mandates that it has not ended, and offer to revoke each."""
+    mandates = session.query(lambda client: list(client.mandates()))
+    for mandate in mandates:
+        if mandate.status != "active" or mandate.payer_account.partition("@")[0] != session.user:
+            continue
+        notice = "This mandate is still active. Revoke it if you do not recognize it:"
+        click.echo("\n".join(["", notice, *render_mandates([mandate])]), err=True)
+        if prompt is None:
+            click.echo(f"To revoke it: mandate revoke {mandate.mandate_id}", err=True)
+        elif prompt("Revoke this mandate? Type yes: ").strip().lower() == "yes":
+            revoked = run_checkout_command(session, parser.RevokeMandate(mandate.mandate_id))
+            click.echo("\n".join(revoked.lines), err=True)
 
 
 # Requests and mandates
@@ -130,7 +141,8 @@ def run_checkout_command(session: ShellSession, command: parser.CheckoutCommand)
             )
             return _render_requests(requests[:count], has_more=len(requests) > count)
         case parser.ListMandates(user):
-            return _render_mandates(session.query(lambda client: list(client.mandates(user))))
+            mandates = session.query(lambda client: list(client.mandates(user)))
+            return Output(render_mandates(mandates), {"mandates": [*map(json_fields, mandates)]})
         case parser.RevokeMandate(mandate_id):
             mandate = session.retry(lambda client: client.revoke_mandate(mandate_id))
             effect = f"{mandate.payee_account} can no longer charge {mandate.payer_account} under it"
@@ -177,7 +189,7 @@ def _render_request(request: PaymentRequestView) -> Output:
         ("Status", _describe_status(request)),
         ("Amount", f"{_describe_amount(request)} to {request.payee_account}"),
         ("For", request.description),
-        ("Terms", _describe_terms(request.mandate, request.currency) if request.mandate else ""),
+        ("Terms", describe_terms(request.mandate, request.currency) if request.mandate else ""),
         ("Payer", request.payer),
         ("Payment", request.payment_transaction_id),
         ("Mandate", request.mandate_id),
@@ -224,23 +236,6 @@ def _describe_status(request: PaymentRequestView) -> str:
     }
     parts += [f"{format_money(minor, request.currency)} {name}" for name, minor in amounts.items() if minor]
     return ", ".join(parts)
-
-
-def _render_mandates(mandates: Sequence[Mandate]) -> Output:
-    lines: list[str] = []
-    for each in mandates:
-        charged = f"{format_money(each.period_charged_minor, each.currency)} this {each.terms.period}"
-        rows = [
-            ("Mandate", each.mandate_id),
-            ("Status", each.status + (f" by {each.revoked_by}" if each.revoked_by else "")),
-            ("Merchant", f"{each.merchant_name} ({each.payee_account})".lstrip()),
-            ("For", each.description),
-            ("From", each.payer_account),
-            ("Terms", _describe_terms(each.terms, each.currency)),
-            ("Charged", charged),
-        ]
-        lines += ["", *render_table([row for row in rows if row[1]])]
-    return Output(lines[1:] or ["No mandates."], {"mandates": [*map(json_fields, mandates)]})
 
 
 # Events

@@ -48,7 +48,13 @@ from orchestrator.output.errors import (
 from orchestrator.output.pipes import discard_stdout, exit_with_reader
 from orchestrator.shell import parser, rendering
 from orchestrator.shell.api_keys import run_key_command
-from orchestrator.shell.checkout import ApprovalUnknown, approve, render_event, run_checkout_command
+from orchestrator.shell.checkout import (
+    ApprovalUnknown,
+    approve,
+    render_event,
+    review_mandates,
+    run_checkout_command,
+)
 from orchestrator.shell.parser import Command, ParseError, Simple
 from orchestrator.shell.pay_file import pay_file
 from orchestrator.shell.rendering import Output, describe_item, relabel_fields
@@ -288,6 +294,9 @@ class Interpreter:
                 return self._transact(command)
             case Simple.SEND_OUTBOX:
                 return self._send_outbox()
+            case Simple.CHANGE_PASSWORD:
+                self._print(execute(self._session, command))
+                review_mandates(self._session, self._prompt if self._is_interactive else None)
             case _:
                 return self._print(execute(self._session, command))
         return OK

@@ -235,7 +235,9 @@ def test_a_mandate_cannot_be_mistaken_for_one_small_payment(cluster, shop, open_
     large = open_page(cluster, "", path_of(shop.ask(900_000, mandate=MONTHLY)), **PHONE)
     expect_heading(large, "Pay now ₹9,000.00 and allow")  # nor can a small mandate hide a large payment
     request = shop.ask(100, mandate=MONTHLY, description="Just one rupee, once")
-    page = open_page(cluster, "alice", path_of(request), **PHONE)
+    page = open_page(cluster, "", path_of(request), **PHONE)
+    log_in(page, "alice")
+    expect_heading(page, "Choose an account")
     expect_heading(page, "Pay ₹1.00 now, and allow repeated charges of up to ₹2,000.00 every month")
     expect(page.get_by_role("main")).to_contain_text("₹1.00 paid now comes on top: it does not count towards")
     assert_finished(page)
@@ -461,6 +463,8 @@ def test_a_merchant_asks_and_charges_until_the_payer_revokes(cluster, shop, open
     button(merchant, "Create link").click()
     payer = open_page(cluster, "bob", merchant.locator(".receipt .mono").inner_text())
     payer.on("dialog", lambda dialog: dialog.accept())
+    expect(payer.get_by_role("alert")).to_contain_text("To allow repeated charges, log in again")
+    log_in(payer, "bob")
     button(payer, "Allow up to ₹8.00 every week").click()
     expect_heading(payer, "You allowed future charges")
 

@@ -4,6 +4,7 @@ import json
 import os
 import re
 import signal
+from itertools import product
 from urllib.parse import parse_qsl
 
 import httpx
@@ -51,7 +52,8 @@ def is_logged_in(cluster, cookies):
 def post(page, path, **form):
     """Send a form that the page does not have."""
     token = page.locator("[name=csrf_token]").first.input_value()
-    return page.request.post(path, form={"csrf_token": token, "reason": "ticket 1", **form})
+    usual = {"csrf_token": token, "reason": "ticket 1", "operator_password": "dave123"}
+    return page.request.post(path, form=usual | form)
 
 
 def audited(cluster, **fields):
@@ -73,9 +75,18 @@ def fact(page, name):
 def type_password(page, password, repeated=None):
     page.get_by_label("Password", exact=True).fill(password)
     page.get_by_label("Password again").fill(repeated or password)
+    type_own_password(page)
+
+
+def type_own_password(page):
+    """Type the operator's password, which every form has whose change is not protective."""
+    expect(button(page, "Confirm")).to_be_visible()
+    for field in page.get_by_label("Your own password").all():
+        field.fill("dave123")
 
 
 def finish(page, receipt, reason="ticket 1"):
+    type_own_password(page)
     confirm(page, reason)
     expect(page.locator("#receipt")).to_have_text(receipt)
     page.get_by_role("link", name="Done").click()
@@ -117,6 +128,7 @@ def test_the_gateway_refuses_every_form_of_an_auditor_or_a_customer(cluster, ope
         "end-sessions",
         "merchant",
         "no-merchant",
+        "secure",
     ):
         response = post(
             page, "/users/mallory" if verb == "add" else "/users/member00", verb=verb, merchant_name="Shop", **form
@@ -204,6 +216,26 @@ def test_a_reset_whose_answer_was_lost_is_made_once_when_it_is_sent_again(cluste
     assert is_logged_in(cluster, cookies)
     assert not log_in(cluster, "member02")
     assert changes(cluster, "member02") == [("password changed", "dave", "forgotten")]
+
+
+def test_an_operators_cookie_alone_resets_no_password(cluster, open_page):
+    page = open_page(cluster, "dave", "/users")
+    for user, typed in product(("member07", "dave"), ("", "a wrong guess")):
+        form = {"verb": "passwd", "password": OTHER_PASSWORD, "repeated": OTHER_PASSWORD}
+        assert post(page, f"/users/{user}", **form, operator_password=typed).status == 403
+    assert changes(cluster, "member07") == changes(cluster, "dave") == []
+
+
+def test_an_account_is_secured_without_the_operators_password(cluster, open_page):
+    cookies, page = log_in(cluster, "member08"), open_page(cluster, "dave", "/users/member08")
+    button(page, "Secure the account…").click()
+    confirm(page, "phished")
+    expect(page.locator("#receipt")).to_have_text("Secured the account of member08")
+    expect(page.get_by_role("list", name="Revoked")).to_contain_text("Sessions ended: 1.")
+    assert_finished(page)
+    assert not is_logged_in(cluster, cookies)
+    assert not log_in(cluster, "member08")
+    assert changes(cluster, "member08") == [("secured", "dave", "phished")]
 
 
 def test_limits_are_set_and_removed_one_by_one(cluster, open_page):

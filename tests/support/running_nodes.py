@@ -258,7 +258,8 @@ class RunningNodes:
     def change_user(self, name: str, at: str = "gateway", **fields: Any) -> admin_pb2.User:
         """Change a user as `cluster user` does. ``fields`` are those of `ChangeUserRequest`."""
         with self.admin(at) as admin:
-            return admin.change_user(admin_pb2.ChangeUserRequest(name=name, actor=ACTOR, reason="why", **fields))
+            request = admin_pb2.ChangeUserRequest(name=name, actor=ACTOR, reason="why", **fields)
+            return admin.change_user(request).user
 
     def audit(self) -> AuditReport:
         """Audit all nodes at one snapshot."""

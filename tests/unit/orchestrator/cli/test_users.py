@@ -127,3 +127,12 @@ def test_a_short_password_is_rejected():
 def test_an_empty_input_is_rejected():
     result = CliRunner().invoke(hash_password)
     assert (result.exit_code, "password" in result.output) == (1, True)
+
+
+def test_while_a_cluster_that_has_served_is_down_a_reset_must_be_told_to_keep_the_mandates(users):
+    (users.parent / "logs").mkdir()
+    (users.parent / "logs/has-served").touch()
+    before = users.read_text()
+    assert (invoke(users, "passwd alice").exit_code, users.read_text()) == (1, before)
+    assert invoke(users, "passwd alice --keep-mandates").exit_code == 0
+    assert users.read_text() != before

@@ -49,6 +49,9 @@ class FakeGateway:
         self.passwords[self._user] = new_password
         return session
 
+    def mandates(self):
+        return []
+
     def sessions(self):
         self._require_session()
         now = datetime.now(UTC)

@@ -5,8 +5,10 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from interbank import Checkout, MandateTerms, OutcomeUnknown, Page
+from interbank import Checkout, Mandate, MandateTerms, OutcomeUnknown, Page
+from interbank.v1 import checkout_pb2 as pb
 from orchestrator.shell.parser import AskedMandate, CreateRequest, ListRequests, ParseError, parse
+from orchestrator.shell.session import Passwords
 from tests.unit.orchestrator.shell.test_commands import PAY, Shell
 from tests.unit.orchestrator.shell.test_refunds import view
 
@@ -23,7 +25,8 @@ def open_shell(tmp_path, closed_at_end):
         shell.approvals = []
         fields = "shop@HDFC", amount_minor, "INR", description, "automatic", "", mandate, datetime.now(UTC)
 
-        def approve(_link, _account, *, grants_mandate, **_):
+        def approve(_link, _account, *, grants_mandate, password, **_):
+            assert password == ("alice123" if grants_mandate else "")
             shell.approvals.append(grants_mandate)
             if failure:
                 raise failure
@@ -55,6 +58,21 @@ def open_shell(tmp_path, closed_at_end):
 def test_a_script_approves_only_what_its_line_states_and_is_never_asked(open_shell, asked, ending, approvals):
     shell = open_shell(**asked, answers=["yes"])
     assert (shell.run(f"{APPROVE} {ending}"), shell.approvals) == (0 if approvals else 1, approvals)
+
+
+def test_a_change_of_the_password_offers_to_revoke_each_active_mandate_that_the_user_granted(open_shell, capsys):
+    def mandate(mandate_id, payer="alice", status=pb.MANDATE_STATUS_ACTIVE):
+        terms = {"per_charge_minor": 1, "per_period_minor": 1, "period": pb.PERIOD_DAY}
+        fields = {"payer_account": f"{payer}@ICICI", "status": status, "terms": terms, "currency": "INR"}
+        return Mandate.from_proto(pb.Mandate(mandate_id=mandate_id, **fields))
+
+    passwords = Passwords("alice123", prompt=lambda _: "alice123", prompt_new=lambda: "violet ladder tuesday")
+    shell, revoked = open_shell(passwords=passwords, is_interactive=True, answers=["no", "yes"]), []
+    others = [mandate("received", "bob"), mandate("ended", status=pb.MANDATE_STATUS_REVOKED)]
+    shell.gateway.mandates = lambda: [mandate("gym"), *others, mandate("thief")]
+    shell.gateway.revoke_mandate = lambda mandate_id: revoked.append(mandate_id) or mandate(mandate_id)
+    shell.run("password")
+    assert (re.findall(r"(?m)^Mandate +(\w+)", capsys.readouterr().err), revoked) == (["gym", "thief"], ["thief"])
 
 
 def test_a_script_that_could_not_approve_pays_nothing_before_it(open_shell):
