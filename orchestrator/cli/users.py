@@ -274,7 +274,7 @@ def user_secure(*, name: str, reason: str, actor: str, output: str, folder: Clus
     ]
     next_steps = []
     for authorization in authorizations:
-        next_steps.append(f"cluster payment void {authorization.payment_id} --of {name} --reason WHY")
+        next_steps.append(f"cluster payment void {authorization.transaction_id} --reason WHY")
         amount = format_money(authorization.amount_minor, authorization.currency)
         lines.append(
             f"still open: an authorization of {amount} for {authorization.payee_account}; unless {name} recognizes"
