@@ -10,6 +10,7 @@ import httpx
 import pytest
 
 import interbank
+from interbank.names import transaction_id_from_key
 from interbank.testing import Cluster
 from orchestrator.shell.checkout import render_event
 from tests.e2e.test_refunds import run_lines
@@ -84,9 +85,9 @@ async def test_metadata_and_the_key_come_back_only_to_whoever_set_them(clients, 
     await alice.pay(*order, **marked("pay"))
     await alice.pay_many([interbank.PaymentOrder.create(*order, **marked(name)) for name in ("one", "two")])
     await asyncio.gather(*(alice.authorize(*order, **marked(name)) for name in ("kept", "dropped")))
-    await shop.refund(f"{key} pay", **marked("refund"))
-    await shop.capture(f"{key} kept", **marked("capture"))
-    await shop.void(f"{key} dropped", **marked("void"))
+    await shop.refund(transaction_id_from_key(f"{key} pay", "alice"), **marked("refund"))
+    await shop.capture(transaction_id_from_key(f"{key} kept", "alice"), **marked("capture"))
+    await shop.void(transaction_id_from_key(f"{key} dropped", "alice"), **marked("void"))
     for client, names in ((alice, "pay one two kept dropped"), (shop, "refund capture void")):
         views = [each for each in await listed(client.history()) if each.idempotency_key.startswith(key)]
         seen = {each.idempotency_key: each.metadata for each in views}

@@ -143,14 +143,20 @@ def server_sent_events(response):
             fields = {}
 
 
+def recorded(response):
+    """Return the resource in the response to an order, which a lookup returns as well."""
+    return {name: value for name, value in response.json().items() if name != "replayed"}
+
+
 def test_a_payment_is_returned_as_recorded_and_its_replay_is_marked(alice, bob):
     first, again = (pay(alice, "a/1", payee_account="Bob@hdfc", currency="inr", memo="₹ <b>") for _ in range(2))
-    assert (first.status_code, again.status_code, first.json()) == (201, 201, again.json())
+    assert (first.status_code, again.status_code, recorded(first)) == (201, 201, recorded(again))
+    assert [response.json()["replayed"] for response in (first, again)] == [False, True]
     assert [each.headers.get("Idempotent-Replayed") for each in (first, again)] == [None, "true"]
     assert first.json().items() >= (PAYMENT | {"outcome": "committed"}).items()
-    assert alice.get("/v1/payments/a/1").json().items() >= first.json().items()
+    assert alice.get("/v1/payments/a/1").json().items() >= recorded(first).items()
     assert bob.get(f"/v1/payments/{first.json()['id']}?payer=alice").json()["direction"] == "incoming"
-    own = pay(alice, "own", payee_account="alice@SBI", end_to_end_id="E2E-1").json()
+    own = recorded(pay(alice, "own", payee_account="alice@SBI", end_to_end_id="E2E-1"))
     assert (own["end_to_end_id"], first.json()["end_to_end_id"]) == ("E2E-1", None)
     assert alice.get("/v1/payments/own").json().items() >= own.items()
 
@@ -214,7 +220,8 @@ def test_a_decline_is_402_with_the_recorded_payment(alice):
     assert problem(declined) == problem(again) == (402, "declined", "new_key")
     assert again.headers["Idempotent-Replayed"] == "true"
     assert declined.json()["payment"]["reason"] == "insufficient_funds"
-    assert alice.get("/v1/payments/too-much").json().items() >= declined.json()["payment"].items()
+    found = alice.get("/v1/payments/too-much").json() | {"replayed": False}
+    assert found.items() >= declined.json()["payment"].items()
 
 
 def test_a_key_with_other_content_is_422_and_names_the_http_field(alice):
@@ -225,13 +232,16 @@ def test_a_key_with_other_content_is_422_and_names_the_http_field(alice):
     assert problem(conflict)[3:] == ("duration_seconds",)
 
 
-def test_the_payee_captures_voids_and_refunds_by_text_keys(alice, bob):
-    for key in ("hotel/1", "hotel/2"):
-        assert post(alice, "authorizations", key, **PAYMENT, duration_seconds=600).json()["expires_at"]
+def test_the_payee_captures_and_voids_by_transaction_id_and_refunds_by_its_own_key(alice, bob):
+    kept, dropped = (
+        post(alice, "authorizations", key, **PAYMENT, duration_seconds=600).json()["transaction_id"]
+        for key in ("hotel/1", "hotel/2")
+    )
     assert problem(post(alice, "authorizations/hotel/1/capture"))[0] == 403
-    assert post(bob, "authorizations/hotel/1/capture", "bill", amount_minor="70").json()["released_minor"] == "30"
-    assert post(bob, "authorizations/hotel/2/void").json()["original_id"] == payment_id_from_key("hotel/2")
-    assert post(bob, "authorizations/hotel/2/capture").json()["payment"]["reason"] == "already_voided"
+    assert problem(post(bob, "authorizations/hotel/1/capture"))[0] == 404
+    assert post(bob, f"authorizations/{kept}/capture", "bill", amount_minor="70").json()["released_minor"] == "30"
+    assert post(bob, f"authorizations/{dropped}/void").json()["original_id"] == payment_id_from_key("hotel/2")
+    assert post(bob, f"authorizations/{dropped}/capture").json()["payment"]["reason"] == "already_voided"
     # JavaScript writes NaN as null, which must not mean everything.
     assert problem(post(bob, "refunds", original_id="bill", amount_minor=None))[3:] == ("amount_minor",)
     assert post(bob, "refunds", original_id="bill", amount_minor="20", currency="inr").status_code == 201
@@ -251,7 +261,7 @@ def test_the_payee_captures_voids_and_refunds_by_text_keys(alice, bob):
     ids=["text", "UUID", "upper-case UUID", "long", "tab"],
 )
 def test_the_key_and_the_metadata_come_back_only_to_who_set_them(alice, bob, key, is_kept):
-    paid = pay(alice, key.encode(), metadata={"order": "7"}).json()
+    paid = recorded(pay(alice, key.encode(), metadata={"order": "7"}))
     assert (paid["idempotency_key"], paid["metadata"]) == (key if is_kept else paid["id"], {"order": "7"})
     assert alice.get(f"/v1/payments/{paid['id']}").json().items() >= paid.items()
     assert alice.get("/v1/statements?bank=ICICI").json()["data"][0]["movements"][-1]["payment"] == paid
@@ -271,8 +281,8 @@ def test_a_request_is_paid_once_through_its_link_which_no_log_keeps(cluster, ali
         (201, None),
         (201, "true"),
     ]
-    request = first.json()
-    assert request == again.json() == shop.get("/v1/payment_requests/cart/9").json()
+    request = recorded(first)
+    assert request == recorded(again) == shop.get("/v1/payment_requests/cart/9").json()
     assert request.items() >= (ASKED | details | {"status": "open", "idempotency_key": "cart/9"}).items()
     assert problem(ask(shop, "cart/9", **details, expires_in=60)) == (
         422,
@@ -283,7 +293,7 @@ def test_a_request_is_paid_once_through_its_link_which_no_log_keeps(cluster, ali
     assert problem(alice.get("/v1/payment_requests/cart/9")) == (404, "not_found", "no", "id")
     seen = post(alice, "checkout/lookup", url=request["url"]).json()
     assert (seen["merchant_name"], seen["amount_minor"], seen["payment"]) == ("Example Shop", "100", None)
-    payment = approve(alice, request).json()
+    payment = recorded(approve(alice, request))
     assert (payment["request_id"], payment["memo"], payment["metadata"]) == (request["id"], "Tea", {})
     assert post(alice, "checkout/lookup", url=request["url"]).json()["payment"] == payment
     second = approve(bob, request, payer_account="bob@HDFC")
@@ -303,7 +313,7 @@ def test_a_request_is_paid_once_through_its_link_which_no_log_keeps(cluster, ali
 
 def test_requests_are_cancelled_and_listed(alice, shop):
     reference = uuid4().hex
-    older, newer = (ask(shop, end_to_end_id=reference).json() for _ in range(2))
+    older, newer = (recorded(ask(shop, end_to_end_id=reference)) for _ in range(2))
     first, again = (post(shop, f"payment_requests/{older['id']}/cancel") for _ in range(2))
     assert (first.status_code, first.json()["status"], first.json()) == (200, "cancelled", again.json())
     assert approve(alice, older).json()["payment"]["reason"] == "request_cancelled"

@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 import interbank
-from interbank.names import payment_id_from_key
+from interbank.names import payment_id_from_key, transaction_id_from_key
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -20,22 +20,23 @@ def run_lines(cluster, user, *lines):
     return done.returncode, [json.loads(line) for line in done.stdout.splitlines()[1:]]
 
 
-def test_a_key_that_two_payers_have_used_needs_of_and_a_repeated_refund_returns_nothing_more(cluster):
+def test_a_payers_key_finds_nothing_for_the_payee_and_a_repeated_refund_returns_nothing_more(cluster):
     for user in ("alice", "charlie"):
         cluster.shell(user, "pay bob@HDFC 10 from ICICI id shared")
-    refund = "refund shared of charlie id back"
-    lines = "refund shared of alice id again", "refund shared of alice", "refund shared", "refund nothing"
+    of_alice, of_charlie = (transaction_id_from_key("shared", user) for user in ("alice", "charlie"))
+    refund, shared_uuid = f"refund {of_charlie} id back", payment_id_from_key("shared")
+    lines = f"refund {of_alice} id again", f"refund {of_alice}", f"refund {shared_uuid}", "refund shared of alice"
     code, (first, again, other, nothing_left, ambiguous, unknown, conflict, original) = run_lines(
-        cluster, "bob", refund, refund, *lines, "refund shared 1 of charlie id back", "payment back"
+        cluster, "bob", refund, refund, *lines, f"refund {of_charlie} 1 id back", "payment back"
     )
     assert code == 3
     assert (first["payment"]["payee_account"], first["payment"]["amount_minor"]) == ("charlie@ICICI", 1000)
     assert again["payment"] == first["payment"] | {"replayed": True}
     assert (other["payment"]["state"], nothing_left["payment"]["reason"]) == ("committed", "exceeds_refundable")
-    assert "`of PAYER`: is required, because 'shared' was used by alice, charlie" in ambiguous["error"]
-    assert unknown["error"] == "bob has received no payment 'nothing'"
+    assert all(candidate in ambiguous["error"] for candidate in (of_alice, of_charlie))
+    assert "a key finds only the transactions that you ordered" in unknown["error"]
     assert "idempotency key of another payment" in conflict["error"]
-    assert original["payments"][0]["original_id"] == payment_id_from_key("shared")
+    assert original["payments"][0]["original_transaction_id"] == of_charlie
 
 
 def test_the_payer_cannot_void_an_authorization_and_gets_it_back_when_it_expires(cluster):
@@ -43,7 +44,8 @@ def test_the_payer_cannot_void_an_authorization_and_gets_it_back_when_it_expires
     code, (*_, void) = run_lines(cluster, "alice", *lines)
     assert (code, void["error"]) == (1, "only the payee of 'long' may void it")
     wait_until(lambda: "(₹7.00 reserved)" in cluster.shell("alice", "balance SBI"), "one has expired")
-    shown = cluster.shell("bob", "payment short", "capture short", expect=3)
+    short = transaction_id_from_key("short", "alice")
+    shown = cluster.shell("bob", f"payment {short}", f"capture {short}", expect=3)
     assert "authorized ₹5.00, expired\nExpired by " in shown
     assert "Not captured: authorization expired (ask the payer" in shown
 
@@ -65,7 +67,8 @@ async def test_concurrent_refunds_of_the_asyncio_client_return_only_what_it_capt
 def test_a_refund_is_not_queued_while_the_gateway_is_down(cluster):
     cluster.shell("alice", "pay bob@HDFC 3 from ICICI id late")
     cluster.run("down")
-    done = cluster.run("shell", "-u", "bob", "--wait=1ms", "-e", "refund late", password="bob123", expect=1)
+    refund = f"refund {transaction_id_from_key('late', 'alice')}"
+    done = cluster.run("shell", "-u", "bob", "--wait=1ms", "-e", refund, password="bob123", expect=1)
     assert "This attempt was not started. It is not queued: repeat the line with `id " in done.stderr
     cluster.run("up")
-    assert "Refunded ₹3.00" in cluster.shell("bob", f"refund late {done.stderr.split('`')[-2]}")
+    assert "Refunded ₹3.00" in cluster.shell("bob", f"{refund} {done.stderr.split('`')[-2]}")

@@ -12,6 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from interbank import AsyncClient, Client
+from interbank.names import transaction_id_from_key
 from orchestrator.cli.users import user
 from orchestrator.ops.admin_client import connect_gateway
 from tests.support.replicated import ReplicatedCluster
@@ -56,12 +57,13 @@ def test_logs_of_a_node_are_those_of_all_its_replicas(cluster):
 async def test_both_clients_repeat_a_capture_and_a_refund_until_a_killed_leader_is_replaced(cluster):
     options = cluster.config.addresses["gateway"], cluster.config.folder.certs, "shell"
     cluster.shell("alice", "authorize bob@ICICI 5 from HDFC id reserved", "pay bob@ICICI 3 from HDFC id paid")
+    paid, reserved = (transaction_id_from_key(key, "alice") for key in ("paid", "reserved"))
     with Client(*options) as blocking:
         async with AsyncClient(*options) as client:
             blocking.login("bob", "bob123")
             await client.login("bob", "bob123")
             os.kill(killed := pids(cluster)[cluster.leader("gateway")], signal.SIGKILL)
-            results = await asyncio.gather(asyncio.to_thread(blocking.refund, "paid"), client.capture("reserved"))
+            results = await asyncio.gather(asyncio.to_thread(blocking.refund, paid), client.capture(reserved))
     assert [each.moved_minor for each in results] == [300, 500]
     wait_until(lambda: killed not in pids(cluster).values(), "the supervisor has noticed")
     pay_once_all_are_ready(cluster)

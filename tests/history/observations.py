@@ -100,7 +100,7 @@ def history(clients):
 @observation
 def payments(clients):
     """Unlike the list, a single payment names its refunds and the transaction that ended it."""
-    return {_name(view.payment_id): clients.alice.payment(view.payment_id) for view in clients.alice.history()}
+    return {_name(view.payment_id): clients.alice.payment(view.transaction_id) for view in clients.alice.history()}
 
 
 @observation
@@ -235,7 +235,7 @@ def credentials(clients):
         return {200: "works", 401: "Unauthenticated"}[response.status_code]
 
     return {
-        **{user: try_password(user, FIRST_PASSWORD) for user in ("frank", "grace", "heidi")},
+        **{user: try_password(user, FIRST_PASSWORD) for user in ("frank", "grace", "heidi", "kim")},
         **{f"{user}-old": try_password(user, f"{user}123") for user in ("charlie", "dave")},
         **{f"{user}-new": try_password(user, SECOND_PASSWORD) for user in ("charlie", "dave")},
         **{step: try_key(step) for step, result in clients.results.items() if isinstance(result, NewApiKey)},

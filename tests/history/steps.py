@@ -10,7 +10,7 @@ from datetime import timedelta
 from typing import Any, NamedTuple
 
 from interbank import ClientError, MandateTerms
-from interbank.names import payment_id_from_key
+from interbank.names import payment_id_from_key, transaction_id_from_key
 from interbank.v1 import access_pb2, account_pb2, admin_pb2, payment_pb2
 from nodes.core.models import Kind, Reason
 from nodes.security.passwords import hash_password
@@ -52,6 +52,11 @@ def order(user: str, method: str, *args: Any, **options: Any) -> Action:
     return lambda clients, name: getattr(getattr(clients, user), method)(*args, idempotency_key=name, **options)
 
 
+def by_alice(step: str) -> str:
+    """Return the id of the transaction that alice has ordered in a step. Only she can name it by its key."""
+    return transaction_id_from_key(step, "alice")
+
+
 def pay(payer: str, payee: str, amount: str, **options: Any) -> Action:
     return order(payer.partition("@")[0], "pay", payer, payee, amount, "INR", **options)
 
@@ -81,6 +86,12 @@ def charge(grant: str, amount: str, **options: Any) -> Action:
 
 def revoke_mandate(grant: str) -> Action:
     return lambda clients, _: clients.alice.revoke_mandate(clients.results[grant].mandate_id)
+
+
+def grant_as_new_user(step: str, account: str) -> Action:
+    return lambda clients, name: clients.log_in(account.partition("@")[0], FIRST_PASSWORD).approve(
+        clients.results[step].url, account, grants_mandate=True, idempotency_key=name
+    )
 
 
 def cancel(step: str) -> Action:
@@ -217,13 +228,17 @@ HISTORY = [
     Step("from-own-ledger", pay("alice@SBI", "bob@ICICI", "41"), Kind.PAYMENT),
     Step("to-own-ledger", pay("alice@HDFC", "charlie@SBI", "17"), Kind.PAYMENT),
     Step("by-key", pay_with_key("live-key", "8"), Kind.PAYMENT),
-    Step("refund", order("bob", "refund", "rent", "100", "INR", **_TEXTS), Kind.REFUND),
+    Step("refund", order("bob", "refund", by_alice("rent"), "100", "INR", **_TEXTS), Kind.REFUND),
     once("order", shell("alice", "authorize bob@HDFC 50 from ICICI id order"), Kind.AUTHORIZATION),
-    once("taken", shell("bob", "capture order 30 id taken", "refund taken 10 id returned"), Kind.CAPTURE),
+    once(
+        "taken",
+        shell("bob", f"capture {by_alice('order')} 30 id taken", "refund taken 10 id returned"),
+        Kind.CAPTURE,
+    ),
     Step("captured", authorize("alice@SBI", "25", **_TEXTS), Kind.AUTHORIZATION),
-    Step("capture", order("bob", "capture", "captured", "15", "INR"), Kind.CAPTURE),
+    Step("capture", order("bob", "capture", by_alice("captured"), "15", "INR"), Kind.CAPTURE),
     Step("voided", authorize("alice@ICICI", "5"), Kind.AUTHORIZATION),
-    Step("void", order("bob", "void", "voided"), Kind.VOID),
+    Step("void", order("bob", "void", by_alice("voided")), Kind.VOID),
     Step("expired", authorize("alice@ICICI", "4", duration=_SECOND), Kind.EXPIRY),
     Step("reserved", authorize("alice@ICICI", "7"), Kind.AUTHORIZATION),
     Step("reserved-in-own-ledger", authorize("alice@SBI", "9"), Kind.AUTHORIZATION),
@@ -267,6 +282,10 @@ HISTORY = [
     Step("revoke", revoke_mandate("revoked-mandate"), Kind.TERMINATION),
     Step("late-mandate-request", request(None, mandate=_TERMS), Kind.REQUEST),
     Step("late-mandate", approve("late-mandate-request"), Kind.MANDATE),
+    once("add-kim", add_user("kim", "HDFC", 0), Kind.OPEN),
+    Step("stolen-mandate-request", request(None, mandate=_TERMS), Kind.REQUEST),
+    once("stolen-mandate", grant_as_new_user("stolen-mandate-request", "kim@HDFC"), Kind.MANDATE),
+    once("secure-kim", command("user", "secure", "kim", *BY_EVE), Kind.TERMINATION),
     once("close-2", command("settlement", "close")),
     once("settle-2", command("settlement", "settle", "2", "--reference=RTGS 2", "--by=priya"), Kind.SETTLEMENT),
     # Window 3 is only closed, and window 4 stays open. ICICI owes 100 for both together.
@@ -334,14 +353,14 @@ PROBES: dict[str, tuple[Action, str]] = {
     "reach-user-limit": (pay("bob@HDFC", "alice@ICICI", "40"), "committed"),
     "reach-key-limit": (pay_with_key("live-key", "2"), "committed"),
     "exceed-key-limit": (pay_with_key("live-key", "1"), "api_key_limit_exceeded"),
-    "exceed-refundable": (order("bob", "refund", "rent", "201", "INR"), "exceeds_refundable"),
-    "refund-rest": (order("bob", "refund", "rent", "200", "INR"), "committed"),
-    "capture-reserved": (order("bob", "capture", "reserved"), "committed"),
-    "capture-in-own-ledger": (order("bob", "capture", "reserved-in-own-ledger"), "committed"),
-    "capture-approval": (order("shop", "capture", "manual-approval"), "committed"),
-    "capture-again": (order("bob", "capture", "captured"), "already_captured"),
-    "capture-voided": (order("bob", "capture", "voided"), "already_voided"),
-    "capture-expired": (order("bob", "capture", "expired"), "authorization_expired"),
+    "exceed-refundable": (order("bob", "refund", by_alice("rent"), "201", "INR"), "exceeds_refundable"),
+    "refund-rest": (order("bob", "refund", by_alice("rent"), "200", "INR"), "committed"),
+    "capture-reserved": (order("bob", "capture", by_alice("reserved")), "committed"),
+    "capture-in-own-ledger": (order("bob", "capture", by_alice("reserved-in-own-ledger")), "committed"),
+    "capture-approval": (order("shop", "capture", by_alice("manual-approval")), "committed"),
+    "capture-again": (order("bob", "capture", by_alice("captured")), "already_captured"),
+    "capture-voided": (order("bob", "capture", by_alice("voided")), "already_voided"),
+    "capture-expired": (order("bob", "capture", by_alice("expired")), "authorization_expired"),
     "pay-frozen": (pay("alice@HDFC", "bob@ICICI", "1"), "payee_cannot_receive"),
     "pay-closed": (pay("alice@HDFC", "grace@ICICI", "1"), "payee_cannot_receive"),
     "pay-unfrozen": (pay("alice@SBI", "frank@HDFC", "1"), "committed"),
@@ -357,6 +376,7 @@ PROBES: dict[str, tuple[Action, str]] = {
     "reach-allowance": (charge("active-mandate", "40"), "committed"),
     "charge-revoked": (charge("revoked-mandate", "1"), "mandate_revoked"),
     "charge-late": (charge("late-mandate", "1"), "mandate_revoked"),
+    "charge-stolen": (charge("stolen-mandate", "1"), "mandate_revoked"),
     "refund-rest-of-charge": (order("shop", "refund", "charge"), "committed"),
     "receive-webhook": (_receive_webhook, "signed with the same secret"),
     "settle-everything": (_settle_everything, "0 owed"),

@@ -12,7 +12,7 @@ import signal
 
 import pytest
 
-from interbank.names import payment_id_from_key
+from interbank.names import payment_id_from_key, transaction_id_from_key
 from nodes.core.models import Kind
 from orchestrator.config.paths import init_folder
 from orchestrator.config.ports import reserve_port
@@ -125,12 +125,12 @@ def test_transactions_are_listed_and_explained_with_their_links(cluster):
     start(cluster)
     listed = cluster.run("payment", "ls", "-n", "200").stdout
     [row] = re.findall(r".*settlement +ICICI +HDFC +₹240.00 +committed.*", listed)
-    capture, refund = map(payment_id_from_key, ("taken", "returned"))
+    capture, refund = (transaction_id_from_key(key, "bob") for key in ("taken", "returned"))
     expected = {
         "order": [f"captured by {capture}", f"refunded: ₹10.00 by {refund}"],
         "taken": ["original: ", "released: ₹20.00", "requested by bob", "ICICI +posted", "It was paid"],
         "over-refundable": ["asked no bank", "It was not paid: the refunds would have exceeded the original"],
-        re.search("[0-9a-f-]{36}", row)[0]: [
+        re.search(r"txn_\S+", row)[0]: [
             "ICICI paid HDFC ₹240.00 outside",
             "ordered by priya: RTGS 1",
             "requested by priya",

@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from interbank.feed import Event
-from interbank.names import PeerKind, payment_id_from_key
+from interbank.names import PeerKind, payment_id_from_key, transaction_id_from_key
 from interbank.v1 import checkout_pb2, checkout_pb2_grpc, feed_pb2, feed_pb2_grpc, payment_pb2, payment_pb2_grpc
 from nodes.core.models import Kind, Reason
 from nodes.core.roles import Role
@@ -151,7 +151,7 @@ def test_a_payers_choice_of_ids_neither_pays_an_order_nor_redirects_a_refund(par
     assert refusal(bob, "Refund", payment_id=new_id(), request_id=dear.request_id).startswith("NOT_FOUND")
     alice.approve(dear, payment_id=cheap.request_id), alice.approve(cheap)
     originals = [
-        {"original_id": dear.request_id, "original_payer": "alice"},
+        {"original_id": transaction_id_from_key(dear.request_id, "alice")},
         {"request_id": cheap.request_id},
         {"request_id": dear.request_id},
     ]
@@ -167,8 +167,9 @@ def test_a_requests_id_is_not_taken_for_a_strangers_payment_with_that_id(parties
     accounts = {"payer_account": "charlie@ICICI", "payee_account": "bob@HDFC"}
     charlie(stray, payment_id=created.request_id, amount_minor=1, currency="INR", **accounts)
     followup = {"payment_id": new_id(), "original_id": created.request_id}
-    assert "is the id of your payment request" in refusal(bob, method, **followup)
-    assert bob(method, **followup, original_payer="charlie").payment.amount_minor == 1
+    assert "is the id of 2 transactions" in refusal(bob, method, **followup)
+    stray_id = transaction_id_from_key(created.request_id, "charlie")
+    assert bob(method, **followup | {"original_id": stray_id}).payment.amount_minor == 1
     assert bob(method, **followup).replayed
 
 
@@ -177,8 +178,9 @@ def test_a_payer_who_reuses_the_id_of_a_charge_does_not_get_the_charge_refunded(
     charged = bob.charge(alice.approve(bob.create(amount_minor=0, mandate=MANDATE)).mandate_id, 60)
     alice.approve(bob.create(amount_minor=1), payment_id=charged.payment_id)
     refund = {"payment_id": new_id(), "original_id": charged.payment_id, "original_payer": "alice"}
-    assert refusal(bob, "Refund", **refund).startswith("INVALID_ARGUMENT amount_minor: is required")
-    assert bob("Refund", **refund, amount_minor=1).payment.amount_minor == 1
+    assert "is the id of 2 transactions" in refusal(bob, "Refund", **refund)
+    refund["original_id"] = transaction_id_from_key(charged.payment_id, "alice")
+    assert bob("Refund", **refund).payment.amount_minor == 1
 
 
 def test_a_manual_request_is_captured_and_refunded_by_its_own_id(parties):

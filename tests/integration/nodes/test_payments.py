@@ -86,11 +86,11 @@ def test_a_copied_gateway_does_not_connect_to_the_banks_of_the_original(tmp_path
         assert not nodes.status("gateway").gateway.banks
 
 
-def test_of_two_payments_under_one_id_each_user_sees_their_own_first(nodes):
+def test_of_two_payments_under_one_id_the_key_finds_each_users_own(nodes):
     with nodes.client("alice") as alice, nodes.client("bob") as bob:
         paid = alice.pay("bob@HDFC", 100)
         bob.pay("alice@ICICI", 70, payer="bob@HDFC", payment_id=paid.payment_id)
-        request = pb.GetPaymentRequest(payment_id=paid.payment_id)
+        request = pb.GetPaymentRequest(idempotency_key=paid.payment_id)
         for caller, amount_minor in ((alice, 100), (bob, 70)):
             payment = caller.stub.GetPayment(request, timeout=DEADLINE_S, metadata=caller.metadata).payment
             assert (payment.direction, payment.amount_minor) == (pb.DIRECTION_OUTGOING, amount_minor)
