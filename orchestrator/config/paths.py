@@ -156,6 +156,11 @@ class ClusterFolder:
         return self.certs / "ca" / "revoked.json"
 
     @property
+    def issued_keys(self) -> Path:
+        """The record of the keys that the CA has certified."""
+        return self.revoked.with_name("issued.json")
+
+    @property
     def signed_revocations(self) -> Path:
         """The revocation list as the CA has last signed it."""
         return self.revoked.with_suffix(".crl")

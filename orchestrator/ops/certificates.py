@@ -34,6 +34,7 @@ from orchestrator.pki.certificates import (
     next_start,
     sign_certificate,
 )
+from orchestrator.pki.issued_keys import is_key_revoked, learn_keys
 from orchestrator.pki.revocation import learn_revocations, sign_revocations
 from orchestrator.pki.rotation import (
     Rollout,
@@ -114,9 +115,10 @@ def ask_processes(config: ClusterConfig) -> list[Process]:
 
 
 def survey(config: ClusterConfig) -> list[Process]:
-    """Call `ask_processes`, and add their revocations to the folder's."""
+    """Call `ask_processes`, and add their revocations and their keys to the folder's."""
     processes = ask_processes(config)
     learn_revocations(config.folder, _lists_of(processes))
+    learn_keys(config.folder, [process.certificate for process in processes if process.certificate])
     return processes
 
 
@@ -277,7 +279,9 @@ def _renew(config: ClusterConfig, leaf: LeafSpec, process: Process, start: int) 
         request = read_request(client.create_signing_request(), leaf)
     except ValueError as error:
         raise CallFailed(f"its request is refused: {error}") from None
-    certificate = sign_certificate(leaf, ca, public_key_of(request), start)
+    if is_key_revoked(config.folder, key := public_key_of(request)):
+        raise CallFailed("its request is refused: its key is that of a revoked certificate")
+    certificate = sign_certificate(leaf, ca, key, start)
     # The folder keeps no copy, so a revocation would miss one that is valid from the same second.
     time.sleep(max(0.0, start + 1 - time.time()))
     client.install_certificate(certificate)

@@ -16,6 +16,7 @@ from orchestrator.config.paths import ClusterFolder, Deployment, has_content, re
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.authority import load_authority, load_trusted, require_signing_key
 from orchestrator.pki.certificates import diagnose_leaf, list_leaves
+from orchestrator.pki.issued_keys import copy_record
 from orchestrator.pki.x509 import certificate_pem, load_pair
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.planner import node_command
@@ -84,6 +85,8 @@ def export_operator(config: ClusterConfig, target: Path, *, with_ca_key: bool = 
     export.certs.mkdir(mode=0o700, exist_ok=True)
     for path, content in {**files, export.config: source.config.read_bytes()}.items():
         atomic_write(path, content)
+    if with_ca_key:
+        copy_record(source, export)
 
 
 def mark_deployed(folder: ClusterFolder, deployment: Deployment) -> None:

@@ -41,6 +41,7 @@ from orchestrator.config.files import atomic_write, chmod_own, is_folder_exposed
 from orchestrator.config.paths import API, CONSOLE, PROXY, ClusterFolder
 from orchestrator.output.errors import CommandError
 from orchestrator.pki import authority
+from orchestrator.pki.issued_keys import is_key_revoked, record_keys
 from orchestrator.pki.revocation import learn_revocations, write_revocations
 from orchestrator.pki.x509 import (
     BACKDATE,
@@ -69,6 +70,7 @@ RENEWAL_WINDOW = timedelta(days=30)
 _AUTHORITY_REPLACEMENT_WINDOW = timedelta(days=7)
 """Replacing the CA in one step locks out other hosts, so the operator first gets some weeks to rotate it."""
 REVOKED = "was revoked"
+REVOKED_KEY = "its key is that of a revoked certificate; ask for a request with a new key"
 PROXY_HINT = "run `cluster export envoy`, and restart Envoy with the result"
 _MISSING = "missing"
 _WAIT_S_MAX = 10.0
@@ -90,6 +92,7 @@ class LeafSpec(NamedTuple):
     """The processes of its node that run on other hosts."""
     revoked_before: int
     """Its entry in the revocation list, or 0."""
+    folder: ClusterFolder
 
     @property
     def has_own_key(self) -> bool:
@@ -158,6 +161,7 @@ def list_leaves(config: ClusterConfig, *, with_proxy: bool = False) -> list[Leaf
             address=addresses.get(name, ""),
             remote=tuple(each.name for each in config.remote_members if each.node == name),
             revoked_before=revoked.get(identity, 0),
+            folder=config.folder,
         )
         for name, identity in identities.items()
     ]
@@ -288,8 +292,10 @@ def next_start(leaf: LeafSpec, *in_use: x509.Certificate | None) -> int:
 def sign_certificate(leaf: LeafSpec, ca: KeyPair, key: PublicKey, start: int) -> x509.Certificate:
     """Return a leaf's certificate for ``key``, once its ``start`` has come.
 
-    Raises `CommandError` if its last revocation is dated far in the future.
+    Raises `CommandError` if the key was ever revoked, or the leaf's last revocation is dated far in the future.
     """
+    if is_key_revoked(leaf.folder, key):
+        raise CommandError(f"{leaf.name} gets no certificate: {REVOKED_KEY}")
     now = time.time()
     validity = Validity(datetime.fromtimestamp(start, UTC), datetime.now(UTC) + LEAF_LIFETIME)
     if start - now > _WAIT_S_MAX:
@@ -300,13 +306,16 @@ def sign_certificate(leaf: LeafSpec, ca: KeyPair, key: PublicKey, start: int) ->
     time.sleep(max(0.0, start - now))  # only if the predecessor was revoked in this second
     # Clients require the name of the last revocation now, and that of ``start`` if older certificates are revoked.
     names = leaf_names(leaf, leaf.revoked_before, start)
-    return sign_leaf(ca, key, distinguished_name(leaf.name), validity, [_key_usages(leaf), names])
+    certificate = sign_leaf(ca, key, distinguished_name(leaf.name), validity, [_key_usages(leaf), names])
+    record_keys(leaf.folder, [certificate])
+    return certificate
 
 
 def _renew(folder: ClusterFolder, leaf: LeafSpec, ca: x509.Certificate | None, problem: str) -> str:
     """Replace a leaf if that is allowed and possible; return what happened."""
-    if problem == REVOKED:
-        return f"stays revoked until `cluster certs {'sign' if leaf.has_own_key else 'rotate'} {leaf.name}`"
+    if problem == REVOKED or has_revoked_key(leaf):
+        state = "stays revoked" if problem == REVOKED else "its key was revoked, so it is not renewed"
+        return f"{state} until `cluster certs {'sign' if leaf.has_own_key else 'rotate'} {leaf.name}`"
     was_usable = not diagnose_leaf(leaf, ca)
     if authority.load_authority(folder) is None and was_usable:
         return f"to renew it, put {folder.ca_key} back and run `cluster certs renew`"
@@ -387,6 +396,12 @@ def is_leaf_revoked(leaf: LeafSpec) -> bool:
         # The gateway and the operator get a new certificate before each revocation, so theirs is merely lost.
         return leaf.revoked_before > 0 and leaf.identity.kind in (PeerKind.BANK, PeerKind.CLIENT, PeerKind.API)
     return valid_from(certificate) < leaf.revoked_before
+
+
+def has_revoked_key(leaf: LeafSpec) -> bool:
+    """Return whether the key in a leaf's signing request was revoked, perhaps under another name."""
+    key = load_requested_key(leaf.request)
+    return key is not None and is_key_revoked(leaf.folder, key)
 
 
 def diagnose_leaf(leaf: LeafSpec, ca: x509.Certificate | None, *, margin: timedelta = timedelta()) -> str | None:

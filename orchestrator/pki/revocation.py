@@ -17,6 +17,7 @@ from orchestrator.config.files import atomic_write
 from orchestrator.config.paths import API, CONSOLE, PROXY, ClusterFolder
 from orchestrator.output.errors import CommandError
 from orchestrator.pki import authority
+from orchestrator.pki.issued_keys import learn_keys
 from orchestrator.pki.x509 import load_certificates, valid_from
 
 
@@ -67,6 +68,7 @@ def revoke_before(folder: ClusterFolder, identity: Identity, before: int) -> Non
     revoked = dict(load_revocations(folder.revoked))
     revoked[identity] = max(before, revoked.get(identity, 0))
     write_revocations(folder, revoked)
+    learn_keys(folder)  # A certificate of an earlier release is not on record yet, and its file may be deleted.
 
 
 def learn_revocations(folder: ClusterFolder, received: Sequence[SignedList] = ()) -> None:

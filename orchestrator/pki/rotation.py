@@ -33,8 +33,10 @@ from orchestrator.pki import authority
 from orchestrator.pki.certificates import (
     PROXY_HINT,
     REVOKED,
+    REVOKED_KEY,
     LeafSpec,
     diagnose_leaf,
+    has_revoked_key,
     is_leaf_revoked,
     issue_leaf,
     list_leaves,
@@ -217,6 +219,8 @@ def rotate_authority(config: ClusterConfig, rollout: Rollout) -> Iterator[Rotati
         if is_leaf_revoked(leaf):
             remedy = f"sign {leaf.name}` a new request" if leaf.has_own_key else f"rotate {leaf.name}`"
             raise CommandError(f"{leaf.name} {REVOKED}: first `cluster certs {remedy}, or remove it")
+        if has_revoked_key(leaf):
+            raise CommandError(f"{leaf.name} would get no certificate from the new authority: {REVOKED_KEY}")
     if len(authority.load_trusted(folder)) == 1:
         authority.stage_next(config)
         authority.trust_next(folder)

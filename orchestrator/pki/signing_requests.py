@@ -19,8 +19,8 @@ from nodes.security.private_keys import generate_key, key_pem, signing_request
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.output.errors import CommandError
-from orchestrator.pki.certificates import LeafSpec, is_leaf_revoked, leaf_names, next_start, sign_certificate
-from orchestrator.pki.x509 import BACKDATE, KeyPair, PublicKey, certificate_pem, load_certificate
+from orchestrator.pki.certificates import LeafSpec, leaf_names, next_start, sign_certificate
+from orchestrator.pki.x509 import BACKDATE, KeyPair, PublicKey, certificate_pem
 
 _RSA_BITS_MIN = 2048
 _CURVES = ec.SECP256R1, ec.SECP384R1
@@ -87,13 +87,13 @@ def sign_request(config: ClusterConfig, leaf: LeafSpec, ca: KeyPair, source: Pat
         request = read_request(source.read_bytes(), leaf)
     except ValueError as error:
         raise CommandError(f"{source} was not signed: {error}") from None
-    key, old = public_key_of(request), load_certificate(leaf.certificate)
-    if old and old.public_key() == key and is_leaf_revoked(leaf):
-        raise CommandError(f"{source} was not signed: its key is that of a revoked certificate; ask for a new key")
+    key = public_key_of(request)
     is_recorded = leaf.name not in _USED_IN_THE_FOLDER and not config.is_operator_copy
     # One that the folder forgets starts before any that it issues later, so that `rotate --revoke` covers it.
     early = max(int(time.time() - BACKDATE.total_seconds()) - 1, leaf.revoked_before)
     pem = certificate_pem(sign_certificate(leaf, ca, key, next_start(leaf) if is_recorded else early))
+    if not is_recorded:  # A revocation would miss a certificate that is valid from the same second.
+        time.sleep(max(0.0, early + 1 - time.time()))
     atomic_write(target, pem, mode=0o644)
     if is_recorded:
         atomic_write(leaf.request, request.public_bytes(serialization.Encoding.PEM))

@@ -1,14 +1,20 @@
 """The CA signs a request for its own name and a strong key, and takes nothing else from it."""
 
+import shutil
 import subprocess
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 from cryptography import x509
 
 from interbank.names import PeerKind
-from interbank.tls import TlsFiles, load_tls
+from interbank.tls import CertificateError, TlsFiles, load_tls
+from nodes.security.private_keys import signing_request
 from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.ops.backup import copy_configuration
+from orchestrator.ops.export import export_operator
 from orchestrator.output.errors import CommandError
 from orchestrator.pki import certificates
 from orchestrator.pki.authority import load_authority
@@ -111,6 +117,78 @@ def test_only_a_new_key_readmits_a_revoked_node(config, tmp_path):
     key, request = create_request("SBI", tmp_path / "new")
     sign(config, request)
     assert not load_sbi(config.folder, key).is_revoked
+
+
+def request_with(key, name):
+    """Write a request for ``name`` with the key in a file."""
+    request = key.with_name(f"as-{name}.csr")
+    request.write_bytes(signing_request(key.read_bytes(), name))
+    return request
+
+
+def revoke(config, name):
+    revoke_all(config.folder, resolve_identity(config, name))
+
+
+@pytest.mark.parametrize("first", ["SBI", "shell"])
+@pytest.mark.parametrize("is_replaced_first", [False, True])
+def test_a_revoked_key_is_never_signed_again_under_any_name(config, tmp_path, first, is_replaced_first):
+    key, request = create_request(first, tmp_path / "stolen")
+    sign(config, request, first)
+    if is_replaced_first:
+        sign(config, create_request(first, tmp_path / "second")[1], first)
+    revoke(config, first)
+    sign(config, create_request(first, tmp_path / "third")[1], first)
+    for name in (first, "HDFC", "operator"):
+        with pytest.raises(CommandError, match="its key is that of a revoked certificate"):
+            sign(config, request_with(key, name), name)
+        assert not key.with_name(f"as-{name}.crt").exists()
+
+
+def test_a_revoked_key_that_the_folder_made_before_it_kept_a_record_is_not_signed(config, tmp_path):
+    stolen = Path(shutil.copy(config.folder.key("SBI"), tmp_path))
+    config.folder.issued_keys.unlink()
+    revoke(config, "SBI")
+    config.folder.certificate("SBI").unlink()
+    with pytest.raises(CommandError, match="its key is that of a revoked certificate"):
+        sign(config, request_with(stolen, "SBI"))
+
+
+def test_a_key_that_was_revoked_under_another_name_is_not_renewed(config, tmp_path, monkeypatch):
+    key, request = create_request("SBI", tmp_path / "shared")
+    monkeypatch.setattr(certificates, "LEAF_LIFETIME", timedelta(days=10))
+    sign(config, request)
+    sign(config, request_with(key, "HDFC"), "HDFC")
+    revoke(config, "SBI")
+    before = config.folder.certificate("HDFC").read_bytes()
+    assert any(
+        "its key was revoked, so it is not renewed" in change.reason for change in ensure_certificates(config)
+    )
+    with pytest.raises(CommandError, match="its key is that of a revoked certificate"):
+        certificates.issue_leaf(*select_leaves(config, ["HDFC"]), load_authority(config.folder))
+    assert config.folder.certificate("HDFC").read_bytes() == before
+
+
+@pytest.mark.parametrize(
+    "copy", [copy_configuration, lambda config, to: export_operator(config, to.root, with_ca_key=True)]
+)
+def test_a_backup_and_an_operators_folder_know_the_revoked_keys(config, tmp_path_factory, copy):
+    _, stolen = create_request("SBI", tmp_path_factory.mktemp("old"))
+    sign(config, stolen)
+    revoke(config, "SBI")
+    sign(config, create_request("SBI", tmp_path_factory.mktemp("new"))[1])
+    config.users.touch()
+    copy(config, target := ClusterFolder(tmp_path_factory.mktemp("copy")))
+    with pytest.raises(CommandError, match="its key is that of a revoked certificate"):
+        sign(load_config(target.config), stolen)
+
+
+def test_a_damaged_record_of_keys_stops_signing_but_no_revocation(config, tmp_path):
+    config.folder.issued_keys.write_text("[{")
+    revoke(config, "SBI")
+    assert certificates.is_leaf_revoked(*select_leaves(config, ["SBI"]))
+    with pytest.raises(CertificateError, match=r"issued\.json is damaged"):
+        sign(config, create_request("SBI", tmp_path / "new")[1])
 
 
 def test_the_folder_keeps_its_own_key_when_another_operator_gets_a_certificate(config, tmp_path):
