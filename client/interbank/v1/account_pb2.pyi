@@ -146,7 +146,7 @@ class ListAccountsRequest(google.protobuf.message.Message):
     PAGE_SIZE_FIELD_NUMBER: builtins.int
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
     bank: builtins.str
-    """Filters, each optional."""
+    """Filters, each optional. With `user` alone, only the banks that the registry lists for that user are asked."""
     user: builtins.str
     status: interbank.v1.payment_pb2.AccountStatus.ValueType
     page_size: builtins.int

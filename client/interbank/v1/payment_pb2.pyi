@@ -1510,7 +1510,7 @@ class GetBalanceRequest(google.protobuf.message.Message):
     BANK_FIELD_NUMBER: builtins.int
     USER_FIELD_NUMBER: builtins.int
     bank: builtins.str
-    """A bank's name; empty for every bank."""
+    """A bank's name; empty for every bank at which the registry lists an account of the user."""
     user: builtins.str
     """Whose balance; empty for the caller's own. Other users require the role auditor."""
     def __init__(

@@ -1,5 +1,7 @@
 """The operator's service for accounts: funding, freezing, closing and listing them."""
 
+from functools import partial
+
 from msgspec.structs import replace
 
 from interbank.money import EXPONENTS
@@ -13,6 +15,7 @@ from nodes.core.models import BY_GATEWAY, BY_OPERATOR, THE_BANK, Kind, Transacti
 from nodes.core.validation import ValidationError, validate_followup
 from nodes.gateway.codec import payment_id_from_request, payment_to_proto, rejection_error
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.balances import list_banks_of
 from nodes.gateway.services.lookup import find_original, parse_id
 from nodes.gateway.services.transactions import Submitter, actor_of
 from nodes.rpc.context import Context, current_caller
@@ -65,6 +68,8 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
         banks = sorted({*connections, *self._engine.banks.unregistered()})
         if bank and bank not in banks:
             raise rejection_error(BankUnknown(bank, "bank"))
+        if user and not bank:
+            banks = sorted((await self._engine.query(partial(list_banks_of, user))).intersection(banks))
         page, remaining = pb.ListAccountsResponse(), min(request.page_size or _PAGE_SIZE_MAX, _PAGE_SIZE_MAX)
         for name in [each for each in banks if bank in ("", each) and each >= start[1]]:
             try:

@@ -1,5 +1,6 @@
 """The operator's service for the registry (`nodes.core.registry`). Each change is one query of the engine."""
 
+import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
@@ -9,11 +10,13 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from interbank.deadlines import deadlines
 from interbank.names import fold_user, is_user_name
 from interbank.v1 import admin_pb2 as pb
 from interbank.v1 import admin_pb2_grpc, checkout_pb2
 from nodes.core import registry as rules
 from nodes.core.api_keys import KeyStatus
+from nodes.core.enrolment import NAMES_MAX
 from nodes.core.models import BY_OPERATOR
 from nodes.core.providers import STAFF
 from nodes.core.registry import (
@@ -30,6 +33,7 @@ from nodes.gateway import admin_codec as codec
 from nodes.gateway.access import Access
 from nodes.gateway.admin_codec import USERS_PAGE, check_field
 from nodes.gateway.audit_log import PaymentAuditLog
+from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.checkout_codec import parse_mandate_id
 from nodes.gateway.engine import PaymentEngine
@@ -48,6 +52,7 @@ _APPLY = "cluster apply"
 """The reason that an apply records."""
 _LAST_NAME = "~"
 """Follows every user name."""
+_ACCOUNTS_PAGE = 1000
 _PROTECTIVE_FIELDS = frozenset({"name", "actor", "reason", "idempotency_key", "end_sessions", "remove_merchant"})
 """A `ChangeUserRequest` that has only these, or also disables the user, gives nobody any access."""
 
@@ -64,6 +69,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         self._access = access
         self._registry = access.registry
         self._currency = access.currency
+        self._account_names: dict[str, list[str]] = {}
 
     async def _query(self, function: Callable[[GatewayState], Awaitable[Result]]) -> Result:
         try:
@@ -220,7 +226,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         user = replace(user, accounts=self._parse_accounts(request.accounts, why[0]))
         await self._authenticate_afresh(caller, request.operator_password, context)
         await self._require_openable(name, user.accounts)
-        has_account = await self._has_account(name)
+        taken_at = await self._find_account(user)
 
         async def add(state: GatewayState) -> pb.User:
             if known := (await state.store.registry.load_users([name])).get(name):
@@ -228,8 +234,9 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
                     raise RegistryError(
                         f"there is already a user {name}, and a name is never given to somebody else"
                     )
-            elif has_account or await state.store.history(name, state.coordinator.last_sequence + 1, 1):
-                raise RegistryError(f"{name} is the name of an earlier user, who has an account: choose another")
+            elif taken_at or await state.store.history(name, state.coordinator.last_sequence + 1, 1):
+                account = f"an account at {taken_at}" if taken_at else "an account"
+                raise RegistryError(f"{name} is the name of an earlier user, who has {account}: choose another")
             else:
                 new = rules.check_user(await self._bind(user, subject, state)) if subject else user
                 self._require_staff_provider(None, new)
@@ -266,17 +273,34 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         rules.check_subjects([bound], await state.store.registry.find_subjects(STAFF, [subject]))
         return bound
 
-    async def _has_account(self, name: str) -> bool:
-        """Ask the connected banks. A user who was removed under release 1.0 is known only to them.
+    async def _find_account(self, user: User) -> str:
+        """Return a connected bank that already has an account under a new user's name, or an empty string.
 
+        A user who was removed under release 1.0 is known only to the banks. But a bank that is asked about a name
+        can claim any. So one at which the user gets no account must list its accounts without learning the name.
         An account in a bank's own ledger does not count: the institution has linked it for the user to come.
         """
-        for connection in self._engine.banks.sorted_connections():
-            with suppress(ConnectionError):
-                response = await connection.get_balances(name)
-                if response.balances and not response.has_own_ledger:
-                    return True
-        return False
+
+        async def has_account(connection: BankConnection) -> bool:
+            if not user.account_at(connection.name) and user.name not in await self._list_names(connection):
+                return False
+            response = await connection.get_balances(user.name)
+            return bool(response.balances) and not response.has_own_ledger
+
+        answers, _ = await fan_out(self._engine.banks.sorted_connections(), has_account)
+        return next((bank for bank, is_taken in answers.items() if is_taken), "")
+
+    async def _list_names(self, connection: BankConnection) -> list[str]:
+        """Return the names of a bank's accounts. If it is slow, the next call continues where this one stopped."""
+        names = self._account_names.setdefault(connection.name, [])
+        with suppress(TimeoutError):
+            async with asyncio.timeout(deadlines.peer_call_s):
+                while len(names) < NAMES_MAX:
+                    page = await connection.list_balances(names[-1] if names else "", _ACCOUNTS_PAGE)
+                    names += [balance.account.partition("@")[0] for balance in page.balances]
+                    if len(page.balances) < _ACCOUNTS_PAGE:
+                        break
+        return names
 
     async def _require_openable(self, name: str, accounts: Iterable[rules.UserAccount]) -> None:
         """Refuse an opening balance at a bank with its own ledger. One that cannot be asked refuses it later."""

@@ -1,6 +1,7 @@
-"""A user's balances. The gateway stores none, and asks the banks."""
+"""A user's balances. The gateway stores none, and asks the banks at which the user has accounts."""
 
 import asyncio
+from functools import partial
 
 from interbank.names import fold_bank
 from interbank.v1 import bank_pb2
@@ -10,6 +11,7 @@ from nodes.core.coordinator import (
 )
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.banks.connection import BankConnection, fan_out
+from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import (
     rejection_error,
 )
@@ -23,6 +25,8 @@ from nodes.rpc.errors import (
 )
 
 _SHARE_OF_DEADLINE = 0.8
+_HISTORY_MAX = 500
+"""How many decisions are searched for an account that the registry lacks, because payments wait meanwhile."""
 
 
 class BalanceMethods:
@@ -32,7 +36,7 @@ class BalanceMethods:
     _audit: PaymentAuditLog
 
     async def GetBalance(self, request: pb.GetBalanceRequest, context: Context) -> pb.GetBalanceResponse:
-        """Return the user's balance at one bank, or at all banks."""
+        """Return the user's balance at one bank, or at all of the user's banks."""
         user = resolve_subject(self._audit, request.user)
         accounts, unavailable = await read_accounts(self._engine, user, request.bank, context.time_remaining())
         balances = [balance for each in accounts for balance in each.balances]
@@ -55,14 +59,12 @@ async def read_accounts(
         except TimeoutError as error:
             raise ConnectionError(f"{connection.name} did not respond") from error
 
-    bank, banks, own_bank = fold_bank(bank), engine.banks, engine.coordinator.enrolled.get(user, "")
-    # An account of that name at another bank is not that of a customer whom a bank has enrolled.
-    if own_bank and bank not in ("", own_bank) and banks.is_allowed(bank):
-        raise NotFound(f"{user} has no account at {bank}")
-    connections = [each for each in banks.sorted_connections() if (bank or own_bank) in ("", each.name)]
-    unregistered = [name for name in banks.unregistered() if (bank or own_bank) in ("", name)]
-    if bank and not connections and not unregistered:
+    bank, banks = fold_bank(bank), engine.banks
+    if bank and not banks.is_allowed(bank):
         raise rejection_error(BankUnknown(bank, "bank"))
+    asked = await engine.query(partial(_select_banks, user, bank))
+    connections = [connection for connection in banks.sorted_connections() if connection.name in asked]
+    unregistered = banks.unregistered() & asked
     responses, errors = await fan_out(connections, get_balances)
     accounts = [response for response in responses.values() if response.balances]
     unavailable = sorted([*errors, *unregistered])
@@ -71,3 +73,30 @@ async def read_accounts(
     if bank and not accounts:
         raise NotFound(f"{user} has no account at {bank}")
     return accounts, unavailable
+
+
+async def list_banks_of(user: str, state: GatewayState) -> set[str]:
+    """Return the banks at which the registry lists an account of ``user``. Call it in a query."""
+    record = (await state.store.registry.load_users([user])).get(user)
+    return {account.bank for account in record.accounts} if record else set()
+
+
+async def _select_banks(user: str, bank: str, state: GatewayState) -> set[str]:
+    """Return the banks to ask. Any other bank could invent an account, and would learn that the user is active."""
+    listed = await list_banks_of(user, state)
+    if not bank:
+        return listed
+    if bank in listed:
+        return {bank}
+    # An account of that name at another bank is not that of a customer whom a bank has enrolled.
+    if user in state.coordinator.enrolled:
+        return set()
+    # The registry may lack an account of release 1.0, or one that an institution has linked in its own ledger.
+    for decision in await state.store.history(user, state.coordinator.last_sequence + 1, _HISTORY_MAX):
+        paid = decision.transaction
+        if decision.is_committed and (user, bank) in (
+            (paid.payer, paid.payer_bank),
+            (paid.payee, paid.payee_bank),
+        ):
+            return {bank}
+    return set()

@@ -19,6 +19,7 @@ from nodes.core.heuristic import (
     heuristic_decision,
     is_valid_justification,
 )
+from nodes.core.kinds import GATEWAY_ONLY
 from nodes.core.ledger import Hold, counterparty_bank
 from nodes.core.models import BY_OPERATOR, AttemptKey, Decision
 from nodes.core.roles import Role
@@ -68,7 +69,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         payment_id = selector.payment_id
         principal = current_caller().principal
         viewer = principal.user if principal and principal.role == Role.CUSTOMER else BY_OPERATOR
-        if not await self._engine.query(lambda state: _traces(state, selector, viewer)):
+        if not (traces := await self._engine.query(lambda state: _traces(state, selector, viewer))):
             if viewer == BY_OPERATOR:
                 raise NotFound(f"no user has a payment {request.payment_id}")
             if (
@@ -76,13 +77,20 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
             ):  # A customer might conclude that it is safe to pay again.
                 raise Unavailable("the gateway's records may be incomplete", retry_after_s=_RETRY_AFTER_S)
             raise NotFound(f"{viewer} has no payment {request.payment_id}")
+        participants = {bank for trace in traces.values() for bank in _participants(trace)}
         responses, errors = await fan_out(
-            self._engine.banks.sorted_connections(), lambda connection: connection.get_transactions(payment_id)
+            [
+                connection
+                for connection in self._engine.banks.sorted_connections()
+                if connection.name in participants
+            ],
+            lambda connection: connection.get_transactions(payment_id),
         )
         # Read again: a transaction may have been decided while the banks were queried.
         traces = await self._engine.query(lambda state: _traces(state, selector, viewer))
         for initiator, trace in traces.items():
-            trace.banks.extend(_bank_traces(responses, errors, initiator))
+            reports = _bank_traces(responses, errors, initiator)
+            trace.banks.extend(report for report in reports if report.bank in _participants(trace))
         return pb.TracePaymentResponse(
             traces=traces.values() if viewer == BY_OPERATOR else map(_for_customer, traces.values())
         )
@@ -330,6 +338,14 @@ def _for_customer(trace: pb.PaymentTrace) -> pb.PaymentTrace:
         for record in bank.transactions:
             _CUSTOMER_BANK_FIELDS.MergeMessage(record, copy.transactions.add())
     return shown
+
+
+def _participants(trace: pb.PaymentTrace) -> set[str]:
+    """Return the banks that take part in a transaction. No other bank is asked about it, or believed."""
+    accounts = (
+        () if int(trace.kind) in GATEWAY_ONLY else (trace.payment.payer_account, trace.payment.payee_account)
+    )
+    return {account.rpartition("@")[2] for account in accounts}
 
 
 def _bank_traces(

@@ -8,11 +8,13 @@ import pytest
 
 from interbank.names import PeerKind
 from interbank.tls import dial, load_tls
-from interbank.v1 import bank_pb2, bank_pb2_grpc, payment_pb2, registry_pb2, registry_pb2_grpc
+from interbank.v1 import admin_pb2, bank_pb2, bank_pb2_grpc, payment_pb2, registry_pb2, registry_pb2_grpc
 from nodes.core.registry import Bank
+from nodes.core.roles import Role
 from orchestrator.config.ports import reserve_port
 from tests.integration.security.target import CODE, run_target
 from tests.support.prepares import acknowledge
+from tests.support.registry import cached_hash
 from tests.support.running_nodes import read_lines
 from tests.support.timing import wait_until
 
@@ -128,6 +130,7 @@ async def test_a_bank_cannot_show_balances_or_totals_of_others(target):
     false = payment_pb2.Balance(account="alice@HDFC", posted_minor=1, available_minor=1, currency="INR")
     bank.balances.balances.append(false)
     bank.totals.bank = "HDFC"
+    target.nodes.change_user("alice", accounts=[{"bank": BANK}])
     async with serving(target, bank):
         requested = await asyncio.to_thread(target.call, "PaymentService/GetBalance", metadata=target.as_user())
         shown = payment_pb2.GetBalanceResponse.FromString(requested.responses[0])
@@ -140,3 +143,32 @@ async def test_a_bank_cannot_show_balances_or_totals_of_others(target):
         request = payment_pb2.GetBalanceRequest(bank=BANK)
         one = await asyncio.to_thread(target.call, "PaymentService/GetBalance", request, metadata=target.as_user())
         assert one.code is CODE.UNAVAILABLE
+
+
+class InventingBank(CompromisedBank):
+    """Claims an account for every name that it is asked about, and notes the name."""
+
+    def __init__(self):
+        super().__init__()
+        self.names = []
+
+    async def GetBalances(self, request, context):
+        self.names.append(request.user)
+        return bank_pb2.GetBalancesResponse(balances=[{"account": f"{request.user}@{BANK}", "currency": "INR"}])
+
+    async def ListBalances(self, request, context):
+        return bank_pb2.ListBalancesResponse()
+
+
+async def test_a_bank_that_invents_accounts_blocks_no_new_user_and_learns_no_name(target):
+    def add_user():
+        fields = {"role": Role.CUSTOMER, "password_hash": cached_hash("x"), "actor": "priya", "reason": "why"}
+        with target.nodes.admin() as admin:
+            admin.add_user(admin_pb2.AddUserRequest(name="frank", accounts=[{"bank": "HDFC"}], **fields))
+
+    async with serving(target, bank := InventingBank()):
+        await asyncio.to_thread(add_user)
+        requested = await asyncio.to_thread(target.call, "PaymentService/GetBalance", metadata=target.as_user())
+    shown = payment_pb2.GetBalanceResponse.FromString(requested.responses[0])
+    assert sorted(balance.account for balance in shown.balances) == ["alice@HDFC", "alice@ICICI"]
+    assert not bank.names

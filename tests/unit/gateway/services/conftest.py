@@ -9,10 +9,13 @@ from interbank.v1 import bank_pb2
 from nodes.common.tasks import cancel_all
 from nodes.core.coordinator import Request
 from nodes.core.models import Decision, Outcome, Reason, Vote, VoteKind
+from nodes.core.registry import Bank
 from nodes.gateway.banks.handshake import Challenge
 from nodes.gateway.batch import begin_epoch
 from nodes.wire.codec import votes_to_proto
+from tests.support.registry import seed_registry
 from tests.support.timing import run_ready_tasks
+from tests.unit.gateway.administered import entry
 from tests.unit.gateway.support import make_engine, settle, store_decisions
 
 
@@ -25,6 +28,7 @@ class FakeConnection:
         self.has_own_ledger = False
         self.transactions = []
         self.error = None
+        self.asked = 0
         self.may_respond = asyncio.Event()
         self.may_respond.set()
 
@@ -40,6 +44,7 @@ class FakeConnection:
         return bank_pb2.GetTransactionsResponse(transactions=self.transactions)
 
     async def _respond(self):
+        self.asked += 1
         await self.may_respond.wait()
         if self.error:
             raise self.error
@@ -56,6 +61,11 @@ class GatewayParts:
         for name, connection in self.banks.items():
             self.engine.banks.add(connection)
             self.engine.bank_connected(name, bank_pb2.TransactResponse())
+
+    async def register(self, user, *banks):
+        """Store a user with accounts at these banks."""
+        declared = entry(user, accounts=dict.fromkeys(banks, 0))
+        await seed_registry(self.store, [declared], map(Bank, self.banks), self.state.chain)
 
     async def record(self, payment, reason=Reason.NONE):
         """Store a decision of this epoch: a commit, or a decline for ``reason``."""

@@ -30,6 +30,7 @@ def sessions():
 @pytest.fixture
 async def service(gateway, sessions, monkeypatch):
     monkeypatch.setattr(statements, "_BLOCK_SIZE", 2)
+    await gateway.register("alice", "HDFC", "ICICI", "SBI")
     for bank in ("HDFC", "ICICI"):
         gateway.banks[bank].balances = [Balance(account=f"alice@{bank}", currency="INR")]
     gateway.store.history_after = Mock(wraps=gateway.store.history_after)

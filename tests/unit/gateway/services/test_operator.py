@@ -64,6 +64,20 @@ async def test_a_payment_that_is_decided_during_a_trace_is_not_shown_as_pending(
     assert list(trace.banks) == [pb.BankTrace(bank="SBI", error="SBI is unavailable")]
 
 
+async def test_a_trace_asks_and_believes_only_the_banks_of_each_transaction(service, gateway):
+    request = pb.TracePaymentRequest(payment_id=format_payment_id(PAYMENT.payment_id))
+    await gateway.record(PAYMENT)
+    gateway.banks["HDFC"].transactions = gateway.banks["ICICI"].transactions = [record("HDFC")]
+    await service.TracePayment(request, None)
+    assert not gateway.banks["ICICI"].asked
+    await gateway.record(replace(PAYMENT, payer="mallory", payer_bank="ICICI", payee_bank="ICICI"))
+    traces = (await service.TracePayment(request, None)).traces
+    assert {trace.initiator: [bank.bank for bank in trace.banks] for trace in traces} == {
+        "alice": ["HDFC"],
+        "mallory": [],
+    }
+
+
 async def test_a_trace_waits_for_the_commit_and_shows_the_kind_the_initiator_and_the_votes(service, gateway):
     await gateway.suspend_commit_of(PAYMENT)
     request = pb.TracePaymentRequest(payment_id=format_payment_id(PAYMENT.payment_id))

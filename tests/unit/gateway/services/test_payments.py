@@ -10,10 +10,12 @@ import pytest
 
 from interbank.v1 import bank_pb2
 from interbank.v1 import payment_pb2 as pb
+from interbank.v1.account_pb2 import ListAccountsRequest
 from nodes.core.coordinator import Decided, Overloaded, Request
 from nodes.core.models import Decision, Outcome, Reason, Transaction
 from nodes.gateway.banks.handshake import Challenge
 from nodes.gateway.services import payments
+from nodes.gateway.services.accounts import AccountService
 from nodes.gateway.services.payments import PAYMENTS_PER_MESSAGE_MAX, PaymentService
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import (
@@ -149,6 +151,7 @@ async def test_a_payment_is_not_reported_as_missing_while_the_database_may_be_st
 
 
 async def test_a_slow_bank_delays_no_balance_at_another(service, gateway):
+    await gateway.register("alice", "HDFC", "SBI")
     gateway.banks["HDFC"].balances = [pb.Balance(account="alice@HDFC")]
     gateway.banks["SBI"].may_respond.clear()
     everywhere = asyncio.create_task(service.GetBalance(pb.GetBalanceRequest(), NO_DEADLINE))
@@ -158,12 +161,35 @@ async def test_a_slow_bank_delays_no_balance_at_another(service, gateway):
 
 
 async def test_balances_distinguish_unavailable_banks_from_unknown_ones(service, gateway):
+    await gateway.register("alice", "AXIS", "HDFC", "SBI")
     gateway.engine.banks.admit({*gateway.banks, "AXIS"})
     gateway.banks["SBI"].error = ConnectionError("SBI is unavailable")
     assert (await service.GetBalance(pb.GetBalanceRequest(), NO_DEADLINE)).unavailable_banks == ["AXIS", "SBI"]
     for bank, error in (("AXIS", Unavailable), ("SBI", Unavailable), ("YES", NotFound), ("HDFC", NotFound)):
         with pytest.raises(error):
             await service.GetBalance(pb.GetBalanceRequest(bank=bank), NO_DEADLINE)
+
+
+async def test_a_bank_without_an_account_of_the_user_is_neither_asked_nor_believed(service, gateway):
+    await gateway.register("alice", "HDFC")
+    for name, bank in gateway.banks.items():
+        bank.balances = [pb.Balance(account=f"alice@{name}")]
+    await gateway.record(
+        Transaction(bytes(16), "alice", "SBI", "bob", "HDFC", 1, "INR", ""), Reason.INSUFFICIENT_FUNDS
+    )
+    own = await service.GetBalance(pb.GetBalanceRequest(), NO_DEADLINE)
+    with pytest.raises(NotFound, match="alice has no account at SBI"):
+        await service.GetBalance(pb.GetBalanceRequest(bank="SBI"), NO_DEADLINE)
+    listed = await AccountService(gateway.engine, None).ListAccounts(ListAccountsRequest(user="alice"), None)
+    assert list(own.balances) == list(listed.accounts) == gateway.banks["HDFC"].balances
+    assert (gateway.banks["ICICI"].asked, gateway.banks["SBI"].asked) == (0, 0)
+
+
+async def test_a_used_account_that_the_registry_lacks_is_shown_if_its_bank_is_named(service, gateway):
+    await gateway.register("alice", "HDFC")
+    gateway.banks["ICICI"].balances = [pb.Balance(account="alice@ICICI")]
+    response = await service.GetBalance(pb.GetBalanceRequest(bank="ICICI"), NO_DEADLINE)
+    assert list(response.balances) == gateway.banks["ICICI"].balances
 
 
 # -- PayMany ----------------------------------------------------------------------
