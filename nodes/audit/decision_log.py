@@ -141,7 +141,9 @@ def _check_settlements(records: Iterable[Window], settlements: Iterable[Transact
             yield _window_finding(window, "was changed after it had closed")
         windows[window.number] = window
     paid = {number: Counter[tuple[str, str]]() for number in sorted(windows)}
+    currency = ""
     for transaction in settlements:
+        currency = transaction.currency
         number, pair = window_number(transaction), (transaction.payee_bank, transaction.payer_bank)
         # A recovered window also stands for the lost ones before it.
         covering = number if number in paid else next((each for each in paid if each > number), None)
@@ -155,7 +157,12 @@ def _check_settlements(records: Iterable[Window], settlements: Iterable[Transact
             owed = Counter({(a, b): flow.gross_minor for a in window.flows for b, flow in window.flows[a].items()})
         for pair in sorted({*paid[number], *(owed if window.settled_at_us else ())}):
             if paid[number][pair] != owed[pair]:
-                amounts = f"{owed[pair]} minor units, but {paid[number][pair]} were settled"
+                flow = window.flows.get(pair[0], {}).get(pair[1])
+                debt, settled = (
+                    format_money(minor, flow.currency if flow else currency)
+                    for minor in (owed[pair], paid[number][pair])
+                )
+                amounts = f"{debt}, but {settled} were settled"
                 yield _window_finding(window, f"has a debt of {' to '.join(pair)} of {amounts}")
 
 

@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 from interbank.connector import CLEARING, OWN_ACCOUNTS, SUSPENSE, UNAPPLIED, Posting, Transfer
 from interbank.deadlines import deadlines
+from interbank.money import format_money
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank.batch import BankState, commit
 from nodes.bank.connector import LedgerClient, LedgerError
@@ -219,8 +220,8 @@ async def _check_balances(
             _add_to_balances(sums_minor, posting.transfer)
             unexplained = {name for name in unexplained if balances[name] != sums_minor[name]}
     response.findings.extend(
-        f"{name} has {balances[name]} minor units, but its transfers add up to {sums_minor[name]}: something other"
-        " than the connector has changed it"
+        f"{name} has {format_money(balances[name], response.currency)}, but its transfers add up to"
+        f" {format_money(sums_minor[name], response.currency)}: something other than the connector has changed it"
         for name in sorted(unexplained)
     )
 

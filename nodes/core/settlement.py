@@ -17,6 +17,7 @@ from typing import NamedTuple
 from msgspec import json
 from msgspec.structs import replace
 
+from interbank.money import format_amount
 from nodes.core.ledger import Account, counterparty_bank, paid_in_account
 from nodes.core.models import BY_OPERATOR, THE_BANK, IdempotencyKey, Kind, Record, Transaction
 from nodes.core.totals import Flow, Flows, Totals
@@ -206,7 +207,7 @@ def check_positions(positions: Positions) -> list[str]:
                 pair = currency, min(bank, other), max(bank, other)
                 owed[pair] = owed.get(pair, 0) + due_minor
     return [
-        f"{one} and {other} disagree by {abs(gap)} {currency} on what they owe each other"
+        f"{one} and {other} disagree by {format_amount(abs(gap), currency)} {currency} on what they owe each other"
         for (currency, one, other), gap in sorted(owed.items())
         if gap
     ]

@@ -9,6 +9,7 @@ not the balances.
 import asyncio
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import NamedTuple
 
 from interbank.money import format_amount
@@ -42,17 +43,32 @@ class BalanceMonitor:
         """Why the last attempt got no snapshot; empty if it got one."""
         self._snapshots = snapshots
         self._log = log
+        self._is_outdated = asyncio.Event()
+
+    def discard_total(self) -> None:
+        """Withdraw the total, which lacks opening balances that were just paid in, and check again soon."""
+        self._is_outdated.set()
+        if self.latest and not self.latest.has_failed:
+            self.latest = None
 
     async def run(self, is_starting: Callable[[], bool] = lambda: False) -> None:
         """Check periodically until cancelled. While the cluster ``is_starting``, its total would mislead."""
+        await asyncio.sleep(_RETRY_INTERVAL_S)
+        while is_starting():  # noqa: ASYNC110 - no event signals it
+            await asyncio.sleep(_RETRY_INTERVAL_S)
         while True:
-            await asyncio.sleep(_INTERVAL_S if self.latest and not self.error else _RETRY_INTERVAL_S)
-            if self.latest is None and is_starting():
-                continue
+            self._is_outdated.clear()
             try:
                 self.latest, self.error = await self.check(), ""
             except SnapshotUnavailable as error:
                 self.error = str(error)
+            if self._is_outdated.is_set():  # The snapshot may have preceded the openings.
+                self.discard_total()
+            await asyncio.sleep(_RETRY_INTERVAL_S)
+            if not self.error:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_INTERVAL_S - _RETRY_INTERVAL_S):
+                        await self._is_outdated.wait()
 
     async def check(self) -> BalanceCheck:
         """Check the ledgers now. Raises `SnapshotUnavailable`."""

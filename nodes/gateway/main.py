@@ -263,6 +263,7 @@ class Gateway(Node[GatewayStore]):
         payments = PaymentService(sessions, engine, audit, submitter)
         feed = FeedService(sessions, engine, audit, time_zone, registry, base_url)
         balance_monitor = BalanceMonitor(engine.snapshots, log)
+        access.opener.on_funded = balance_monitor.discard_total
         status = GatewayStatusReporter(engine, balance_monitor, access.describe)
         # A span needs the context of its own call, so traced payments are not started in batches.
         term.describe, self._forwarded.payments = status.describe, None if self._tracer else payments
@@ -291,8 +292,7 @@ class Gateway(Node[GatewayStore]):
             term.spawn(self._disk.run(partial(state.coordinator.set_disk_full, GATEWAY)))
             await engine.query(access.put_into_force)
             background = [term.spawn(component.run()) for component in (term.watch, access.opener)]
-            background.append(term.spawn(balance_monitor.run(access.is_starting)))
-            background.append(term.spawn(follow_up_due(engine)))
+            background += [term.spawn(balance_monitor.run(access.is_starting)), term.spawn(follow_up_due(engine))]
             background.append(term.spawn(close_windows(engine, audit, self._options.closing_times_s)))
             if self._router is not None:
                 # Calls are being held. A moment longer, and they are not rejected for lack of a bank.

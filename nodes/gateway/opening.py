@@ -10,7 +10,7 @@ Otherwise a payment that had waited for the bank would be declined for good, bec
 
 import asyncio
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from hashlib import sha256
@@ -46,6 +46,8 @@ class AccountOpener:
     """Call `count` whenever accounts may have been added, and keep `run` running."""
 
     def __init__(self, engine: PaymentEngine, registry: Registry, issuer: TokenIssuer) -> None:
+        self.on_funded: Callable[[], None] = lambda: None
+        """Called when opening balances have been paid in, before those accounts cease to be pending."""
         self._engine = engine
         self._registry = registry
         self._issuer = issuer
@@ -117,6 +119,8 @@ class AccountOpener:
                 return False
             openings = [each for each in map(partial(self._opening_of, bank), users) if each]
             opened, is_page_complete = await self._order(openings)
+            if any(opening.amount_minor for opening in opened):
+                self.on_funded()
             if opened:
                 await self._engine.query(partial(self._record, opened))
             after, is_complete = users[-1].name, is_complete and is_page_complete

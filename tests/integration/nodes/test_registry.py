@@ -111,6 +111,18 @@ def test_a_node_that_is_killed_during_an_opening_opens_each_account_once(nodes, 
     assert [user for user, reason in nodes.openings() if reason is Reason.NONE] == ["alice", "bob"]
 
 
+def test_the_status_shows_no_total_from_before_a_bank_has_opened_its_accounts(nodes):
+    nodes.start("gateway")
+    nodes.apply()
+    nodes.start("HDFC")
+    nodes.assert_opened()
+    wait_until(lambda: nodes.status("gateway").gateway.balance_check, "the first check")
+    before = nodes.status("gateway").gateway.balance_check
+    nodes.change_user("charlie", accounts=[{"bank": "HDFC", "opening_minor": 7}])
+    nodes.assert_opened(PAID_IN_MINOR + 7)
+    assert nodes.status("gateway").gateway.balance_check != before
+
+
 def test_an_opening_that_has_timed_out_is_ordered_again(nodes):
     nodes.unseeded = {"gateway", "HDFC"}
     nodes.spawn("gateway", "--payment-timeout=300ms")

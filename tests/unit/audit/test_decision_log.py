@@ -71,8 +71,8 @@ TAMPERINGS = [
     ("gateway", f"UPDATE decision SET released_minor = 0 WHERE {CAPTURE}", "follow-up", "exceeds authorized"),
     ("gateway", f"UPDATE decision SET kind = 7 WHERE {VOID}", "follow-up", "its kind refers to no other transaction"),
     ("gateway", "UPDATE decision SET reference_id = (SELECT min(reference_id) FROM decision WHERE kind = 9) WHERE kind = 9", "follow-up", "already settled"),
-    ("gateway", "UPDATE decision SET amount_minor = 199 WHERE kind = 9", "window", "window 1 has a debt of ICICI to HDFC of 200 minor units, but 199 were settled"),
-    ("gateway", "UPDATE decision SET outcome = 3 WHERE kind = 9", "window", "window 2 has a debt of HDFC to ICICI of 30 minor units, but 0 were settled"),
+    ("gateway", "UPDATE decision SET amount_minor = 199 WHERE kind = 9", "window", "window 1 has a debt of ICICI to HDFC of ₹2.00, but ₹1.99 were settled"),
+    ("gateway", "UPDATE decision SET outcome = 3 WHERE kind = 9", "window", "window 2 has a debt of HDFC to ICICI of ₹0.30, but ₹0.00 were settled"),
     ("gateway", "UPDATE decision SET payer_bank = 'SBI' WHERE kind = 9", "window", "it settles no debt of a closed window"),
     ("gateway", "UPDATE decision SET amount_minor = 21 WHERE amount_minor = 20", "window", "window 3 differs from decisions 23 to 24"),
 ]  # fmt: skip
@@ -103,7 +103,7 @@ def test_a_bank_does_not_start_with_an_altered_reservation_or_status(history, tm
         (4, {"after": 1}, "window 3 is not window 3, after decision"),
         (4, {"until": 99}, "window 3 is not window 3, after decision"),
         (4, {"number": 4}, "window 4 is not window 3"),
-        (4, {"is_recovered": True, "settled_at_us": 1}, "of 20 minor units, but 0 were settled"),
+        (4, {"is_recovered": True, "settled_at_us": 1}, "of ₹0.20, but ₹0.00 were settled"),
     ],
 )
 def test_a_false_window_is_detected_without_the_hash_chain(history, index, changes, message):

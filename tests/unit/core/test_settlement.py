@@ -16,7 +16,7 @@ def test_clearing_accounts_that_mirror_each_other_balance():
 
 def test_a_payment_posted_at_only_one_bank_is_reported_with_its_amount():
     torn = BALANCED | {"ICICI": {"INR": Clearing(500, {"HDFC": -290})}}
-    assert check_positions(torn) == ["HDFC and ICICI disagree by 10 INR on what they owe each other"]
+    assert check_positions(torn) == ["HDFC and ICICI disagree by 0.10 INR on what they owe each other"]
 
 
 def test_imbalances_that_cancel_out_in_the_total_are_found():
@@ -30,5 +30,5 @@ def test_imbalances_in_two_currencies_do_not_cancel_out():
         "SBI": {"INR": Clearing(0, {"HDFC": -3}), "USD": Clearing(0, {"HDFC": -7})},
     }
     assert check_positions(torn) == [
-        f"HDFC and SBI disagree by 4 {currency} on what they owe each other" for currency in ("INR", "USD")
+        f"HDFC and SBI disagree by 0.04 {currency} on what they owe each other" for currency in ("INR", "USD")
     ]

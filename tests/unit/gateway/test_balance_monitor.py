@@ -54,3 +54,32 @@ async def test_the_monitor_keeps_the_latest_result_and_error(monkeypatch, snapsh
     else:
         assert monitor.latest.summary.startswith(summary)
         assert monitor.latest.has_failed == summary.startswith("FAILED")
+
+
+@pytest.mark.parametrize("is_during_check", [False, True])
+async def test_a_total_from_before_an_opening_is_withdrawn_and_taken_again(monkeypatch, is_during_check):
+    monkeypatch.setattr(balance_monitor, "_RETRY_INTERVAL_S", 0)
+    monkeypatch.setattr(balance_monitor, "_INTERVAL_S", 3600)
+    shown = []
+
+    async def take():
+        shown.append(monitor.latest)
+        if len(shown) > 1:
+            raise asyncio.CancelledError
+        if is_during_check:
+            monitor.discard_total()
+        else:
+            asyncio.get_running_loop().call_soon(monitor.discard_total)
+        return snapshot(0, 0)
+
+    monitor = BalanceMonitor(SimpleNamespace(take=take), SILENT)
+    with pytest.raises(asyncio.CancelledError):
+        await monitor.run()
+    assert shown == [None, None]
+
+
+def test_an_opening_does_not_silence_an_alarm():
+    monitor = BalanceMonitor(SimpleNamespace(), SILENT)
+    monitor.latest = alarm = balance_monitor.BalanceCheck("FAILED", True, 0)
+    monitor.discard_total()
+    assert monitor.latest is alarm

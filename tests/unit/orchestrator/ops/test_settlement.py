@@ -20,7 +20,7 @@ BALANCED, IMBALANCED = -5, -4
     [
         ([BALANCED], 0, ""),
         ([IMBALANCED, BALANCED], 0, ""),
-        ([IMBALANCED] * 3, 8, "HDFC and SBI disagree by 1 INR on what they owe each other\n"),
+        ([IMBALANCED] * 3, 8, "HDFC and SBI disagree by 0.01 INR on what they owe each other\n"),
     ],
 )
 def test_an_imbalance_that_the_next_snapshot_does_not_show_is_ignored(

@@ -245,7 +245,7 @@ def test_only_lasting_doubt_is_a_finding(statuses, timeout_s, findings):
     ("hdfc", "due", "paid_in", "finding"),
     [
         ([], 300, 500, ""),
-        ([], 299, 500, "HDFC and ICICI disagree by 1"),
+        ([], 299, 500, "HDFC and ICICI disagree by 0.01"),
         ([], 300, 499, "the accounts were opened with {'INR': 999}, not 1000"),
         (["account alice is missing"], 300, 500, "HDFC: account alice is missing"),
     ],
