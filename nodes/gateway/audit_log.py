@@ -22,7 +22,7 @@ from nodes.core.settlement import Window
 from nodes.core.validation import format_payment_id
 from nodes.gateway.audit_search import AuditSearch
 from nodes.gateway.codec import format_mandate_id
-from nodes.rpc.context import Caller, peer_host
+from nodes.rpc.context import Caller
 from nodes.rpc.interceptors.base import Call, require_decoded
 from nodes.telemetry.audit_log import Actor, AuditLog, Denial, encode_actor
 from nodes.telemetry.logs import describe, peer_name, truncate
@@ -39,7 +39,7 @@ class PaymentAuditLog(AuditLog):
     ) -> None:
         super().__init__(path, retention_days, clock=clock)
         self._search = AuditSearch(path)
-        self._recent_reads: TTLCache[tuple[str, str, str], None] = TTLCache(_READS_TRACKED, _REPEATED_READ_S)
+        self._recent_reads: TTLCache[tuple[str, str, str, str], None] = TTLCache(_READS_TRACKED, _REPEATED_READ_S)
         self.last_backup_s = 0
         """As Unix time; 0 if none is known."""
         self._served_marker = path.with_name("has-served")
@@ -98,16 +98,17 @@ class PaymentAuditLog(AuditLog):
     def record_console_call(self, call: Call, *, is_read: bool) -> None:
         """Record that a user called a method for operators.
 
-        An open page repeats its reads every second, so the same read of a session is recorded once a minute.
+        An open page repeats its reads every second, so the same read of a session is recorded once a minute
+        for each address.
         """
         caller, request = call.authenticated_caller, describe(require_decoded(call.request))
         if is_read:
-            read = caller.audit_fields["session"], call.method, str(request)
+            read = caller.audit_fields["session"], caller.host, call.method, str(request)
             if read in self._recent_reads:
                 return
             self._recent_reads[read] = None
-        rpc, host = call.method.rpartition("/")[2], peer_host(call.context)
-        self.record(caller, "read" if is_read else "request", rpc=rpc, request=request, host=host)
+        rpc = call.method.rpartition("/")[2]
+        self.record(caller, "read" if is_read else "request", rpc=rpc, request=request)
 
     def record_closing(self, caller: Actor, window: Window) -> None:
         """Record that a window is being closed, with its report, from which `nodes.recovery` restores it."""
@@ -128,7 +129,9 @@ class PaymentAuditLog(AuditLog):
     def deny_payment(self, caller: Caller, payment_id: str, details: str) -> None:
         """Record that one payment on a PayMany stream was denied."""
         assert caller.principal is not None
-        about = {"payment_id": truncate(payment_id), "user": caller.principal.user}
+        about = {"payment_id": truncate(payment_id), "user": caller.principal.user, "host": caller.host}
+        if caller.principal.api_key_id:
+            about["api_key"] = caller.principal.api_key_id
         peer = peer_name(caller.identity)
         self.deny(Denial("PayMany", peer, caller.thumbprint, "PERMISSION_DENIED", truncate(details), about))
 

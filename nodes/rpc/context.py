@@ -50,6 +50,8 @@ class Caller(NamedTuple):
     """The bearer token or API key that authenticated the principal. It must never be sent to a bank."""
     revoked_before: int = 0
     """The entry of its identity in the revocation list, or 0."""
+    host: str = ""
+    """Its IP address, as `peer_host` returns it."""
 
     @property
     def binding(self) -> str:
@@ -67,6 +69,8 @@ class Caller(NamedTuple):
         if self.principal is not None:
             credential = "api_key" if self.principal.api_key_id else "session"
             fields |= {"user": self.principal.user, credential: self.principal.token_id}
+        if self.host:
+            fields["host"] = self.host
         return fields
 
 

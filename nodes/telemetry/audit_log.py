@@ -1,10 +1,12 @@
 """The audit log: a permanent record of who did what at a node, and who was denied what, as JSON lines.
 
-Each line has the time (``at``), the caller's ``certificate`` and ``thumbprint``, the ``user`` if there is one, and
-the ``action``. Lines are not synced to disk. A full file is archived (`nodes.telemetry.archives`).
+Each line has the time (``at``), the caller's ``certificate`` and ``thumbprint``, the ``user`` if there is one, the
+source address (``host``), and the ``action``. Lines are not synced to disk.
+A full file is archived (`nodes.telemetry.archives`).
 
-Only denials are rate limited, for each certificate and user, because anybody can cause any number of them. The
-next denial that is written says how many were ``suppressed``.
+Only denials are rate limited, because anybody can cause any number of them. The limit applies to each
+certificate, user and source address, since all visitors of the console or the HTTP API share its certificate.
+The next denial that is written says how many were ``suppressed``.
 """
 
 import asyncio
@@ -15,14 +17,14 @@ from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
-from nodes.common.limits import LeakyBuckets
+from nodes.common.limits import LeakyBuckets, source_of
 from nodes.telemetry import archives
 from nodes.telemetry.log_file import LogFile
 from nodes.telemetry.logs import format_time, truncate
 
 _DENIAL_BURST = 1000
 _DENIALS_PER_S = 1.0
-_CALLERS_TRACKED = 1000
+_CALLERS_TRACKED = 10_000
 
 
 class Actor(Protocol):
@@ -65,8 +67,8 @@ class AuditLog:
         self.flush()
 
     def deny(self, denial: Denial) -> None:
-        """Queue a line for a denial, unless its certificate has caused too many for the same user."""
-        key = denial.thumbprint, denial.about.get("user")
+        """Queue a line for a denial, unless its certificate has caused too many for this user and source."""
+        key = denial.thumbprint, denial.about.get("user"), source_of(str(denial.about.get("host", "")))
         if self._denials.add(key) > _DENIAL_BURST:
             self._denials.add(key, -1)
             self._suppressed += 1

@@ -95,6 +95,7 @@ def test_one_header_is_enough_and_the_audit_log_names_the_key(cluster, http):
     payment = pay(http(created["secret"])).raise_for_status().json()
     [line] = [each for each in read_lines(cluster.folder / "logs") if each.get("api_key") == created["id"]]
     assert (line["action"], line["user"], line["payment_id"]) == ("pay", "alice", payment["id"])
+    assert line["host"] in ("127.0.0.1", "::1")
     listed = session.get("/v1/api_keys").json()["data"][0]
     assert (listed["id"], bool(listed["last_used_at"]), "secret" in listed) == (created["id"], True, False)
     assert session.post(f"/v1/api_keys/{created['id']}/revoke").json()["status"] == "revoked"

@@ -40,7 +40,7 @@ class LoginMethods:
         if link:
             self._sessions.note_purpose(result, link)
         action = "change-password" if request.new_password else "login"
-        self._audit.record(caller, action, user=result.user, session=result.token_id, host=host)
+        self._audit.record(caller, action, user=result.user, session=result.token_id)
         failpoint("gateway.login.before-response")
         return login_to_proto(result)
 

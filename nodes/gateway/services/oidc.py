@@ -37,7 +37,5 @@ class OidcService(oidc_pb2_grpc.OidcServiceServicer):
         scope = parse_session_scope(request.scope)
         user = await self._access.oidc.complete(request, host, scope)
         result = await self._access.sessions.log_in_verified(user, caller, scope)
-        self._audit.record(
-            caller, "login", user=result.user, session=result.token_id, host=host, provider=request.provider
-        )
+        self._audit.record(caller, "login", user=result.user, session=result.token_id, provider=request.provider)
         return pb.CompleteLoginResponse(login=login_to_proto(result))

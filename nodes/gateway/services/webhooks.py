@@ -19,7 +19,7 @@ from nodes.core.roles import Role
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry import Registry
-from nodes.rpc.context import Context, current_caller, current_principal, peer_host
+from nodes.rpc.context import Context, current_caller, current_principal
 from nodes.rpc.errors import FailedPrecondition
 from nodes.rpc.interceptors.base import current_call
 from nodes.telemetry.audit_log import AuditLog
@@ -72,7 +72,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         if (key_id := current_principal().api_key_id) and key_id not in grant.api_keys:
             grant.api_keys.append(key_id)
         fields = {"endpoint": request.endpoint_id, "change": request.change, "origin": request.origin}
-        self._audit.record(caller, "change-webhook-endpoint", **fields, host=peer_host(context))
+        self._audit.record(caller, "change-webhook-endpoint", **fields)
         return response
 
     async def CheckEndpoint(self, request: pb.CheckEndpointRequest, context: Context) -> pb.CheckEndpointResponse:

@@ -35,6 +35,7 @@ class AccessRule(NamedTuple):
     console: "AccessRule | None" = None
     scopes: frozenset[int] = frozenset()
     approval_roles: frozenset[int] = frozenset()
+    only_through_api: bool = False
 
     @property
     def is_read_only(self) -> bool:
@@ -138,6 +139,7 @@ def _access_rule(method: MethodDescriptor) -> AccessRule:
         console,
         frozenset(declared.scopes),
         frozenset(declared.approval_roles),
+        only_through_api=declared.only_through_api,
     )
 
 

@@ -121,7 +121,8 @@ class AuthenticationInterceptor(Interceptor):
             del self._streams[call]
 
     def _identify(self, call: Call, identity: Identity) -> Caller:
-        return Caller(identity, call.peer.thumbprint, None, revoked_before=self._tls.revoked.get(identity, 0))
+        revoked_before, host = self._tls.revoked.get(identity, 0), peer_host(call.context)
+        return Caller(identity, call.peer.thumbprint, None, revoked_before=revoked_before, host=host)
 
     def _verify_token(self, call: Call, identity: Identity, token: str) -> None:
         assert self._authenticate is not None
@@ -131,6 +132,10 @@ class AuthenticationInterceptor(Interceptor):
     def verify_certificate(self, call: Call) -> Identity:
         """Return who is calling, directly or through a proxy. Raises `PermissionDenied` or `Unavailable`."""
         sender = self._verify_peer(call, call.proxy or call.peer)
+        # Not left to access control, because only a follower knows who has sent it the call that it passes on.
+        rule = self._rules.get(call.method, DENY_ALL)
+        if rule.only_through_api and sender.kind is not PeerKind.API and sender != self._tls.identity:
+            raise PermissionDenied(f"only the HTTP API may call {call.method.rpartition('/')[2]}")
         if call.proxy is None and (sender.kind in _PROXIES or sender == self._tls.identity):
             self._read_forwarded(call)
         if call.proxy is None:

@@ -589,7 +589,9 @@ class FuzzCluster:
 
     async def _intercept(self, node: str, registry: ServiceRegistry) -> dict[tuple[str, str], Any]:
         """Return the handlers of a node's methods behind the interceptors that a server has."""
-        rules = load_access_rules(SERVICES[node])
+        # No call here is forwarded, so the client itself makes those that the API would make for it.
+        declared = load_access_rules(SERVICES[node])
+        rules = {method: rule._replace(only_through_api=False) for method, rule in declared.items()}
         tls: Any = SimpleNamespace(identity=GATEWAY, revoked={})
         interceptors = [
             LoggingInterceptor(_LOG),

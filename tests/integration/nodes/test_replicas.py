@@ -298,6 +298,27 @@ def test_only_the_api_itself_watches_any_user_at_either_replica(nodes):
                 assert code_of(next, watch(name, *caller)) is grpc.StatusCode.PERMISSION_DENIED
 
 
+def test_only_the_api_changes_an_endpoint_at_either_replica_and_the_log_has_its_callers_address(nodes):
+    def change(name, files, kind, metadata):
+        with nodes.channel(name, files, kind) as channel:
+            request = webhook_pb2.AuthorizeEndpointChangeRequest(endpoint_id=name)
+            stub = webhook_pb2_grpc.WebhookServiceStub(channel)
+            stub.AuthorizeEndpointChange(request, metadata=metadata, timeout=DEADLINE_S)
+
+    api, proxy = (nodes.authority.leaf(nodes.authority.identity(kind)) for kind in (PeerKind.API, PeerKind.PROXY))
+    certificate = ("x-forwarded-client-cert", f'Cert="{quote(nodes.client_files.certificate.read_bytes())}"')
+    names = nodes.roles("gateway")
+    for name in names:
+        with nodes.client(at=name) as alice:
+            forwarded = [*alice.metadata, certificate, ("x-forwarded-for", "192.0.2.7")]
+            for files, kind in ((nodes.client_files, PeerKind.CLIENT), (proxy, PeerKind.PROXY)):
+                assert code_of(change, name, files, kind, forwarded) is grpc.StatusCode.PERMISSION_DENIED
+            change(name, api, PeerKind.API, forwarded)
+    lines = [line for path in nodes.folder.glob("gateway*audit.log") for line in read_lines(path)]
+    changes = [(line["endpoint"], line["host"]) for line in lines if line.get("endpoint") in names]
+    assert changes == [(name, "192.0.2.7") for name in names]
+
+
 @pytest.mark.ci
 def test_only_a_replica_may_speak_for_another_certificate(nodes):
     thief = nodes.authority.leaf(nodes.authority.identity(PeerKind.CLIENT, "thief"))

@@ -34,6 +34,7 @@ def test_each_decision_has_a_line_with_its_payer_and_the_certificate_that_called
         assert line["payer"] == decided[payment_id]["payer"]
         assert line["certificate"] == "payments.test/client/shell"
         assert line["thumbprint"]
+        assert line["host"] in ("127.0.0.1", "::1")
 
 
 def test_an_auditors_read_of_another_users_accounts_is_logged(target):
@@ -65,6 +66,7 @@ def test_denials_name_certificate_user_and_payment(target):
     denied = denials(target)[before:]
     thefts = [line for line in denied if line["details"] == "alice may not pay from bob@HDFC"]
     assert {line.get("request", line)["payment_id"] for line in thefts} == {theft.payment_id, among.payment_id}
+    assert {line["host"] for line in thefts} <= {"127.0.0.1", "::1"}
     by_certificate = {line["certificate"]: line for line in denied}
     guess = by_certificate["payments.test/client/who-guesses-once"]
     assert guess["user"] == "bob"
@@ -87,6 +89,12 @@ def test_a_denial_is_logged_under_the_caller_and_no_user_named_in_the_request(ta
         ("charlie", "alice", "the token was issued to another certificate: log in with this one"),
         (None, "alice", "the token is not valid: log in again"),
     ]
+
+
+def test_a_customer_cannot_record_a_change_of_a_webhook_endpoint_without_the_api(target):
+    result = target.call("WebhookService/AuthorizeEndpointChange", metadata=target.as_user())
+    assert result.code is CODE.PERMISSION_DENIED
+    assert "change-webhook-endpoint" not in {line["action"] for line in read(target, "audit.log")}
 
 
 def denials(target, name="audit.log"):

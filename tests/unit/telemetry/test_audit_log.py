@@ -48,6 +48,15 @@ async def test_endless_denials_of_one_certificate_do_not_hide_those_of_others(au
     assert read_lines(tmp_path)[-1]["thumbprint"] == "another"
 
 
+async def test_endless_denials_of_one_source_do_not_hide_those_of_others(audit, tmp_path):
+    for number in range(1500):
+        audit.deny(DENIAL._replace(about={"host": f"2001:db8::{number:x}"}))
+    audit.deny(DENIAL._replace(about={"host": "192.0.2.1"}))
+    audit.flush()
+    found = read_lines(tmp_path)
+    assert (len(found), found[-1]["host"]) == (1001, "192.0.2.1")
+
+
 async def test_a_clock_set_back_hides_no_denials(audit, tmp_path, clock):
     audit.deny(DENIAL)
     clock.now_s -= 3600

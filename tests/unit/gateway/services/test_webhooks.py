@@ -11,7 +11,7 @@ from interbank.v1 import admin_pb2
 from interbank.v1 import webhook_pb2 as pb
 from nodes.core.roles import Role
 from nodes.gateway.services.webhooks import WebhookService
-from nodes.rpc.context import forwarded_host, set_caller
+from nodes.rpc.context import set_caller
 from nodes.rpc.errors import FailedPrecondition
 from nodes.rpc.interceptors.base import current_call
 from tests.unit.gateway.administered import entry, hash_cheaply
@@ -25,7 +25,6 @@ class Grants:
     def __init__(self, gateway):
         self.gateway, self.revoked = gateway, {}
         set_caller(ALICE)
-        forwarded_host.set("192.0.2.1")
 
     async def start(self, user=USER):
         """Start the gateway, and apply a file with this user."""

@@ -43,7 +43,7 @@ async def test_a_method_knows_its_caller(gateway):
     tls = gateway.authority.tls(PeerKind.CLIENT, "shell")
     async with dial(gateway.address, tls, gateway.identity) as channel:
         await login(channel)
-    assert gateway.payments.callers == [Caller(tls.identity, tls.thumbprint, None)]
+    assert gateway.payments.callers == [Caller(tls.identity, tls.thumbprint, None, host="127.0.0.1")]
 
 
 async def test_a_call_needs_exactly_one_valid_bearer_token(gateway):
