@@ -254,6 +254,11 @@ ATTACKS: list[tuple[str, Callable[[AttackTarget], CallResult], Any]] = [
         CODE.PERMISSION_DENIED,
     ),
     *(
+        (f"{name} calls {rpc}", call(f"AccountService/{rpc}", kind, name), CODE.PERMISSION_DENIED)
+        for rpc in ("ChangeAccount", "VoidAuthorization", "ListAccounts")
+        for kind, name in ((CLIENT, "shell"), (BANK, "HDFC"))
+    ),
+    *(
         (f"{name} calls {rpc}", call(f"SettlementService/{rpc}", kind, name), CODE.PERMISSION_DENIED)
         for rpc in ("ListWindows", "GetWindow", "CloseWindow", "SettleWindow")
         for kind, name in ((CLIENT, "shell"), (BANK, "HDFC"))
