@@ -123,7 +123,7 @@ def test_an_account_closes_only_when_empty_and_stays_closed_after_a_restart(node
         nodes.kill("SBI")
         assert admin.list_accounts().unavailable_banks == ["SBI"]
         nodes.start("SBI")
-        wait_until(lambda: not admin.list_accounts(user="alice").unavailable_banks, "SBI")
+        wait_until(lambda: not admin.list_accounts(bank="SBI").unavailable_banks, "SBI")
         assert (balance(admin, account).status, balance(admin, account).posted_minor) == (AccountStatus.CLOSED, 0)
         assert alice.pay(account, 1).reason == Reason.PAYEE_CANNOT_RECEIVE
         assert change(admin, Kind.UNFREEZE, account) is Reason.ACCOUNT_CLOSED
