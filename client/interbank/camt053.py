@@ -149,7 +149,7 @@ def _public_ids(payment: PaymentView) -> str:
     """Return the transaction id and the ids of its order. The elements of ``Refs`` hold only 35 characters."""
     related = {
         "original": payment.original_transaction_id,
-        "request": payment.request_id,
+        "request": payment.request_transaction_id,
         "mandate": payment.mandate_id,
     }
     return " ".join([payment.transaction_id, *(f"{name}={value}" for name, value in related.items() if value)])

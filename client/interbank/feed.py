@@ -22,7 +22,14 @@ STATEMENT_TIMEOUT_S = 300.0
 _STREAM_S_MAX = 86_400.0
 """gRPC takes no infinite deadline. A stream ends earlier anyway, with its session."""
 _CSV_HEADER = ("account", "time", "kind", "payment_id", "counterparty", "amount", "balance", "currency", "memo")
-_CSV_REFERENCES = ("transaction_id", "original_transaction_id", "end_to_end_id", "request_id", "mandate_id")
+_CSV_REFERENCES = (
+    "transaction_id",
+    "original_transaction_id",
+    "end_to_end_id",
+    "request_id",
+    "request_transaction_id",
+    "mandate_id",
+)
 """The fields of `PaymentView` that follow, so that the columns of earlier releases keep their positions."""
 
 

@@ -15,9 +15,17 @@ from uuid import UUID
 from google.protobuf.message import Message
 
 from interbank.deprecation import current_name
-from interbank.errors import ClientError, InvalidArgument, OutcomeUnknown, from_pay_error, invalid_field
+from interbank.errors import ClientError, InvalidArgument, NotFound, OutcomeUnknown, from_pay_error, invalid_field
 from interbank.money import EXPONENTS, normalize_currency, parse_amount
-from interbank.names import id_from_name, is_key_text, normalize_account, payment_id_from_key, split_name
+from interbank.names import (
+    TRANSACTION_ID_PREFIX,
+    TRANSACTION_ID_RULE,
+    id_from_name,
+    is_key_text,
+    normalize_account,
+    payment_id_from_key,
+    split_name,
+)
 from interbank.v1 import access_pb2
 from interbank.v1 import payment_pb2 as pb
 
@@ -133,6 +141,25 @@ def parse_key(key: UUID | str) -> str:
 def parse_name(name: UUID | str) -> str:
     """Return a transaction id unchanged, or the id for one of the caller's keys. Raises `InvalidArgument`."""
     return parse_field("idempotency_key", id_from_name, name)
+
+
+@contextmanager
+def errors_naming(name: UUID | str | None, field: str = "id") -> Iterator[None]:
+    """Make a `NotFound` repeat an idempotency key as it was written, instead of the UUID that was sent for it.
+
+    Any text can be a key, so a mistyped transaction id shows only when it finds nothing. It then raises
+    `InvalidArgument` for ``field``, because "not found" would suggest that the transaction never existed.
+    """
+    try:
+        yield
+    except NotFound as error:
+        text = str(name)
+        if not name or (sent := id_from_name(name)) in (text, text.lower()):
+            raise
+        if text.startswith(TRANSACTION_ID_PREFIX):
+            raise InvalidArgument(f"{field}: {TRANSACTION_ID_RULE}", [(field, TRANSACTION_ID_RULE)]) from None
+        violations = [(at, problem.replace(sent, repr(text))) for at, problem in error.violations]
+        raise NotFound(error.message.replace(sent, repr(text)), violations) from None
 
 
 def lookup_request(name: UUID | str, user: str = "", payer: str = "") -> pb.GetPaymentRequest:

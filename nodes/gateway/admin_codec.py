@@ -186,6 +186,7 @@ def user_to_proto(user: User, pending: Collection[str], sessions: int) -> pb.Use
         name=user.name,
         role=access_pb2.Role.ValueType(user.role),
         is_disabled=not user.is_enabled,
+        needs_password=not user.password_digest and user.identity is None,
         limits=pb.UserLimits(per_payment_minor=limits.per_payment_minor, per_day_minor=limits.per_day_minor),
         is_declared=user.declared is not None and not user.is_removed,
         sessions=sessions,

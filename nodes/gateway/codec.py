@@ -165,10 +165,12 @@ def rejection_error(answer: Answer) -> RpcError:
     """Return the error for a transaction that the coordinator did not start."""
     match answer:
         case IdempotencyConflict(field):
-            message = (
-                f"this payment id is the idempotency key of another payment: {field} differs;"
-                " look that payment up before you pay under a new id"
+            advice = (
+                "a request, its capture and each refund need keys of their own"
+                if field == "kind"
+                else "look that payment up before you pay under a new id"
             )
+            message = f"this payment id is the idempotency key of another payment: {field} differs; {advice}"
             return FailedPrecondition(message, [(field, message)])
         case BankUnknown(bank, field):
             message = f"there is no bank {bank[:40]!r}"

@@ -8,6 +8,7 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from interbank.deadlines import deadlines
+from interbank.models import errors_naming
 from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import payment_pb2
 from nodes.http_api import schemas
@@ -74,7 +75,7 @@ async def get_payment_request(
 ) -> schemas.PaymentRequestResource:
     """Return a payment request of the merchant in its present state."""
     message = pb.GetPaymentRequestRequest(request_id=to_id(key, "id"), user=query.user)
-    with caller.connect() as gateway:
+    with errors_naming(key), caller.connect() as gateway:
         found = await gateway.checkout.GetPaymentRequest(
             message, metadata=caller.metadata, timeout=deadlines.call_s
         )
@@ -85,7 +86,7 @@ async def get_payment_request(
 async def cancel_payment_request(caller: CurrentCaller, key: IdOrKey) -> schemas.PaymentRequestResource:
     """End a payment request, after any attempt to pay it that is in flight. It is safe to repeat."""
     message = pb.CancelPaymentRequestRequest(request_id=to_id(key, "id"))
-    with caller.connect() as gateway:
+    with errors_naming(key), caller.connect() as gateway:
         result = await gateway.checkout.CancelPaymentRequest(
             message, metadata=caller.metadata, timeout=deadlines.attempt_s
         )
@@ -104,7 +105,8 @@ async def capture_payment_request(
 ) -> Response:
     """Take all or a part of what the payer has reserved for a request with `manual` capture."""
     message = payment_pb2.CaptureRequest(**order_fields(request, body), request_id=to_id(key, "id"))
-    return await submit(request, lambda gateway: gateway.payments.Capture, message)
+    with errors_naming(key):
+        return await submit(request, lambda gateway: gateway.payments.Capture, message)
 
 
 @router.post("/payment_requests/{id:path}/void", tags=["Payment requests"], **IDEMPOTENT)
@@ -115,7 +117,8 @@ async def void_payment_request(
 ) -> Response:
     """Release what the payer has reserved for a request with `manual` capture."""
     message = payment_pb2.VoidRequest(**order_fields(request, body), request_id=to_id(key, "id"))
-    return await submit(request, lambda gateway: gateway.payments.Void, message)
+    with errors_naming(key):
+        return await submit(request, lambda gateway: gateway.payments.Void, message)
 
 
 @router.post("/checkout/lookup", tags=["Checkout"], openapi_extra=SESSION_ONLY)

@@ -9,7 +9,7 @@ from fastapi import APIRouter, Path, Query, Request, Response
 from google.protobuf.duration_pb2 import Duration
 
 from interbank.deadlines import deadlines
-from interbank.models import PaymentFilter, describe_reason, filter_to_proto, require_known_outcome
+from interbank.models import PaymentFilter, describe_reason, errors_naming, filter_to_proto, require_known_outcome
 from interbank.names import id_from_name, is_key_text, normalize_account, payment_id_from_key, split_name
 from interbank.v1 import checkout_pb2
 from interbank.v1 import payment_pb2 as pb
@@ -75,7 +75,7 @@ async def list_payments(
     """List the user's decided transactions of every kind, newest first."""
     where = filter_to_proto(cast(PaymentFilter, query.model_dump(exclude={"user", "limit", "cursor"})))
     message = pb.ListPaymentsRequest(user=query.user, page_size=query.limit, page_token=query.cursor, filter=where)
-    with caller.connect() as gateway:
+    with errors_naming(query.request_id, "request_id"), caller.connect() as gateway:
         page = await gateway.payments.ListPayments(message, metadata=caller.metadata, timeout=deadlines.call_s)
     data = [*map(schemas.PaymentDetails.from_proto, page.payments)]
     return schemas.PaymentList(data=data, has_more=bool(page.next_page_token), next_cursor=page.next_page_token)
@@ -103,7 +103,8 @@ async def create_refund(request: Request, body: schemas.RefundRequest) -> Respon
         fields["request_id"] = to_id(body.request_id, "request_id")
     else:
         fields |= _original_fields(body.original_id, "original_id")
-    return await submit(request, lambda gateway: gateway.payments.Refund, pb.RefundRequest(**fields))
+    with errors_naming(body.request_id or body.original_id, "request_id" if body.request_id else "original_id"):
+        return await submit(request, lambda gateway: gateway.payments.Refund, pb.RefundRequest(**fields))
 
 
 @router.post("/authorizations", tags=["Authorizations"], **IDEMPOTENT)

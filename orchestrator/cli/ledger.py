@@ -169,11 +169,17 @@ def _describe_line_outcome(line: dict[str, Any]) -> str:
     return f"{line['outcome']}: {line['reason'].replace('_', ' ')}" if line["reason"] else str(line["outcome"])
 
 
+def _parse_name(text: str) -> str:
+    """Validate a transaction id or a key, and keep it as it was written, for errors."""
+    id_from_name(text)
+    return text
+
+
 @payment.command("show")
-@click.argument("payment_id", metavar="ID|KEY", type=id_from_name)
+@click.argument("name", metavar="ID|KEY", type=_parse_name)
 @output_option
 @folder_option
-def payment_show(*, payment_id: str, output: str, folder: ClusterFolder) -> None:
+def payment_show(*, name: str, output: str, folder: ClusterFolder) -> None:
     """Show the gateway's decision on a payment, and each bank's record of it.
 
     With an idempotency key instead of a transaction id, it shows the payment of every user who has used that key.
@@ -185,11 +191,12 @@ def payment_show(*, payment_id: str, output: str, folder: ClusterFolder) -> None
     """
     from google.protobuf.json_format import MessageToDict
 
+    from interbank.models import errors_naming
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.admin_client import connect_gateway
 
-    with connect_gateway(load_config(folder.config)) as gateway:
-        response = gateway.show_payment(payment_id)
+    with errors_naming(name, "ID"), connect_gateway(load_config(folder.config)) as gateway:
+        response = gateway.show_payment(id_from_name(name))
     if output == "json":
         click.echo(json.dumps(MessageToDict(response, preserving_proto_field_name=True), indent=2))
         return
@@ -199,6 +206,7 @@ def payment_show(*, payment_id: str, output: str, folder: ClusterFolder) -> None
 
 def _describe_trace(trace: "PaymentTrace") -> list[str]:
     from interbank.v1.bank_pb2 import TransactionState
+    from nodes.core.kinds import GATEWAY_ONLY
     from orchestrator.ops.explain import describe_outcome, describe_transaction
 
     paid = trace.payment
@@ -214,15 +222,15 @@ def _describe_trace(trace: "PaymentTrace") -> list[str]:
     return [
         *describe_transaction(trace),
         *render_table([("gateway:", decision), *banks]),
-        *([] if banks else ["no bank has a record of it"]),
+        *([] if banks or int(trace.kind) in GATEWAY_ONLY else ["no bank has a record of it"]),
     ]
 
 
 @payment.command("explain")
-@click.argument("payment_id", metavar="ID|KEY", type=id_from_name)
+@click.argument("name", metavar="ID|KEY", type=_parse_name)
 @output_option
 @folder_option
-def payment_explain(*, payment_id: str, output: str, folder: ClusterFolder) -> None:
+def payment_explain(*, name: str, output: str, folder: ClusterFolder) -> None:
     """Explain why a payment ended as it did, or what it is waiting for.
 
     Shows one timeline from the client's outbox, the gateway, the banks, the audit log, and the supervisor's
@@ -233,11 +241,14 @@ def payment_explain(*, payment_id: str, output: str, folder: ClusterFolder) -> N
       cluster payment explain txn_AYkKXayWd0u8zrMCCZqAV2FsaWNlANEU
       cluster payment explain salary-2026-12 -o json
     """
+    from interbank.models import errors_naming
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.explain import conclude, describe_transaction, gather_evidence, make_timeline
 
-    payment_uuid = UUID(split_transaction_id(payment_id)[0])
-    for evidence in gather_evidence(load_config(folder.config), payment_id):
+    payment_uuid = UUID(split_transaction_id(id_from_name(name))[0])
+    with errors_naming(name, "ID"):
+        found = gather_evidence(load_config(folder.config), id_from_name(name))
+    for evidence in found:
         rows = [(_timestamp(each.at_us), each.node, each.text) for each in make_timeline(evidence)]
         summary, conclusion = describe_transaction(evidence.trace) if evidence.trace else [], conclude(evidence)
         if output == "json":

@@ -98,12 +98,12 @@ def user_ls(*, prefix: str, output: str, folder: ClusterFolder) -> None:
     from orchestrator.ops.users import is_running, list_users
 
     def row(
-        name: str, role: int, is_disabled: bool, banks: list[str], limits: UserLimits, merchant: Merchant | None
+        name: str, role: int, status: str, banks: list[str], limits: UserLimits, merchant: Merchant | None
     ) -> dict[str, Any]:
         fields = {
             "name": name,
             "role": Role(role).name.lower(),
-            "status": "disabled" if is_disabled else "enabled",
+            "status": status,
             "banks": banks,
             "merchant": {"name": merchant.name, "origins": merchant.origins} if merchant else None,
         }
@@ -115,7 +115,7 @@ def user_ls(*, prefix: str, output: str, folder: ClusterFolder) -> None:
             row(
                 each.name,
                 each.role,
-                each.is_disabled,
+                "disabled" if each.is_disabled else "no password" if each.needs_password else "enabled",
                 [account.bank for account in each.accounts],
                 UserLimits(**{field.name: minor for field, minor in each.limits.ListFields()}),
                 Merchant(each.merchant.name, tuple(each.merchant.origins)) if each.HasField("merchant") else None,
@@ -127,7 +127,7 @@ def user_ls(*, prefix: str, output: str, folder: ClusterFolder) -> None:
             row(
                 each.name,
                 each.role,
-                each.is_disabled,
+                "disabled" if each.is_disabled else "enabled",
                 list(each.accounts),
                 each.limits or UserLimits(),
                 each.merchant,

@@ -157,7 +157,7 @@ def gather_evidence(config: ClusterConfig, name: str) -> list[Evidence]:
         causes = "; ".join(f"{node}: {error}" for node, error in errors.items())
         raise CommandError(f"found no record of a payment {name}, but these could not be queried: {causes}")
     if not users:
-        raise CommandError(f"the gateway, the banks and the outbox have no record of a payment {name}")
+        raise NotFound(f"the gateway, the banks and the outbox have no record of a payment {name}")
     requests = audit_log_events(logs, payment_id)
     node_events = read_node_events(logs)
     return [

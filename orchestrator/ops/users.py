@@ -71,6 +71,8 @@ def send_change(config: ClusterConfig, request: Request) -> list[str]:
         else:
             changed = _confirm(partial(gateway.change_user, request))
             user, notes = changed.user, [describe_revoked(mandate) for mandate in changed.revoked_mandates]
+        if user.needs_password and not user.is_disabled:
+            notes.append(f"{user.name} cannot log in until you run `cluster user passwd {user.name}`")
         deadline_s = time.monotonic() + deadlines.call_s
         with suppress(Unavailable, OutcomeUnknown):
             while _pending(user, banks) and time.monotonic() < deadline_s:

@@ -30,6 +30,7 @@ from interbank import (
     statements_to_csv,
 )
 from interbank.camt053 import Version
+from interbank.models import errors_naming
 from interbank.names import id_from_name, payment_id_from_key
 from interbank.retry import is_transient
 from interbank.sanitize import quote
@@ -93,7 +94,8 @@ def execute(session: ShellSession, command: Command) -> Output:  # noqa: PLR0911
         case parser.ShowBalance(bank, user):
             return rendering.render_balances(session.query(lambda client: client.balances(bank, user)))
         case parser.ShowHistory(count, user, conditions):
-            page = session.history(count, user, **conditions)
+            with errors_naming(conditions.get("request_id"), "request"):
+                page = session.history(count, user, **conditions)
             return rendering.render_history(
                 user or session.user, page.payments, has_more=bool(page.next_page_token)
             )
@@ -109,10 +111,14 @@ def execute(session: ShellSession, command: Command) -> Output:  # noqa: PLR0911
         case parser.CancelPayment(key):
             with _errors_with_key(key):
                 return rendering.render_payment(session.cancel(key))
-        case parser.ShowRequest(key) | parser.CancelRequest(key):
-            with _errors_with_key(key):
-                return run_checkout_command(session, command)
-        case parser.CreateRequest() | parser.ListRequests() | parser.ListMandates() | parser.RevokeMandate():
+        case (
+            parser.CreateRequest()
+            | parser.ShowRequest()
+            | parser.CancelRequest()
+            | parser.ListRequests()
+            | parser.ListMandates()
+            | parser.RevokeMandate()
+        ):
             return run_checkout_command(session, command)
         case Simple.LIST_OUTBOX:
             return rendering.render_outbox(session.outbox_items(), were_sent=False)

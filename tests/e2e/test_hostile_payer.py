@@ -186,11 +186,23 @@ def test_another_users_id_looks_like_one_that_does_not_exist(alice, bob, shop, k
     assert shop.void(request.transaction_id).outcome == "committed"
 
 
-def test_a_damaged_id_is_an_error_and_moves_no_money(alice, shop, api):
+def test_a_damaged_id_is_an_error_and_moves_no_money(cluster, alice, shop, api):
     paid = pay_a_little(alice, None).transaction_id
     for damaged in (paid[:-1], paid[:-4], f"{paid}A", paid.lower(), "txn_"):
-        for response in (api.get(f"/v1/payments/{damaged}"), post(api, "refunds", original_id=damaged)):
+        for response in (
+            *(
+                api.get(f"/v1/{path}{damaged}")
+                for path in ("payments/", "payment_requests/", "payments?request_id=")
+            ),
+            *(post(api, f"payment_requests/{damaged}/{action}") for action in ("cancel", "capture", "void")),
+            *(post(api, "refunds", **{field: damaged}) for field in ("original_id", "request_id")),
+        ):
             assert (response.status_code, "complete and unchanged" in response.text) == (400, True)
+    for command in ("show", "explain"):
+        assert "complete and unchanged" in cluster.run("payment", command, paid[:-1], expect=1).stderr
+    assert "no user has a payment 'typo'" in cluster.run("payment", "show", "typo", expect=1).stderr
+    for command in ("payment", "request show", "history request"):
+        assert "complete and unchanged" in cluster.shell("shop", f"{command} {paid[:-1]}", expect=1)
     assert shop.payment(paid).refunded_minor == 0
 
 
@@ -280,6 +292,9 @@ def test_follow_ups_inherit_the_references_of_their_order_everywhere(alice, shop
         return [view.transaction_id for view in client.history(**conditions)]
 
     assert listed(shop, request_id=key) == listed(alice, request_id=request.transaction_id) == order
+    assert listed(shop, request_id=approval.transaction_id) == order
+    with pytest.raises(InvalidArgument, match="neither a payment request"):
+        listed(shop, request_id=stray.transaction_id)
     assert listed(shop, end_to_end_id=key) == [stray.transaction_id, *order]
     assert listed(shop, mandate_id=approval.mandate_id) == [
         charge_refund.transaction_id,
@@ -300,7 +315,7 @@ def test_follow_ups_inherit_the_references_of_their_order_everywhere(alice, shop
         ]
         [entry] = [entry for entry in entries if f"<AddtlTxInf>{name}" in entry]
         assert all(
-            text in entry for text in (f"<EndToEndId>{key}<", "<Ustrd>Tea<", f"request={request.request_id}")
+            text in entry for text in (f"<EndToEndId>{key}<", "<Ustrd>Tea<", f"request={request.transaction_id}")
         )
 
 

@@ -87,6 +87,7 @@ def test_a_secured_account_stays_so_after_a_restore_and_a_recovery(cluster, open
     def assert_secured():
         with pytest.raises(Unauthenticated):
             cluster.client("alice")
+        assert "no password" in cluster.run("user", "ls", "alice").stdout
         assert charge(cluster, mandate_id) == "mandate_revoked"
         assert "invalidated" in cluster.run("user", "keys", "alice").stderr
         assert httpx.get(f"{link}/status", trust_env=False).text != "open"

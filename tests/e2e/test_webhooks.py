@@ -324,6 +324,20 @@ def test_a_new_password_stops_a_queued_retry_until_the_user_confirms(cluster, re
 
 
 @pytest.mark.slow
+def test_an_endpoint_from_before_its_user_was_secured_cannot_be_confirmed(cluster, receiver):
+    first, second = "a first long phrase", "a second long phrase"
+    cluster.run("user", "add", "frank", stdin=first)
+    with Customer(cluster, "frank") as frank:
+        assert frank.log_in(password=first)
+        endpoint = frank.register(receiver.url)
+        cluster.run("user", "secure", "frank", "--reason", "phished")
+        cluster.run("user", "passwd", "frank", stdin=second)
+        assert frank.log_in(password=second)
+        refused = frank.patch(endpoint["path"], json={"enabled": True})
+        assert (refused.status_code, refused.json()["code"]) == (409, "account_secured")
+
+
+@pytest.mark.slow
 def test_disabling_a_user_suspends_an_endpoint_although_the_api_never_saw_it(cluster, bob, receiver):
     endpoint = bob.register(receiver.url)
     cluster.run("user", "disable", "bob")

@@ -116,6 +116,7 @@ class User(google.protobuf.message.Message):
     MERCHANT_FIELD_NUMBER: builtins.int
     PROVIDER_FIELD_NUMBER: builtins.int
     SUBJECT_FIELD_NUMBER: builtins.int
+    NEEDS_PASSWORD_FIELD_NUMBER: builtins.int
     name: builtins.str
     role: interbank.v1.access_pb2.Role.ValueType
     is_disabled: builtins.bool
@@ -131,6 +132,8 @@ class User(google.protobuf.message.Message):
     """
     subject: builtins.str
     """The user's subject there."""
+    needs_password: builtins.bool
+    """True if the user has neither a password nor a provider, as after SecureUser, and so cannot log in."""
     @property
     def limits(self) -> Global___UserLimits: ...
     @property
@@ -156,9 +159,10 @@ class User(google.protobuf.message.Message):
         merchant: Global___Merchant | None = ...,
         provider: builtins.str = ...,
         subject: builtins.str = ...,
+        needs_password: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["changed_at", b"changed_at", "limits", b"limits", "merchant", b"merchant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "changed_at", b"changed_at", "changed_by", b"changed_by", "is_declared", b"is_declared", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "name", b"name", "provider", b"provider", "role", b"role", "sessions", b"sessions", "subject", b"subject"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "changed_at", b"changed_at", "changed_by", b"changed_by", "is_declared", b"is_declared", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "name", b"name", "needs_password", b"needs_password", "provider", b"provider", "role", b"role", "sessions", b"sessions", "subject", b"subject"]) -> None: ...
 
 Global___User: typing_extensions.TypeAlias = User
 

@@ -195,9 +195,13 @@ async def _find_request_key(request_id: str, user: str, state: GatewayState) -> 
     """Return the key of a payment request. Another merchant may have a request with the same bare id."""
     selector = parse_id("request_id", request_id)
     key = selector.payment_id, selector.initiator or user
-    if selector.initiator:
-        return key
     created = (await state.store.load_decisions([key])).get(key)
+    if selector.initiator:
+        if created is None or created.transaction.kind is Kind.REQUEST or not created.is_visible_to(user):
+            return key
+        if approved := created.transaction.request_key:  # The payment of a request stands for the same order.
+            return approved
+        raise invalid_fields(("request_id", "is the id of neither a payment request nor the payment of one"))
     if created is None or created.transaction.kind is not Kind.REQUEST:
         advice = "name the request of another merchant by its transaction id"
         raise not_found(state, "request_id", f"{user} has no payment request with this id or key; {advice}")

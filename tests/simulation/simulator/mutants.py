@@ -706,7 +706,7 @@ MUTANTS = [
     Mutant("lets a frozen account be charged", Participant, "_check_status", "NEVER_BLOCKED", "NEVER_BLOCKED | {Kind.CHARGE}"),
     Mutant("lets anybody order a charge", consent, "_may_order", "return other_initiator == transaction.payee", "return other_initiator == transaction.payee or transaction.kind is type(transaction.kind).CHARGE"),
     Mutant("lets a merchant grant itself a mandate", consent, "_may_order", "return not other_initiator", "return not other_initiator or transaction.kind is type(transaction.kind).MANDATE"),
-    Mutant("lets a bank vote on what needs no bank", consent, "_may_order", "return False", "return True"),
+    Mutant("lets a bank vote on what needs no bank", consent, "_may_order", "GATEWAY_ONLY:\n        return False", "GATEWAY_ONLY:\n        return True"),
     Mutant("omits the mandate from the fingerprint", consent, "fingerprint", "if mandate else", "if False else"),
     # -- a bank's own ledger: the transfers of each kind
     Mutant("does not look up the payee", own_ledger, "accounts_to_look_up", "[hold.credit_account] if hold.kind", "[] if hold.kind"),
