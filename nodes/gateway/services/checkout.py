@@ -6,7 +6,7 @@ still open or a mandate still allows a charge is decided by the coordinator alon
 
 import secrets
 import time
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from datetime import tzinfo
 from functools import partial
 
@@ -17,6 +17,7 @@ from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import checkout_pb2_grpc
 from nodes.core import mandates
 from nodes.core.coordinator import IdempotencyConflict
+from nodes.core.kinds import APPROVALS
 from nodes.core.models import Decision, IdempotencyKey, Kind, Transaction
 from nodes.core.payment_requests import approval_of, cancellation_of, is_approval_of, request_expiry_of
 from nodes.core.registry import Merchant, User
@@ -92,7 +93,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
 
     async def _admit_request(self, request: Transaction, state: GatewayState) -> Transaction:
         """Apply the checks that depend on the registry or the time. A retry is exempt from them."""
-        if await _is_known(state, request.key):
+        if await _is_retry(request.key, {Kind.REQUEST}, None, state):
             return request
         user, merchant = await self._require_merchant(request.payee, state)
         assert request.request_terms is not None
@@ -220,7 +221,9 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         async def find(state: GatewayState) -> Transaction:
             found = await _find_linked(link, state)
             payee = await self._access.registry.load_enabled(found.payee, state)
-            if not ((payee and payee.merchant) or await _is_known(state, (payment_id, user))):
+            if not (
+                (payee and payee.merchant) or await _is_retry((payment_id, user), APPROVALS, found.key, state)
+            ):
                 raise codec.unknown_link()
             return found
 
@@ -237,7 +240,8 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
             )
         caller, sessions = current_caller(), self._access.sessions
         # A retry gets its outcome however old the login is by now.
-        if asked.mandate_terms and not await self._engine.query(partial(_is_known, key=(payment_id, user))):
+        is_retry = partial(_is_retry, (payment_id, user), APPROVALS, asked.key)
+        if asked.mandate_terms and not await self._engine.query(is_retry):
             await sessions.authenticate_afresh(caller, request.password, peer_host(context), link)
         sessions.require_current(caller)
         approval = annotated(approval_of(asked, payment_id, account, _now_us()), {}, request.idempotency_key)
@@ -259,7 +263,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
             found = (await find_grant(mandate, user, state)).transaction
             if found.payee != user:
                 raise PermissionDenied("only the merchant of a mandate may charge it")
-            if not await _is_known(state, (payment_id, user)):
+            if not await _is_retry((payment_id, user), {Kind.CHARGE}, mandate, state):
                 await self._require_merchant(user, state)
                 if not await state.store.registry.load_users([found.payer]):
                     raise PermissionDenied(f"{found.payer} is not a user, and so could not revoke this mandate")
@@ -317,8 +321,18 @@ def _keys(decisions: Sequence[Decision]) -> list[IdempotencyKey]:
     return [each.transaction.key for each in decisions]
 
 
-async def _is_known(state: GatewayState, key: IdempotencyKey) -> bool:
-    return key in state.coordinator.in_flight or bool(await state.store.load_decisions([key]))
+async def _is_retry(
+    key: IdempotencyKey, kinds: Container[Kind], basis: IdempotencyKey | None, state: GatewayState
+) -> bool:
+    """Return whether ``key`` already belongs to a transaction of these kinds with this request or mandate.
+
+    Such a transaction has passed its checks. Any other one under the key must not exempt a call from them, because
+    it can end without a record, which frees the key.
+    """
+    known = state.coordinator.in_flight.get(key) or (await state.store.load_decisions([key])).get(key)
+    if known is None or known.transaction.kind not in kinds:
+        return False
+    return basis in (known.transaction.request_key, known.transaction.mandate)
 
 
 async def _find_request(key: IdempotencyKey, state: GatewayState) -> Decision:

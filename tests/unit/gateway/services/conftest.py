@@ -39,6 +39,10 @@ class FakeConnection:
         await self._respond()
         return bank_pb2.GetBalancesResponse(balances=self.balances, has_own_ledger=self.has_own_ledger)
 
+    async def list_balances(self, after, limit):
+        await self._respond()
+        return bank_pb2.ListBalancesResponse(balances=[] if after else self.balances)
+
     async def get_transactions(self, payment_id):
         await self._respond()
         return bank_pb2.GetTransactionsResponse(transactions=self.transactions)

@@ -128,6 +128,18 @@ async def test_after_five_minutes_a_mandate_needs_the_password_but_a_retry_and_a
     assert paid.outcome == payment_pb2.OUTCOME_COMMITTED
 
 
+async def test_another_transaction_under_the_same_key_does_not_make_a_grant_a_retry(switch):
+    """That transaction could end without a record, which would free its key for the grant."""
+    alice, link = await switch.log_in("alice"), await switch.ask()
+    switch.gateway.clock.now_s += RECENT_LOGIN_S + 1
+    key = {"payment_id": str(uuid4())}
+    other = await switch.begin_approval(alice, await switch.ask(amount_minor=5), grants_mandate=False, **key)
+    with pytest.raises(PermissionDenied, match="needs your password"):
+        await (await switch.begin_approval(alice, link, **key))
+    switch.vote()
+    await other
+
+
 async def test_a_restart_does_not_make_a_login_recent_again(switch):
     alice, link = await switch.log_in("alice"), await switch.ask()
     switch.gateway.clock.now_s += RECENT_LOGIN_S + 1
