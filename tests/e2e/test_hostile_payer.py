@@ -202,7 +202,8 @@ def test_a_damaged_id_is_an_error_and_moves_no_money(cluster, alice, shop, api):
         assert "complete and unchanged" in cluster.run("payment", command, paid[:-1], expect=1).stderr
     assert "no user has a payment 'typo'" in cluster.run("payment", "show", "typo", expect=1).stderr
     for command in ("payment", "request show", "history request"):
-        assert "complete and unchanged" in cluster.shell("shop", f"{command} {paid[:-1]}", expect=1)
+        done = cluster.run("shell", "-u", "shop", "-e", f"{command} {paid[:-1]}", password="shop123", expect=1)
+        assert "complete and unchanged" in done.stderr
     assert shop.payment(paid).refunded_minor == 0
 
 

@@ -55,7 +55,7 @@ def test_every_command_works_with_replicas(tmp_path):
         cluster.run("up", "--wait", "60s")
         with connect(cluster.config) as client:
             client.login("alice", "alice123")
-            paid = pay(client, "rent").payment_id
+            paid = pay(client, "rent").transaction_id
         for pid in [cluster.nodes()[cluster.leader(node)]["pid"] for node in ("gateway", "HDFC")]:
             os.kill(pid, signal.SIGSTOP)
         assert "cannot be queried" not in cluster.run("indoubt", "ls").stdout
