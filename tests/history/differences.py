@@ -44,14 +44,14 @@ _SESSIONS_END = [
     Difference("users/{alice,bob}/sessions", 1),  # Only the observer's new session is left.
 ]
 _KEY_SEEMS_UNUSED = Difference("api_keys/live-key/last_used_at", becomes=False)
-_PAID_REQUESTS = "{paid,manual,active-mandate,revoked-mandate,late-mandate}-request"
+_PAID_REQUESTS = "{paid,manual,active-mandate,revoked-mandate,late-mandate,stolen-mandate}-request"
 
 KNOWN_DIFFERENCES: dict[str, list[Difference]] = {
     "restore": [*_SESSIONS_END, _KEY_SEEMS_UNUSED],
     "restore of an older backup": [
         # The later endings are recorded again, and the banks are told of the revocation again.
         Difference("transactions/{cancellation:late-request,revocation:alice@ICICI*}/epoch", another),
-        Difference("transactions/termination:alice@ICICI*/{epoch,payment_id,*_at,*at_us}", another),
+        Difference("transactions/termination:alice@ICICI*/{epoch,payment_id,transaction_id,*_at,*at_us}", another),
     ],
     "restore of an older backup without the logs": [
         # The revoked mandate is charged, although the replaced database has recorded the revocation.
@@ -65,6 +65,8 @@ KNOWN_DIFFERENCES: dict[str, list[Difference]] = {
         Difference("probes/approve-late", "committed"),
         Difference("{requests,links,repeats}/late-request/status", "open"),
         Difference("{requests,repeats}/late-request/ended_at", None),
+        Difference("transactions/request:late-request/payment_request/status", "PAYMENT_REQUEST_STATUS_OPEN"),
+        Difference("transactions/request:late-request/payment_request/ended_at", ABSENT),
         Difference("events/shop/late-request:payment_request.cancelled", ABSENT),
         Difference("transactions/cancellation:late-request", ABSENT),
         Difference("windows/4/until_sequence", lambda old, new: int(new) == int(old) - 3),
@@ -84,8 +86,7 @@ KNOWN_DIFFERENCES: dict[str, list[Difference]] = {
         # The daily limit of an API key starts again.
         Difference("probes/exceed-key-limit", "committed"),
         # Texts and metadata are lost, wherever they are shown.
-        Difference("*/{memo,end_to_end_id,creditor_reference,idempotency_key}", ""),
-        Difference("{requests,mandates,events,repeats}/*/description", ""),
+        Difference("*/{memo,end_to_end_id,creditor_reference,idempotency_key,description}", ""),
         Difference("*/metadata/{order,cart}", ABSENT),
         Difference("transactions/*/actor", ""),
         # Links are lost. Even the repeat of a committed approval is not found, which invites a second payment.
@@ -98,23 +99,27 @@ KNOWN_DIFFERENCES: dict[str, list[Difference]] = {
         Difference("repeats/cancel/expires_at", another),
         Difference(f"events/shop/{_PAID_REQUESTS}:payment_request.created/payment/expires_at", None),
         Difference(f"transactions/request:{_PAID_REQUESTS}/payment/expires_at", ABSENT),
-        Difference("*/open-request*/payer", ""),
+        Difference("*open-request*/payer", ""),
         Difference("{requests,repeats}/open-request/status", "expired"),
         Difference("{requests,repeats}/open-request/ended_at", lambda old, _: old is None),
+        Difference("transactions/request:open-request/payment_request/status", "PAYMENT_REQUEST_STATUS_EXPIRED"),
+        Difference("transactions/request:open-request/payment_request/ended_at", added),
         Difference("events/shop/open-request:payment_request.expired", added),
         Difference("transactions/request_expiry:open-request", added),
         # Only its approval shows that a request was for manual capture.
         Difference("events/shop/manual-request:payment_request.created/payment_request/capture", "automatic"),
         # The termination of a mandate replaces its revocation, so the event is delivered again under a new id.
         Difference("transactions/revocation:*:0", ABSENT),
-        Difference("events/*:mandate.revoked/{event_id,payment/payment_id}", another),
+        Difference("events/*:mandate.revoked/{event_id,payment/payment_id,payment/transaction_id}", another),
         Difference("events/*:mandate.revoked/payment/kind", "termination"),
         Difference("{mandates/*,events/*/mandate,repeats/revoke}/revoked_by", ""),
         Difference("{mandates/*,events/*/mandate,repeats/revoke}/revoked_at", another),
         # Times come from the banks' entries and from the audit log.
         Difference("{history,payments,statements,events,transactions,repeats}/*/{created_at,decided_at}", another),
         Difference("mandates/*/created_at", another),
-        Difference(f"{{requests,repeats,events/shop}}/{_PAID_REQUESTS}*/ended_at", another),
+        Difference(
+            f"{{requests/,repeats/,events/shop/,transactions/request:}}{_PAID_REQUESTS}*/ended_at", another
+        ),
         Difference("{windows,repeats}/*/settled_at", another),
         Difference("transactions/*/{payer,payee}_voted_at_us", "0"),
         # Requests and their endings move to the end of the log. That renumbers it, and invalidates all cursors.
