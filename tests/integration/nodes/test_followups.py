@@ -12,6 +12,7 @@ from google.protobuf.duration_pb2 import Duration
 from google.rpc.error_details_pb2 import BadRequest
 from google.rpc.status_pb2 import Status
 
+from interbank.names import transaction_id_from_key
 from interbank.v1 import payment_pb2 as pb
 from tests.support.failpoints import held_at
 from tests.support.running_nodes import DEADLINE_S
@@ -80,28 +81,20 @@ def bob(nodes):
         yield client
 
 
-def test_the_refund_of_a_capture_is_not_misdirected_to_a_payment_with_the_same_id(alice, bob):
-    authorization = authorize(alice, amount_minor=20)
-    shared_id = alice.pay("bob@HDFC", 900).payment_id
-    call(bob, "Capture", payment_id=shared_id, original_id=authorization.payment_id)
-    assert call(bob, "Refund", original_id=shared_id, original_payer="alice").amount_minor == 20
-
-
-def test_the_refund_of_a_capture_is_not_misdirected_to_an_authorization_with_the_same_id(alice, bob):
-    large, small = authorize(alice, amount_minor=900), authorize(alice, amount_minor=20)
-    call(bob, "Capture", original_id=large.payment_id)
-    call(bob, "Capture", payment_id=large.payment_id, original_id=small.payment_id)
-    assert call(bob, "Refund", original_id=large.payment_id).amount_minor == 20
-
-
-@pytest.mark.parametrize("refunded_minor", [0, 980])
-def test_the_refund_of_a_payment_does_not_return_a_larger_capture_with_the_same_id(alice, bob, refunded_minor):
-    shared_id = alice.pay("bob@HDFC", refunded_minor + 20).payment_id
-    if refunded_minor:
-        call(bob, "Refund", original_id=shared_id, amount_minor=refunded_minor)
-    call(bob, "Capture", payment_id=shared_id, original_id=authorize(alice, amount_minor=900).payment_id)
-    assert rejection(bob, "Refund", original_id=shared_id) == (Code.INVALID_ARGUMENT, ["amount_minor"])
-    assert call(bob, "Refund", original_id=shared_id, amount_minor=20).outcome == pb.OUTCOME_COMMITTED
+@pytest.mark.parametrize("is_captured", [False, True], ids=["a payment", "a captured authorization"])
+def test_an_id_that_a_capture_shares_is_refused_and_each_transaction_id_refunds_its_own(alice, bob, is_captured):
+    if is_captured:
+        shared_id = authorize(alice, amount_minor=900).payment_id
+        call(bob, "Capture", original_id=shared_id)
+    else:
+        shared_id = alice.pay("bob@HDFC", 900).payment_id
+    call(bob, "Capture", payment_id=shared_id, original_id=authorize(alice, amount_minor=20).payment_id)
+    for payer in ("", "alice"):
+        refused = rejection(bob, "Refund", original_id=shared_id, original_payer=payer)
+        assert refused == (Code.INVALID_ARGUMENT, ["original_id"])
+    for initiator, amount_minor in (("bob", 20), ("alice", 900)):
+        refund = call(bob, "Refund", original_id=transaction_id_from_key(shared_id, initiator))
+        assert (refund.outcome, refund.amount_minor) == (pb.OUTCOME_COMMITTED, amount_minor)
 
 
 @pytest.mark.parametrize("method", ["Refund", "Capture"])
@@ -131,7 +124,7 @@ def test_a_captured_authorization_is_refunded_by_its_own_id_even_if_the_capture_
     assert call(bob, "Capture", payment_id=order, original_id=order, amount_minor=40).released_minor == 60
     assert call(bob, "Refund", original_id=order, payment_id=early.payment_id) == early
     assert call(bob, "Refund", original_id=order).amount_minor == 40
-    shown = get(alice, order)
+    shown = get(alice, transaction_id_from_key(order, "alice"))
     assert shown.authorization_state == pb.AUTHORIZATION_STATE_CAPTURED
     assert (shown.captured_minor, shown.refunded_minor, shown.ended_by_id) == (40, 40, order)
 
@@ -152,7 +145,7 @@ def test_an_id_of_two_payers_needs_the_payer_except_in_a_retry(nodes, alice, bob
     refund = call(bob, "Refund", original_id=shared, amount_minor=1)
     with nodes.client("charlie") as charlie:
         charlie.pay("bob@HDFC", 7, payment_id=shared)
-    assert rejection(bob, "Refund", original_id=shared) == (Code.INVALID_ARGUMENT, ["original_payer"])
+    assert rejection(bob, "Refund", original_id=shared) == (Code.INVALID_ARGUMENT, ["original_id"])
     assert call(bob, "Refund", original_id=shared, amount_minor=1, payment_id=refund.payment_id) == refund
     assert call(bob, "Refund", original_id=shared, original_payer="charlie").amount_minor == 7
 
