@@ -312,6 +312,7 @@ def revoke(*, name: str, wait_s: float, output: str, folder: ClusterFolder) -> N
     from orchestrator.config.lock import cluster_lock
     from orchestrator.ops.certificates import deliver_revocations, survey
     from orchestrator.pki.authority import require_signing_key
+    from orchestrator.pki.certificates import has_revoked_key, is_leaf_revoked, list_leaves
     from orchestrator.pki.revocation import resolve_identity, revoke_all
 
     config = load_config(folder.config)
@@ -325,7 +326,15 @@ def revoke(*, name: str, wait_s: float, output: str, folder: ClusterFolder) -> N
         delivery = deliver_revocations(config, processes, revoked=identity)
         _rollout(config, wait_s).wait_revoked(identity, before)
     name = identity.name or identity.path
-    message = f"{identity.path} is revoked; `cluster certs rotate {name}` issues a new certificate\n{delivery}"
+    leaves = list_leaves(config)
+    command = "sign" if any(leaf.identity == identity and leaf.has_own_key for leaf in leaves) else "rotate"
+    warnings = "".join(
+        f"{leaf.name} has a revoked key too, and is still admitted: run `cluster certs revoke {leaf.name}`\n"
+        for leaf in leaves
+        if has_revoked_key(leaf) and not is_leaf_revoked(leaf)
+    )
+    advice = f"`cluster certs {command} {name}` issues a new certificate"
+    message = f"{identity.path} is revoked; {advice}\n{warnings}{delivery}"
     print_result(output, message.strip(), identity=identity.uri, before=before, **delivery._asdict())
 
 

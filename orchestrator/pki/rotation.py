@@ -177,7 +177,8 @@ def select_leaves(config: ClusterConfig, names: Collection[str]) -> list[LeafSpe
     for name in names:
         if name not in leaves:
             raise CommandError(f"there is no certificate {name[:40]!r}; known certificates: {', '.join(leaves)}")
-    return [leaves[name] for name in names] or [leaf for leaf in leaves.values() if not is_leaf_revoked(leaf)]
+    admitted = (leaf for leaf in leaves.values() if not (is_leaf_revoked(leaf) or has_revoked_key(leaf)))
+    return [leaves[name] for name in names] or list(admitted)
 
 
 def rotate_leaves(config: ClusterConfig, leaves: Sequence[LeafSpec], rollout: Rollout) -> Iterator[RotationStep]:

@@ -167,6 +167,16 @@ def test_a_key_that_was_revoked_under_another_name_is_not_renewed(config, tmp_pa
     with pytest.raises(CommandError, match="its key is that of a revoked certificate"):
         certificates.issue_leaf(*select_leaves(config, ["HDFC"]), load_authority(config.folder))
     assert config.folder.certificate("HDFC").read_bytes() == before
+    assert {"SBI", "HDFC"}.isdisjoint(leaf.name for leaf in select_leaves(config, []))
+
+
+def test_a_revocation_names_the_other_holders_of_the_key(config, tmp_path, run):
+    key, request = create_request("SBI", tmp_path / "shared")
+    sign(config, request)
+    sign(config, request_with(key, "HDFC"), "HDFC")
+    printed = run("certs", "revoke", "SBI").stderr
+    assert "`cluster certs sign SBI` issues a new certificate" in printed
+    assert "HDFC has a revoked key too, and is still admitted" in printed
 
 
 @pytest.mark.parametrize(
