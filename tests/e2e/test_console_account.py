@@ -18,6 +18,7 @@ from fastapi.routing import iter_route_contexts
 from playwright.sync_api import expect
 from pycamt.parser import Camt053Parser
 
+from interbank.names import transaction_id_from_key
 from interbank.v1.admin_pb2 import AddUserRequest
 from nodes.security.passwords import hash_password
 from orchestrator.config.cluster_yaml import load_config
@@ -282,7 +283,7 @@ def test_the_payee_ends_an_authorization(cluster, open_page, api, action, receip
     expect(page.locator(".headline .badge")).to_have_text("released" if action == "Void" else "partly captured")
     page.goto("/account")
     page.get_by_role("link", name=f"{action} from alice@HDFC").click()
-    expect(page.locator("main")).to_contain_text(authorized[-8:])
+    expect(page.locator("main")).to_contain_text(transaction_id_from_key(authorized, "alice"))
 
 
 def test_a_phone_shows_all_of_a_customers_pages_without_scrolling_sideways(cluster, open_page, api):
@@ -344,7 +345,7 @@ def test_a_customer_sees_the_deliveries_of_their_own_webhooks(cluster, open_page
     expect(page.get_by_role("row").filter(has_text="payment.committed")).to_contain_text("delivered 200")
     assert_finished(page)
     page.get_by_role("link", name="payment.committed").click()
-    expect(page).to_have_url(f"/payments/{paid}")
+    expect(page).to_have_url(f"/payments/{transaction_id_from_key(paid, 'alice')}")
     expect(page.get_by_label("Webhook deliveries")).to_contain_text("delivered 200")
     expect(open_page(cluster, "alice", "/account/webhooks").get_by_text("No deliveries")).to_be_visible()
 

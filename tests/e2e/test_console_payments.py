@@ -11,6 +11,7 @@ from playwright.sync_api import expect
 
 from interbank import PaymentOrder
 from interbank.models import new_payment_id
+from interbank.names import transaction_id_from_key
 from orchestrator.chaos.failpoints import Crash, armed, get_failpoint
 from orchestrator.chaos.harness.cluster import ClusterHandle, poll
 from orchestrator.config.paths import ClusterFolder
@@ -50,9 +51,9 @@ def ids(clients):
     alice.pay_many([PaymentOrder(new_payment_id(), "alice@ICICI", "alice@SBI", 1, "INR") for _ in range(30)])
     rent = alice.pay("alice@ICICI", "bob@HDFC", "12.00", "INR", idempotency_key="rent", memo=MEMO).payment_id
     clients.charlie.pay("charlie@SBI", "charlie@ICICI", "34.00", "INR", idempotency_key="rent", memo="private")
-    authorization = alice.authorize("alice@ICICI", "bob@HDFC", "8.00", "INR").payment_id
-    capture = bob.capture(authorization, "7.00", "INR").payment_id
-    refund = bob.refund(capture, "2.00", "INR").payment_id
+    authorization = alice.authorize("alice@ICICI", "bob@HDFC", "8.00", "INR").transaction_id
+    capture = bob.capture(authorization, "7.00", "INR").transaction_id
+    refund = bob.refund(capture, "2.00", "INR").transaction_id
     return SimpleNamespace(
         rent=rent, declined=declined, authorization=authorization, capture=capture, refund=refund
     )
@@ -119,7 +120,7 @@ def test_a_payment_shows_its_commit_its_memo_as_text_and_others_with_its_id(clus
          "decision: commit", "to client: committed", "to HDFC: commit", "HDFC: posted"]
     )  # fmt: skip
     expect(page.get_by_role("link", name="Window 1")).to_have_attribute("href", "/settlement/1")
-    expect(page.get_by_text(f"cluster payment explain {ids.rent}")).to_be_visible()
+    expect(page.get_by_text(f"cluster payment explain {transaction_id_from_key('rent', 'alice')}")).to_be_visible()
     assert page.evaluate("document.documentElement.scrollWidth") <= 380
     assert_accessible(page)
     page.get_by_role("link", name="charlie").click()
@@ -146,7 +147,7 @@ def test_a_customer_sees_only_what_the_gateway_shows_them(cluster, open_page, id
     page = open_page(cluster, "charlie", f"/payments/{ids.rent}")
     expect(page.locator("#memo")).to_have_text("private")
     assert "alice" not in page.content()
-    assert page.request.get(f"/payments/{ids.capture}?of=bob").status == 404
+    assert page.request.get(f"/payments/{ids.capture}").status == 404
 
 
 def test_a_customer_does_not_see_why_an_account_was_frozen(cluster, open_page, clients):

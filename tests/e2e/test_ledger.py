@@ -27,16 +27,16 @@ sum                                          0.00  INR
 
 
 @pytest.fixture(scope="module")
-def payment_id(cluster):
-    return cluster.shell_json("alice", "pay bob@HDFC 1000 from ICICI")["payment"]["payment_id"]
+def transaction_id(cluster):
+    return cluster.shell_json("alice", "pay bob@HDFC 1000 from ICICI")["payment"]["transaction_id"]
 
 
-def explain(cluster, payment_id):
-    result = json.loads(cluster.run("payment", "explain", payment_id, "-o", "json").stdout)
+def explain(cluster, name):
+    result = json.loads(cluster.run("payment", "explain", name, "-o", "json").stdout)
     return [f"{each['node']}: {each['event']}" for each in result["timeline"]], result["conclusion"]
 
 
-@pytest.mark.usefixtures("payment_id")
+@pytest.mark.usefixtures("transaction_id")
 def test_a_running_cluster_is_audited_and_its_positions_sum_to_zero(cluster):
     report = json.loads(cluster.run("audit", "-o", "json").stdout)
     assert (report["is_clean"], report["decisions"], report["in_doubt"]) == (True, OPENINGS + 1, 0)
@@ -55,16 +55,17 @@ def test_the_opening_of_an_account_is_listed_as_that(cluster):
     assert re.search(r" open .* charlie@SBI +₹[\d,.]+ +committed", cluster.run("payment", "ls").stdout)
 
 
-def test_a_payment_is_listed_and_shown(cluster, payment_id):
+def test_a_payment_is_listed_and_shown(cluster, transaction_id):
     assert re.search(
-        f"{payment_id} +payment +alice@ICICI +bob@HDFC +₹1,000.00 +committed", cluster.run("payment", "ls").stdout
+        f"{transaction_id} +payment +alice@ICICI +bob@HDFC +₹1,000.00 +committed",
+        cluster.run("payment", "ls").stdout,
     )
-    shown = cluster.run("payment", "show", payment_id).stdout
+    shown = cluster.run("payment", "show", transaction_id).stdout
     assert re.findall(r"^(\w+): +committed", shown, re.MULTILINE) == ["gateway", "HDFC", "ICICI"]
 
 
-def test_a_payment_is_explained_from_the_outbox_to_the_decision(cluster, payment_id):
-    timeline, conclusion = explain(cluster, payment_id)
+def test_a_payment_is_explained_from_the_outbox_to_the_decision(cluster, transaction_id):
+    timeline, conclusion = explain(cluster, transaction_id)
     expected = [
         "client: saved in the outbox: ₹1,000.00 from alice@ICICI to bob@HDFC",
         "gateway: started in epoch 1: sent prepare to ICICI and HDFC",

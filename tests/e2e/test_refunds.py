@@ -42,7 +42,7 @@ def test_a_payers_key_finds_nothing_for_the_payee_and_a_repeated_refund_returns_
 def test_the_payer_cannot_void_an_authorization_and_gets_it_back_when_it_expires(cluster):
     lines = "authorize bob@HDFC 7 from SBI id long", "authorize bob@HDFC 5 from SBI for 1s id short", "void long"
     code, (*_, void) = run_lines(cluster, "alice", *lines)
-    assert (code, void["error"]) == (1, "only the payee of 'long' may void it")
+    assert (code, void["error"]) == (1, "only the payee of a transaction may void it")
     wait_until(lambda: "(₹7.00 reserved)" in cluster.shell("alice", "balance SBI"), "one has expired")
     short = transaction_id_from_key("short", "alice")
     shown = cluster.shell("bob", f"payment {short}", f"capture {short}", expect=3)

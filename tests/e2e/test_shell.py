@@ -142,15 +142,15 @@ def shell_with_unanswered_payment(cluster, user, line):
 def test_a_script_that_is_killed_and_run_again_pays_once(cluster, number):
     line = f"pay bob@HDFC 77 from ICICI memo {number.name}"
     with shell_with_unanswered_payment(cluster, "alice", line) as (shell, outbox):
-        [payment_id] = (item.request.payment_id for item in outbox.waiting("alice"))
+        [transaction_id] = (item.transaction_id for item in outbox.waiting("alice"))
         shell.send_signal(number)
         shell.wait(DEADLINE_S)
         cluster.run("chaos", "resume", "gateway")
         if number is signal.SIGTERM:
             assert shell.returncode == 143
-            assert f"{payment_id} (sent, outcome unknown)" in shell.stderr.read()
+            assert f"{transaction_id} (sent, outcome unknown)" in shell.stderr.read()
     output = cluster.shell("alice", line, "history", expect=5)
-    assert (output.count(payment_id) > 1, output.count(number.name)) == (True, 1)
+    assert (output.count(transaction_id) > 1, output.count(number.name)) == (True, 1)
 
 
 def test_a_key_names_one_payment_even_after_the_outbox_is_lost(cluster):
@@ -219,8 +219,8 @@ def test_camt053_is_alone_on_stdout(cluster, line, output, version):
 def test_csv_is_alone_on_stdout(cluster):
     words = "shell", "-u", "alice", "-e", "statement 2020-01..2020-12 at SBI in Asia/Kolkata", "-o", "csv"
     assert cluster.run(*words, password="alice123").stdout.splitlines()[1:] == [
-        "alice@SBI,2020-01-01T00:00:00+05:30,opening,,,,2500.00,INR,",
-        "alice@SBI,2021-01-01T00:00:00+05:30,closing,,,,2500.00,INR,",
+        "alice@SBI,2020-01-01T00:00:00+05:30,opening,,,,2500.00,INR,,,,,,,",
+        "alice@SBI,2021-01-01T00:00:00+05:30,closing,,,,2500.00,INR,,,,,,,",
     ]
 
 

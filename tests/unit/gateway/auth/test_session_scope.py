@@ -62,6 +62,7 @@ async def test_an_approval_token_calls_only_what_the_approval_page_needs_even_af
 
 @pytest.mark.parametrize("role", [Role.OPERATOR, Role.AUDITOR])
 async def test_the_approval_token_of_staff_reads_nothing_but_its_own_session(enrolling, role):
+    await enrolling.declare(staff=None)
     await enrolling.administered.add("erin", role=role)
     login = await log_in(enrolling, "erin")
     assert callable_with(enrolling.authenticate(login.approval_token)) == OWN_SESSION
