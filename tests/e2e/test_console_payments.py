@@ -112,7 +112,7 @@ def test_the_opening_of_an_account_is_not_shown_as_paid(cluster, open_page):
     expect(page.locator(".headline")).to_contain_text("opened")
 
 
-def test_a_payment_shows_its_commit_its_memo_as_text_and_others_with_its_id(cluster, open_page, ids):
+def test_a_payment_shows_its_commit_its_memo_as_text_and_its_uuid_lists_the_candidates(cluster, open_page, ids):
     page = open_page(cluster, "dave", f"/payments/{ids.rent}?of=alice", viewport={"width": 380, "height": 800})
     expect(page.locator("#memo")).to_have_text(MEMO)
     expect(steps(page)).to_contain_text(
@@ -123,7 +123,8 @@ def test_a_payment_shows_its_commit_its_memo_as_text_and_others_with_its_id(clus
     expect(page.get_by_text(f"cluster payment explain {transaction_id_from_key('rent', 'alice')}")).to_be_visible()
     assert page.evaluate("document.documentElement.scrollWidth") <= 380
     assert_accessible(page)
-    page.get_by_role("link", name="charlie").click()
+    page.goto(f"/payments/{ids.rent}")
+    page.get_by_role("link", name=transaction_id_from_key("rent", "charlie")).click()
     expect(page.locator("#memo")).to_have_text("private")
 
 
