@@ -373,7 +373,7 @@ async def test_a_search_finds_the_newest_decisions_of_a_range_that_meet_all_cond
     assert 1 in await search(decided_from_us=at_us, decided_before_us=at_us + 1, amount_minor=amount_minor)
     for where in ({"decided_from_us": at_us + 1}, {"decided_before_us": at_us}, {"amount_minor": 2**40}):
         assert 1 not in await search(**where)
-    assert await search(end_to_end_id="unknown") == []
+    assert await search(end_to_end_id="unknown") == [3], "only its original tells what a follow-up inherits"
 
 
 async def test_the_newest_committed_transaction_of_a_bank_is_found(gateway):
