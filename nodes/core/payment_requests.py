@@ -13,7 +13,7 @@ The merchant is both payer and payee of a request, so that it appears in nobody 
 
 from msgspec.structs import replace
 
-from nodes.core.models import BY_GATEWAY, Kind, Reason, Transaction, new_gateway_id
+from nodes.core.models import BY_GATEWAY, Kind, Reason, RequestTerms, Transaction, new_gateway_id
 
 SECRET_BYTES = 16
 REQUEST_DEFAULT_S = 3600
@@ -52,6 +52,19 @@ def approval_of(request: Transaction, payment_id: bytes, account: tuple[str, str
     if approval.kind is not Kind.AUTHORIZATION:
         return approval
     return replace(approval, expires_at_us=now_us + _AUTHORIZATION_S * 1_000_000, duration_s=_AUTHORIZATION_S)
+
+
+def request_paid_by(approval: Transaction, secret: bytes) -> Transaction:
+    """Return what ``approval`` shows of its request, which a recovery has lost. `approval_of` is the inverse.
+
+    The result has no deadline, and ``secret`` is taken on trust. It must never be shown to anybody but the payer.
+    """
+    account, amount = (approval.payee, approval.payee_bank), (approval.amount_minor, approval.currency)
+    return replace(
+        Transaction(approval.original_id, *account, *account, *amount, approval.memo, Kind.REQUEST),
+        mandate_terms=approval.mandate_terms,
+        request_terms=RequestTerms(secret, is_manual_capture=approval.kind is Kind.AUTHORIZATION),
+    )
 
 
 def cancellation_of(request: Transaction, now_us: int) -> Transaction:

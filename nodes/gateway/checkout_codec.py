@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from interbank.money import PAYMENT_MAX
+from interbank.money import EXPONENTS, PAYMENT_MAX
 from interbank.names import USER_NAME_RULE, fold_user, format_transaction_id, is_user_name, split_account
 from interbank.v1 import checkout_pb2 as pb
 from nodes.core.mandates import ENDS_AT_MAX_US
@@ -47,9 +47,7 @@ _STATUS_AFTER = {
 # -- from clients ---------------------------------------------------------------
 
 
-def parse_request(
-    message: pb.CreatePaymentRequestRequest, user: str, currency: str, time_zone: str, now_us: int
-) -> Transaction:
+def parse_request(message: pb.CreatePaymentRequestRequest, user: str, time_zone: str, now_us: int) -> Transaction:
     """Return a new request of ``user``, checked against nothing that changes over time. Raises `RpcError`."""
     request_id, account = (
         payment_id_from_request(message.request_id, "request_id"),
@@ -61,9 +59,10 @@ def parse_request(
         raise PermissionDenied(f"{user} may ask for money only into an own account, not {message.payee_account}")
     duration_s = message.expires_in.seconds if message.HasField("expires_in") else REQUEST_DEFAULT_S
     payer, has_mandate = fold_user(message.payer), message.HasField("mandate")
+    currency = message.currency.upper()
     rules = [
         ("amount_minor", message.amount_minor or has_mandate, "must be more than 0, unless there is a mandate"),
-        ("currency", message.currency.upper() == currency, f"must be {currency}, the currency of all accounts"),
+        ("currency", currency in EXPONENTS, "must be a current ISO 4217 code, such as INR"),
         (
             "expires_in",
             0 < duration_s <= REQUEST_MAX_S and not message.expires_in.nanos,
@@ -143,7 +142,10 @@ def parse_link(link: str) -> tuple[bytes, bytes]:
 
 def unknown_link() -> NotFound:
     """Return the error for every link that cannot be used. It does not repeat the link."""
-    message = "this payment link is not valid: check that it is complete, or ask the merchant for a new one"
+    message = (
+        "this payment link is not valid: check that it is complete and that you have not paid it already, and only"
+        " then ask the merchant for a new one"
+    )
     return NotFound(message, [("link", message)])
 
 
@@ -221,7 +223,7 @@ def checkout_to_proto(
         payee_account=f"{request.payee}@{request.payee_bank}",
         amount_minor=request.amount_minor,
         currency=request.currency,
-        description=request.memo,
+        description=memo_of(request),
         is_manual_capture=request.request_terms.is_manual_capture,
         mandate=mandate_terms_to_proto(request.mandate_terms),
         expires_at=timestamp_to_proto(request.expires_at_us),

@@ -133,7 +133,8 @@ class CheckoutServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetOwnCheckout(self, request, context):
-        """Like GetCheckout, and also returns what the request means for the calling user.
+        """Like GetCheckout, and also returns what the request means for the calling user. If a recovery has lost
+        a request that the caller has recently paid, the response contains what the caller's approval shows of it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -144,6 +145,7 @@ class CheckoutServiceServicer(object):
         transaction. At most one approval of a request ever commits. A declined one leaves it open.
         If the request names another payer, the call fails with PERMISSION_DENIED. So does a new approval
         that grants a mandate without fresh authentication (see ApproveRequest.password).
+        A repeat gets the recorded outcome, even if a recovery has lost the request and its link.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

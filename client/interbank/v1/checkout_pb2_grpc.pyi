@@ -329,13 +329,16 @@ class CheckoutServiceStub(typing.Generic[_CheckoutServiceCreatePaymentRequestTyp
     """
 
     GetOwnCheckout: _CheckoutServiceGetOwnCheckoutType
-    """Like GetCheckout, and also returns what the request means for the calling user."""
+    """Like GetCheckout, and also returns what the request means for the calling user. If a recovery has lost
+    a request that the caller has recently paid, the response contains what the caller's approval shows of it.
+    """
 
     Approve: _CheckoutServiceApproveType
     """Pays a request from an account of the caller, and grants any mandate that it asks for, in one
     transaction. At most one approval of a request ever commits. A declined one leaves it open.
     If the request names another payer, the call fails with PERMISSION_DENIED. So does a new approval
     that grants a mandate without fresh authentication (see ApproveRequest.password).
+    A repeat gets the recorded outcome, even if a recovery has lost the request and its link.
     """
 
     Charge: _CheckoutServiceChargeType
@@ -452,7 +455,9 @@ class CheckoutServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.checkout_pb2.GetOwnCheckoutRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.checkout_pb2.GetOwnCheckoutResponse, collections.abc.Awaitable[interbank.v1.checkout_pb2.GetOwnCheckoutResponse]]:
-        """Like GetCheckout, and also returns what the request means for the calling user."""
+        """Like GetCheckout, and also returns what the request means for the calling user. If a recovery has lost
+        a request that the caller has recently paid, the response contains what the caller's approval shows of it.
+        """
 
     @abc.abstractmethod
     def Approve(
@@ -464,6 +469,7 @@ class CheckoutServiceServicer(metaclass=abc.ABCMeta):
         transaction. At most one approval of a request ever commits. A declined one leaves it open.
         If the request names another payer, the call fails with PERMISSION_DENIED. So does a new approval
         that grants a mandate without fresh authentication (see ApproveRequest.password).
+        A repeat gets the recorded outcome, even if a recovery has lost the request and its link.
         """
 
     @abc.abstractmethod

@@ -8,7 +8,7 @@ from interbank.money import EXPONENTS
 from interbank.names import USER_NAME_RULE, fold_bank, fold_user, is_user_name, split_account
 from interbank.v1 import account_pb2 as pb
 from interbank.v1 import account_pb2_grpc, payment_pb2
-from nodes.core.coordinator import BankUnknown
+from nodes.core.coordinator import BankUnknown, Decided
 from nodes.core.followups import void_of
 from nodes.core.kinds import FROM_BANK, FUNDING, RESERVATIONS, STATUS_CHANGES
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, THE_BANK, Kind, Transaction
@@ -34,10 +34,9 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
     async def ChangeAccount(self, request: pb.ChangeAccountRequest, context: Context) -> pb.ChangeAccountResponse:
         """Deposit into an account, withdraw from it, or change its status."""
         request.actor = actor_of(current_caller(), request.actor)
-        transaction = _parse_change(request)
-        if transaction.payer_bank not in (*self._engine.banks.connections, *self._engine.banks.unregistered()):
-            raise rejection_error(BankUnknown(transaction.payer_bank, "account"))
-        answer = await self._submitter.submit(transaction)
+        answer = await self._submitter.order(_parse_change(request))
+        if not isinstance(answer, Decided):
+            raise rejection_error(replace(answer, field="account") if isinstance(answer, BankUnknown) else answer)
         decided = payment_to_proto(answer.decision, BY_OPERATOR)
         return pb.ChangeAccountResponse(payment=decided, replayed=answer.replayed)
 

@@ -1,12 +1,13 @@
 """The service for payment requests (`nodes.core.payment_requests`) and mandates (`nodes.core.mandates`).
 
 A handler reads what its caller refers to, builds the transaction from that, and submits it. Whether a request is
-still open or a mandate still allows a charge is decided by the coordinator alone.
+still open or a mandate still allows a charge is decided by the coordinator alone. A repeated order is
+recognized first (`nodes.gateway.services.lookup.find_earlier`), and is exempt from the checks that it has passed.
 """
 
 import secrets
 import time
-from collections.abc import Container, Sequence
+from collections.abc import Sequence
 from datetime import tzinfo
 from functools import partial
 
@@ -17,9 +18,14 @@ from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import checkout_pb2_grpc
 from nodes.core import mandates
 from nodes.core.coordinator import IdempotencyConflict
-from nodes.core.kinds import APPROVALS
-from nodes.core.models import Decision, IdempotencyKey, Kind, Transaction
-from nodes.core.payment_requests import approval_of, cancellation_of, is_approval_of, request_expiry_of
+from nodes.core.models import LOST_MEMO, UNKNOWN_USER, Decision, IdempotencyKey, Kind, Transaction
+from nodes.core.payment_requests import (
+    approval_of,
+    cancellation_of,
+    is_approval_of,
+    request_expiry_of,
+    request_paid_by,
+)
 from nodes.core.registry import Merchant, User
 from nodes.core.validation import ValidationError, format_payment_id, validate_followup
 from nodes.gateway import checkout_codec as codec
@@ -42,15 +48,17 @@ from nodes.gateway.services.history import (
     resume_filter,
     scan_history,
 )
-from nodes.gateway.services.lookup import not_found, parse_request_id
+from nodes.gateway.services.lookup import find_earlier, not_found, parse_request_id
 from nodes.gateway.services.subject import resolve_subject
 from nodes.gateway.services.transactions import Submitter, annotated
 from nodes.gateway.services.views import describe_payment, describe_requests, find_endings
 from nodes.rpc.context import Context, current_caller, current_principal, peer_host
-from nodes.rpc.errors import RETRY_AFTER_S, PermissionDenied, Unavailable, invalid_fields
+from nodes.rpc.errors import RETRY_AFTER_S, PermissionDenied, RpcError, Unavailable, invalid_fields
 from nodes.storage.interface import GatewayStore
 
 _OPEN = pb.PAYMENT_REQUEST_STATUS_OPEN
+_Link = tuple[bytes, bytes]
+"""The request id and the secret."""
 
 
 class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
@@ -80,8 +88,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
     ) -> pb.CreatePaymentRequestResponse:
         """Record a request, or return the one that its key already has."""
         user, now_us = current_principal().user, _now_us()
-        created = codec.parse_request(request, user, self._access.currency, self._time_zone, now_us)
-        self._require_current_database()
+        created = codec.parse_request(request, user, self._time_zone, now_us)
         created = await self._engine.query(partial(self._admit_request, created))
         self._access.sessions.require_current(current_caller())
         answer = await self._submitter.submit(created)
@@ -92,9 +99,15 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         return pb.CreatePaymentRequestResponse(payment_request=message, replayed=answer.replayed)
 
     async def _admit_request(self, request: Transaction, state: GatewayState) -> Transaction:
-        """Apply the checks that depend on the registry or the time. A retry is exempt from them."""
-        if await _is_retry(request.key, {Kind.REQUEST}, None, state):
+        """Apply the checks that depend on the registry or the time. A repeat is exempt from them."""
+        if (earlier := await find_earlier(state, request.key)) and earlier.kind is Kind.REQUEST:
             return request
+        self._require_current_database()
+        # A recovery can lose a request and keep its payment. Created again, it is paid, and never expires.
+        for approved in await state.store.read_followups(request.key, 1):
+            return _recreate_paid(request, approved.transaction)
+        if request.currency != (currency := self._access.currency):
+            raise invalid_fields(("currency", f"must be {currency}, the currency of all accounts"))
         user, merchant = await self._require_merchant(request.payee, state)
         assert request.request_terms is not None
         if user.account_at(request.payee_bank) is None:
@@ -106,11 +119,6 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
             )
         if request.mandate_terms and mandates.has_expired(request.mandate_terms, request.expires_at_us):
             raise invalid_fields(("mandate.ends_at", "must be later than the time at which the request expires"))
-        # A recovery can lose a request and keep its payment. Created again, it is paid, and never expires.
-        for approved in await state.store.read_followups(request.key, 1):
-            if not is_approval_of(approved.transaction, request):
-                raise rejection_error(IdempotencyConflict("amount_minor"))
-            return replace(request, expires_at_us=0)
         return request
 
     async def GetPaymentRequest(
@@ -175,21 +183,49 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
     async def GetCheckout(self, request: pb.GetCheckoutRequest, context: Context) -> pb.GetCheckoutResponse:
         """Return what a link is for."""
         link = codec.parse_link(request.link)
-        view = await self._engine.query(partial(self._view, link, ""))
-        return pb.GetCheckoutResponse(checkout=view.checkout)
+
+        async def read(state: GatewayState) -> pb.GetOwnCheckoutResponse:
+            if (request := await _find_linked(link, state)) is None:
+                raise _link_not_found(state)
+            return await self._view(request, "", state)
+
+        return pb.GetCheckoutResponse(checkout=(await self._engine.query(read)).checkout)
 
     async def GetOwnCheckout(
         self, request: pb.GetOwnCheckoutRequest, context: Context
     ) -> pb.GetOwnCheckoutResponse:
         """Return what a link is for, and what the user has done with it."""
-        link = codec.parse_link(request.link)
-        view = await self._engine.query(partial(self._view, link, current_principal().user))
+        link, user = codec.parse_link(request.link), current_principal().user
+        asked = await self._engine.query(partial(_find_linked, link)) or await self._find_lost_request(link, user)
+
+        async def read(state: GatewayState) -> pb.GetOwnCheckoutResponse:
+            if asked is None:
+                raise _link_not_found(state)
+            return await self._view(asked, user, state)
+
+        view = await self._engine.query(read)
         if view.checkout.HasField("mandate"):
             view.needs_fresh_authentication = not self._access.sessions.is_login_fresh(current_caller(), link)
         return view
 
-    async def _view(self, link: tuple[bytes, bytes], user: str, state: GatewayState) -> pb.GetOwnCheckoutResponse:
-        request = await _find_linked(link, state)
+    async def _find_lost_request(self, link: _Link, user: str) -> Transaction | None:
+        """Return the lost request of a link, if one of the user's newest transactions has paid that request.
+
+        A link does not name its merchant, without whom no index leads from the link to the approval.
+        """
+        found: list[Transaction] = []
+
+        async def choose(_: GatewayStore, read: Sequence[Decision]) -> list[Decision]:
+            own = (decision for decision in read if decision.is_committed and decision.transaction.payer == user)
+            return [decision for decision in own if _is_recovered_approval(decision.transaction, link)]
+
+        async def add(_: GatewayStore, approvals: Sequence[Decision]) -> None:
+            found.extend(request_paid_by(approval.transaction, link[1]) for approval in approvals)
+
+        await scan_history(self._engine, pb.ListPaymentRequestsRequest(page_size=1), user, choose, add)
+        return found[0] if found else None
+
+    async def _view(self, request: Transaction, user: str, state: GatewayState) -> pb.GetOwnCheckoutResponse:
         ending = (await find_endings(state.store, [request.key])).get(request.key)
         status = codec.status_after(ending.transaction.kind if ending else None)
         payee = await self._access.registry.load_enabled(request.payee, state)
@@ -218,16 +254,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         if account[0] != user:
             raise PermissionDenied(f"{user} may not pay from {request.payer_account}")
 
-        async def find(state: GatewayState) -> Transaction:
-            found = await _find_linked(link, state)
-            payee = await self._access.registry.load_enabled(found.payee, state)
-            if not (
-                (payee and payee.merchant) or await _is_retry((payment_id, user), APPROVALS, found.key, state)
-            ):
-                raise codec.unknown_link()
-            return found
-
-        asked = await self._engine.query(find)
+        asked, is_repeat = await self._engine.query(partial(self._find_approved, (payment_id, user), link))
         assert asked.request_terms is not None
         if asked.request_terms.payer not in ("", user):
             raise PermissionDenied(f"this request is for another payer than {user}")
@@ -239,14 +266,31 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
                 ("grants_mandate", problem if asked.mandate_terms else "must be false for this request")
             )
         caller, sessions = current_caller(), self._access.sessions
-        # A retry gets its outcome however old the login is by now.
-        is_retry = partial(_is_retry, (payment_id, user), APPROVALS, asked.key)
-        if asked.mandate_terms and not await self._engine.query(is_retry):
+        if asked.mandate_terms and not is_repeat:
             await sessions.authenticate_afresh(caller, request.password, peer_host(context), link)
         sessions.require_current(caller)
         approval = annotated(approval_of(asked, payment_id, account, _now_us()), {}, request.idempotency_key)
         answer = await self._submitter.submit(approval)
         return pb.ApproveResponse(payment=payment_to_proto(answer.decision, user), replayed=answer.replayed)
+
+    async def _find_approved(
+        self, key: IdempotencyKey, link: _Link, state: GatewayState
+    ) -> tuple[Transaction, bool]:
+        """Return the request that an approval under ``key`` is for, and whether the approval is a repeat."""
+        earlier, request = await find_earlier(state, key), await _find_linked(link, state)
+        if request is None:
+            if earlier is not None and _is_recovered_approval(earlier, link):
+                return request_paid_by(earlier, link[1]), True
+            if earlier is None or earlier.payee == UNKNOWN_USER:  # Such a decline may have been for this link.
+                raise _link_not_found(state)
+            raise rejection_error(IdempotencyConflict("link"))
+        # Any other transaction under the key exempts from nothing: it can end unrecorded, which frees the key.
+        if earlier is not None and earlier.request_key == request.key:
+            return request, True
+        payee = await self._access.registry.load_enabled(request.payee, state)
+        if payee is None or payee.merchant is None:
+            raise codec.unknown_link()
+        return request, False
 
     # -- mandates ---------------------------------------------------------------
 
@@ -260,10 +304,11 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
             raise invalid_fields(*error.violations) from error
 
         async def find(state: GatewayState) -> Transaction:
+            earlier = await find_earlier(state, (payment_id, user))
             found = (await find_grant(mandate, user, state)).transaction
             if found.payee != user:
                 raise PermissionDenied("only the merchant of a mandate may charge it")
-            if not await _is_retry((payment_id, user), {Kind.CHARGE}, mandate, state):
+            if earlier is None or (earlier.kind, earlier.mandate) != (Kind.CHARGE, mandate):
                 await self._require_merchant(user, state)
                 if not await state.store.registry.load_users([found.payer]):
                     raise PermissionDenied(f"{found.payer} is not a user, and so could not revoke this mandate")
@@ -321,18 +366,24 @@ def _keys(decisions: Sequence[Decision]) -> list[IdempotencyKey]:
     return [each.transaction.key for each in decisions]
 
 
-async def _is_retry(
-    key: IdempotencyKey, kinds: Container[Kind], basis: IdempotencyKey | None, state: GatewayState
-) -> bool:
-    """Return whether ``key`` already belongs to a transaction of these kinds with this request or mandate.
+def _recreate_paid(request: Transaction, approval: Transaction) -> Transaction:
+    """Return the repeat of a lost request as the request that ``approval`` has paid. Raises `RpcError`."""
+    if (asked := request.mandate_terms) and (granted := approval.mandate_terms):
+        request = replace(request, mandate_terms=replace(asked, time_zone=granted.time_zone))
+    if not is_approval_of(approval, request):
+        raise rejection_error(IdempotencyConflict("amount_minor"))
+    return replace(request, expires_at_us=0)
 
-    Such a transaction has passed its checks. Any other one under the key must not exempt a call from them, because
-    it can end without a record, which frees the key.
+
+def _is_recovered_approval(transaction: Transaction, link: _Link) -> bool:
+    """Return whether a transaction was rebuilt from the ledgers, and approves a request with the link's id.
+
+    Banks do not store the link's secret, so this is no proof of the link. Apply it only to the caller's own.
     """
-    known = state.coordinator.in_flight.get(key) or (await state.store.load_decisions([key])).get(key)
-    if known is None or known.transaction.kind not in kinds:
-        return False
-    return basis in (known.transaction.request_key, known.transaction.mandate)
+    request_id, _ = link
+    return (
+        transaction.memo == LOST_MEMO and bool(transaction.request_key) and transaction.original_id == request_id
+    )
 
 
 async def _find_request(key: IdempotencyKey, state: GatewayState) -> Decision:
@@ -344,13 +395,17 @@ async def _find_request(key: IdempotencyKey, state: GatewayState) -> Decision:
     return created
 
 
-async def _find_linked(link: tuple[bytes, bytes], state: GatewayState) -> Transaction:
-    """Return the request with this id and this secret. Raises `RpcError`."""
+async def _find_linked(link: _Link, state: GatewayState) -> Transaction | None:
+    """Return the request with this id and this secret, if there is one."""
     request_id, secret = link
     for decision in await state.store.decisions_of(request_id):
         if (terms := decision.transaction.request_terms) and secrets.compare_digest(terms.secret, secret):
             return decision.transaction
-    raise not_found(state, "link", codec.unknown_link().message)
+    return None
+
+
+def _link_not_found(state: GatewayState) -> RpcError:
+    return not_found(state, "link", codec.unknown_link().message)
 
 
 async def find_grant(mandate: IdempotencyKey, user: str, state: GatewayState) -> Decision:

@@ -6,9 +6,14 @@
                          under any payment id, so it is an error if the caller can see several.
 
 A transaction that the caller may not see is treated as if it did not exist.
+
+What an order names can disappear or change its meaning after the order was decided: a recovery loses a payment
+request, or a second transaction takes the same bare id. An error would then invite the caller to order again under
+a new key. Every handler that looks something up for an order therefore begins with `find_earlier`, and resolves a
+repeat from the transaction that is already recorded.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable
 from typing import NamedTuple
 
 from interbank.money import format_money
@@ -22,7 +27,7 @@ from interbank.names import (
     parse_transaction_id,
     payment_id_from_key,
 )
-from nodes.core.coordinator import PendingAttempt, RecordConflict
+from nodes.core.coordinator import IdempotencyConflict, PendingAttempt, RecordConflict
 from nodes.core.kinds import APPROVALS, LISTED
 from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind, Transaction
 from nodes.core.validation import parse_payment_id
@@ -98,6 +103,18 @@ def not_found(state: GatewayState, field: str, message: str) -> RpcError:
     return NotFound(message, [(field, message)])
 
 
+async def find_earlier(state: GatewayState, key: IdempotencyKey) -> Transaction | None:
+    """Return the transaction that is decided or in flight under the caller's own ``key``, if there is one.
+
+    Raises `DataLoss` if an operator has yet to resolve the transaction, because it may have committed.
+    """
+    coordinator = state.coordinator
+    earlier = coordinator.in_flight.get(key) or (await state.store.load_decisions([key])).get(key)
+    if earlier is None and key in coordinator.contradicted:
+        raise rejection_error(RecordConflict(coordinator.contradicted[key]))
+    return earlier.transaction if earlier else None
+
+
 async def find_payment(state: GatewayState, selector: Selector, user: str) -> _Record:
     """Return a transaction that ``user`` has ordered, sent or received. Raises `RpcError`."""
     records = await _find_visible(state, selector, user, LISTED | APPROVALS)
@@ -126,18 +143,22 @@ async def find_original(state: GatewayState, kind: Kind, key: IdempotencyKey, se
     approval, and in a refund, a captured authorization stands for its capture.
     """
     _, user = key
+
+    def is_named(step: Transaction) -> bool:
+        is_selected = any(map(selector.matches, filter(None, [step.key, step.request_key])))
+        return is_selected and selector.payer in ("", step.payer)
+
+    if repeated := await _find_repeated(state, kind, key, selector.field, is_named):
+        return repeated
     visible = [record.transaction for record in await _find_visible(state, selector, user, LISTED)]
     received = [transaction for transaction in visible if user in (transaction.payee, BY_OPERATOR)]
     if visible and not received:
         raise PermissionDenied(f"only the payee of a transaction may {kind.name.lower()} it")
-    chains = [await _follow(state.store, kind, transaction) for transaction in received]
-    if retried := await _find_retried(state, key, [step for chain in chains for step in chain]):
-        return retried
-    if len({chain[-1].key for chain in chains}) > 1:
-        raise _ambiguous(selector, received)
-    if not chains:
+    if not received:
         raise _missing(state, selector, user)
-    original = chains[0][-1]
+    original, *others = [await _follow(state.store, kind, transaction) for transaction in received]
+    if any(other.key != original.key for other in others):
+        raise _ambiguous(selector, received)
     if original.kind is Kind.REQUEST:
         raise _unpaid(state, selector.field)
     if selector.payer not in ("", original.payer):
@@ -151,10 +172,11 @@ async def find_approval(
     state: GatewayState, kind: Kind, key: IdempotencyKey, request: IdempotencyKey
 ) -> Transaction:
     """Like `find_original`, for a follow-up that names a payment request, which a recovery may have lost."""
+    if repeated := await _find_repeated(state, kind, key, "request_id", lambda step: step.request_key == request):
+        return repeated
     if (approval := await _load_approval(state.store, request)) is None:
         raise _unpaid(state, "request_id")
-    chain = await _follow(state.store, kind, approval)
-    return await _find_retried(state, key, chain) or chain[-1]
+    return await _follow(state.store, kind, approval)
 
 
 async def _find_visible(
@@ -177,15 +199,14 @@ async def _find_visible(
     ]
 
 
-async def _follow(store: GatewayStore, kind: Kind, named: Transaction) -> list[Transaction]:
-    """Return ``named``, followed by what it stands for in a follow-up of ``kind``."""
-    chain = [named]
-    if named.kind is Kind.REQUEST and (approval := await _load_approval(store, named.key)):
-        chain.append(approval)
-    if kind is Kind.REFUND and chain[-1].kind is Kind.AUTHORIZATION:
-        endings = await store.read_followups(chain[-1].key, 1)
-        chain += [ending.transaction for ending in endings if ending.transaction.kind is Kind.CAPTURE]
-    return chain
+async def _follow(store: GatewayStore, kind: Kind, named: Transaction) -> Transaction:
+    """Return what ``named`` stands for in a follow-up of ``kind``, which may be ``named`` itself."""
+    if named.kind is Kind.REQUEST:
+        named = await _load_approval(store, named.key) or named
+    if kind is Kind.REFUND and named.kind is Kind.AUTHORIZATION:
+        endings = (ending.transaction for ending in await store.read_followups(named.key, 1))
+        return next((ending for ending in endings if ending.kind is Kind.CAPTURE), named)
+    return named
 
 
 async def _load_approval(store: GatewayStore, request: IdempotencyKey) -> Transaction | None:
@@ -193,16 +214,29 @@ async def _load_approval(store: GatewayStore, request: IdempotencyKey) -> Transa
     return next((ending for ending in endings if ending.request_key and ending.amount_minor), None)
 
 
-async def _find_retried(
-    state: GatewayState, key: IdempotencyKey, candidates: Iterable[Transaction]
+async def _find_repeated(
+    state: GatewayState, kind: Kind, key: IdempotencyKey, field: str, is_named: Callable[[Transaction], bool]
 ) -> Transaction | None:
-    """Return the candidate that the transaction under ``key`` already refers to.
+    """Return the original of the follow-up of ``kind`` that ``key`` already has, if any. Raises `RpcError`.
 
-    A retry must get its recorded outcome, even if the id has become ambiguous or the original was captured since.
+    A repeat must name that original or, if the original is a capture, its authorization.
     """
-    earlier = state.coordinator.in_flight.get(key) or (await state.store.load_decisions([key])).get(key)
-    reference = earlier.transaction.reference if earlier else None
-    return next((found for found in candidates if found.key == reference and found.kind is not Kind.REQUEST), None)
+    earlier = await find_earlier(state, key)
+    if earlier is None or earlier.kind is not kind or not (original := await _load_original(state, earlier)):
+        return None
+    if earlier.initiator not in (original.payee, BY_OPERATOR):  # A recovery takes the reference from a bank.
+        return None
+    is_refunded_capture = kind is Kind.REFUND and original.kind is Kind.CAPTURE
+    authorization = await _load_original(state, original) if is_refunded_capture else None
+    if not any(map(is_named, filter(None, [original, authorization]))):
+        raise rejection_error(IdempotencyConflict(field))
+    return original
+
+
+async def _load_original(state: GatewayState, followup: Transaction) -> Transaction | None:
+    assert followup.reference is not None
+    decision = (await state.store.load_decisions([followup.reference])).get(followup.reference)
+    return decision.transaction if decision else None
 
 
 def _ambiguous(selector: Selector, candidates: list[Transaction]) -> RpcError:
