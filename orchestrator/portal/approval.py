@@ -15,7 +15,7 @@ from fastapi import APIRouter, Form, Path, Request, Response
 from fastapi.responses import PlainTextResponse
 from markupsafe import Markup
 
-from interbank import ClientError, NotStarted, PaymentView, Rejected, Unauthenticated
+from interbank import ClientError, NotFound, NotStarted, PaymentView, Rejected, Unauthenticated
 from interbank.models import Balances, describe_role, new_payment_id, require_known_outcome
 from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import payment_pb2
@@ -120,20 +120,21 @@ async def show_login(
 
     ``code`` is the status of a failed login, and ``error`` says why one at a provider has failed.
     """
-    checkout = await _read_checkout(request, console, link)
-    if checkout.status != _OPEN:
+    try:
+        checkout = await _read_checkout(request, console, link)
+    except NotFound:
+        checkout = None
+    if checkout and checkout.status != _OPEN:
         return _page(request, "closed", link, checkout)
+    providers = [name for name in await list_providers(request, console) if name != STAFF]
+    form = {"user": user, "error": error, "providers": providers}
+    if checkout is None:  # A recovery may have lost a link that was paid. Only its payer can be shown that.
+        return _page(request, "unknown", link, None, 404 if code == 200 else code, offers_login=True, **form)
     payee = checkout.payee_account.partition("@")[0]
     working = await working_demo_users(console.gateway, console.demo_users)
     offered = [each.name for each in working if describe_role(each.role) == "customer" and each.name != payee]
-    context = {
-        "user": user,
-        "error": error,
-        "providers": [each for each in await list_providers(request, console) if each != STAFF],
-        "offered": offered[:_DEMO_USERS_MAX],
-        "has_attempt": attempts.may_have_attempt(request, link),
-    }
-    return _page(request, "login", link, checkout, code, **context)
+    context = {"offered": offered[:_DEMO_USERS_MAX], "has_attempt": attempts.may_have_attempt(request, link)}
+    return _page(request, "login", link, checkout, code, **form, **context)
 
 
 async def _show_to_customer(request: Request, console: Console, session: Session, link: str) -> Response:

@@ -218,6 +218,7 @@ def test_those_who_cannot_pay_get_a_plain_page(cluster, shop, open_page):
         ("shop", path_of(shop.ask()), "You have no account to pay from"),
         ("", path[:-5], "This payment link is not valid"),
         ("", f"/pay/{'A' * 43}", "This payment link is not valid"),
+        ("", f"/pay/{'A' * 43}", "Already paid? Log in to see your receipt"),
     ]:
         page = open_page(cluster, user, where, **PHONE)
         expect(page.get_by_role("main")).to_contain_text(text)
