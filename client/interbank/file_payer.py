@@ -17,7 +17,7 @@ from tenacity import AsyncRetrying
 from interbank import pain
 from interbank.connection import BATCH_MAX, PAY_TIMEOUT_S
 from interbank.errors import ClientError, FailedPrecondition, OutcomeUnknown, Rejected
-from interbank.models import PaymentOrder, PaymentResult
+from interbank.models import PaymentOrder, PaymentResult, answer_from_proto
 from interbank.names import fold_bank
 from interbank.payment_files import (
     DuplicateFile,
@@ -83,21 +83,31 @@ class FilePayer:
         request = await self.offload(_registration, file, accounts)
         request.dry_run, request.force = dry_run or bool(mistakes), force or bool(mistakes)
         registered = await self._register(file, request)
-        is_replayed = registered.replayed
-        # An account may have been removed since an earlier run. A refusal would say that nothing was paid.
-        if mistakes and not is_replayed:
-            raise InvalidFile(mistakes, file.name, file.format)
         if registered.legacy:
             file = await self.offload(_as_legacy, file)
+        # An account may have been removed since an earlier run. A refusal would say that nothing was paid.
+        recorded = await self._find_outcomes(file, accounts) if mistakes and registered.has_outcomes else {}
+        if mistakes and not (registered.replayed or recorded):
+            raise InvalidFile(mistakes, file.name, file.format)
         if dry_run:
             return FileResult(file, [])
+        if mistakes and not registered.replayed:
+            # A recovery has lost the hash, so nothing proves that this file was ever valid. It pays nothing new.
+            line, _, problem = mistakes[0]
+            missing = OutcomeUnknown(
+                f"no outcome is recorded, and the file is refused now: line {line}: {problem}"
+            )
+            ids = (file_payment_id(self.user, file.name, position) for position in range(file.count))
+            return FileResult(file, [recorded.get(key) or missing.for_payment(key) for key in ids])
+        is_replayed = registered.replayed or registered.has_outcomes
         outcomes: list[Answer] = []
         # The next batch starts before this one is awaited, so that the client and the nodes work at the same time.
         started = ((batch, self.send(batch)) for batch in self._batches(file, accounts))
         following = next(started, None)
         while following:
             current, following = following, next(started, None)
-            answers = await self._settle(*current)
+            settled = zip(current[0], await self._settle(*current), strict=True)
+            answers = [recorded.get(order.payment_id, answer) for order, answer in settled]
             outcomes += (_qualify(each, is_replayed=is_replayed) for each in answers)
             if progress:
                 progress(len(outcomes), file.count)
@@ -129,6 +139,22 @@ class FilePayer:
                 await self._call("ResolveAccounts", file_pb2.ResolveAccountsRequest(accounts=part))
             ).results
         return dict(zip(texts, results, strict=True))
+
+    async def _find_outcomes(
+        self, file: PaymentFile, accounts: dict[str, file_pb2.ResolvedAccount]
+    ) -> dict[str, Answer]:
+        """Return the outcomes that earlier runs have recorded, by payment id."""
+        outcomes: dict[str, Answer] = {}
+        for batch in self._batches(file, accounts):
+            remaining = batch
+            while remaining:
+                request = file_pb2.FindOutcomesRequest(payments=[order.to_proto() for order in remaining])
+                results = (await self._call("FindOutcomes", request)).results
+                for order, result in zip(remaining, results, strict=False):
+                    if result.outcome:
+                        outcomes[order.payment_id] = answer_from_proto(result, order)
+                remaining = remaining[len(results) :]
+        return outcomes
 
     def _find_mistakes(
         self, file: PaymentFile, accounts: dict[str, file_pb2.ResolvedAccount], currency: str

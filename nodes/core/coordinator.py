@@ -721,6 +721,11 @@ class Coordinator:
         self._effects.answers[request.reply].append((request, answer))
 
 
+def is_repeat_of(retry: Transaction, first: Transaction) -> bool:
+    """Return whether `Coordinator.begin` would answer ``retry`` with the outcome of ``first``."""
+    return _check_idempotency(first, retry) is None
+
+
 def _check_idempotency(first: Transaction, retry: Transaction) -> IdempotencyConflict | None:
     """Compare two requests with the same idempotency key, ignoring what a recovery could not restore."""
     # The gateway determines these fields, and another person may repeat an operator's request.

@@ -12,6 +12,7 @@ import collections.abc
 import google.protobuf.descriptor
 import google.protobuf.internal.containers
 import google.protobuf.message
+import interbank.v1.payment_pb2
 import sys
 import typing
 
@@ -164,18 +165,62 @@ class RegisterFileResponse(google.protobuf.message.Message):
 
     REPLAYED_FIELD_NUMBER: builtins.int
     LEGACY_FIELD_NUMBER: builtins.int
+    HAS_OUTCOMES_FIELD_NUMBER: builtins.int
     replayed: builtins.bool
     """Set if this hash was already registered under this name."""
     legacy: builtins.bool
     """Set if that registration had no payments_sha256, as in release 1.0.0. Its payments were sent without
     structured remittance information, and a retry must equal them.
     """
+    has_outcomes: builtins.bool
+    """Set if one of the first 1,000 payments under this name has an outcome, even if a recovery has lost the
+    registration. It needs RegisterFileRequest.count.
+    """
     def __init__(
         self,
         *,
         replayed: builtins.bool = ...,
         legacy: builtins.bool = ...,
+        has_outcomes: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["legacy", b"legacy", "replayed", b"replayed"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["has_outcomes", b"has_outcomes", "legacy", b"legacy", "replayed", b"replayed"]) -> None: ...
 
 Global___RegisterFileResponse: typing_extensions.TypeAlias = RegisterFileResponse
+
+@typing.final
+class FindOutcomesRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAYMENTS_FIELD_NUMBER: builtins.int
+    @property
+    def payments(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.payment_pb2.PayRequest]:
+        """Up to 1,024. An account that is not written user@BANK stands for the account in the recorded payment."""
+
+    def __init__(
+        self,
+        *,
+        payments: collections.abc.Iterable[interbank.v1.payment_pb2.PayRequest] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["payments", b"payments"]) -> None: ...
+
+Global___FindOutcomesRequest: typing_extensions.TypeAlias = FindOutcomesRequest
+
+@typing.final
+class FindOutcomesResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RESULTS_FIELD_NUMBER: builtins.int
+    @property
+    def results(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.payment_pb2.PayResult]:
+        """In the order of the request, and possibly fewer, as in ResolveAccountsResponse. A result has only its
+        payment_id unless a payment with the same id and the same fields has an outcome.
+        """
+
+    def __init__(
+        self,
+        *,
+        results: collections.abc.Iterable[interbank.v1.payment_pb2.PayResult] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["results", b"results"]) -> None: ...
+
+Global___FindOutcomesResponse: typing_extensions.TypeAlias = FindOutcomesResponse

@@ -44,6 +44,11 @@ class FileServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_file__pb2.RegisterFileRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_file__pb2.RegisterFileResponse.FromString,
                 _registered_method=True)
+        self.FindOutcomes = channel.unary_unary(
+                '/interbank.v1.FileService/FindOutcomes',
+                request_serializer=interbank_dot_v1_dot_file__pb2.FindOutcomesRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_file__pb2.FindOutcomesResponse.FromString,
+                _registered_method=True)
 
 
 class FileServiceServicer(object):
@@ -66,6 +71,14 @@ class FileServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def FindOutcomes(self, request, context):
+        """Returns the recorded outcomes of payments that the caller has sent before, and starts none. It serves a
+        file that was paid and is no longer valid, for example because one of its IBANs has been removed.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_FileServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -78,6 +91,11 @@ def add_FileServiceServicer_to_server(servicer, server):
                     servicer.RegisterFile,
                     request_deserializer=interbank_dot_v1_dot_file__pb2.RegisterFileRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_file__pb2.RegisterFileResponse.SerializeToString,
+            ),
+            'FindOutcomes': grpc.unary_unary_rpc_method_handler(
+                    servicer.FindOutcomes,
+                    request_deserializer=interbank_dot_v1_dot_file__pb2.FindOutcomesRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_file__pb2.FindOutcomesResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -134,6 +152,33 @@ class FileService(object):
             '/interbank.v1.FileService/RegisterFile',
             interbank_dot_v1_dot_file__pb2.RegisterFileRequest.SerializeToString,
             interbank_dot_v1_dot_file__pb2.RegisterFileResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FindOutcomes(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.FileService/FindOutcomes',
+            interbank_dot_v1_dot_file__pb2.FindOutcomesRequest.SerializeToString,
+            interbank_dot_v1_dot_file__pb2.FindOutcomesResponse.FromString,
             options,
             channel_credentials,
             insecure,

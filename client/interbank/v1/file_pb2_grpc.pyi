@@ -61,7 +61,23 @@ _FileServiceRegisterFileType = typing_extensions.TypeVar(
     ],
 )
 
-class FileServiceStub(typing.Generic[_FileServiceResolveAccountsType, _FileServiceRegisterFileType]):
+_FileServiceFindOutcomesType = typing_extensions.TypeVar(
+    '_FileServiceFindOutcomesType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.file_pb2.FindOutcomesRequest,
+        interbank.v1.file_pb2.FindOutcomesResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.file_pb2.FindOutcomesRequest,
+        interbank.v1.file_pb2.FindOutcomesResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.file_pb2.FindOutcomesRequest,
+        interbank.v1.file_pb2.FindOutcomesResponse,
+    ],
+)
+
+class FileServiceStub(typing.Generic[_FileServiceResolveAccountsType, _FileServiceRegisterFileType, _FileServiceFindOutcomesType]):
     @typing.overload
     def __init__(self: FileServiceStub[
         grpc.UnaryUnaryMultiCallable[
@@ -71,6 +87,10 @@ class FileServiceStub(typing.Generic[_FileServiceResolveAccountsType, _FileServi
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.file_pb2.RegisterFileRequest,
             interbank.v1.file_pb2.RegisterFileResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.file_pb2.FindOutcomesRequest,
+            interbank.v1.file_pb2.FindOutcomesResponse,
         ],
     ], channel: grpc.Channel) -> None: ...
 
@@ -83,6 +103,10 @@ class FileServiceStub(typing.Generic[_FileServiceResolveAccountsType, _FileServi
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.file_pb2.RegisterFileRequest,
             interbank.v1.file_pb2.RegisterFileResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.file_pb2.FindOutcomesRequest,
+            interbank.v1.file_pb2.FindOutcomesResponse,
         ],
     ], channel: grpc.aio.Channel) -> None: ...
 
@@ -97,6 +121,11 @@ class FileServiceStub(typing.Generic[_FileServiceResolveAccountsType, _FileServi
     another name in the last 72 hours (a violation of `force`).
     """
 
+    FindOutcomes: _FileServiceFindOutcomesType
+    """Returns the recorded outcomes of payments that the caller has sent before, and starts none. It serves a
+    file that was paid and is no longer valid, for example because one of its IBANs has been removed.
+    """
+
 FileServiceAsyncStub: typing_extensions.TypeAlias = FileServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.file_pb2.ResolveAccountsRequest,
@@ -105,6 +134,10 @@ FileServiceAsyncStub: typing_extensions.TypeAlias = FileServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.file_pb2.RegisterFileRequest,
         interbank.v1.file_pb2.RegisterFileResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.file_pb2.FindOutcomesRequest,
+        interbank.v1.file_pb2.FindOutcomesResponse,
     ],
 ]
 
@@ -128,6 +161,16 @@ class FileServiceServicer(metaclass=abc.ABCMeta):
         """Durably records the hash of a file under its name. Fails with FAILED_PRECONDITION if the user
         has registered another hash under that name (a violation of `sha256`), or the same payments under
         another name in the last 72 hours (a violation of `force`).
+        """
+
+    @abc.abstractmethod
+    def FindOutcomes(
+        self,
+        request: interbank.v1.file_pb2.FindOutcomesRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.file_pb2.FindOutcomesResponse, collections.abc.Awaitable[interbank.v1.file_pb2.FindOutcomesResponse]]:
+        """Returns the recorded outcomes of payments that the caller has sent before, and starts none. It serves a
+        file that was paid and is no longer valid, for example because one of its IBANs has been removed.
         """
 
 def add_FileServiceServicer_to_server(servicer: FileServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

@@ -1,13 +1,17 @@
 """The service for payment files: resolving their accounts, and registering each file so that it is paid once."""
 
 import time
+from contextlib import suppress
 from datetime import datetime, tzinfo
 
+from interbank.names import format_transaction_id, is_payment_id, split_account
 from interbank.payment_files import file_payment_id
 from interbank.sanitize import validate_memo
 from interbank.v1 import file_pb2 as pb
-from interbank.v1 import file_pb2_grpc
+from interbank.v1 import file_pb2_grpc, payment_pb2
+from nodes.core.coordinator import is_repeat_of
 from nodes.core.hash_chain import HASH_BYTES
+from nodes.core.models import Decision, IdempotencyKey
 from nodes.core.records import RegisteredFile
 from nodes.core.validation import parse_payment_id
 from nodes.gateway.audit_log import PaymentAuditLog
@@ -15,12 +19,13 @@ from nodes.gateway.batch import GatewayState
 from nodes.gateway.directory import resolve_accounts
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry import Registry
-from nodes.rpc.context import Context, current_caller, current_principal
-from nodes.rpc.errors import FailedPrecondition, invalid_fields
+from nodes.gateway.services.payments import parse_own_payment
+from nodes.rpc.context import Context, Principal, current_caller, current_principal
+from nodes.rpc.errors import FailedPrecondition, RpcError, invalid_fields
 from nodes.rpc.interceptors.limits import admit_items
 from nodes.storage.interface import GatewayChanges, GatewayStore
 
-_ACCOUNTS_MAX = 1000
+_ACCOUNTS_MAX, _PAYMENTS_MAX = 1000, 1024
 _DUPLICATE_WINDOW_US = 3 * 24 * 3600 * 1_000_000
 _FILES_MAX, _LOOKUPS_MAX = 20, 1000
 """The most earlier files and decisions that one registration reads, because payments wait meanwhile."""
@@ -77,18 +82,19 @@ class FileService(file_pb2_grpc.FileServiceServicer):
         caller = current_caller()
 
         # One query, so that no other registration comes between the reads and the write.
-        async def register(state: GatewayState) -> RegisteredFile | None:
+        async def register(state: GatewayState) -> tuple[RegisteredFile | None, bool]:
             known = await state.store.find_file(file.user, file.name)
             if known is None and not request.force:
                 known = await find_duplicate(state.store, file, request.count)
             if known is None and not request.dry_run:
                 self._audit.record_file(caller, file)
                 await state.store.commit(GatewayChanges(files=[file]))
-            return known
+            keys = _payment_keys(file, min(request.count, _LOOKUPS_MAX))
+            return known, bool(keys and await state.store.load_decisions(keys))
 
-        known = await self._engine.query(register)
+        known, has_outcomes = await self._engine.query(register)
         if known is None:
-            return pb.RegisterFileResponse()
+            return pb.RegisterFileResponse(has_outcomes=has_outcomes)
         if known.name != file.name:
             at = datetime.fromtimestamp(known.registered_at_us // 1_000_000, self._time_zone)
             message = (
@@ -102,7 +108,44 @@ class FileService(file_pb2_grpc.FileServiceServicer):
                 " look its payments up before you submit this one under a new name"
             )
             raise FailedPrecondition(message, [("sha256", message)])
-        return pb.RegisterFileResponse(replayed=True, legacy=known.payments_sha256 in (b"", known.sha256))
+        is_legacy = known.payments_sha256 in (b"", known.sha256)
+        return pb.RegisterFileResponse(replayed=True, legacy=is_legacy, has_outcomes=has_outcomes)
+
+    async def FindOutcomes(self, request: pb.FindOutcomesRequest, context: Context) -> pb.FindOutcomesResponse:
+        """Return the recorded outcomes of as many of the payments as the rate limit admits."""
+        if len(request.payments) > _PAYMENTS_MAX:
+            raise invalid_fields(("payments", f"must be at most {_PAYMENTS_MAX}"))
+        if not all(is_payment_id(order.payment_id) for order in request.payments):
+            raise invalid_fields(("payments", "must each have a payment_id that is a UUID in lower case"))
+        orders = request.payments[: 1 + admit_items(max(0, len(request.payments) - 1)).admitted]
+        principal, response = current_principal(), pb.FindOutcomesResponse()
+        keys = [(parse_payment_id(order.payment_id), principal.user) for order in orders]
+        decisions = await self._engine.query(lambda state: state.store.load_decisions(keys)) if keys else {}
+        for order, key in zip(orders, keys, strict=True):
+            result = response.results.add(payment_id=order.payment_id)
+            if (decision := decisions.get(key)) and _repeats(order, decision, principal):
+                result.transaction_id, result.replayed = format_transaction_id(*key), True
+                result.outcome = payment_pb2.Outcome.ValueType(decision.outcome)
+                result.reason = payment_pb2.DeclineReason.ValueType(decision.reason)
+        return response
+
+
+def _repeats(order: payment_pb2.PayRequest, decision: Decision, principal: Principal) -> bool:
+    """Return whether an order equals the recorded one, apart from accounts that no longer resolve."""
+    recorded = decision.transaction
+    if split_account(order.payer_account) is None:
+        order.payer_account = f"{recorded.payer}@{recorded.payer_bank}"
+    if split_account(order.payee_account) is None:
+        order.payee_account = f"{recorded.payee}@{recorded.payee_bank}"
+    with suppress(RpcError):
+        return is_repeat_of(parse_own_payment(order, principal, order.end_to_end_id), recorded)
+    return False
+
+
+def _payment_keys(file: RegisteredFile, count: int) -> list[IdempotencyKey]:
+    """Return the keys of the first ``count`` payments of a file."""
+    ids = (file_payment_id(file.user, file.name, position) for position in range(count))
+    return [(parse_payment_id(payment_id), file.user) for payment_id in ids]
 
 
 async def find_duplicate(store: GatewayStore, file: RegisteredFile, count: int) -> RegisteredFile | None:
@@ -114,8 +157,7 @@ async def find_duplicate(store: GatewayStore, file: RegisteredFile, count: int) 
     for number, earlier in enumerate(recent, 1):
         if number > _FILES_MAX or not 0 < count * number <= _LOOKUPS_MAX:
             return earlier
-        ids = (file_payment_id(file.user, earlier.name, position) for position in range(count))
-        decisions = await store.load_decisions([(parse_payment_id(each), file.user) for each in ids])
+        decisions = await store.load_decisions(_payment_keys(earlier, count))
         if sum(not each.is_committed for each in decisions.values()) < count:
             return earlier
     return None

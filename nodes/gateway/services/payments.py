@@ -100,7 +100,7 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
     def parse_payment(self, request: pb.PayRequest, caller: Caller) -> Transaction:
         """Return the payment of a request to `Pay`. Raises `RpcError`."""
         assert caller.principal is not None
-        return _parse_own_payment(request, caller.principal, request.end_to_end_id)
+        return parse_own_payment(request, caller.principal, request.end_to_end_id)
 
     def start_payments(self, payments: Sequence[tuple[Transaction, pb.PayRequest, Caller, Finish]]) -> None:
         """Do the rest of `Pay` for calls that were forwarded together (`nodes.replica.service`)."""
@@ -163,7 +163,7 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
 
     async def Authorize(self, request: pb.AuthorizeRequest, context: Context) -> pb.AuthorizeResponse:
         """Reserve an amount in the user's account for a payee."""
-        transaction = _parse_own_payment(request, current_principal())
+        transaction = parse_own_payment(request, current_principal())
         duration_s = request.duration.seconds if request.HasField("duration") else AUTHORIZATION_DEFAULT_S
         if not 0 < duration_s <= AUTHORIZATION_MAX_S or request.duration.nanos:
             raise invalid_fields(("duration", "must be whole seconds, from 1 second to 30 days"))
@@ -339,7 +339,7 @@ class _PaymentStream:
             return
         for request in requests[:admitted]:
             try:
-                payment = _parse_own_payment(request, self._principal, request.end_to_end_id)
+                payment = parse_own_payment(request, self._principal, request.end_to_end_id)
             except RpcError as error:
                 if isinstance(error, PermissionDenied):
                     self._audit.deny_payment(self._caller, request.payment_id, error.message)
@@ -362,7 +362,7 @@ class _PaymentStream:
         self._user_window.release(len(requests))
 
 
-def _parse_own_payment(
+def parse_own_payment(
     request: pb.PayRequest | pb.AuthorizeRequest, principal: Principal, end_to_end_id: str = ""
 ) -> Transaction:
     """Validate a request, and require that it debits an account of the caller. Raises `RpcError`."""

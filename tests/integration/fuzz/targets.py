@@ -93,6 +93,7 @@ _STATEMENTS = feed_pb2.GetStatementsRequest(
 _RESOLVE = file_pb2.ResolveAccountsRequest(
     accounts=["bob@HDFC", "bob@bic:HDFCINBB", "iban:DE89370400440532013000"]
 )
+_FIND_OUTCOMES = file_pb2.FindOutcomesRequest(payments=[{"payment_id": "00000000-0000-7000-8000-000000000001"}])
 _REGISTER_FILE = file_pb2.RegisterFileRequest(name="salaries", sha256=bytes(32))
 _SECRET = history.SECRET.memo.encode()
 ROOT = Path(__file__).parents[3]
@@ -468,6 +469,7 @@ def all_targets() -> list[Target]:
         RpcTarget("FeedService/GetStatements", SHELL, lambda _: _STATEMENTS),
         RpcTarget("FileService/ResolveAccounts", SHELL, lambda _: _RESOLVE),
         RpcTarget("FileService/RegisterFile", SHELL, lambda _: _REGISTER_FILE),
+        RpcTarget("FileService/FindOutcomes", SHELL, lambda _: _FIND_OUTCOMES),
         RpcTarget("RegistryService/RegisterBank", HDFC, lambda _: _REGISTER),
         RpcTarget("RegistryService/GetDecisions", HDFC, _inquire),
         RpcTarget("CustomerService/EnrolCustomers", HDFC, logins.enrol_customers),

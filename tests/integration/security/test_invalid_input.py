@@ -219,6 +219,7 @@ BANKS: list[tuple[str, Attack, Any]] = [
 
 FILES: list[tuple[str, Attack, Any]] = [
     ("1001 accounts", files("ResolveAccounts", accounts=["bob@HDFC"] * 1001), INVALID),
+    ("an outcome without an id", files("FindOutcomes", payments=[{"payment_id": "x"}]), INVALID),
     ("no name", files("RegisterFile", sha256=bytes(32)), INVALID),
     ("a name with NUL", files("RegisterFile", name="a\0", sha256=bytes(32)), INVALID),
     ("a long name", files("RegisterFile", name="a" * 141, sha256=bytes(32)), INVALID),
