@@ -45,3 +45,21 @@ def parse_postgres_url(text: str) -> str:
 def parse_database(text: str) -> str | Path:
     """Return the URL of a PostgreSQL database, or the path of a SQLite file. Raises ValueError."""
     return parse_postgres_url(text) if "://" in text else Path(text)
+
+
+@dataclass(frozen=True, slots=True)
+class LogLocation:
+    """The ``folder`` of one process's commit log (`nodes.storage.commit_log`), and the folder of its ``logs``."""
+
+    folder: Path
+    logs: Path
+
+    @property
+    def head_files(self) -> tuple[Path, Path]:
+        """The two files that record how far the log should reach."""
+        return self.folder / "head", self.logs / "commit-log.head"
+
+    def delete_heads(self) -> None:
+        """Keep the log from passing for complete, because the gateway continues on another host."""
+        for path in self.head_files:
+            path.unlink(missing_ok=True)

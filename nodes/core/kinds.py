@@ -239,6 +239,8 @@ MANDATE_ENDINGS = _where(lambda traits: traits.refers_to == "end of mandate")
 MANDATE_USES = MANDATE_ENDINGS | _where(lambda traits: traits.refers_to == "allowance")
 INHERITING = ENDINGS | _where(lambda traits: traits.refers_to == "transfer")
 """The kinds that show the references of the payment or the authorization which they follow."""
+WITHDRAWING = (GATEWAY_ONLY & FOLLOWUPS) - ORDERED_BY_GATEWAY
+"""The kinds by which a person withdraws a permission without any bank recording that."""
 REFUNDABLE = _where(lambda traits: traits.is_refundable)
 
 # -- by accounts ----------------------------------------------------------------

@@ -12,7 +12,7 @@ from typing import Self, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from nodes.core.hash_chain import ChainHead, PeerCheckpoint
+from nodes.core.hash_chain import ChainHead, PeerCheckpoint, genesis_head
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Entry, Hold
 from nodes.core.models import Contradiction, Decision, IdempotencyKey, Outcome, Record
@@ -38,6 +38,25 @@ Pages = Callable[[], Iterator[Sequence[Item]]]
 
 
 # -- recovery -------------------------------------------------------------------
+
+
+class LogPosition(Record, frozen=True):
+    """How far the gateway's database, or its commit log (`nodes.storage.commit_log`), has come.
+
+    ``timeline`` is 0 until a gateway with a commit log has served the database. ``head`` is the end of the hash
+    chain, and ``serial`` counts the commits of the timeline that have changed anything outside that chain.
+    """
+
+    timeline: int = 0
+    serial: int = 0
+    head: ChainHead = genesis_head(GATEWAY)
+    epoch: int = 0
+
+    def is_after(self, other: "LogPosition") -> bool:
+        """Return whether this position is on a later timeline than ``other``, or includes a later commit."""
+        if self.timeline != other.timeline:
+            return self.timeline > other.timeline
+        return self.serial > other.serial or self.head.number > other.head.number
 
 
 class Recovery(Record, frozen=True):
@@ -69,7 +88,7 @@ class Recovery(Record, frozen=True):
     def summary(self) -> str:
         """What was rebuilt, and from what."""
         if self.node == GATEWAY:
-            return "the gateway's database was rebuilt from the banks' ledgers"
+            return "the gateway's database was rebuilt from its commit log and the banks' ledgers"
         return f"{self.node}'s ledger was rebuilt from the gateway's decisions"
 
     def superseded(self) -> dict[str, PeerCheckpoint]:
@@ -162,6 +181,8 @@ class GatewayRecords(Struct, frozen=True):
     """Damage found in the file that the records were read from."""
     windows: Sequence[Window] = ()
     files: Sequence[RegisteredFile] = ()
+    position: LogPosition = LogPosition()
+    """It is known only if the records were read from the database of a stopped node."""
 
 
 class BankRecords(Struct, frozen=True):

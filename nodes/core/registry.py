@@ -1,8 +1,8 @@
 """The registry: the users, with their roles, limits and accounts, and the banks that the gateway admits.
 
 Nothing in it is overwritten. A `RegistryChange` is an operator action in the gateway's hash chain, and adds a new
-`User` record for each user whom it changes. Password hashes are stored apart, so that old ones are not kept and an
-audit need not read them. A record has only a digest of its hash.
+`User` record for each user whom it changes. Password hashes are stored apart, so that an audit need not
+read them. A record has only a digest of its hash.
 
 users.json declares users, and `merge` applies it as ``kubectl apply`` does:
 

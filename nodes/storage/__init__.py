@@ -4,6 +4,9 @@ interface     what the nodes, audit, backup and recovery require of a database
 columns       how records become rows, in both implementations
 hold_batch    how a bank's holds do
 gateway_rows  how open authorizations, running totals and settlement windows do
+gateway_tables
+              the gateway's other tables as plain rows, and reading past commits from them
+commit_log    the files of the gateway's commit log
 kind_conditions
               the SQL conditions that select kinds of transaction
 registry      the tables of users and admitted banks, on either database; `registry_change` chains a change

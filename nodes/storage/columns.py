@@ -55,6 +55,15 @@ class Columns(Generic[Stored]):
         common = {column: path for column, path in self._attributes.items() if path not in self._rare}
         self._common_columns, self._get_common = tuple(common), attrgetter(*common.values())
 
+    @property
+    def names(self) -> Sequence[str]:
+        """The names of all columns."""
+        return self._columns
+
+    def get(self, record: Stored, columns: Sequence[str]) -> list[Any]:
+        """Return the values that ``record`` has in ``columns``."""
+        return [self._get_row(record)[self._columns.index(column)] for column in columns]
+
     def _rows(self, records: Collection[Stored]) -> tuple[tuple[str, ...], list[Row]]:
         """Return the columns that must be written, and the values of each record in them."""
         rare = self._rare

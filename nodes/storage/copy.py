@@ -18,6 +18,7 @@ from nodes.core.outbox import detach
 from nodes.core.records import GATEWAY, RECORDS_PAGE, BankRecords, Chain, GatewayRecords, RegistryRecords
 from nodes.core.registry import current_users
 from nodes.core.totals import Totals
+from nodes.storage.gateway_tables import with_serial
 from nodes.storage.interface import BankStore, Database, GatewayChanges, GatewayStore
 from nodes.storage.registry import RegistryWrites
 
@@ -54,6 +55,8 @@ async def copy_gateway(records: GatewayRecords, store: GatewayStore, time_zone: 
     others = records.contradictions, records.resolutions, records.recoveries
     await store.commit(GatewayChanges((), *others, windows=records.windows, totals=totals))
     await _copy_registry(records.registry, store)
+    if records.position.timeline:  # The serial is 0, because the copy lacks some of the unchained tables.
+        await store.commit(with_serial(GatewayChanges(), records.position.timeline, 0))
 
 
 async def _copy_registry(records: RegistryRecords, store: GatewayStore) -> None:

@@ -14,9 +14,9 @@ the holder reads first, writes or calls `Store.fence` second, and responds last.
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from nodes.common.errors import ConfigError, TransientError
 from nodes.common.file_watch import FileWatch
@@ -26,10 +26,13 @@ from nodes.core.heuristic import Resolution
 from nodes.core.lease import Lease
 from nodes.core.ledger import Account, Entry, Hold, LedgerChanges
 from nodes.core.models import AttemptKey, Contradiction, Decision, IdempotencyKey, Record
-from nodes.core.records import BankRecords, GatewayRecords, Recovery, RegisteredFile
+from nodes.core.records import BankRecords, GatewayRecords, LogPosition, Recovery, RegisteredFile
 from nodes.core.settlement import Window
 from nodes.core.totals import Totals
 from nodes.storage.registry import RegistryReader, RegistryWrites
+
+if TYPE_CHECKING:
+    from nodes.storage.gateway_tables import TableReader
 
 API = "api"
 """The name under which the HTTP API owns its database."""
@@ -99,11 +102,25 @@ class Session(Record, frozen=True):
 
 
 class SessionChanges(Record, frozen=True):
-    """Changes to sessions, to be committed in one database transaction."""
+    """Changes to sessions, as a part of `GatewayChanges`."""
 
     ended: Collection[str] = ()
     """Token ids."""
     created: Collection[Session] = ()
+
+
+class RowChange(Record, frozen=True):
+    """A change to one of the `nodes.storage.gateway_tables.TABLES`."""
+
+    table: str
+    rows: Sequence[Any] = ()
+    """The records to insert."""
+    updated: Sequence[str] = ()
+    """The columns to overwrite if an unchained table already has a row with the same key."""
+    deleted: Sequence[str] = ()
+    """The keys of the rows to delete, in a table whose key is one column."""
+    is_cleared: bool = False
+    """Whether to delete all rows. The same commit must not insert any into the table."""
 
 
 class GatewayChanges(Record, frozen=True):
@@ -121,6 +138,9 @@ class GatewayChanges(Record, frozen=True):
     files: Sequence[RegisteredFile] = ()
     """One with the user and the name of a stored one is ignored."""
     registry: RegistryWrites | None = None
+    sessions: SessionChanges | None = None
+    rows: Sequence[RowChange] = ()
+    """Changes in the form in which they were read from another database, or from the commit log."""
 
 
 class DecisionFilter(Record, frozen=True):
@@ -204,6 +224,9 @@ class GatewayStore(Store):
     """The gateway's database."""
 
     registry: RegistryReader
+    tables: "TableReader"
+    around_commit: "Callable[[GatewayStore, GatewayChanges], Awaitable[None]] | None" = None
+    """If it is set, `commit` calls it instead of `write`. The commit log sets it, so that it misses no commit."""
 
     # -- writes -----------------------------------------------------------------
 
@@ -211,17 +234,17 @@ class GatewayStore(Store):
     async def begin_epoch(self, at_least: int = 0) -> int:
         """Increment the epoch, or raise it to ``at_least`` if that is more, and return it."""
 
-    @abstractmethod
     async def commit(self, changes: GatewayChanges) -> None:
         """Write a batch (group commit). It fails if a transaction or a sequence already has a decision."""
+        await (self.around_commit(self, changes) if self.around_commit else self.write(changes))
 
     @abstractmethod
-    async def commit_sessions(self, changes: SessionChanges) -> None:
-        """End and create sessions."""
+    async def write(self, changes: GatewayChanges) -> None:
+        """Do the work of `commit` in the database. Only `commit` and ``around_commit`` may call it."""
 
     @abstractmethod
     async def save_bank(self, name: str, address: str) -> None:
-        """Store a bank's address."""
+        """Store a bank's address. The commit log omits it, because a bank registers again after a recovery."""
 
     @abstractmethod
     async def forget_banks(self, known: Collection[str]) -> list[str]:
@@ -409,6 +432,9 @@ class Follower(ABC):
     All methods raise `DatabaseError`, after which only `close` may be called.
     """
 
+    tables: "TableReader"
+    """The tables of a gateway's database. Read them no further than `durable_position`."""
+
     @abstractmethod
     async def read_lease(self) -> Lease:
         """Return the lease."""
@@ -428,6 +454,10 @@ class Follower(ABC):
     @abstractmethod
     async def read_decisions(self, after: int, until: int) -> list[Decision]:
         """Like `GatewayStore.read_decisions`, but only those that a leader has seen acknowledged as durable."""
+
+    @abstractmethod
+    async def durable_position(self) -> LogPosition | None:
+        """Return a recent position of the gateway's database that is durable, or None if none is known yet."""
 
     @abstractmethod
     async def decisions_of(self, payment_id: bytes) -> list[Decision]:

@@ -59,11 +59,19 @@ class PasswordRow(Struct):
 class NoteRow(Struct):
     """What `cluster apply` has completed, a provider's client secret, or when a user's API keys were last used.
 
-    A copy of the database has no notes, so an apply compares everything again.
+    A backup has no notes, so an apply compares everything again.
     """
 
     name: str
     value: str
+
+
+class VersionRow(Struct):
+    """What release 1.0.1 recorded of a user with a webhook endpoint. Nothing writes it any longer."""
+
+    user: str
+    digest: str
+    version: int
 
 
 class RegistryWrites(Record, frozen=True):
@@ -80,8 +88,8 @@ class RegistryWrites(Record, frozen=True):
     without_identity: Sequence[str] = ()
     """The names that a recovery has taken from an enrolled customer. None may be in ``accounts_of``."""
 
-    def inserts(self) -> Iterator[tuple[str, Sequence[Any], str]]:
-        """Yield the table, the rows and the ``ON CONFLICT`` clause of each insert."""
+    def inserts(self) -> Iterator[tuple[str, Sequence[Any], tuple[str, ...]]]:
+        """Yield the table, the rows and the updated columns of each `nodes.storage.interface.RowChange`."""
         accounts = [
             AccountRow(user.name, each.bank, each.iban, True)
             for user in self.accounts_of
@@ -93,38 +101,21 @@ class RegistryWrites(Record, frozen=True):
             if (each := user.identity)
         ]
         identities += [IdentityRow(name, "", "") for name in self.without_identity]
-        inserts: list[tuple[str, Sequence[Any], str]] = [
-            ("registry_change", [ChangeRow(c.entry, c.banks is not None, c.action) for c in self.changes], ""),
-            ("user_record", self.users, ""),
-            ("user_account", accounts, _upsert('"user", bank', "iban")),
-            (
-                "user_account",
-                [AccountRow(user, bank, "", False) for user, bank in self.opened],
-                _upsert('"user", bank', "is_pending"),
-            ),
-            ("user_identity", identities, _upsert('"user"', "provider", "subject")),
+        changes = [ChangeRow(change.entry, change.banks is not None, change.action) for change in self.changes]
+        inserts: list[tuple[str, Sequence[Any], tuple[str, ...]]] = [
+            ("registry_change", changes, ()),
+            ("user_record", self.users, ()),
+            ("user_account", accounts, ("iban",)),
+            ("user_account", [AccountRow(user, bank, "", False) for user, bank in self.opened], ("is_pending",)),
+            ("user_identity", identities, ("provider", "subject")),
             (
                 "password",
                 [PasswordRow(*each) for each in self.passwords.items()],
-                _upsert('"user"', "password_hash", "replaced_hash"),
+                ("password_hash", "replaced_hash"),
             ),
-            ("registry_note", [NoteRow(*each) for each in self.notes.items()], _upsert("name", "value")),
+            ("registry_note", [NoteRow(*each) for each in self.notes.items()], ("value",)),
         ]
         return (insert for insert in inserts if insert[1])
-
-
-ROW_TYPES: Mapping[str, type[Struct]] = {
-    "registry_change": ChangeRow,
-    "user_record": UserRow,
-    "user_account": AccountRow,
-    "user_identity": IdentityRow,
-    "password": PasswordRow,
-    "registry_note": NoteRow,
-}
-
-
-def _upsert(key: str, *columns: str) -> str:
-    return f"ON CONFLICT ({key}) DO UPDATE SET {', '.join(f'{each} = excluded.{each}' for each in columns)}"
 
 
 class RegistryReader:

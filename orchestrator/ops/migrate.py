@@ -23,9 +23,9 @@ from nodes.common.platform import fsync_directory
 from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import LedgerChanges
 from nodes.storage import database_at
-from nodes.storage.copy import copy_node, pages, read_node
-from nodes.storage.interface import Database, GatewayChanges, SessionChanges
-from nodes.storage.registry import RegistryWrites, key_uses_note
+from nodes.storage.copy import copy_node, read_node
+from nodes.storage.gateway_tables import RECENT_COMMIT, UNCHAINED
+from nodes.storage.interface import Database, GatewayChanges
 from nodes.storage.webhooks import copy_webhooks
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
 from orchestrator.config.files import atomic_write
@@ -118,7 +118,7 @@ def _copy(node: str, source: Database, staged: Database, time_zone: ZoneInfo) ->
 
 
 async def _finish_copy(node: str, source: Database, staged: Database) -> None:
-    """Copy sessions, addresses, the last uses of API keys and a bank's outbox.
+    """Copy what a backup omits: a bank's outbox, or the gateway's unchained tables and the banks' addresses.
 
     Closing a store also merges its WAL into its file.
     """
@@ -126,15 +126,11 @@ async def _finish_copy(node: str, source: Database, staged: Database) -> None:
         async with await source.open_bank(node) as file, await staged.open_bank(node) as copy:
             await copy.commit(LedgerChanges(outbox=await file.outbox()), ChainPage())
         return
-    with source.read_gateway() as records:
-        key_notes = {key_uses_note(row.user.name) for row in records.registry.users if row.user.api_keys}
     async with await source.open_gateway() as old, await staged.open_gateway() as new:
-        await new.commit_sessions(SessionChanges(created=await old.sessions()))
+        async for change in old.tables.snapshot([*UNCHAINED, RECENT_COMMIT]):
+            await new.commit(GatewayChanges(rows=[change]))
         for bank, address in (await old.banks()).items():
             await new.save_bank(bank, address)
-        for names in pages(key_notes):
-            notes = {name: uses for name in names if (uses := await old.registry.note(name))}
-            await new.commit(GatewayChanges(registry=RegistryWrites(notes=notes)))
 
 
 def _audit(databases: Mapping[str, Database]) -> AuditReport:

@@ -51,7 +51,7 @@ from nodes.security.passwords import (
 )
 from nodes.security.tokens import LIFETIME_S_MAX, TokenError, TokenIssuer
 from nodes.storage.copy import pages
-from nodes.storage.interface import GatewayStore, Session, SessionChanges
+from nodes.storage.interface import GatewayChanges, GatewayStore, Session, SessionChanges
 
 _Result = TypeVar("_Result")
 
@@ -441,8 +441,8 @@ class SessionManager:
             self._sessions.setdefault(session.user, {})[session.token_id] = session
         token_ids = [session.token_id for session in ended]
         self.on_ended(token_ids)
-        changes = SessionChanges(token_ids, created)
-        commit = self._query(lambda state: state.store.commit_sessions(changes))
+        changes = GatewayChanges(sessions=SessionChanges(token_ids, created))
+        commit = self._query(lambda state: state.store.commit(changes))
         if ended:
             self._last_ending = commit
         return asyncio.shield(commit)

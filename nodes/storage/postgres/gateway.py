@@ -1,7 +1,9 @@
 """The gateway's database in PostgreSQL. migrations/gateway has its tables."""
 
 from collections.abc import Collection, Sequence
+from itertools import chain
 from operator import attrgetter, countOf
+from typing import Any
 
 from msgspec.structs import astuple, replace
 
@@ -13,13 +15,14 @@ from nodes.core.records import Recovery, RegisteredFile
 from nodes.core.settlement import Window
 from nodes.core.totals import Totals
 from nodes.storage import gateway_rows
+from nodes.storage.gateway_tables import TABLES, TableReader, on_conflict, row_changes
 from nodes.storage.interface import (
     Counters,
     DecisionFilter,
     GatewayChanges,
     GatewayStore,
+    RowChange,
     Session,
-    SessionChanges,
 )
 from nodes.storage.kind_conditions import HAS_BANKS, IS_INHERITING, IS_NOT_REQUEST, IS_OPEN, IS_SHOWN
 from nodes.storage.postgres.connection import Connection
@@ -28,12 +31,11 @@ from nodes.storage.postgres.tables import (
     CONTRADICTION,
     DECISION,
     DUE,
+    GATEWAY_TABLES,
     RECOVERY,
     REGISTERED_FILE,
-    REGISTRY,
     RESOLUTION,
     SESSION,
-    SETTLEMENT_WINDOW,
     Write,
     array,
 )
@@ -123,6 +125,7 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
 
     async def _load(self) -> list[str]:
         self.registry = RegistryReader(self._connection.execute, _IS_IN)
+        self.tables = read_tables(self._connection)
         # Taking the lease was a commit, and the log is ordered, so all earlier commits are durable too.
         self._told = await self._load_newest("decision")
         return await check_decisions(self, self._told, *(await self._connection.execute(_EPOCHS))[0])
@@ -134,29 +137,25 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
         await self._write(("UPDATE epoch SET number = ? FROM fence", [epoch]))
         return epoch
 
-    async def commit(self, changes: GatewayChanges) -> None:
+    async def write(self, changes: GatewayChanges) -> None:
         decisions = changes.decisions
         committed = countOf(map(_OUTCOME, decisions), Outcome.COMMITTED)
         declined = len(decisions) - committed
+        if changes.sessions:
+            failpoint("gateway.session.before-write")
         failpoint("gateway.decline.before-write" if declined else "gateway.decision.before-write")
         if changes.resolutions:
             failpoint("gateway.heuristic.before-commit")
         if changes.contradictions:
             failpoint("gateway.conflict.before-commit")
         failpoint("gateway.decision.before-commit")
-        registry = changes.registry.inserts() if changes.registry else ()
         await self._write(
             *self._add_to_chain(changes.chain),
-            RECOVERY.insert(changes.recoveries),
-            RESOLUTION.insert(changes.resolutions),
-            CONTRADICTION.insert(list(map(_without_nul, changes.contradictions)), "ON CONFLICT DO NOTHING"),
             DECISION.insert(decisions),
             (_COUNT, [committed, declined]) if decisions else None,
             *_change_due_rows(decisions),
-            SETTLEMENT_WINDOW.insert(gateway_rows.windows_to_rows(changes.windows)),
-            REGISTERED_FILE.insert(changes.files, "ON CONFLICT DO NOTHING"),
             (_SAVE_TOTALS, gateway_rows.totals_to_row(changes.totals)) if changes.totals else None,
-            *(REGISTRY[table].insert(rows, on_conflict) for table, rows, on_conflict in registry),
+            *chain.from_iterable(map(_change_rows, row_changes(changes))),
         )
         if decisions:
             self._told = decisions[-1].sequence
@@ -164,10 +163,6 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
         if changes.resolutions:
             failpoint("gateway.heuristic.after-commit")
         failpoint("gateway.decline.after-commit" if declined else "gateway.decision.after-commit")
-
-    async def commit_sessions(self, changes: SessionChanges) -> None:
-        failpoint("gateway.session.before-write")
-        await self._write(_delete("session", "token_id", changes.ended), SESSION.insert(changes.created))
 
     async def save_bank(self, name: str, address: str) -> None:
         failpoint("gateway.register.before-write")
@@ -290,6 +285,25 @@ async def unknown_banks(connection: Connection, known: Collection[str], *, paid:
 
     banks = await connection.execute("SELECT name FROM bank ORDER BY name")
     return [name for (name,) in banks if name not in known and await has_paid(name) == paid]
+
+
+def read_tables(connection: Connection) -> TableReader:
+    """Return a reader of the gateway's tables on ``connection``."""
+
+    async def select(table: str, clauses: str, *values: Any) -> list[Any]:
+        return await GATEWAY_TABLES[table].select(connection, clauses, *values)
+
+    return TableReader(connection.execute, select)
+
+
+def _change_rows(change: RowChange) -> list[Write | None]:
+    table = change.table
+    rows = list(map(_without_nul, change.rows)) if table == "contradiction" else change.rows
+    return [
+        (f"DELETE FROM {table} USING fence", []) if change.is_cleared else None,
+        _delete(table, TABLES[table].key[0], change.deleted) if change.deleted else None,
+        GATEWAY_TABLES[table].insert(rows, on_conflict(change)),
+    ]
 
 
 def _change_due_rows(decisions: Sequence[Decision]) -> list[Write | None]:

@@ -7,12 +7,12 @@ from contextlib import AsyncExitStack
 
 from nodes.core.lease import Lease, LeaseTimer
 from nodes.core.models import Decision
-from nodes.core.records import GATEWAY
+from nodes.core.records import GATEWAY, LogPosition
 from nodes.storage.interface import DatabaseError, DatabaseInUse, Follower
 from nodes.storage.postgres.bank import PostgresBankStore
 from nodes.storage.postgres.connection import Connection
 from nodes.storage.postgres.executor import LeasedPostgresExecutor
-from nodes.storage.postgres.gateway import PostgresGatewayStore
+from nodes.storage.postgres.gateway import PostgresGatewayStore, read_tables
 from nodes.storage.postgres.schema import prepare
 from nodes.storage.postgres.store import PostgresStore
 from nodes.storage.postgres.tables import DECISION
@@ -46,6 +46,10 @@ class PostgresFollower(Follower):
         self._schema = schema
         self._node = node
         self._holder_name = f"lease:{node}"
+        self.tables = read_tables(connection)
+        self._durable: LogPosition | None = None
+        self._unconfirmed: tuple[LogPosition, Lease] | None = None
+        """A position, and the lease as it was just after that position was read."""
 
     async def read_lease(self) -> Lease:
         return await _read_lease(self._connection)
@@ -92,6 +96,17 @@ class PostgresFollower(Follower):
     async def read_decisions(self, after: int, until: int) -> list[Decision]:
         told = await self._connection.value("SELECT told FROM lease")
         return await DECISION.select_range(self._connection, after, min(until, told)) if told > after else []
+
+    async def durable_position(self) -> LogPosition | None:
+        """Confirm a position by a later write of the same holder, because a holder stops at a failed commit."""
+        if self._unconfirmed is not None:
+            (position, seen), lease = self._unconfirmed, await self.read_lease()
+            if lease == seen:
+                return self._durable
+            if lease.holder and lease.holder == seen.holder:
+                self._durable = position
+        self._unconfirmed = await self.tables.position(), await self.read_lease()
+        return self._durable
 
     async def decisions_of(self, payment_id: bytes) -> list[Decision]:
         told = await self._connection.value("SELECT told FROM lease")

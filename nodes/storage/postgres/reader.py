@@ -12,6 +12,7 @@ from nodes.core.records import GATEWAY, RECORDS_PAGE, BankRecords, Chain, Gatewa
 from nodes.core.registry import decode_changes
 from nodes.storage import gateway_rows
 from nodes.storage.columns import Stored
+from nodes.storage.gateway_tables import READ_POSITION, position_from_row
 from nodes.storage.interface import DatabaseError, SchemaVersionError
 from nodes.storage.postgres import schema, tables
 from nodes.storage.postgres.bank import oldest_first, read_holds
@@ -45,7 +46,7 @@ async def gateway_records(connection: Connection) -> GatewayRecords:
     if await connection.value(gateway_rows.COUNT_WRONG_DUE_ROWS):
         errors.append(gateway_rows.WRONG_DUE_ROWS)
     changes, change_errors = decode_changes(text for (text,) in await connection.execute(READ_CHANGES))
-    passwords = {row.user: row.password for row in await tables.REGISTRY["password"].select(connection, "")}
+    passwords = {row.user: row.password for row in await tables.GATEWAY_TABLES["password"].select(connection, "")}
     return GatewayRecords(
         epoch=await connection.value("SELECT max(number) FROM epoch") or 0,
         decisions=lambda: _pages(connection, tables.DECISION, "sequence"),
@@ -53,10 +54,13 @@ async def gateway_records(connection: Connection) -> GatewayRecords:
         resolutions=resolutions,
         chain=_chain(connection).with_actions(recoveries, resolutions, windows, changes),
         recoveries=recoveries,
-        registry=RegistryRecords(changes, await tables.REGISTRY["user_record"].select(connection, ""), passwords),
+        registry=RegistryRecords(
+            changes, await tables.GATEWAY_TABLES["user_record"].select(connection, ""), passwords
+        ),
         file_errors=errors + change_errors,
         windows=windows,
         files=await tables.REGISTERED_FILE.select(connection, ""),
+        position=position_from_row((await connection.execute(READ_POSITION))[0]),
     )
 
 

@@ -16,10 +16,10 @@ from nodes.core.ledger import Account, Entry
 from nodes.core.models import Contradiction, Decision, IdempotencyKey, Kind
 from nodes.core.records import Recovery, RegisteredFile
 from nodes.storage.columns import CheckpointRow, Columns, Stored
-from nodes.storage.gateway_rows import DueRow, WindowRow
+from nodes.storage.gateway_rows import DueRow
+from nodes.storage.gateway_tables import TABLES
 from nodes.storage.interface import Session
 from nodes.storage.postgres.connection import Connection
-from nodes.storage.registry import ROW_TYPES
 
 Write = tuple[str, Sequence[Any]]
 """An INSERT, UPDATE or DELETE that is joined to ``fence``, and a parameter for each ``?`` in it."""
@@ -61,10 +61,6 @@ class Table(Columns[Stored]):
         columns, rows = self._rows(records)
         arrays = map(array, zip(*rows, strict=True), map(self._types.__getitem__, columns))
         return f"{self._inserts[columns]} {on_conflict}", list(arrays)
-
-    def get(self, record: Stored, columns: Sequence[str]) -> list[Any]:
-        """Return the values that ``record`` has in ``columns``."""
-        return [self._get_row(record)[self._columns.index(column)] for column in columns]
 
     async def select(self, connection: Connection, clauses: str, *parameters: Any) -> list[Stored]:
         """Return the records that ``clauses``, such as ``WHERE ... ORDER BY ...``, select."""
@@ -117,14 +113,18 @@ CHAIN_ENTRY = Table("chain_entry", ChainHead)
 PEER_CHECKPOINT = Table("peer_checkpoint", CheckpointRow)
 
 DECISION = Table("decision", Decision)
-CONTRADICTION = Table("contradiction", Contradiction)
-RESOLUTION = Table("resolution", Resolution, commit="is_commit")
-RECOVERY = Table("recovery", Recovery)
 DUE = Table("open_authorization", DueRow)
-SETTLEMENT_WINDOW = Table("settlement_window", WindowRow)
-REGISTERED_FILE = Table("registered_file", RegisteredFile)
-SESSION = Table("session", Session)
-REGISTRY: dict[str, Table[Any]] = {name: Table(name, row) for name, row in ROW_TYPES.items()}
+GATEWAY_TABLES: dict[str, Table[Any]] = {
+    **{name: Table(name, spec.record, **spec.renamed) for name, spec in TABLES.items()},
+    "decision": DECISION,
+    "chain_entry": CHAIN_ENTRY,
+    "peer_checkpoint": PEER_CHECKPOINT,
+}
+CONTRADICTION: Table[Contradiction] = GATEWAY_TABLES["contradiction"]
+RESOLUTION: Table[Resolution] = GATEWAY_TABLES["resolution"]
+RECOVERY: Table[Recovery] = GATEWAY_TABLES["recovery"]
+REGISTERED_FILE: Table[RegisteredFile] = GATEWAY_TABLES["registered_file"]
+SESSION: Table[Session] = GATEWAY_TABLES["session"]
 
 ACCOUNT = Table("account", Account)
 JOURNAL = Table("journal", Entry)

@@ -18,13 +18,14 @@ from nodes.core.settlement import Window
 from nodes.core.totals import Totals
 from nodes.storage import gateway_rows
 from nodes.storage.columns import Row
+from nodes.storage.gateway_tables import TABLES, TableReader, on_conflict, row_changes
 from nodes.storage.interface import (
     Counters,
     DecisionFilter,
     GatewayChanges,
     GatewayStore,
+    RowChange,
     Session,
-    SessionChanges,
 )
 from nodes.storage.kind_conditions import HAS_BANKS, IS_INHERITING, IS_NOT_OPEN, IS_NOT_REQUEST, IS_OPEN
 from nodes.storage.registry import RegistryReader
@@ -37,12 +38,11 @@ from nodes.storage.sqlite.tables import (
     DECISION,
     DUE,
     FOLLOWS,
+    GATEWAY_TABLES,
     RECOVERY,
     REGISTERED_FILE,
-    REGISTRY,
     RESOLUTION,
     SESSION,
-    SETTLEMENT_WINDOW,
 )
 from nodes.storage.verify import check_decisions, require_untampered
 
@@ -98,6 +98,10 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
         self._history = HistoryIndex(connection)
         self._newest_id: bytes = self._execute("SELECT max(payment_id) FROM decision").get or b""
         self.registry = RegistryReader(self._query, "IN (SELECT value FROM json_each($1))")
+        self.tables = TableReader(self._query, self._select)
+
+    async def _select(self, table: str, clauses: str, *values: Any) -> list[Any]:
+        return GATEWAY_TABLES[table].select(self._connection, clauses.replace("$", "?"), *values)
 
     async def _query(self, statement: str, *values: Any) -> list[Row]:
         return self._execute(statement.replace("$", "?"), values).fetchall()
@@ -127,35 +131,38 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
     async def begin_epoch(self, at_least: int = 0) -> int:
         return int(self._execute("UPDATE epoch SET number = max(number + 1, ?) RETURNING number", (at_least,)).get)
 
-    async def commit(self, changes: GatewayChanges) -> None:
+    async def write(self, changes: GatewayChanges) -> None:
         committed = countOf(map(_OUTCOME, changes.decisions), Outcome.COMMITTED)
         has_declined = committed < len(changes.decisions)
+        if changes.sessions:
+            failpoint("gateway.session.before-write")
         failpoint("gateway.decline.before-write" if has_declined else "gateway.decision.before-write")
         self._execute("BEGIN IMMEDIATE")
         self._add_to_chain(changes.chain)
-        if changes.recoveries:
-            RECOVERY.insert(self._connection, changes.recoveries)
+        for change in row_changes(changes):
+            self._change_rows(change)
         if changes.resolutions:
-            RESOLUTION.insert(self._connection, changes.resolutions)
             failpoint("gateway.heuristic.before-commit")
         if changes.decisions:
             self._add_decisions(changes.decisions, committed)
-        if changes.windows:
-            SETTLEMENT_WINDOW.insert(self._connection, gateway_rows.windows_to_rows(changes.windows))
         if changes.totals:
             self._execute("UPDATE totals SET sums = ?, checksum = ?", gateway_rows.totals_to_row(changes.totals))
-        if changes.files:
-            REGISTERED_FILE.insert(self._connection, changes.files, "ON CONFLICT DO NOTHING")
-        for table, rows, on_conflict in changes.registry.inserts() if changes.registry else ():
-            REGISTRY[table].insert(self._connection, rows, on_conflict)
         if changes.contradictions:
-            CONTRADICTION.insert(self._connection, changes.contradictions, "ON CONFLICT DO NOTHING")
             failpoint("gateway.conflict.before-commit")
         failpoint("gateway.decision.before-commit")
         self._execute("COMMIT")
         if changes.resolutions:
             failpoint("gateway.heuristic.after-commit")
         failpoint("gateway.decline.after-commit" if has_declined else "gateway.decision.after-commit")
+
+    def _change_rows(self, change: RowChange) -> None:
+        delete = f"DELETE FROM {change.table}"  # noqa: S608
+        if change.is_cleared:
+            self._execute(delete)
+        if change.deleted:
+            [column] = TABLES[change.table].key
+            self._connection.executemany(f"{delete} WHERE {column} = ?", zip(change.deleted))
+        GATEWAY_TABLES[change.table].insert(self._connection, change.rows, on_conflict(change))
 
     def _add_decisions(self, decisions: Sequence[Decision], committed: int) -> None:
         DECISION.insert(self._connection, decisions)
@@ -172,12 +179,6 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
             "UPDATE counters SET committed = committed + ?, declined = declined + ?",
             (committed, len(decisions) - committed),
         )
-
-    async def commit_sessions(self, changes: SessionChanges) -> None:
-        failpoint("gateway.session.before-write")
-        with self._connection as connection:
-            connection.executemany("DELETE FROM session WHERE token_id = ?", [(each,) for each in changes.ended])
-            SESSION.insert(connection, changes.created)
 
     async def save_bank(self, name: str, address: str) -> None:
         failpoint("gateway.register.before-write")

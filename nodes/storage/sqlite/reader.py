@@ -19,6 +19,7 @@ from nodes.core.records import RECORDS_PAGE, BankRecords, Chain, GatewayRecords,
 from nodes.core.registry import decode_changes
 from nodes.storage.columns import Stored
 from nodes.storage.gateway_rows import READ_WINDOWS, windows_from_rows
+from nodes.storage.gateway_tables import READ_POSITION, position_from_row
 from nodes.storage.interface import DatabaseError, DatabaseInUse
 from nodes.storage.registry import READ_CHANGES
 from nodes.storage.sqlite import tables
@@ -68,7 +69,7 @@ def gateway_records(connection: apsw.Connection, path: Path) -> GatewayRecords:
     recoveries = tables.RECOVERY.select(connection, "ORDER BY entry")
     windows, window_errors = windows_from_rows(connection.execute(READ_WINDOWS))
     changes, change_errors = decode_changes(text for (text,) in connection.execute(READ_CHANGES))
-    passwords = {row.user: row.password for row in tables.REGISTRY["password"].select(connection, "")}
+    passwords = {row.user: row.password for row in tables.GATEWAY_TABLES["password"].select(connection, "")}
     return GatewayRecords(
         epoch=connection.execute("SELECT coalesce(max(number), 0) FROM epoch").get,
         decisions=lambda: _pages(connection, path, tables.DECISION, "sequence"),
@@ -76,7 +77,7 @@ def gateway_records(connection: apsw.Connection, path: Path) -> GatewayRecords:
         resolutions=resolutions,
         chain=_chain(connection, path).with_actions(recoveries, resolutions, windows, changes),
         recoveries=recoveries,
-        registry=RegistryRecords(changes, tables.REGISTRY["user_record"].select(connection, ""), passwords),
+        registry=RegistryRecords(changes, tables.GATEWAY_TABLES["user_record"].select(connection, ""), passwords),
         file_errors=[
             *check_integrity(connection),
             *check_schema(connection, "gateway"),
@@ -86,6 +87,7 @@ def gateway_records(connection: apsw.Connection, path: Path) -> GatewayRecords:
         ],
         windows=windows,
         files=tables.REGISTERED_FILE.select(connection, ""),
+        position=position_from_row(connection.execute(READ_POSITION).get),
     )
 
 

@@ -17,7 +17,7 @@ from nodes.core.records import StoredPassword
 from nodes.core.registry import DeclaredUser, RegistryChange, new_user
 from nodes.core.roles import Role
 from nodes.gateway import batch as gateway_batch
-from nodes.storage.interface import Session, SessionChanges
+from nodes.storage.interface import GatewayChanges, Session, SessionChanges
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
@@ -121,7 +121,7 @@ class GatewaySubject(_Stored):
         if random.random() < 0.1:
             existing = [session.token_id for session in run_inline(self._store.sessions())]
             session = Session(random.randbytes(4).hex(), "alice", "", "client/shell", "", random.random(), 1.0)
-            run_inline(self._store.commit_sessions(SessionChanges(existing[:3], [session])))
+            run_inline(self._store.commit(GatewayChanges(sessions=SessionChanges(existing[:3], [session]))))
             return
         if random.random() < 0.1:
             password_hash, change = random.randbytes(4).hex(), RegistryChange(0, "priya", "why", self._now_ms)

@@ -322,7 +322,7 @@ MUTANTS = [
     Mutant("treats the newest stored id as new", SqliteGatewayStore, "load_decisions", "payment_id <= self._newest_id", "payment_id < self._newest_id"),
     Mutant("mixes up two users' ids", SqliteGatewayStore, "load_decisions", "if (key := decision.transaction.key) in wanted", "for key in wanted if key[0] == decision.transaction.payment_id"),
     Mutant("commits a decision and the counters separately", SqliteGatewayStore, "_add_decisions", "self._history.add(decisions)", "self._history.add(decisions); self._execute('COMMIT'); self._execute('BEGIN IMMEDIATE')"),
-    Mutant("leaves its transaction open", SqliteGatewayStore, "commit", 'self._execute("COMMIT")', "pass"),
+    Mutant("leaves its transaction open", SqliteGatewayStore, "write", 'self._execute("COMMIT")', "pass"),
     Mutant("tracks the newest id of the last batch only", SqliteGatewayStore, "_add_decisions", "max(self._newest_id, *map(", "max(b'', *map("),
     Mutant("swaps the counters", SqliteGatewayStore, "_add_decisions", "(committed, len(decisions) - committed),", "(len(decisions) - committed, committed),"),
     Mutant("treats the id decided last as the newest", SqliteGatewayStore, "__init__", "max(payment_id) FROM decision", "payment_id FROM decision ORDER BY sequence DESC LIMIT 1"),

@@ -28,10 +28,6 @@ class SuspendingStore:
         await self._wait()
         await self._store.commit(changes)
 
-    async def commit_sessions(self, changes):
-        await self._wait()
-        await self._store.commit_sessions(changes)
-
     async def _wait(self):
         self.is_suspended.set()
         await self.may_commit.wait()

@@ -452,10 +452,9 @@ async def test_sessions_are_created_and_removed(gateway):
         Session(id_, "alice", "d", "client/shell", "t", at, 9.5, is_for_approval=id_ == "a")
         for id_, at in zip("abc", (3.5, 2, 1), strict=True)
     )
-    await gateway.store.commit_sessions(SessionChanges(created=[a, b]))
-    await gateway.store.commit_sessions(SessionChanges(["b", "unknown"], [c]))
-    with pytest.raises(Exception, match=r"(?i)constraint"):
-        await gateway.store.commit_sessions(SessionChanges(ended=["c"], created=[a]))
+    await gateway.store.commit(GatewayChanges(sessions=SessionChanges(created=[a, b])))
+    await gateway.store.commit(GatewayChanges(sessions=SessionChanges(["b", "unknown"], [c])))
+    await gateway.store.commit(GatewayChanges(sessions=SessionChanges(created=[replace(a, user="bob")])))
     store = await gateway.restart()
     assert await store.sessions() == [c, a]
 

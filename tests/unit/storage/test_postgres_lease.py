@@ -111,7 +111,7 @@ WRITES = {
     "fence": lambda old: old.fence(),
     "epoch": lambda old: old.begin_epoch(),
     "batch": lambda old: commit_gateway(old, [decision(1)], resolutions=[RESOLVED]),
-    "logout": lambda old: old.commit_sessions(SessionChanges(["a"])),
+    "logout": lambda old: old.commit(GatewayChanges(sessions=SessionChanges(["a"]))),
     "password": lambda old: old.commit(GatewayChanges(registry=RegistryWrites(passwords={"bob": CHOSEN}))),
     "register": lambda old: old.save_bank("SBI", "a:2"),
     "forget": lambda old: old.forget_banks([]),
@@ -122,7 +122,7 @@ WRITES = {
 async def test_a_deposed_gateway_writes_nothing(postgres, location, replicas, no_renewals, write):
     old = await replicas.lead(location)
     await old.save_bank("SBI", "a:1")
-    await old.commit_sessions(SessionChanges(created=[SESSION]))
+    await old.commit(GatewayChanges(sessions=SessionChanges(created=[SESSION])))
     await replicas.lead(location)
     before = dump(postgres, location)
     with pytest.raises(LeaseLost):

@@ -20,7 +20,7 @@ from nodes.rpc.errors import ResourceExhausted, RpcError, Unauthenticated, Unava
 from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
-from nodes.storage.interface import SessionChanges
+from nodes.storage.interface import GatewayChanges, SessionChanges
 from tests.support.timing import Clock, run_ready_tasks
 from tests.unit.gateway.administered import KEY, SHELL, Administered, caller, entry, hash_cheaply
 from tests.unit.gateway.support import settle
@@ -566,5 +566,5 @@ async def test_a_session_that_a_crash_has_left_of_a_user_who_was_disabled_and_en
     token, stored = await gateway.log_in("alice"), await gateway.store.sessions()
     for is_disabled in (True, False):
         await gateway.change("alice", is_disabled=is_disabled)
-    await gateway.store.commit_sessions(SessionChanges(created=stored))
+    await gateway.store.commit(GatewayChanges(sessions=SessionChanges(created=stored)))
     assert token_error(await gateway.start(), token) == ENDED

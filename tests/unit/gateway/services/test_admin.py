@@ -179,7 +179,7 @@ async def test_a_password_and_a_session_of_release_1_0_stay_valid_if_they_were(a
     token, expires_at = issuer.issue("alice", Role.CUSTOMER, token_id="old", thumbprint=SHELL, now=now)
     digest = sha256(f"1 {chosen}".encode()).hexdigest()[:16]
     session = Session("old", "alice", digest, "client/shell", SHELL, now, expires_at)
-    await gateway.store.commit_sessions(SessionChanges(created=[session]))
+    await gateway.store.commit(GatewayChanges(sessions=SessionChanges(created=[session])))
     sessions = await gateway.start()
     with pytest.raises(Unavailable):
         sessions.authenticate(token, SHELL)
