@@ -30,6 +30,9 @@ gateway:
   # Limits for each client. Over them it gets RESOURCE_EXHAUSTED with a retry delay, and `status` counts that. The
   # rate limit is in requests per second, and each payment of a batch counts as one.
   # limits: {max_concurrent_calls: 256, rate_limit: off}
+  # The folder of the commit log, from which `cluster recover gateway` rebuilds a lost database exactly. Put it on
+  # another disk than the database, and protect it like a backup. See docs/backup.md.
+  # commit_log: commit-log
   # A PostgreSQL database in place of the SQLite file in state/, here or for any bank. docs/configuration.md has the
   # other keys, and `cluster init --replicated` writes a complete example.
   #   database: postgresql://gateway@db.example.org/gateway

@@ -111,17 +111,17 @@ class PaymentAuditLog(AuditLog):
         self.record(caller, "read" if is_read else "request", rpc=rpc, request=request)
 
     def record_closing(self, caller: Actor, window: Window) -> None:
-        """Record that a window is being closed, with its report, from which `nodes.recovery` restores it."""
+        """Record that a window is being closed, with its report."""
         self.record(
             caller, "close_window", window=window.number, actor=window.closed_by, report=to_builtins(window)
         )
 
     def record_file(self, caller: Actor, file: RegisteredFile) -> None:
-        """Record that a payment file is being registered, in the form from which `nodes.recovery` restores it."""
+        """Record that a payment file is being registered, with its hashes."""
         self.record(caller, "register_file", file=to_builtins(file))
 
     def record_user(self, caller: Caller, user: User, description: str, reason: str) -> None:
-        """Queue a line for a change of a user, with the record from which `nodes.recovery` repeats it."""
+        """Queue a line for a change of a user, with the user's new record."""
         fields = {"about_user": user.name, "change": description, "actor": user.changed_by, "reason": reason}
         members = json.encode({**fields, "record": user}).decode()[1:]
         self._put([f'{{"at":"{self._now()}",{encode_actor(caller)},"action":"change_user",{members}\n'])

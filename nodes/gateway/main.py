@@ -35,6 +35,7 @@ from interbank.v1 import (
 )
 from nodes.audit.service import GatewayAuditService
 from nodes.common.failpoints import failpoint
+from nodes.common.location import LogLocation
 from nodes.common.process import (
     FILE,
     NodeOptions,
@@ -49,7 +50,8 @@ from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.balance_monitor import BalanceMonitor
 from nodes.gateway.banks.registry import BankRegistry
-from nodes.gateway.batch import begin_epoch
+from nodes.gateway.batch import GatewayState, begin_epoch
+from nodes.gateway.commit_log import CommitLog
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.expiry import follow_up_due
 from nodes.gateway.registry import Registry
@@ -119,6 +121,7 @@ class GatewayOptions(NodeOptions):
     refuse_demo_passwords: bool
     token_key: Path
     transactions: Path
+    commit_log: Path | None
     time_zone: ZoneInfo
     currency: str
     checkout_url: str
@@ -152,6 +155,13 @@ def _refuse_users_file(_: click.Context, __: click.Parameter, path: str | None) 
 @click.option("--refuse-demo-passwords", is_flag=True, help="Let nobody log in with a password such as alice123.")
 @click.option("--token-key", type=FILE, required=True, help="Private key that signs tokens (PEM, P-256).")
 @click.option("--transactions", type=FILE, required=True, help="Transaction log: one JSON line per payment.")
+@click.option(
+    "--commit-log",
+    type=FILE,
+    metavar="DIR",
+    help="The folder of the commit log, from which a lost database is recovered. It belongs on another disk."
+    "  [default: commit-log, beside the transaction log]",
+)
 @click.option("--close-at", type=parse_times, metavar="HH:MM,...", help="When to close the settlement window.")
 @click.option(
     "--close-every", type=click.IntRange(1, DAY_S), metavar="SECONDS", help="The same, from midnight on."
@@ -201,6 +211,8 @@ class Gateway(Node[GatewayStore]):
         self._tracer = _create_tracer(tls.identity.cluster, log)
         self._transaction_log = TransactionLog(options.transactions, options.retention_days)
         self._audit = PaymentAuditLog(options.audit, options.retention_days)
+        folder = options.commit_log or options.transactions.with_name("commit-log")
+        self._commit_log = CommitLog(LogLocation(folder, options.audit.parent))
         server = NodeServer(
             options.listen,
             tls,
@@ -219,7 +231,7 @@ class Gateway(Node[GatewayStore]):
 
     async def serve(self, stop: asyncio.Event) -> None:
         """Serve until ``stop`` is set, and close the files."""
-        with closing(self._transaction_log), closing(self._audit):
+        with closing(self._transaction_log), closing(self._audit), closing(self._commit_log):
             await super().serve(stop)
         if self._tracer:
             self._tracer.close()
@@ -228,6 +240,7 @@ class Gateway(Node[GatewayStore]):
         return await database.open_gateway()
 
     async def _follow(self, follower: Follower) -> None:
+        await self._commit_log.follow(follower)
         await self._transaction_log.follow(follower)
         if not self._audit.find_served_marker() and await follower.read_decisions(0, 1):
             self._audit.mark_served()  # it may be the first to lead after the database is lost
@@ -240,12 +253,7 @@ class Gateway(Node[GatewayStore]):
             self._options.time_zone,
             self._options.checkout_url,
         )
-        failpoint("gateway.start.before-new-epoch")
-        timeout_ms = int(self._options.payment_timeout * 1000)
-        state = await begin_epoch(store, self._options.time_zone, timeout_ms=timeout_ms)
-        failpoint("gateway.start.after-new-epoch")
-        await self._transaction_log.open(store)
-        failpoint("gateway.start.after-log-catch-up")
+        state = await self._begin_epoch(store)
         engine = PaymentEngine(
             state,
             await store.counters(),
@@ -293,6 +301,7 @@ class Gateway(Node[GatewayStore]):
             await engine.query(access.put_into_force)
             background = [term.spawn(component.run()) for component in (term.watch, access.opener)]
             background += [term.spawn(balance_monitor.run(access.is_starting)), term.spawn(follow_up_due(engine))]
+            background.append(term.spawn(self._commit_log.run(engine.query)))
             background.append(term.spawn(close_windows(engine, audit, self._options.closing_times_s)))
             if self._router is not None:
                 # Calls are being held. A moment longer, and they are not rejected for lack of a bank.
@@ -314,6 +323,18 @@ class Gateway(Node[GatewayStore]):
             engine.stop()
             await running
             failpoint("gateway.stop.database-closed")
+
+    async def _begin_epoch(self, store: GatewayStore) -> GatewayState:
+        """Begin a new epoch on a database that is not stale, and let the logs catch up with it."""
+        await self._commit_log.require_current(store)
+        failpoint("gateway.start.before-new-epoch")
+        timeout_ms = int(self._options.payment_timeout * 1000)
+        state = await begin_epoch(store, self._options.time_zone, timeout_ms=timeout_ms)
+        failpoint("gateway.start.after-new-epoch")
+        await self._commit_log.lead(store)
+        await self._transaction_log.open(store)
+        failpoint("gateway.start.after-log-catch-up")
+        return state
 
     async def _report_ready(self, status: GatewayStatusReporter, access: Access, banks: BankRegistry) -> None:
         """Without --await-apply an empty gateway is ready too, or a load balancer would keep the apply from it."""
@@ -350,6 +371,7 @@ class Gateway(Node[GatewayStore]):
         status.last_backup_at.FromSeconds(self._audit.last_backup_s)
         status.certificate.token_key = self._issuer.key_id
         status.warnings.extend(filter(None, [self._transaction_log.error]))
+        self._commit_log.describe(status)
 
     def _reload_token_keys(self) -> None:
         self._issuer.use_keys(load_token_keys(self._options.token_key))

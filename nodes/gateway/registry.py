@@ -103,7 +103,7 @@ class Registry:
         """
         now_us = time.time_ns() // 1000
         users = [stamp(old, new, why[0], now_us) for old, new in changed]
-        # Logged first: a recovery must find every withdrawal that may have been in force.
+        # Logged first, so that no change is in force without a line in the audit log.
         for (old, _), user in zip(changed, users, strict=True):
             self._audit.record_user(caller, user, describe_change(old, user), why[1])
         self._audit.flush()

@@ -38,6 +38,7 @@ METRICS = {
     "warnings": "Problems that need an operator; `cluster status` marks them with !.",
     "disk_free_bytes": "Free space on the fuller of the disks with the SQLite database and the permanent logs.",
     "disk_size_bytes": "The size of that disk.",
+    "commit_log_lag_seconds": "For how long a gateway's commit log has lacked commits of its database.",
     "last_backup_seconds": "Unix time of the last backup that this replica was told of; 0 if there is none.",
     "gateway_epoch": "The epoch. It increases with each start or failover of the gateway.",
     "gateway_bank_connected": "Whether the gateway is connected to the bank, according to the gateway.",
@@ -81,6 +82,7 @@ def status_samples(status: GetStatusResponse) -> Iterator[Sample]:
         yield "disk_size_bytes", {}, status.disk_size_bytes
     if status.HasField("last_backup_at"):
         yield "last_backup_seconds", {}, status.last_backup_at.seconds
+        yield "commit_log_lag_seconds", {}, status.commit_log_lag_ms / 1000
     if status.certificate.HasField("not_after"):
         yield "node_certificate_expiry_seconds", {}, status.certificate.not_after.seconds
     if status.certificate.HasField("authority_not_after"):

@@ -126,6 +126,8 @@ FAILPOINTS = (
     Failpoint("gateway.decision.before-send", "the clients have their outcomes, but no message to the banks is queued"),
     Failpoint("gateway.decision.sent-to-one", "the decision has been sent to one bank, but not to the others"),
     Failpoint("gateway.decision.confirmed", "one bank has confirmed that it posted, but that is not recorded"),
+    Failpoint("gateway.commit-log.before-write", "the decisions are durable, but the commit log lacks them"),
+    Failpoint("gateway.commit-log.after-write", "the commit log has the decisions, but nobody has been told"),
     Failpoint("gateway.transaction-log.before-write", "the clients have their outcomes, but transactions.json lacks the payments"),
     Failpoint("gateway.transaction-log.after-write", "transactions.json has the payments, but the batch has not ended"),
     Failpoint("gateway.pay.before-response", "the outcome is known, but the response does not exist yet"),

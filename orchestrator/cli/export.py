@@ -173,6 +173,8 @@ def _deploy(
     config = _load_exportable(folder)
     write(config, target)
     mark_deployed(folder, Deployment(str(click.get_current_context().command.name)))
+    for location in config.commit_logs():
+        location.delete_heads()
     notes = list(list_omissions(config))
     if not folder.read_deployment():
         notes.append(

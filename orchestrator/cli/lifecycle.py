@@ -16,6 +16,7 @@ import click
 from interbank.names import fold_node
 from nodes.common.errors import ConfigError
 from nodes.common.failpoints import enable_failpoints, failpoint
+from nodes.common.location import LogLocation
 from orchestrator.cli.options import (
     DURATION,
     complete_node,
@@ -302,9 +303,11 @@ def down(ctx: click.Context, *, wipe: bool, yes: bool, output: str, folder: Clus
         _confirm_wipe(folder)
     remote_banks: list[str] = []
     outside: dict[str, object] = {}
+    commit_logs: list[LogLocation] = []
     with suppress(ConfigError):  # a cluster with an invalid configuration can still be stopped
         config = load_config(folder.config)
         remote_banks = list(config.remote_banks)
+        commit_logs = config.commit_logs()
         outside = {name: config.database(name) for name, node in config.stores.items() if "://" in node.database}
         enable_failpoints(folder.failpoint_file("down") if config.is_test else None)
     # Held until the files are gone, so that a cluster that is started meanwhile is not wiped.
@@ -312,7 +315,10 @@ def down(ctx: click.Context, *, wipe: bool, yes: bool, output: str, folder: Clus
         was_up = _stop_with_progress(folder)
         failpoint("down.stopped")
         if wipe:
-            wipe_cluster(folder)
+            wipe_cluster(folder, [location.folder for location in commit_logs])
+        elif was_up and folder.read_deployment():
+            for location in commit_logs:
+                location.delete_heads()
     lines = ["The cluster is down." if was_up else "The cluster was not up."]
     if wipe:
         lines.append(f"All databases, certificates and logs in {folder.root} are deleted.")

@@ -36,10 +36,19 @@ from interbank.names import (
 )
 from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError
-from nodes.common.location import Location, PostgresLocation, parse_postgres_url
+from nodes.common.location import Location, LogLocation, PostgresLocation, parse_postgres_url
 from nodes.core.providers import IDENTIFIER_RULE, ISSUER_RULE, is_identifier, is_issuer
 from orchestrator.config.ledger import ExampleLedgerConfig, LedgerConfig, parse_ledger
-from orchestrator.config.paths import API, CONSOLE, LEDGER, POSTGRES, ClusterFolder, Deployment, ExampleLedger
+from orchestrator.config.paths import (
+    API,
+    COMMIT_LOG,
+    CONSOLE,
+    LEDGER,
+    POSTGRES,
+    ClusterFolder,
+    Deployment,
+    ExampleLedger,
+)
 from orchestrator.config.strict_yaml import KeyPath, YamlDocument
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import parse_duration
@@ -271,6 +280,8 @@ class GatewayConfig(_NodeConfig):
     address: Address = "localhost:50052"
     payment_timeout: Seconds = DEFAULT_PAYMENT_TIMEOUT_S
     limits: LimitsConfig = LimitsConfig()
+    commit_log: Annotated[Path, BeforeValidator(_validate_path)] = Path(COMMIT_LOG)
+    """The folder that has a commit log for each replica, relative to the cluster's folder."""
 
 
 class OidcConfig(_Section):
@@ -557,6 +568,15 @@ class ClusterConfig(_Section):
         password_file = config.password_file and folder.root / config.password_file
         require_standby = isinstance(config, _NodeConfig) and config.require_standby
         return PostgresLocation(config.database, self.folder.read_cluster_id(), password_file, require_standby)
+
+    def commit_log(self, member: str, folder: ClusterFolder | None = None) -> Path:
+        """Return the commit log of a gateway's process whose files are in ``folder`` (default: the cluster's)."""
+        return (folder or self.folder).root / self.gateway.commit_log / member
+
+    def commit_logs(self, folder: ClusterFolder | None = None) -> list[LogLocation]:
+        """Return where each of the gateway's processes has its commit log, or where an operator must copy it."""
+        folder, names = folder or self.folder, [member.name for member in self.members_of(GATEWAY)]
+        return [LogLocation(self.commit_log(name, folder), folder.audit_log(name).parent) for name in names]
 
     def supervised_database(self, node: str) -> PostgresLocation:
         """Return the database that the supervised server has for a node. The cluster must have ``postgres``."""

@@ -24,6 +24,8 @@ LEDGER = "ledger"
 """The role of the PostgreSQL server of a bank with ``ledger: example``."""
 API, CONSOLE = WEB = "api", "console"
 """The names and roles of the processes that serve HTTP. Payments depend on neither."""
+COMMIT_LOG = "commit-log"
+"""The default folder of the gateway's commit logs."""
 README = "README.md"
 """In a checkout, certs/ and logs/ have this file before the cluster was ever up, and keep it after a wipe."""
 _TEMPLATES = (CONFIG_NAME, "users.json")

@@ -85,6 +85,10 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "No backup has been taken for two days. Run `cluster backup`."}
+      - alert: InterbankCommitLogBehind
+        expr: interbank_commit_log_lag_seconds > 60
+        labels: {severity: critical}
+        annotations: {summary: "The commit log at {{ $labels.instance }} is behind, so a recovery would not be exact. `cluster status` gives the cause."}
       - alert: InterbankNeedsAttention
         expr: interbank_warnings > 0
         for: 5m

@@ -29,7 +29,7 @@ from orchestrator.config.cluster_yaml import (
 )
 from orchestrator.config.files import atomic_write
 from orchestrator.config.lock import cluster_lock
-from orchestrator.config.paths import API, CONFIG_NAME, CONSOLE, WEB, Deployment
+from orchestrator.config.paths import API, COMMIT_LOG, CONFIG_NAME, CONSOLE, WEB, Deployment
 from orchestrator.config.users import read_users
 from orchestrator.deploy.dashboard import dashboard
 from orchestrator.ops.export import require_private
@@ -128,6 +128,8 @@ def list_omissions(config: ClusterConfig) -> Iterator[str]:
         if config.folder.signing_request(member.node).exists():
             own = f"{member.node}.key" + (f" and {member.node}.crt" if member.is_replica else "")
             yield f"{member.name} has its own key: put {own} with its other files, on its host"
+    if config.gateway.commit_log != Path(COMMIT_LOG):
+        yield f"a deployed gateway writes its commit log to {COMMIT_LOG}/ in its data folder: mount a disk there"
     for name, bank in config.banks.items():
         if bank.ledger and bank.ledger.connector:
             source = bank.ledger.find_source(config.folder.root)
@@ -194,6 +196,7 @@ def describe_process(config: ClusterConfig, member: Member, subfolder: str = "")
         return moved.get(argument, str(data_path / name) if is_output else argument)
 
     moved |= {str(path): str(files_path / path.name) for path in absent}
+    moved[str(config.commit_log(member.name))] = str(data_path / COMMIT_LOG)
     moved[str(folder.logs / f"{member.name}.log")] = str(STDOUT)
     _, *arguments = node_command(config, folder, replace(member, is_local=False))
     return Process(

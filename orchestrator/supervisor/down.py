@@ -2,7 +2,7 @@
 
 import shutil
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -10,7 +10,7 @@ import psutil
 
 from nodes.common.failpoints import failpoint
 from orchestrator.config.lock import POLL_INTERVAL_S, is_held, owner_pid
-from orchestrator.config.paths import README, ClusterFolder
+from orchestrator.config.paths import COMMIT_LOG, README, ClusterFolder
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.control import Nodes, SupervisorNotRunning, SupervisorTimeout, stream_command
 
@@ -44,12 +44,12 @@ def stop_cluster(folder: ClusterFolder, *, watch: Callable[[Nodes], None] = lamb
     return True
 
 
-def wipe_cluster(folder: ClusterFolder) -> None:
-    """Delete the certificates, logs and state of a stopped cluster. The caller must hold the cluster lock.
+def wipe_cluster(folder: ClusterFolder, commit_logs: Iterable[Path] = ()) -> None:
+    """Delete the certificates, all logs and the state of a stopped cluster, whose lock the caller must hold.
 
     A folder stays if it has a README, or is a mount point or a symbolic link to another disk.
     """
-    for directory in (folder.certs, folder.logs, folder.state):
+    for directory in (folder.certs, folder.logs, *commit_logs, folder.root / COMMIT_LOG, folder.state):
         for path in list(directory.glob("*")):
             if path.is_dir() and not path.is_symlink():
                 shutil.rmtree(path)

@@ -143,6 +143,7 @@ def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -
             currency=config.currency,
             token_key=folder.token_key,
             transactions=folder.transaction_log(member.name),
+            commit_log=config.commit_log(member.name, folder),
             time_zone=config.time_zone,
             **({"checkout_url": config.console.checkout_url} if config.console else {}),
             **config.settlement.model_dump(exclude_none=True),

@@ -228,7 +228,7 @@ class PaymentRequest(google.protobuf.message.Message):
     status: Global___PaymentRequestStatus.ValueType
     url: builtins.str
     """The link for the payer. Whoever has it can see and pay the request. It is only a path if the
-    cluster has no console, and empty if the request was recovered from the gateway's logs.
+    cluster has no console, and empty if release 1.1 recovered the request without its link.
     """
     payee_account: builtins.str
     amount_minor: builtins.int

@@ -124,6 +124,7 @@ class GetStatusResponse(google.protobuf.message.Message):
     DISK_FREE_BYTES_FIELD_NUMBER: builtins.int
     DISK_SIZE_BYTES_FIELD_NUMBER: builtins.int
     LAST_BACKUP_AT_FIELD_NUMBER: builtins.int
+    COMMIT_LOG_LAG_MS_FIELD_NUMBER: builtins.int
     name: builtins.str
     role: builtins.str
     """"gateway" or "bank"."""
@@ -149,6 +150,10 @@ class GetStatusResponse(google.protobuf.message.Message):
     disk_free_bytes: builtins.int
     """The fuller of the disks that have the node's SQLite database and its permanent logs."""
     disk_size_bytes: builtins.int
+    commit_log_lag_ms: builtins.int
+    """Gateway only: for how long this replica's commit log has lacked commits of the database, in
+    milliseconds. It is 0 while the log is complete.
+    """
     @property
     def started_at(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
     @property
@@ -198,9 +203,10 @@ class GetStatusResponse(google.protobuf.message.Message):
         disk_free_bytes: builtins.int = ...,
         disk_size_bytes: builtins.int = ...,
         last_backup_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        commit_log_lag_ms: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["bank", b"bank", "certificate", b"certificate", "detail", b"detail", "gateway", b"gateway", "last_backup_at", b"last_backup_at", "replica", b"replica", "started_at", b"started_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "caps_digest", b"caps_digest", "certificate", b"certificate", "commits", b"commits", "detail", b"detail", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "gateway", b"gateway", "instance", b"instance", "is_ready", b"is_ready", "last_backup_at", b"last_backup_at", "name", b"name", "not_ready_reason", b"not_ready_reason", "pid", b"pid", "rejections", b"rejections", "replica", b"replica", "role", b"role", "started_at", b"started_at", "users_digest", b"users_digest", "version", b"version", "warnings", b"warnings"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "caps_digest", b"caps_digest", "certificate", b"certificate", "commit_log_lag_ms", b"commit_log_lag_ms", "commits", b"commits", "detail", b"detail", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "gateway", b"gateway", "instance", b"instance", "is_ready", b"is_ready", "last_backup_at", b"last_backup_at", "name", b"name", "not_ready_reason", b"not_ready_reason", "pid", b"pid", "rejections", b"rejections", "replica", b"replica", "role", b"role", "started_at", b"started_at", "users_digest", b"users_digest", "version", b"version", "warnings", b"warnings"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["detail", b"detail"]) -> typing.Literal["gateway", "bank"] | None: ...
 
 Global___GetStatusResponse: typing_extensions.TypeAlias = GetStatusResponse

@@ -1,0 +1,293 @@
+"""Keeps the commit log (`nodes.storage.commit_log`) up to date with the gateway's database.
+
+The leader appends each commit after the database has made it durable, and before anybody is told of it. A killed
+process therefore loses nothing. A batch of payments does not wait for a second fsync, because the log is synced
+every half second. Every other commit may withdraw access, so it is synced before it is acknowledged.
+
+The database never waits for the log. If the log cannot be written, the commit takes effect anyway, the head files
+record that the log lacks it, and the log catches up from the database later. The first start on an existing
+database is such a catch-up from the beginning, and a follower is always catching up.
+
+A database that is older than its log has lost commits, so the gateway refuses to serve it.
+"""
+
+import asyncio
+import os
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager, suppress
+from operator import attrgetter
+
+from interbank.v1.operator_pb2 import GetStatusResponse
+from nodes.common.errors import ConfigError, print_error
+from nodes.common.failpoints import failpoint
+from nodes.common.location import LogLocation
+from nodes.common.platform import fsync
+from nodes.core.kinds import WITHDRAWING
+from nodes.core.records import LogPosition
+from nodes.gateway.batch import GatewayState
+from nodes.gateway.engine import RunQuery
+from nodes.storage.commit_log import NO_SERIAL, Commit, HeadFile, LogWriter, advance, find_timeline, read_heads
+from nodes.storage.gateway_tables import UNCHAINED, TableReader, row_changes, with_serial
+from nodes.storage.interface import Follower, GatewayChanges, GatewayStore, RowChange
+
+_SYNC_INTERVAL_S = 0.5
+_RETRY_INTERVAL_S = 1.0
+_START_CATCH_UP_S = 0.5
+"""How long a new leader catches up before it serves. The rest happens in the background."""
+_STEP_S = 0.02
+"""How long one step of a catch-up may delay payments, apart from its last page."""
+_LAG_WARNING_S = 5.0
+_KIND = attrgetter("transaction.kind")
+
+
+class CommitLog:
+    """The commit log of one process.
+
+    A leader calls `require_current` and `lead`, and keeps `run` running. A follower calls `follow` periodically.
+    No method raises an error of the log's files: `describe` reports it.
+    """
+
+    def __init__(self, location: LogLocation) -> None:
+        self._location = location
+        self._head_files = [HeadFile(path) for path in location.head_files]
+        self._writer: LogWriter | None = None
+        self._position = LogPosition()
+        """The position of the database."""
+        self._snapshot: tuple[TableReader, AsyncIterator[RowChange], int] | None = None
+        """The snapshot that is being written: its source, its remaining pages, and its serial."""
+        self._behind_since_s: float | None = time.monotonic()
+        self._verified_follower: Follower | None = None
+        self._is_synced = True
+        self._next_check_s = self._retry_at_s = 0.0
+        self._error = ""
+
+    def describe(self, status: GetStatusResponse) -> None:
+        """Add the lag to a status, and a warning if the log has failed or is far behind."""
+        lag_s = 0.0 if self._behind_since_s is None else time.monotonic() - self._behind_since_s
+        status.commit_log_lag_ms = int(lag_s * 1000) if self._position.timeline else 0
+        if self._error:
+            status.warnings.append(f"{self._error}; it lacks the changes of the last {lag_s:,.0f} s")
+        elif status.commit_log_lag_ms > _LAG_WARNING_S * 1000:
+            status.warnings.append(
+                f"its commit log has been catching up for {lag_s:,.0f} s, and has reached transaction"
+                f" {self._writer.end.head.last_sequence if self._writer else 0:,}"
+                f" of {self._position.head.last_sequence:,}; a recovery is exact only once it has finished"
+            )
+
+    def close(self) -> None:
+        """Sync and close the files."""
+        if self._writer is not None:
+            with self._noting_errors():
+                self._writer.sync()
+        self._write_heads(sync=True)
+        self._close_writer()
+        for head_file in self._head_files:
+            head_file.close()
+
+    # -- the leader -------------------------------------------------------------
+
+    async def require_current(self, store: GatewayStore) -> None:
+        """Raise `ConfigError` if the database lacks a commit of which the log or a head file knows."""
+        self._open_heads()
+        try:
+            await self._require_known(store.tables, await store.tables.position())
+        except ConfigError:
+            await store.fence()  # A replica that has lost the lease knows nothing about the database.
+            raise
+
+    async def lead(self, store: GatewayStore) -> None:
+        """Record every commit of ``store`` from now on. Call it before anything else uses the store."""
+        if not (await store.tables.position()).timeline:
+            await store.commit(with_serial(GatewayChanges(), time.time_ns() // 1000, 0))
+        self._position = await store.tables.position()
+        self._behind_since_s = self._behind_since_s or time.monotonic()
+        self._write_heads(sync=True)
+        store.around_commit = self._commit
+        await self._catch_up(store, _START_CATCH_UP_S)
+
+    async def run(self, query: RunQuery) -> None:
+        """Sync the log, and catch up whenever it is behind, until cancelled."""
+
+        async def catch_up(state: GatewayState) -> None:
+            await self._catch_up(state.store, _STEP_S)
+
+        while True:
+            started_s = time.monotonic()
+            await self._check_and_sync()
+            if self._behind_since_s is not None and started_s >= self._retry_at_s:
+                await query(catch_up)
+            is_busy = self._behind_since_s is not None and not self._error
+            # A catch-up leaves as much time for payments as it takes.
+            await asyncio.sleep(time.monotonic() - started_s if is_busy else _SYNC_INTERVAL_S)
+
+    async def _commit(self, store: GatewayStore, changes: GatewayChanges) -> None:
+        rows, position = row_changes(changes), self._position
+        commit = Commit(position.serial, changes.decisions, changes.chain, rows)
+        if any(change.table in UNCHAINED for change in rows):
+            commit.serial += 1
+            changes = with_serial(changes, position.timeline, commit.serial)
+        await store.write(changes)
+        self._position = advance(position, commit)
+        may_withdraw = bool(rows) or not WITHDRAWING.isdisjoint(map(_KIND, commit.decisions))
+        failpoint("gateway.commit-log.before-write")
+        if may_withdraw:
+            self._check_files()
+        if self._behind_since_s is None:
+            assert self._writer is not None
+            with self._noting_errors():
+                self._writer.append(commit)
+                if may_withdraw:
+                    self._writer.sync()
+                self._is_synced = may_withdraw
+        self._write_heads(sync=may_withdraw and self._behind_since_s is not None)
+        failpoint("gateway.commit-log.after-write")
+
+    # -- a follower -------------------------------------------------------------
+
+    async def follow(self, follower: Follower) -> None:
+        """Append some of the commits that a leader has made since the last call."""
+        if time.monotonic() < self._retry_at_s:
+            return
+        position = await follower.durable_position()
+        if position and position.timeline and (position != self._position or self._behind_since_s is not None):
+            self._behind_since_s = self._behind_since_s or time.monotonic()
+            await self._follow_to(follower, position)
+        await self._check_and_sync()
+
+    async def _follow_to(self, follower: Follower, position: LogPosition) -> None:
+        if follower is not self._verified_follower:  # A failover of the database always ends the connection.
+            try:
+                self._open_heads()
+                await self._require_known(follower.tables, position)
+            except ConfigError as error:  # This replica will refuse to lead.
+                self._error, self._retry_at_s = str(error), time.monotonic() + _RETRY_INTERVAL_S
+                return
+            self._verified_follower = follower
+        self._position = position
+        self._write_heads(sync=False)
+        await self._catch_up(follower, _STEP_S)
+
+    # -- catching up ------------------------------------------------------------
+
+    async def _require_known(self, tables: TableReader, position: LogPosition) -> None:
+        known = {path: head.position for path, head in read_heads(self._location).items()}
+        with suppress(OSError):
+            if timeline := find_timeline(self._location.folder):
+                is_open = self._writer is not None and self._writer.end.timeline == timeline
+                writer = self._writer if is_open else LogWriter(self._location.folder, timeline)
+                assert writer is not None
+                known = {self._location.folder: writer.end, **known}
+        for path, other in known.items():
+            if other.is_after(position) or not (
+                other.timeline < position.timeline or await tables.has_entry(other.head)
+            ):
+                raise ConfigError(
+                    f"its database is stale or was replaced (it lacks commits that {path} has recorded): run"
+                    " `cluster down` and `cluster recover gateway --reason WHY`, or put the newest database back;"
+                    " if that path belongs to another cluster, move it away"
+                )
+
+    async def _catch_up(self, source: GatewayStore | Follower, budget_s: float) -> None:
+        """Append what the log lacks, until it has everything or ``budget_s`` have passed."""
+        deadline_s = time.monotonic() + budget_s
+        with self._noting_errors():
+            writer, target = self._open_writer(), self._position
+            while (writer.end.serial, writer.end.head) != (target.serial, target.head):
+                commits = await self._read_missing(source.tables, writer.end)
+                if isinstance(source, GatewayStore):
+                    await source.fence()  # A successor's commits may not be durable yet.
+                for commit in commits:
+                    writer.append(commit)
+                self._is_synced, self._error = False, ""
+                # Payments extend the chain between two steps, so the other tables need a turn in the same step.
+                if time.monotonic() >= deadline_s and not (
+                    writer.end.head == target.head and commits[0].chain.entries
+                ):
+                    return
+            if isinstance(source, GatewayStore):
+                writer.sync()
+            self._behind_since_s, self._error = None, ""
+
+    async def _read_missing(self, tables: TableReader, end: LogPosition) -> list[Commit]:
+        """Return the next page of the hash chain, or else the next changes of the unchained tables."""
+        if end.head.number < self._position.head.number:
+            page = await tables.read_chained(end.head, self._position.head.number)
+            return [Commit(end.serial, page.decisions, page.chain, page.rows)]
+        if end.serial != NO_SERIAL and (recent := await tables.read_recent(end.serial, self._position)):
+            return [Commit(serial, rows=rows) for serial, rows in enumerate(recent, end.serial + 1)]
+        if self._snapshot is None or self._snapshot[0] is not tables:
+            self._snapshot = tables, tables.snapshot(), self._position.serial
+        _, pages, serial = self._snapshot
+        if change := await anext(pages, None):
+            return [Commit(NO_SERIAL, rows=[change])]
+        self._snapshot = None
+        return [Commit(serial)]
+
+    # -- the files --------------------------------------------------------------
+
+    def _open_writer(self) -> LogWriter:
+        if self._writer is None or self._writer.end.timeline != self._position.timeline:
+            self._close_writer()
+            self._location.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self._writer = LogWriter(self._location.folder, self._position.timeline)
+            if self._writer.end.is_after(self._position):
+                raise OSError("it has commits that the database lacks")
+            self._writer.open()
+        return self._writer
+
+    def _close_writer(self) -> None:
+        if self._writer is not None:
+            self._writer.close()
+        self._writer, self._snapshot = None, None
+        self._behind_since_s = self._behind_since_s or time.monotonic()
+
+    def _open_heads(self) -> None:
+        for head_file in self._head_files:
+            with suppress(OSError):  # Either file suffices.
+                if head_file.open() and self._position.timeline:
+                    head_file.write(self._position, sync=False)
+
+    def _write_heads(self, *, sync: bool) -> None:
+        for head_file in self._head_files if self._position.timeline else ():
+            try:
+                head_file.write(self._position, sync=sync)
+            except OSError:
+                head_file.close()
+
+    def _check_files(self) -> None:
+        """Notice files that were deleted or moved away. Writes to those would succeed, and be lost."""
+        with suppress(ConfigError):
+            self._open_heads()
+        with self._noting_errors():
+            if self._writer is not None and not self._writer.is_in_place:
+                self._close_writer()
+
+    async def _check_and_sync(self) -> None:
+        if time.monotonic() < self._next_check_s:
+            return
+        self._next_check_s = time.monotonic() + _SYNC_INTERVAL_S / 2
+        if self._position.timeline:
+            self._check_files()
+        if self._writer is not None and not self._is_synced:
+            self._is_synced = True
+            with self._noting_errors():
+                await asyncio.to_thread(_sync_and_close, self._writer.duplicate())
+
+    @contextmanager
+    def _noting_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            self._close_writer()
+            message = f"cannot write its commit log in {self._location.folder} ({error.strerror or error})"
+            if not self._error:
+                print_error(f"warning: the gateway {message}")
+            self._error, self._retry_at_s = message, time.monotonic() + _RETRY_INTERVAL_S
+
+
+def _sync_and_close(descriptor: int) -> None:
+    try:
+        fsync(descriptor)
+    finally:
+        os.close(descriptor)
