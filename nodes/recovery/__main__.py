@@ -2,20 +2,25 @@
 
 import asyncio
 from pathlib import Path
+from typing import BinaryIO
 from zoneinfo import ZoneInfo
 
 import click
-from msgspec import json
+from msgspec import json, msgpack
 
 from interbank.names import is_user_name, parse_time_zone
 from nodes.common.errors import ConfigError
-from nodes.common.location import PostgresLocation, parse_database
+from nodes.common.location import LogLocation, PostgresLocation, parse_database
 from nodes.core.heuristic import JUSTIFICATION_MAX, is_valid_justification
 from nodes.core.records import GATEWAY
+from nodes.core.registry import DeclaredUser
+from nodes.recovery.access import Choice
 from nodes.recovery.bank import BankRecoveryResult, LostBank, recover_bank
-from nodes.recovery.gateway import GatewayRecoveryResult, external_sort, recover_gateway
+from nodes.recovery.gateway import GatewayRecovery, GatewayRecoveryResult, external_sort, recover_gateway
+from nodes.recovery.replay import Heads
 from nodes.recovery.rules import RecoveryError
 from nodes.storage import STORE_FAILURES, database_at
+from nodes.storage.commit_log import LogDamaged
 from nodes.storage.interface import Database
 
 _PATH = click.Path(path_type=Path)
@@ -32,7 +37,18 @@ _PATH = click.Path(path_type=Path)
 @click.option("--cluster-id", default="", help="The id that the PostgreSQL databases have recorded.")
 @click.option("--scratch", type=_PATH, default=".", help="Where to sort, if the gateway's database is no file.")
 @click.option("--time-zone", type=parse_time_zone, metavar="NAME", default="UTC", help="Of calendar days (IANA).")
-@click.option("--logs", type=_PATH, multiple=True, help="A folder with the gateway's transaction and audit logs.")
+@click.option(
+    "--commit-log",
+    "commit_logs",
+    type=(_PATH, _PATH),
+    multiple=True,
+    metavar="DIR LOGS",
+    help="For each replica of the gateway: the folder of its commit log, and the folder of its audit log.",
+)
+@click.option(
+    "--uncertain-access", "choice", type=click.Choice(list(map(str, Choice))), help="See `cluster recover --help`."
+)
+@click.option("--declared-users", type=click.File("rb"), help="The users of users.json, as MessagePack.")
 @click.option("--by", "actor", required=True, help="The operator's name; recorded permanently.")
 @click.option("--reason", "reason", required=True, help="The reason; recorded permanently.")
 @click.option("--own-ledger/--built-in-ledger", default=None, help="Which the bank has.  [default: inferred]")
@@ -47,7 +63,9 @@ def main(  # noqa: PLR0913 - one for each option
     cluster_id: str,
     scratch: Path,
     time_zone: ZoneInfo,
-    logs: tuple[Path, ...],
+    commit_logs: tuple[tuple[Path, Path], ...],
+    choice: str | None,
+    declared_users: BinaryIO | None,
     actor: str,
     reason: str,
     own_ledger: bool | None,
@@ -71,18 +89,19 @@ def main(  # noqa: PLR0913 - one for each option
     try:
         if node == GATEWAY and databases:
             with external_sort(gateway.parent if isinstance(gateway, Path) else scratch) as sort:
-                result = asyncio.run(
-                    recover_gateway(
-                        decisions,
-                        databases,
-                        actor,
-                        reason,
-                        sort=sort,
-                        log_folders=logs,
-                        time_zone=time_zone,
-                        dry_run=dry_run,
-                    )
+                order = GatewayRecovery(
+                    actor=actor,
+                    reason=reason,
+                    sort=sort,
+                    heads=Heads([LogLocation(*folders) for folders in commit_logs]),
+                    choice=Choice(choice) if choice else None,
+                    declared=msgpack.decode(declared_users.read(), type=list[DeclaredUser])
+                    if declared_users
+                    else (),
+                    time_zone=time_zone,
+                    dry_run=dry_run,
                 )
+                result = asyncio.run(recover_gateway(decisions, databases, order))
         elif node in databases:
             bank = LostBank(node, databases.pop(node), own_ledger)
             result = asyncio.run(recover_bank(bank, decisions, databases, actor, reason, dry_run=dry_run))
@@ -90,7 +109,7 @@ def main(  # noqa: PLR0913 - one for each option
             raise click.UsageError("the gateway needs --bank for every bank; a bank needs its own")
     except ConfigError as error:
         raise click.ClickException(f"{error}{error.hint}") from error
-    except (RecoveryError, OSError, *STORE_FAILURES) as error:
+    except (RecoveryError, LogDamaged, OSError, *STORE_FAILURES) as error:
         raise click.ClickException(str(error)) from error
     click.echo(json.encode(result))
 

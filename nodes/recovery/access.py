@@ -1,148 +1,359 @@
-"""Repeats the changes of users that an old copy of the gateway's database lacks, so that no credential returns.
+"""Keeps access that was withdrawn from returning silently.
 
-The audit logs have each user's record, but no password hash. A user whose password was changed since the copy
-therefore has none that works, unless the replaced database or users.json still has the hash.
+A restore goes back in time on purpose, but not for users, API keys, mandates and payment requests.
+`carry_over` repeats their later changes, from the database that the restore replaces and from the commit log.
+
+If part of the history is missing, nobody knows what was withdrawn in it. `settle_uncertain` then lists everything
+that is still in force, and makes the operator choose between revoking all of it and accepting the risk.
 """
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from enum import StrEnum
 from itertools import chain
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from interbank.names import format_transaction_id
+from nodes.core import mandates
+from nodes.core.api_keys import KeyStatus
 from nodes.core.hash_chain import HashChain
-from nodes.core.records import RegistryRecords
+from nodes.core.kinds import FOLLOWUPS, GATEWAY_ONLY, MANDATE_ENDINGS, STATUS_CHANGES
+from nodes.core.models import BY_OPERATOR, Decision, Kind, Outcome, Reason, Transaction
+from nodes.core.payment_requests import cancellation_of
+from nodes.core.records import RECORDS_PAGE, GatewayRecords
 from nodes.core.registry import (
+    DeclaredUser,
     RegistryChange,
     StoredPassword,
     User,
-    current_users,
+    UserRow,
     declare_as,
     digest_password,
+    import_user,
     reconcile,
+    secure,
+    stamp,
 )
-from nodes.recovery.logs import GatewayLogs
+from nodes.recovery.replay import TrustedLog
+from nodes.recovery.rules import RecoveryError
 from nodes.storage.copy import pages
-from nodes.storage.interface import GatewayChanges, GatewayStore
+from nodes.storage.interface import GatewayChanges, GatewayStore, RowChange
 from nodes.storage.registry import USERS_NOTE, RegistryWrites
 from nodes.storage.registry_change import store_registry_change
 
-_NOTHING = RegistryRecords()
+_ENDINGS = (GATEWAY_ONLY & FOLLOWUPS) | MANDATE_ENDINGS
+_NAMES_SHOWN = 20
+_REASON = "revoked, because part of the gateway's history was lost"
 
 
-class RestoredAccess(Struct):
-    """How many users were ``changed``, and who among them is enabled but has no password that works.
-
-    Each of the ``gaps`` is a period without records, in microseconds since 1970. The last ends with 0.
-    """
-
-    changed: int
-    without_password: list[str]
-    gaps: list[tuple[int, int]]
+def _now_us() -> int:
+    return time.time_ns() // 1000
 
 
-class _Owners:
-    """Merges the records of each name. It has two owners if one got it while the gateway had lost the other."""
+async def _append(store: GatewayStore, endings: Sequence[Decision]) -> None:
+    """Record endings in a new epoch. No bank takes part in them."""
+    if endings:
+        hash_chain, epoch = HashChain(await store.chain_head()), await store.begin_epoch()
+        numbered = enumerate(endings, hash_chain.head.last_sequence + 1)
+        decisions = [replace(ending, sequence=sequence, epoch=epoch) for sequence, ending in numbered]
+        hash_chain.append(decisions, _now_us())
+        await store.commit(GatewayChanges(decisions, chain=hash_chain.take_changes()))
 
-    def __init__(self) -> None:
-        self.records: dict[str, dict[str, User]] = {}
-        """By name, and then by `User.enrolled_by`."""
-        self._since_us: dict[tuple[str, str], int] = {}
 
-    def note(self, user: User) -> None:
-        key = user.name, user.enrolled_by
-        self._since_us[key] = min(self._since_us.get(key, user.changed_at_us), user.changed_at_us)
+async def _read_users(store: GatewayStore) -> AsyncIterator[list[User]]:
+    after = ""
+    while users := await store.registry.read_users(after, RECORDS_PAGE):
+        yield users
+        after = users[-1].name
 
-    def add(self, user: User) -> None:
-        owners, bank = self.records.setdefault(user.name, {}), user.enrolled_by
-        owners[bank] = reconcile(owners[bank], user) if bank in owners else user
-        self.note(user)
 
-    def first_owner(self, name: str, known: User | None) -> User:
-        """Return the owner with the oldest record. Its newest record may be younger than all of the other's."""
-        owners = dict(self.records[name])
+# -- the changes after a backup -------------------------------------------------
+
+
+class LaterChanges:
+    """Collects from newer histories what `carry_over` repeats in ``store``. Histories may overlap."""
+
+    def __init__(self, store: GatewayStore) -> None:
+        self.endings = 0
+        """The number of revocations, cancellations and expiries that were repeated."""
+        self.statuses: dict[str, Kind] = {}
+        """The last freeze, unfreeze or closure that ``store`` lacks, by account. Only the banks can repeat it."""
+        self.passwords: dict[tuple[str, str], StoredPassword] = {}
+        """By user and by the digest of the hash."""
+        self.users: dict[str, dict[str, User]] = {}
+        """By name, and then by `User.enrolled_by`. A bank may have enrolled a name that a recovery had lost."""
+        self._store = store
+        self._owned_since_us: dict[tuple[str, str], int] = {}
+
+    async def read_database(self, records: GatewayRecords) -> None:
+        """Add the history in a database. Raises `nodes.storage.interface.DatabaseError`."""
+        self.add_users(records.registry.users)
+        self._add_passwords(records.registry.passwords.items())
+        await self._add_decisions(chain.from_iterable(records.decisions()))
+
+    async def read_log(self, log: TrustedLog) -> None:
+        """Add the history in the trusted part of a commit log."""
+
+        def read() -> Iterator[Decision]:
+            for commit in log.commits():
+                for change in commit.rows:
+                    if change.table == "user_record":
+                        self.add_users(change.rows)
+                    elif change.table == "password":
+                        self._add_passwords((row.user, row.password) for row in change.rows)
+                yield from commit.decisions
+
+        await self._add_decisions(read())
+
+    def add_users(self, rows: Iterable[UserRow]) -> None:
+        """Merge records of users, in any order."""
+        for user in (row.user for row in rows):
+            owners, bank = self.users.setdefault(user.name, {}), user.enrolled_by
+            owners[bank] = reconcile(owners[bank], user) if bank in owners else user
+            self._note_owner(user)
+
+    def merge_into(self, name: str, known: User | None) -> User:
+        """Return a user with all changes. A name that has had two owners stays with the first."""
+        owners = dict(self.users[name])
         if known:
             bank = known.enrolled_by
             owners[bank] = reconcile(known, owners[bank]) if bank in owners else known
-            self.note(known)
-        return owners[min(owners, key=lambda bank: self._since_us[name, bank])]
+            self._note_owner(known)
+        return owners[min(owners, key=lambda bank: self._owned_since_us[name, bank])]
+
+    def _note_owner(self, user: User) -> None:
+        key = user.name, user.enrolled_by
+        self._owned_since_us[key] = min(self._owned_since_us.get(key, user.changed_at_us), user.changed_at_us)
+
+    def _add_passwords(self, passwords: Iterable[tuple[str, StoredPassword]]) -> None:
+        self.passwords |= {(user, digest_password(stored.password_hash)): stored for user, stored in passwords}
+
+    async def _add_decisions(self, decisions: Iterable[Decision]) -> None:
+        kinds = _ENDINGS | STATUS_CHANGES
+        for page in pages(found for found in decisions if found.transaction.kind in kinds and found.is_committed):
+            transactions = [decision.transaction for decision in page]
+            keys = [key for order in transactions for key in (order.key, order.mandate or order.reference) if key]
+            known = await self._store.load_decisions(keys)
+            ended = set(
+                await self._store.load_followups([order.reference for order in transactions if order.reference])
+            )
+            missing = []
+            for decision, order in zip(page, transactions, strict=True):
+                if order.key in known:
+                    continue
+                if order.reference is None:
+                    self.statuses[f"{order.payer}@{order.payer_bank}"] = order.kind
+                elif order.reference not in ended and _applies_to(
+                    order, known.get(order.mandate or order.reference)
+                ):
+                    ended.add(order.reference)
+                    # A termination comes first only if a recovery has lost its revocation.
+                    revocation = replace(order, kind=Kind.REVOCATION, other_initiator=BY_OPERATOR, memo="")
+                    missing.append(
+                        replace(decision, transaction=order if order.kind in GATEWAY_ONLY else revocation)
+                    )
+            await _append(self._store, missing)
+            self.endings += len(missing)
 
 
-async def restore_access(
-    store: GatewayStore,
-    logs: GatewayLogs,
-    actor: str,
-    copied_at_us: int,
-    replaced: RegistryRecords = _NOTHING,
-    *,
-    has_old_file: bool = False,
-) -> RestoredAccess:
-    """Bring the users in ``store``, a copy as of ``copied_at_us``, up to date with the logs and ``replaced``.
+def _applies_to(ending: Transaction, found: Decision | None) -> bool:
+    """After an earlier restore, the key of a request or a mandate may have been used for something else."""
+    if found is None or not found.is_committed:
+        return False
+    original = found.transaction
+    is_right_kind = _is_grant(original) if ending.kind in MANDATE_ENDINGS else original.kind is Kind.REQUEST
+    return is_right_kind and _accounts(original) == _accounts(ending)
 
-    ``has_old_file`` means that users.json is as old as the copy.
+
+def _is_grant(transaction: Transaction) -> bool:
+    return transaction.request_key is not None and transaction.mandate_terms is not None
+
+
+def _accounts(transaction: Transaction) -> tuple[str, str, str, str]:
+    return transaction.payer, transaction.payer_bank, transaction.payee, transaction.payee_bank
+
+
+async def carry_over(store: GatewayStore, later: LaterChanges, actor: str, *, has_old_file: bool = False) -> int:
+    """Bring the users in ``store`` up to date, and return how many have changed.
+
+    ``has_old_file`` means that users.json is as old as ``store``, so that applying it must undo nothing.
     """
-    later = _Owners()
-    for row in replaced.users:
-        later.note(row.user)
-    for user in chain(current_users(replaced.users), logs.users()):
-        later.add(user)
-    result = RestoredAccess(0, [], _find_gaps(logs, copied_at_us, replaced))
-    hash_chain, change = (
-        HashChain(await store.chain_head()),
-        RegistryChange(0, actor, "restored", time.time_ns() // 1000),
-    )
-    for names in pages(sorted(later.records)):
-        known, stored = await store.registry.load_users(names), await store.registry.load_passwords(names)
-        merged = [later.first_owner(name, known.get(name)) for name in names]
+    hash_chain, changed = HashChain(await store.chain_head()), 0
+    for names in pages(sorted(later.users)):
+        known = await store.registry.load_users(names)
+        merged = [later.merge_into(name, known.get(name)) for name in names]
         if has_old_file:
             merged = [
                 declare_as(user, known[user.name].declared) if user.name in known else user for user in merged
             ]
         if users := [user for user in merged if user != known.get(user.name)]:
-            passwords = _find_passwords(users, stored, replaced.passwords)
+            found = {user.name: later.passwords.get((user.name, user.password_digest)) for user in users}
+            passwords = {name: replace(stored, replaced_hash="") for name, stored in found.items() if stored}
+            change = RegistryChange(0, actor, "restored", _now_us())
             await store_registry_change(store, hash_chain, change, users, passwords)
-            await _forget_displaced(store, [(known[each.name], each) for each in users if each.name in known])
-            result.changed += len(users)
-            result.without_password += [
-                user.name
-                for user in users
-                if user.is_enabled
-                and not user.identity
-                and user.name not in passwords
-                and not (user.declared and user.declared.password_digest == user.password_digest)
-            ]
-    # Under release 1.0 there are no users, but chosen passwords.
-    for page in pages(each for each in replaced.passwords.items() if each[0] not in later.records):
+            await _forget_displaced(store, [(known[user.name], user) for user in users if user.name in known])
+            changed += len(users)
+    # Release 1.0 stored no users, but it stored the passwords that they had chosen.
+    for page in pages((user, stored) for (user, _), stored in later.passwords.items() if user not in later.users):
         await store.commit(GatewayChanges(registry=RegistryWrites(passwords=dict(page))))
-    await store.commit(GatewayChanges(registry=RegistryWrites(notes={USERS_NOTE: ""})))
-    return result
+    return changed
 
 
 async def _forget_displaced(store: GatewayStore, pairs: Iterable[tuple[User, User]]) -> None:
     """Remove from the indexes what belonged to a user whose name has gone back to its first owner."""
     for old, new in pairs:
         if old.enrolled_by != new.enrolled_by:
-            dropped = [(old.name, each.bank) for each in old.accounts if not new.account_at(each.bank)]
+            dropped = [(old.name, account.bank) for account in old.accounts if not new.account_at(account.bank)]
             writes = RegistryWrites(opened=dropped, without_identity=[] if new.identity else [new.name])
             await store.commit(GatewayChanges(registry=writes))
 
 
-def _find_passwords(users: Iterable[User], *sources: Mapping[str, StoredPassword]) -> dict[str, StoredPassword]:
-    return {
-        user.name: replace(found, replaced_hash="")
-        for user in users
-        for source in sources
-        if (found := source.get(user.name)) and digest_password(found.password_hash) == user.password_digest
-    }
+async def prepare_new_timeline(store: GatewayStore) -> list[str]:
+    """End all sessions, and make the next apply compare all of users.json.
+
+    Returns the users who are enabled, but whose password neither ``store`` nor users.json has.
+    """
+    await store.commit(GatewayChanges(rows=[RowChange("session", is_cleared=True)]))
+    await store.commit(GatewayChanges(registry=RegistryWrites(notes={USERS_NOTE: ""})))
+    without_password = []
+    async for users in _read_users(store):
+        # A commit log that was still catching up may have a user's record without its indexes.
+        await store.commit(GatewayChanges(registry=RegistryWrites(accounts_of=users)))
+        stored = await store.registry.load_passwords([user.name for user in users])
+        without_password += [
+            user.name
+            for user in users
+            if user.is_enabled
+            and user.password_digest
+            and user.password_digest != digest_password(stored.get(user.name, StoredPassword("")).password_hash)
+            and not (user.declared and user.declared.password_digest == user.password_digest)
+        ]
+    return without_password
 
 
-def _find_gaps(logs: GatewayLogs, copied_at_us: int, replaced: RegistryRecords) -> list[tuple[int, int]]:
-    """Count ``replaced`` only from its first change on: it may have been created after the loss."""
-    first_change_us = min((change.at_us for change in replaced.changes), default=0)
-    gaps, known_until_us = [], copied_at_us
-    for first_us, last_us in sorted([(first_change_us, replaced.changed_at_us), logs.audit_period() or (0, 0)]):
-        if first_us > known_until_us:
-            gaps.append((known_until_us, first_us))
-        known_until_us = max(known_until_us, last_us)
-    return [*gaps, (known_until_us, 0)]
+# -- a missing part of the history ----------------------------------------------
+
+
+class Choice(StrEnum):
+    """What the operator wants done with access that may have been withdrawn in a missing part of the history."""
+
+    REVOKE = "revoke"
+    KEEP = "keep"
+
+
+class UncertainAccess(Struct):
+    """What was in force at the end of the known history. ``cause`` says why that may not be the real end."""
+
+    cause: str
+    users: list[str] = []
+    api_keys: list[str] = []
+    mandates: list[str] = []
+    requests: list[str] = []
+    is_revoked: bool = False
+
+    def describe(self) -> str:
+        """Return the cause and the first names of each list, on several lines."""
+        lines = [self.cause, "These may have been revoked, disabled or changed in the missing part:"]
+        for what, names in (
+            ("users and their passwords", self.users),
+            ("API keys", self.api_keys),
+            ("mandates", self.mandates),
+            ("payment requests", self.requests),
+        ):
+            more = f" and {len(names) - _NAMES_SHOWN:,} more" if len(names) > _NAMES_SHOWN else ""
+            lines.append(f"  {what}: {', '.join(names[:_NAMES_SHOWN]) or 'none'}{more}")
+        return "\n".join(lines)
+
+
+class ChoiceNeeded(RecoveryError):
+    """Part of the history is missing, and the operator has not said what to do about that."""
+
+    def __init__(self, uncertain: UncertainAccess) -> None:
+        super().__init__(
+            f"part of the gateway's history is missing, so nothing was changed.\n{uncertain.describe()}\n"
+            "Put a complete commit log back if you have one. Otherwise repeat the command with one of these:\n"
+            "  --uncertain-access revoke   revokes all of them; each user then needs `cluster user passwd`\n"
+            "  --uncertain-access keep     keeps all of them, and accepts the risk"
+        )
+
+
+async def settle_uncertain(
+    store: GatewayStore, cause: str, choice: Choice | None, actor: str, declared: Sequence[DeclaredUser] = ()
+) -> UncertainAccess:
+    """List the access that is in force in ``store``, and revoke it if that is the ``choice``.
+
+    ``declared`` are the users of users.json, whom the next apply creates if ``store`` lacks them.
+    Raises `ChoiceNeeded` if there is no choice.
+    """
+    uncertain = UncertainAccess(cause, is_revoked=choice is Choice.REVOKE)
+    await _settle_users(store, uncertain, actor, {user.name: user for user in declared})
+    now_us = _now_us()
+    async for grants, requests in _read_in_force(store, now_us):
+        uncertain.mandates += [
+            f"{format_transaction_id(*grant.key)} ({grant.payer} to {grant.payee})" for grant in grants
+        ]
+        uncertain.requests += [f"{format_transaction_id(*request.key)} ({request.payee})" for request in requests]
+        if uncertain.is_revoked:
+            orders = [mandates.revocation_of(grant, BY_OPERATOR, now_us) for grant in grants]
+            orders += [cancellation_of(request, now_us) for request in requests]
+            orders = [replace(order, other_initiator=BY_OPERATOR, actor=actor, memo=_REASON) for order in orders]
+            await _append(
+                store, [Decision(0, 0, order, Outcome.COMMITTED, Reason.NONE, now_us, now_us) for order in orders]
+            )
+    if choice is None:
+        raise ChoiceNeeded(uncertain)
+    return uncertain
+
+
+async def _settle_users(
+    store: GatewayStore, uncertain: UncertainAccess, actor: str, declared: dict[str, DeclaredUser]
+) -> None:
+    """Securing a user removes the password, which also invalidates the user's API keys."""
+    hash_chain, now_us = HashChain(await store.chain_head()), _now_us()
+
+    async def settle(users: Sequence[User]) -> None:
+        enabled = [user for user in users if user.is_enabled]
+        uncertain.users += [user.name for user in enabled]
+        uncertain.api_keys += [
+            f"{key.id} ({user.name})"
+            for user in enabled
+            for key in user.api_keys
+            if user.status_of(key, now_us) is KeyStatus.ACTIVE
+        ]
+        if uncertain.is_revoked and users:
+            secured = [stamp(user, secure(user, now_us), actor, now_us) for user in users]
+            await store_registry_change(store, hash_chain, RegistryChange(0, actor, _REASON, now_us), secured)
+
+    async for users in _read_users(store):
+        await settle(users)
+        for user in users:
+            declared.pop(user.name, None)
+    for page in pages(declared.values()):
+        await settle([import_user(user, StoredPassword(""), None, actor) for user in page])
+
+
+async def _read_in_force(
+    store: GatewayStore, now_us: int
+) -> AsyncIterator[tuple[list[Transaction], list[Transaction]]]:
+    """Yield the active mandates and the open requests of each page of decisions."""
+    for after in range(0, (await store.chain_head()).last_sequence, RECORDS_PAGE):
+        page = [
+            found.transaction
+            for found in await store.read_decisions(after, after + RECORDS_PAGE)
+            if found.is_committed
+        ]
+        grants = {
+            mandates.end_key(order.key): order
+            for order in page
+            if order.mandate_terms and _is_grant(order) and not mandates.has_expired(order.mandate_terms, now_us)
+        }
+        requests = {
+            order.key: order for order in page if order.kind is Kind.REQUEST and order.expires_at_us > now_us
+        }
+        ended = await store.load_followups([*grants, *requests])
+        yield (
+            [grant for key, grant in grants.items() if key not in ended],
+            [request for key, request in requests.items() if key not in ended],
+        )

@@ -1,7 +1,14 @@
-"""Rebuilds the gateway's database from the banks' ledgers, and from its own logs for what no bank knows.
+"""Rebuilds the gateway's database by replaying its commit log. A missing tail comes from the banks' ledgers.
 
-An old copy, if there is one, becomes the start of the new database, and is kept under another name. Its sessions
-end, because some may have been revoked since. Nothing changes until the new database is complete and audited.
+The new database starts from whichever reaches furthest: a log, an old copy of the database, or an old copy that
+a log continues. The recovery is *exact* if neither the head files nor the banks know of anything later. Otherwise:
+
+    the banks' ledgers supply the missing payments and settlements (`nodes.recovery.rules`)
+    the operator decides about access that may have been withdrawn (`nodes.recovery.access`)
+    all sessions end, and a new timeline begins
+
+A log never overrules a ledger. Nothing changes until the new database is complete and has passed an audit. An old
+copy is kept under another name, and no log is modified.
 """
 
 import pickle
@@ -27,113 +34,242 @@ from nodes.core.records import (
     GATEWAY,
     RECORDS_LOST,
     BankRecords,
-    Chain,
     GatewayRecords,
+    LogPosition,
     Recovery,
     encode_checkpoints,
 )
+from nodes.core.registry import DeclaredUser
+from nodes.core.settlement import Window, Windows
 from nodes.core.validation import ProtocolError, format_payment_id
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
-from nodes.recovery.access import RestoredAccess, restore_access
-from nodes.recovery.checkout import restore_checkout
-from nodes.recovery.logs import GatewayLogs
-from nodes.recovery.rules import RebuiltRecords, RecoveryError, Sort, rebuild_decisions
-from nodes.recovery.windows import restore_windows
+from nodes.gateway.batch import cancelled_debts
+from nodes.recovery.access import Choice, UncertainAccess, prepare_new_timeline, settle_uncertain
+from nodes.recovery.replay import (
+    Heads,
+    TrustedLog,
+    describe_position,
+    examine_logs,
+    next_timeline,
+    raise_epoch,
+    replay_log,
+)
+from nodes.recovery.rules import (
+    RebuiltRecords,
+    RecoveryError,
+    Sort,
+    rebuild_decisions,
+    recover_windows,
+    settle_again,
+)
 from nodes.storage.copy import copy_gateway, pages
-from nodes.storage.interface import Database, GatewayChanges, GatewayStore
+from nodes.storage.gateway_tables import with_serial
+from nodes.storage.interface import Database, GatewayChanges, GatewayStore, RowChange
 from nodes.wire.validation import validate_ledger_records
 
-_NO_RECORDS = GatewayRecords(0, lambda: iter(()), (), (), Chain(lambda: iter(()), lambda: iter(())))
 _SORT_RUN_LENGTH = 200_000
 """The number of items that a sort keeps in memory: about 100 MB."""
 _SORT_PAGE_LENGTH = 1000
 
 
-class GatewayRecoveryResult(Struct):
-    """The number of rebuilt decisions by outcome, and a line for each hold whose outcome is ``unknown``.
+class GatewayRecovery(Struct, frozen=True, kw_only=True):
+    """An operator's order to recover the gateway. ``sort`` gets an item for every record."""
 
-    ``restored_windows`` are the settlement windows that were closed or settled again, and ``windows`` those that
-    stand for lost ones, each with whether it is settled. ``lost_windows`` are in the audit log, but do not fit the
-    ledgers. ``files`` counts the payment files that were registered again, and ``damaged_lines`` the lines of each
-    log that were skipped.
-    """
-
-    committed: int
-    declined: int
-    unknown: list[str]
-    epoch: int
-    previous_file: str | None
-    windows: dict[int, bool]
-    restored_windows: dict[int, bool]
-    lost_windows: list[int]
-    files: int
-    transaction_logs: list[str]
-    audit_logs: list[str]
-    damaged_lines: dict[str, int]
-    access: RestoredAccess
+    actor: str
+    reason: str
+    sort: Sort
+    heads: Heads
+    choice: Choice | None = None
+    declared: Sequence[DeclaredUser] = ()
+    """The users of users.json."""
+    time_zone: tzinfo = UTC
+    dry_run: bool = False
+    """A dry run needs no ``choice``."""
 
 
-async def recover_gateway(  # noqa: PLR0913
-    database: Database,
-    banks: Mapping[str, Database],
-    actor: str,
-    reason: str,
-    *,
-    sort: Sort,
-    log_folders: Iterable[Path] = (),
-    time_zone: tzinfo = UTC,
-    dry_run: bool = False,
+class GatewayRecoveryResult(Struct, kw_only=True):
+    """What a recovery of the gateway has done. It was exact if there is no ``uncertain`` access."""
+
+    commit_log: str | None
+    """The folder of the log that was replayed."""
+    replayed: int
+    """The number of decisions from that log and from the old copy."""
+    committed: int = 0
+    declined: int = 0
+    """The numbers of decisions from the banks' ledgers."""
+    unknown: list[str] = []
+    """A line for each hold whose outcome needs a heuristic decision."""
+    epoch: int = 0
+    previous_file: str | None = None
+    windows: dict[int, bool] = {}
+    """The windows that stand for lost ones, each with whether it is settled."""
+    uncertain: UncertainAccess | None = None
+    without_password: list[str] = []
+
+
+class _Start(Struct):
+    """The history with which the new database starts, and everything that was found out about the logs."""
+
+    position: LogPosition
+    known: set[ChainHead]
+    """Those of the chain entries in the head files that this history contains."""
+    copy: GatewayRecords | None
+    log: TrustedLog | None
+    logs: Sequence[TrustedLog]
+
+    def explain(self, doubt: str) -> str:
+        """Say how far the history is known, and why it may have gone further."""
+        lines = [log.describe() for log in self.logs] or ["There is no commit log."]
+        if self.copy and self.copy.position.head.number:
+            lines.append(f"The existing database ends at {describe_position(self.copy.position.head)}.")
+        if not self.log and any(log.start.head.number for log in self.logs):
+            lines.append(
+                "A log whose first segments were deleted needs gateway.db from a backup that covers them."
+            )
+        return "\n".join([*lines, f"The history may go further, because {doubt}."])
+
+
+async def recover_gateway(
+    database: Database, banks: Mapping[str, Database], order: GatewayRecovery
 ) -> GatewayRecoveryResult:
-    """Replace ``database`` with one rebuilt from the databases of all ``banks``, and from the gateway's logs.
+    """Replace ``database`` with one rebuilt from the commit logs and from the databases of all ``banks``.
 
-    ``sort`` gets an item for every record; `external_sort` bounds its memory. Raises `RecoveryError` and
-    `nodes.storage.interface.DatabaseError`.
+    Raises `RecoveryError`, `nodes.storage.interface.DatabaseError` and OSError.
     """
-    logs = GatewayLogs(log_folders)
     with database.staging() as staged, ExitStack() as reading:
         ledgers = [reading.enter_context(banks[name].read_bank(name)) for name in sorted(banks)]
         _validate_ledgers(ledgers)
         async with await staged.open_gateway() as store:
             if database.exists():
                 await _copy_addresses(database, store)
-            with database.read_gateway() if database.exists() else nullcontext(_NO_RECORDS) as old:
-                rebuilt, is_stale = await _rebuild(
-                    store, old, ledgers, logs, sort=sort, time_zone=time_zone, actor=actor, reason=reason
-                )
-                # One that was created after the loss knows nothing of earlier changes. No bank has served it.
-                is_copy = any(each.is_committed for page in old.decisions() for each in page)
-                copied_at_us = old.registry.changed_at_us if is_copy else 0
-                registered = {(file.user, file.name) for file in old.files}
-            files = [file for file in logs.files() if (file.user, file.name) not in registered]
-            for page in pages(files):
-                await store.commit(GatewayChanges(files=page))
-            windows = await restore_windows(store, rebuilt, logs, actor, time.time_ns() // 1000)
-            access = await restore_access(store, logs, actor, copied_at_us)
-            checkout = await restore_checkout(store, logs, with_requests=True)
-        if not (is_stale or files or checkout or windows.written or access.changed):
-            raise RecoveryError("the gateway's database is up to date with the banks: there is nothing to recover")
-        _audit_result(staged, ledgers)
-        previous = None if dry_run else database.replace_with(staged)
-    return GatewayRecoveryResult(
-        committed=rebuilt.ended[Outcome.COMMITTED],
-        declined=rebuilt.ended[Outcome.DECLINED],
-        unknown=[
-            f"payment {format_payment_id(each.payment_id)} of {each.initiator}: {each.received}"
-            for each in rebuilt.unknown
-        ],
-        epoch=rebuilt.epoch,
-        previous_file=previous,
-        windows={window.number: bool(window.settled_at_us) for window in windows.written if window.is_recovered},
-        restored_windows={
-            each.number: bool(each.settled_at_us) for each in windows.written if not each.is_recovered
-        },
-        lost_windows=windows.lost,
-        files=len(files),
-        transaction_logs=list(map(str, logs.transaction_logs)),
-        audit_logs=list(map(str, logs.audit_logs)),
-        damaged_lines=dict(logs.damaged),
-        access=access,
+            with database.read_gateway() if database.exists() else nullcontext(None) as old:
+                start = _choose_start(old, order.heads, ledgers)
+                if start.copy:
+                    await copy_gateway(start.copy, store, order.time_zone)
+            if start.log:
+                await replay_log(start.log, store, order.time_zone)
+        with staged.read_gateway() as records:
+            known = (decision.transaction.key for page in records.decisions() for decision in page)
+            rebuilt = rebuild_decisions(known, start.position.head.last_sequence, ledgers, order.sort)
+        async with await staged.open_gateway() as store:
+            result = await _finish(store, start, rebuilt, ledgers, order)
+        _audit_result(staged, ledgers, start)
+        result.previous_file = None if order.dry_run else database.replace_with(staged)
+    return result
+
+
+def _choose_start(old: GatewayRecords | None, heads: Heads, ledgers: Sequence[BankRecords]) -> _Start:
+    if old and old.file_errors:
+        raise RecoveryError(f"the gateway's database is damaged: {old.file_errors[0]}; move it away and retry")
+    position = old.position if old and old.position.head.number else LogPosition()
+    logs = examine_logs(heads, position.timeline, [position.head], ledgers)
+    for log in logs:
+        is_whole = not log.start.head.number
+        is_further = log.length and log.end.is_after(position) and log.end.head.number >= position.head.number
+        if is_further and (is_whole or position.head in log.known):
+            return _Start(log.end, log.known, None if is_whole else old, log, logs)
+    known = heads.entries.intersection(old.chain.entries()) if old else set()
+    return _Start(position, known, old, None, logs)
+
+
+async def _finish(
+    store: GatewayStore,
+    start: _Start,
+    rebuilt: RebuiltRecords,
+    ledgers: Sequence[BankRecords],
+    order: GatewayRecovery,
+) -> GatewayRecoveryResult:
+    """Record the recovery in ``store``, which has the known history, and add what only the banks know."""
+    heads, position, now_us = order.heads, start.position, time.time_ns() // 1000
+    checkpoints = [checkpoint for ledger in ledgers if (checkpoint := _newest_checkpoint(ledger))]
+    copied_epoch = start.copy.epoch if start.copy else 0
+    known_epoch = max(copied_epoch, heads.epoch if start.log else 0)
+    later_at_banks = await _find_later_at_banks(store, checkpoints, rebuilt, known_epoch)
+    if copied_epoch and not (start.log or later_at_banks or heads.find_later(position, start.known)):
+        raise RecoveryError("the gateway's database is up to date with the banks: there is nothing to recover")
+    doubt = heads.explain_doubt(position, start.known) or later_at_banks
+    if not (doubt or start.log):
+        doubt = "neither a database nor a commit log has any of it"
+
+    result = GatewayRecoveryResult(
+        commit_log=str(start.log.folder) if start.log else None,
+        replayed=position.head.last_sequence,
+        epoch=await raise_epoch(store, max(known_epoch, rebuilt.epoch)),
     )
+    entry = 1 + max([position.head.number, *(checkpoint.number for checkpoint in checkpoints)])
+    recovery = Recovery(
+        entry, position.head.number, order.actor, order.reason, now_us, encode_checkpoints(checkpoints)
+    )
+    bank_heads = {ledger.name: newest for ledger in ledgers if (newest := ledger.chain.newest())}
+    hash_chain = await record_recovery(store, recovery, bank_heads)
+    if doubt:
+        await _add_tail(store, hash_chain, rebuilt, copied_epoch, order.time_zone)
+        result.committed, result.declined = rebuilt.ended[Outcome.COMMITTED], rebuilt.ended[Outcome.DECLINED]
+        result.windows = await _add_windows(store, rebuilt, order.actor, now_us)
+        choice = order.choice or (Choice.KEEP if order.dry_run else None)
+        result.uncertain = await settle_uncertain(store, start.explain(doubt), choice, order.actor, order.declared)
+        result.without_password = await prepare_new_timeline(store)
+
+    # The gateway logs a decision before it tells anybody. So if even its unsynced commits have survived, an
+    # attempt without a decision was never decided, and presumed abort ends it as after any crash.
+    unknown = rebuilt.unknown if doubt or not heads.are_from_this_boot else ()
+    result.unknown = [
+        f"payment {format_payment_id(hold.payment_id)} of {hold.initiator}: {hold.received}" for hold in unknown
+    ]
+    timeline, serial = position.timeline, position.serial + 1
+    if doubt or any(log.problem and not log.is_torn for log in start.logs):
+        timeline, serial = next_timeline(heads, position), 0
+    await store.commit(with_serial(GatewayChanges(contradictions=unknown), timeline, serial))
+    return result
+
+
+async def _find_later_at_banks(
+    store: GatewayStore, checkpoints: Sequence[PeerCheckpoint], rebuilt: RebuiltRecords, epoch: int
+) -> str:
+    """Describe something that the banks have seen and ``store`` lacks, or return an empty string."""
+    recoveries = await store.recoveries()
+    for checkpoint in checkpoints:
+        _require_plausible(checkpoint.node, "chain entry", checkpoint.number)
+    if posted := rebuilt.ended[Outcome.COMMITTED]:
+        return f"the banks have posted later transactions ({posted:,})"
+    for checkpoint in checkpoints:
+        if await check_gateway_checkpoint(store, recoveries, checkpoint.node, checkpoint):
+            return f"{checkpoint.node} has seen chain entry {checkpoint.number:,}, which is not part of it"
+    return "the banks have seen a later start of the gateway" if rebuilt.epoch > epoch else ""
+
+
+async def _add_tail(
+    store: GatewayStore, hash_chain: HashChain, rebuilt: RebuiltRecords, copied_epoch: int, time_zone: tzinfo
+) -> None:
+    """Append the decisions that the banks' ledgers imply."""
+    totals = await store.totals()
+    for decisions in pages(rebuilt.decisions):
+        totals.replay(decisions, time_zone)
+        hash_chain.append(decisions, time.time_ns() // 1000)
+        await store.commit(GatewayChanges(decisions, chain=hash_chain.take_changes()))
+    # Missing records caused the other contradictions. Each is now recovered, or listed in ``rebuilt.unknown``.
+    kept = [
+        found
+        for found in await store.contradictions()
+        if found.recorded != RECORDS_LOST and not 0 < copied_epoch < found.epoch <= rebuilt.epoch
+    ]
+    await store.commit(GatewayChanges(rows=[RowChange("contradiction", is_cleared=True)]))
+    await store.commit(GatewayChanges(contradictions=kept, totals=totals))
+
+
+async def _add_windows(store: GatewayStore, rebuilt: RebuiltRecords, actor: str, now_us: int) -> dict[int, bool]:
+    """Record the windows that the banks show as settled. Return those that stand for lost ones."""
+    windows = Windows(await store.windows())
+    last = next(reversed(windows.closed.values()), Window(0, 0, 0, {}, 0))
+    cancelled = set(await cancelled_debts(store, windows))
+    records = settle_again(windows, cancelled, rebuilt.settlements, actor, now_us)
+    records += recover_windows(last, rebuilt.settlements, actor, now_us)
+    hash_chain, chained = HashChain(await store.chain_head()), []
+    for window in records:
+        hash_chain.append([], now_us, [window.action])
+        chained.append(replace(window, entry=hash_chain.head.number))
+    await store.commit(GatewayChanges(chain=hash_chain.take_changes(), windows=chained))
+    return {window.number: bool(window.settled_at_us) for window in chained if window.is_recovered}
 
 
 async def record_recovery(store: GatewayStore, recovery: Recovery, heads: Mapping[str, ChainHead]) -> HashChain:
@@ -180,50 +316,6 @@ async def _copy_addresses(old: Database, store: GatewayStore) -> None:
             await store.save_bank(bank, address)
 
 
-async def _rebuild(  # noqa: PLR0913
-    store: GatewayStore,
-    old: GatewayRecords,
-    ledgers: Sequence[BankRecords],
-    logs: GatewayLogs,
-    *,
-    sort: Sort,
-    time_zone: tzinfo,
-    actor: str,
-    reason: str,
-) -> tuple[RebuiltRecords, bool]:
-    """Write the ``old`` records to ``store``, then the recovery, then the missing decisions.
-
-    Returns those, and whether ``old`` was stale.
-    """
-    if old.file_errors:
-        raise RecoveryError(f"the gateway's database is damaged: {old.file_errors[0]}; move it away and retry")
-    head = old.chain.newest() or await store.chain_head()
-    known = (decision.transaction.key for page in old.decisions() for decision in page)
-    rebuilt = rebuild_decisions(known, head.last_sequence, ledgers, sort, logs.decisions())
-    checkpoints = [checkpoint for ledger in ledgers if (checkpoint := _newest_checkpoint(ledger))]
-    for checkpoint in checkpoints:
-        _require_plausible(checkpoint.node, "chain entry", checkpoint.number)
-    # Missing records caused the others. Each of those is now recovered, or listed in ``rebuilt.unknown``.
-    kept = [
-        each
-        for each in old.contradictions
-        if each.recorded != RECORDS_LOST and not old.epoch < each.epoch <= rebuilt.epoch
-    ]
-    await copy_gateway(replace(old, epoch=max(old.epoch, rebuilt.epoch), contradictions=kept), store, time_zone)
-    is_stale = await _is_stale(store, old, checkpoints, rebuilt)
-    entry, now_us = 1 + max([head.number, *(each.number for each in checkpoints)]), time.time_ns() // 1000
-    recovery = Recovery(entry, head.number, actor, reason, now_us, encode_checkpoints(checkpoints))
-    heads = {ledger.name: newest for ledger in ledgers if (newest := ledger.chain.newest())}
-    hash_chain = await record_recovery(store, recovery, heads)
-    totals = await store.totals()
-    for decisions in pages(rebuilt.decisions):
-        totals.replay(decisions, time_zone)
-        hash_chain.append(decisions, now_us)
-        await store.commit(GatewayChanges(decisions, chain=hash_chain.take_changes()))
-    await store.commit(GatewayChanges(contradictions=rebuilt.unknown, totals=totals))
-    return rebuilt, is_stale
-
-
 def _newest_checkpoint(ledger: BankRecords) -> PeerCheckpoint | None:
     """Return a bank's highest checkpoint of the gateway's chain, under the bank's name.
 
@@ -233,26 +325,19 @@ def _newest_checkpoint(ledger: BankRecords) -> PeerCheckpoint | None:
     return replace(newest, node=ledger.name) if newest else None
 
 
-async def _is_stale(
-    store: GatewayStore, old: GatewayRecords, checkpoints: Sequence[PeerCheckpoint], rebuilt: RebuiltRecords
-) -> bool:
-    """Return whether ``old``, copied to ``store``, lacks anything. If not, presumed abort answers every hold."""
-    mismatches = [await check_gateway_checkpoint(store, old.recoveries, each.node, each) for each in checkpoints]
-    return (
-        old.epoch == 0  # The database was lost, even if no bank can tell because there were no payments.
-        or rebuilt.epoch > old.epoch
-        or rebuilt.ended[Outcome.COMMITTED] > 0
-        or rebuilt.from_log > 0
-        or any(mismatches)
-    )
-
-
-def _audit_result(staged: Database, ledgers: Sequence[BankRecords]) -> None:
+def _audit_result(staged: Database, ledgers: Sequence[BankRecords], start: _Start) -> None:
     with staged.read_gateway() as records:
         findings = audit(records, ledgers).findings
     if findings:
         message = f"the databases contradict each other: {summarize_findings(findings)}"
-        if findings[0].check == "checkpoint":
+        if start.log:
+            confirmed = describe_position(start.log.confirmed) if start.log.confirmed else "no point"
+            message += (
+                f"; the banks confirm the commit log in {start.log.folder} up to {confirmed}. Either a bank's"
+                " database is an old copy, which you must replace with the newest, or the log belongs to a"
+                " timeline that a restore has abandoned, and must be moved away"
+            )
+        elif findings[0].check == "checkpoint":
             message += "; if that ledger was recovered after this copy was made, move the copy away and retry"
         raise RecoveryError(message)
 

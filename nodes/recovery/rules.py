@@ -1,18 +1,16 @@
 """The rules of recovery. Like `nodes.core`, they do no IO and read no clock.
 
-`rebuild_decisions` infers the gateway's lost decisions from the banks' ledgers:
+`rebuild_decisions` infers from the banks' ledgers the decisions that the gateway's commit log lacks:
 
     the banks' records of a transaction         the decision
     --------------------------------------  --------------------------------------------------------------
     posted at any of its banks              committed, because no bank posts without the decision
-    held at all of its banks, in one epoch  as the transaction log says about that epoch. If it is silent,
-                                            unknown: it may have committed, and its initiator may know that
+    held at all of its banks, in one epoch  unknown: it may have committed, and its initiator may know that
     anything else                           declined, because no attempt got all votes, or it was aborted
-    none                                    declined, if the transaction log says so
 
 An unknown transaction stays in doubt until a heuristic decision (`nodes.core.heuristic`), and cannot be started
 again under its id. The ledger of every bank that has a transaction is needed, because it may hold the only record.
-Memos and vote times are lost, and so is a decline that reached neither a bank nor the log; such a transaction is
+Memos and vote times are lost, and so is a decline that reached no bank; such a transaction is
 attempted again if it is resent. For lost windows, `recover_windows` restores what keeps a debt from being settled
 twice.
 
@@ -64,7 +62,7 @@ from nodes.core.models import (
 )
 from nodes.core.participant import Participant
 from nodes.core.records import RECORDS_LOST, BankRecords
-from nodes.core.settlement import Window, window_number
+from nodes.core.settlement import Debt, Window, Windows, window_number
 from nodes.core.totals import Flow, Flows
 from nodes.core.validation import format_payment_id
 
@@ -89,23 +87,21 @@ class RebuiltRecords(Struct, frozen=True):
     unknown: Sequence[Contradiction]
     """The attempts that need a heuristic decision."""
     epoch: int
-    """The newest epoch that any bank has seen, or that has a decision from the log."""
+    """The newest epoch that any bank has seen."""
     settlements: Sequence[tuple[Transaction, bool]]
     """The settlements that committed or may have, each with whether it did."""
-    from_log: int
-    """The number of decisions that the transaction log confirmed, and that no bank has posted."""
 
 
 class _Trace(Record, frozen=True):
     """A bank's ``record`` of a transaction, and its ``position`` in the merged journals.
 
-    The record is None if the gateway still has the decision, and a `Decision` if it is from the transaction log.
+    The record is None if the gateway still has the decision.
     """
 
     key: IdempotencyKey
     position: int = 0
     bank: str = ""
-    record: Entry | Hold | Decision | None = None
+    record: Entry | Hold | None = None
 
 
 def rebuild_decisions(
@@ -113,38 +109,24 @@ def rebuild_decisions(
     last_sequence: int,
     banks: Sequence[BankRecords],
     sort: Sort = sorted,
-    logged: Iterable[Decision] = (),
 ) -> RebuiltRecords:
     """Return the gateway's records of all transactions that the banks have, except those still ``known`` to it.
 
-    ``last_sequence`` is that of its newest decision. ``logged`` has the decisions of its transaction logs, oldest
-    first. Raises `RecoveryError`.
+    ``last_sequence`` is that of its newest decision. Raises `RecoveryError`.
     """
-    held = {hold.key for bank in banks for hold in bank.holds}
-    useful = (("", each) for each in logged if not each.is_committed or each.transaction.key in held)
-    records: Iterable[tuple[str, Entry | Hold | Decision]]
-    records = merge(_merge_journals(banks), useful, key=lambda each: _time(each[1]))
-    merged = (
-        _Trace(record.transaction.key if isinstance(record, Decision) else record.key, at, bank, record)
-        for at, (bank, record) in enumerate(records)
-    )
+    merged = (_Trace(record.key, at, bank, record) for at, (bank, record) in enumerate(_merge_journals(banks)))
     traces = sort(chain(map(_Trace, known), merged), key=attrgetter("key"))
     currencies = _currencies(banks)
     ended, unknown, epochs = Counter[Outcome](), list[Contradiction](), {0}
     settlements: list[tuple[Transaction, bool]] = []
-    from_log = 0
 
     def decide() -> Iterator[Decision]:
-        nonlocal from_log
         for key, group in groupby(traces, key=attrgetter("key")):
             history = _TransactionHistory(key, group)
             if history.is_known:
                 continue
             epochs.update(record.epoch for record in history.records())
-            if decision := history.logged_decision():
-                from_log += 1
-                epochs.add(decision.epoch)
-            elif history.posted:
+            if history.posted:
                 decision = history.commit()
             elif holds := history.held_everywhere():
                 unknown.extend(
@@ -163,7 +145,25 @@ def rebuild_decisions(
 
     decisions = sort(decide(), key=attrgetter("sequence"))
     numbered = (replace(each, sequence=number) for number, each in enumerate(decisions, last_sequence + 1))
-    return RebuiltRecords(numbered, ended, unknown, max(epochs), settlements, from_log)
+    return RebuiltRecords(numbered, ended, unknown, max(epochs), settlements)
+
+
+def settle_again(
+    windows: Windows,
+    cancelled: set[Debt],
+    settlements: Sequence[tuple[Transaction, bool]],
+    actor: str,
+    now_us: int,
+) -> list[Window]:
+    """Return a record for each closed window whose debts are all ``cancelled``, and so had been settled."""
+    # Windows are settled in order, so one without debts was settled if the settling of a later one has begun.
+    reached = max([0, *(window_number(order) for order, _ in settlements), *(debt.window for debt in cancelled)])
+    settled = []
+    for window in (closed for closed in windows.closed.values() if not closed.settled_at_us):
+        if window.number > reached or not cancelled.issuperset(window.debts()):
+            break
+        settled.append(replace(window, settled_at_us=now_us, settled_by=actor))
+    return settled
 
 
 def recover_windows(
@@ -201,7 +201,6 @@ class _TransactionHistory:
         self.posted: dict[str, Entry] = {}
         self._aborted: dict[str, Entry] = {}
         self._held: dict[str, Hold] = {}
-        self._logged: list[Decision] = []
         self._key = key
         self._position = 0
         for trace in traces:
@@ -210,8 +209,6 @@ class _TransactionHistory:
                 self._position = trace.position
             if record is None:
                 self.is_known = True
-            elif isinstance(record, Decision):
-                self._logged.append(record)
             elif isinstance(record, Hold):
                 self._held[bank] = record
             elif record.outcome == Outcome.COMMITTED:
@@ -231,25 +228,6 @@ class _TransactionHistory:
             if all(other in holds for other in others if other):
                 return holds
         return {}
-
-    def logged_decision(self) -> Decision | None:
-        """Return the decision in the transaction logs, if no bank has posted it and their records allow it."""
-        if self.posted or not self._logged:
-            return None
-        if holds := self.held_everywhere():
-            attempt = next(iter(holds.values())).epoch, infer_transaction(self._key, holds)
-            fitting = [each for each in self._logged if (each.epoch, each.transaction) == attempt]
-        else:
-            epoch = max((each.epoch for each in self.records()), default=0)
-            fitting = [
-                each
-                for each in self._logged
-                if not each.is_committed
-                and each.epoch >= epoch
-                and all(map(each.transaction.may_involve, self._held))
-            ]
-        is_unanimous = len({each.outcome for each in fitting}) == 1
-        return replace(fitting[-1], sequence=self._position) if is_unanimous else None
 
     def commit(self) -> Decision:
         """Return the decision on a transaction that a bank has posted."""
@@ -351,9 +329,9 @@ def _records_by_time(bank: BankRecords) -> Iterator[Entry | Hold]:
     return merge(entries, sorted(bank.holds, key=_time), key=_time)
 
 
-def _time(record: Entry | Hold | Decision) -> tuple[int, int]:
+def _time(record: Entry | Hold) -> tuple[int, int]:
     """Order by epoch first, because a clock may have been set back between two starts."""
-    return record.epoch, record.decided_at_us if isinstance(record, Decision) else record.at_us
+    return record.epoch, record.at_us
 
 
 # -- a bank's ledger, from the gateway's decisions ------------------------------

@@ -1,6 +1,6 @@
 """The commands that copy and rebuild databases: `backup`, `restore`, `recover` and `migrate`."""
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -22,6 +22,13 @@ from orchestrator.output.formats import pluralize
 from orchestrator.proxy.addresses import GATEWAY
 
 _NAMES_SHOWN = 10
+_uncertain_access_option = click.option(
+    "--uncertain-access",
+    "choice",
+    type=click.Choice(["revoke", "keep"]),
+    help="If part of the gateway's history is missing, whether to revoke all passwords, API keys, mandates and"
+    " payment requests, or to keep them although some may have been withdrawn in that part.",
+)
 
 
 @click.command()
@@ -69,10 +76,13 @@ def backup(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
 @click.command()
 @click.argument("source", metavar="DIR", type=click.Path(path_type=Path, exists=True, file_okay=False))
 @by_option
+@_uncertain_access_option
 @output_option
 @folder_option
 @click.pass_context
-def restore(ctx: click.Context, *, source: Path, actor: str, output: str, folder: ClusterFolder) -> None:
+def restore(
+    ctx: click.Context, *, source: Path, actor: str, choice: str | None, output: str, folder: ClusterFolder
+) -> None:
     """Replace this cluster's databases with those of the backup in DIR. The replaced files are kept.
 
     The cluster must be down. Every payment made after the backup is undone, even if its payer was notified of
@@ -80,9 +90,10 @@ def restore(ctx: click.Context, *, source: Path, actor: str, output: str, folder
     `cluster recover`, which loses no payment.
 
     The current cluster.yaml, users.json and certificates stay, so whatever was revoked stays so. A folder that has
-    never been started gets those of the backup. Later changes of users are repeated, from the gateway's current
-    database and from its audit logs in logs/, and the command names the time for which it has neither. The logs
-    have no passwords: a user who has changed theirs may need a new one. All users must log in again.
+    never been started gets those of the backup. Later changes of users and API keys, revocations of mandates and
+    cancellations of payment requests are repeated, from the gateway's present database or from its commit log.
+    If neither is complete, the command changes nothing until you pass --uncertain-access. All sessions end.
+
     Webhook endpoints and their secrets become those of the backup. A bank with its own ledger does not vote
     until `cluster reconcile BANK --correct` has undone the later payments there too.
 
@@ -93,13 +104,14 @@ def restore(ctx: click.Context, *, source: Path, actor: str, output: str, folder
     """
     from msgspec import to_builtins
 
+    from nodes.recovery.access import Choice
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.audit import describe_money
     from orchestrator.ops.restore import restore_backup
 
     require_here(ctx, folder, "`cluster init` creates one for a new cluster; to replace")
     report, previous_files, includes_configuration, previous_databases, access = restore_backup(
-        folder, source, actor
+        folder, source, actor, Choice(choice) if choice else None
     )
     what = "databases, configuration and certificates" if includes_configuration else "databases"
     payments = pluralize(report.decisions, "transaction")
@@ -110,6 +122,15 @@ def restore(ctx: click.Context, *, source: Path, actor: str, output: str, folder
     if includes_configuration:
         lines.append(
             "Certificates that were revoked after the backup are valid again: repeat `cluster certs revoke`."
+        )
+    lines.append(
+        f"Later changes were repeated for {pluralize(access.changed, 'user')}, and later endings of mandates and"
+        f" payment requests: {access.endings:,}."
+    )
+    if access.reopened_accounts:
+        lines.append(
+            "These accounts were frozen or closed after the backup, and are open again:"
+            f" {_first_names(access.reopened_accounts)}. Repeat `cluster account freeze` for each."
         )
     lines += _access_notes(to_builtins(access))
     lines += map(_reconciliation_note, report.own_ledgers)
@@ -145,6 +166,7 @@ def restore(ctx: click.Context, *, source: Path, actor: str, output: str, folder
     default=None,
     help="Which of them the bank has.  [default: as the records show]",
 )
+@_uncertain_access_option
 @click.option("--dry-run", is_flag=True, help="Show the result without changing anything.")
 @bank_files_option
 @output_option
@@ -155,6 +177,7 @@ def recover(
     reason: str,
     actor: str,
     own_ledger: bool | None,
+    choice: str | None,
     dry_run: bool,
     bank_files: tuple[tuple[str, Path], ...],
     output: str,
@@ -162,23 +185,24 @@ def recover(
 ) -> None:
     """Rebuild the database of NODE, the gateway or a bank, after it was lost or replaced by an old copy.
 
-    The cluster must be down. The new database starts from the existing one, which is kept next to it. If the
+    The cluster must be down. An existing database is kept next to the new one. If the
     existing one is corrupt, move it elsewhere first. If the latest database still exists, put it back instead.
 
     A bank's ledger is rebuilt from the gateway's decisions. That needs no other bank's database, so several
     banks can be recovered one after another. One with its own ledger then needs `cluster reconcile --correct`.
 
-    The gateway's decisions are rebuilt from the latest ledgers of all banks. A payment that any bank has posted
-    was committed. The gateway's transactions.json and audit.log supply what the banks do not know: declines,
-    settlement windows, payment files and changes of users. A payment that all of its banks hold, and that is not
-    in the log, stays in doubt until `cluster indoubt resolve`. Any other was declined. These are lost: memos,
-    passwords set after the old copy, and whatever only missing log lines had. All users must log in again.
+    The gateway's database is rebuilt by replaying its commit log, and is checked against the latest ledgers of
+    all banks. With an intact log, the result is exact. If the log is damaged, incomplete or missing, the command
+    says how far it can be trusted, and changes nothing until you pass --uncertain-access. It then takes the
+    missing payments from the banks. A payment that all of its banks still hold stays in doubt until
+    `cluster indoubt resolve`.
 
     \b
     Examples:
       cluster recover HDFC --reason "disk lost" --dry-run
-      cluster recover gateway --reason "restored the copy of last night"
+      cluster recover gateway --reason "disk lost"
     """
+    from nodes.recovery.access import Choice
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.audit import refuse_stale_files
     from orchestrator.ops.restore import recover_node
@@ -186,8 +210,18 @@ def recover(
     config, files = load_config(folder.config), dict(bank_files)
     _require_node(node, config.nodes)
     refuse_stale_files(config, needs_logs=node == GATEWAY)
-    result = recover_node(config, node, files, actor=actor, reason=reason, dry_run=dry_run, own_ledger=own_ledger)
+    chosen = Choice(choice) if choice else None
+    result = recover_node(
+        config, node, files, actor=actor, reason=reason, dry_run=dry_run, own_ledger=own_ledger, choice=chosen
+    )
     counts = f"{result['committed']:,} committed and {result['declined']:,} declined transactions"
+    if node == GATEWAY:
+        source = f"the commit log in {result['commit_log']}" if result["commit_log"] else "the existing database"
+        known = f"{result['replayed']:,} transactions from {source}"
+        at_banks = f"{counts} from the banks' ledgers"
+        counts = (
+            known if not result["uncertain"] else f"{known}, and {at_banks}" if result["replayed"] else at_banks
+        )
     previous = f"; the previous database is {result['previous_file']}" if result["previous_file"] else ""
     lines = [
         f"{counts} would be rebuilt; nothing was changed." if dry_run else f"{counts} were rebuilt{previous}."
@@ -230,48 +264,47 @@ def _require_node(node: str, known: Collection[str]) -> None:
         raise click.UsageError(f"there is no node {node!r}; known nodes: {', '.join(known)}")
 
 
-def _access_notes(access: Mapping[str, Any]) -> Iterator[str]:
-    def at(time_us: int) -> str:
-        return f"{datetime.fromtimestamp(time_us // 1_000_000, UTC):%Y-%m-%d %H:%M:%S} UTC"
+def _first_names(names: Sequence[str]) -> str:
+    return ", ".join(names[:_NAMES_SHOWN]) + (" and others (see -o json)" if names[_NAMES_SHOWN:] else "")
 
-    yield f"All users must log in again. Users whose later changes were repeated: {access['changed']:,}."
-    if names := access["without_password"]:
-        shown = ", ".join(names[:_NAMES_SHOWN]) + (" and others (see -o json)" if names[_NAMES_SHOWN:] else "")
-        yield f"The current passwords of {shown} are lost: set new ones with `cluster user passwd`."
-    periods = (
-        " and ".join([*([f"after {at(start)}"] if start else []), *([f"before {at(end)}"] if end else [])])
-        for start, end in access["gaps"]
-    )
-    yield (
-        f"There is no record of changes of users {', or '.join(periods) or 'at any time'}: repeat any that"
-        " users.json does not have, above all `cluster user disable`."
-    )
+
+def _access_notes(result: Mapping[str, Any]) -> Iterator[str]:
+    from msgspec import convert
+
+    from nodes.recovery.access import UncertainAccess
+
+    yield "All users must log in again."
+    if names := result["without_password"]:
+        yield f"The current passwords of {_first_names(names)} are lost: set new ones with `cluster user passwd`."
+    if result["uncertain"]:
+        uncertain = convert(result["uncertain"], UncertainAccess)
+        yield uncertain.describe()
+        yield (
+            "All of them are revoked. Set passwords with `cluster user passwd`, and run `cluster user enable` for"
+            " users who log in at a provider."
+            if uncertain.is_revoked
+            else "All of them stay in force. Repeat what was withdrawn in that part, which the audit log may show."
+        )
 
 
 def _gateway_recovery_notes(result: Mapping[str, Any]) -> Iterator[str]:
-    if result["transaction_logs"]:
-        yield f"Declines that reached no bank are taken from {', '.join(result['transaction_logs'])}."
-        yield "One that is missing there, such as after a power failure, is attempted again if it is resent."
-    else:
-        yield (
-            "There is no transactions.json in logs/, so a payment that was declined before it reached a bank is"
-            " attempted again if it is resent. Tell users not to submit earlier files or payments again."
-        )
-    if not result["audit_logs"]:
-        yield "There is no audit.log in logs/, so newer window reports and hashes of payment files are lost."
-        yield (
-            "So are newer enrolments and removals of customers: each bank must check `cluster customer ls`."
-            " See docs/bank-customers.md."
-        )
-    for path, count in result["damaged_lines"].items():
-        yield f"Lines of {path} that cannot be read, and are skipped: {count:,}."
-    if result["files"]:
-        yield f"Payment files that are registered again: {result['files']:,}."
-    yield from _access_notes(result["access"])
-    for number, is_settled in result["restored_windows"].items():
-        yield f"Window {number} is restored as {'settled' if is_settled else 'closed'}."
-    for number in result["lost_windows"]:
-        yield f"Window {number} is not restored: its report in the audit log does not fit the rebuilt decisions."
+    yield from (
+        _lossy_recovery_notes(result)
+        if result["uncertain"]
+        else ["The commit log is complete, so the result is exact."]
+    )
+    yield from (f"unknown: {payment}" for payment in result["unknown"])
+    if result["unknown"]:
+        yield "Unknown payments stay in doubt: run `cluster up`, then `cluster indoubt ls` and `resolve`."
+
+
+def _lossy_recovery_notes(result: Mapping[str, Any]) -> Iterator[str]:
+    yield from _access_notes(result)
+    yield (
+        "A payment of the missing part that was declined before it reached a bank is attempted again if it is"
+        " resent. Tell users not to submit the payments and files of that time again."
+    )
+    yield "Enrolments and removals of that time are lost too: each bank must check `cluster customer ls`."
     yield "If a settlement window is lost, what it still owes is in the open one: check `cluster settlement ls`."
     for number, is_settled in result["windows"].items():
         yield (
@@ -279,9 +312,6 @@ def _gateway_recovery_notes(result: Mapping[str, Any]) -> Iterator[str]:
             if is_settled
             else f"Window {number} has a settlement in doubt: resolve that, then settle the window again."
         )
-    yield from (f"unknown: {payment}" for payment in result["unknown"])
-    if result["unknown"]:
-        yield "Unknown payments stay in doubt: run `cluster up`, then `cluster indoubt ls` and `resolve`."
 
 
 def _bank_recovery_notes(result: Mapping[str, Any]) -> Iterator[str]:

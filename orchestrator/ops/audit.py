@@ -117,7 +117,7 @@ def refuse_stale_files(config: ClusterConfig, *, needs_logs: bool = False) -> No
     if config.deployment and needs_files:
         raise CommandError(
             f"the nodes are deployed, so the files in {config.folder.root} are out of date: stop the nodes, copy"
-            " any databases of theirs into state/ and the gateway's logs into logs/, delete"
+            " any databases of theirs into state/ and each commit log into commit-log/REPLICA, delete"
             f" state/{config.folder.deployment_marker.name}, and repeat this command; then move all databases"
             " back, because a recovery changes the others too, and export again"
         )

@@ -3,7 +3,8 @@
 Both need a stopped cluster, and keep the data that they replace.
 
 A restore keeps the current configuration and certificates, and repeats the later changes of users, so that it does
-not readmit a key that was revoked or a user who was disabled after the backup. It also keeps the payments that are
+not readmit a key that was revoked or a user who was disabled after the backup (`nodes.recovery.access`).
+ It also keeps the payments that are
 waiting in the outbox. Only a folder that has never been started gets everything from the backup.
 """
 
@@ -12,28 +13,48 @@ import json
 import os
 import shutil
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from subprocess import PIPE, Popen
 from typing import Any, NamedTuple
 from zoneinfo import ZoneInfo
 
+from msgspec import Struct, msgpack
+
 from interbank import Outbox, OutboxError, OutboxItem
 from nodes.audit.checks import AuditReport
+from nodes.common.errors import ConfigError
 from nodes.common.location import Location, PostgresLocation
 from nodes.common.platform import fsync_directory
-from nodes.core.hash_chain import ChainPage
+from nodes.core.hash_chain import ChainHead, ChainPage
 from nodes.core.ledger import LedgerChanges
+from nodes.core.models import Kind
 from nodes.core.outbox import detach
-from nodes.core.records import RegistryRecords
-from nodes.core.registry import check_users
-from nodes.recovery.access import RestoredAccess, restore_access
-from nodes.recovery.checkout import restore_checkout
-from nodes.recovery.logs import GatewayLogs
+from nodes.core.records import LogPosition
+from nodes.core.registry import DeclaredUser, check_users
+from nodes.recovery.access import (
+    Choice,
+    LaterChanges,
+    UncertainAccess,
+    carry_over,
+    prepare_new_timeline,
+    settle_uncertain,
+)
+from nodes.recovery.replay import Heads, describe_position, examine_logs, next_timeline
+from nodes.recovery.rules import RecoveryError
 from nodes.storage import database_at
+from nodes.storage.commit_log import LogDamaged
 from nodes.storage.copy import copy_node, read_node
-from nodes.storage.interface import Database, DatabaseError, DatabaseInUse, SchemaVersionError, SessionChanges
+from nodes.storage.gateway_tables import with_serial
+from nodes.storage.interface import (
+    Database,
+    DatabaseError,
+    DatabaseInUse,
+    GatewayChanges,
+    GatewayStore,
+    SchemaVersionError,
+)
 from nodes.storage.webhooks import copy_webhooks
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, load_config
 from orchestrator.config.lock import cluster_lock, is_held
@@ -45,6 +66,19 @@ from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor import postgres
 from orchestrator.supervisor.process import module_command
+
+
+class RestoredAccess(Struct):
+    """What a restore has repeated of the time after the backup, and what it could not."""
+
+    changed: int
+    """The number of users."""
+    endings: int
+    """The number of revocations of mandates, and of cancellations and expiries of payment requests."""
+    reopened_accounts: list[str]
+    """The accounts that were frozen or closed after the backup, and are open again."""
+    without_password: list[str]
+    uncertain: UncertainAccess | None
 
 
 class RestoreResult(NamedTuple):
@@ -67,9 +101,10 @@ def stopped(folder: ClusterFolder) -> Iterator[None]:
         yield
 
 
-def restore_backup(folder: ClusterFolder, path: Path, actor: str) -> RestoreResult:
+def restore_backup(folder: ClusterFolder, path: Path, actor: str, choice: Choice | None = None) -> RestoreResult:
     """Replace the databases in ``folder`` with those of the backup at ``path``.
 
+    ``choice`` is needed if part of the history after the backup is unknown.
     Raises `CommandError`, `DatabaseError`, and the errors of an invalid cluster.yaml or users file in the backup.
     """
     backup = ClusterFolder(path.resolve(), folder.config_name)
@@ -103,7 +138,14 @@ def restore_backup(folder: ClusterFolder, path: Path, actor: str) -> RestoreResu
             report = audit_copy(staging, config)
             require_clean(report, f"{path} was not restored, because its databases are inconsistent")
             asyncio.run(_prepare_databases(staging, config.banks))
-            access = asyncio.run(_restore_access(staging, gateway, folder, actor, is_new=is_new))
+            settings = config if is_new else current
+            heads, declared = Heads(settings.commit_logs(folder)), _read_declared(settings)
+            try:
+                access = asyncio.run(
+                    _restore_access(staging, gateway, heads, (actor, choice, declared), is_new=is_new)
+                )
+            except (RecoveryError, LogDamaged) as error:
+                raise CommandError(str(error)) from error
             _merge_outbox(staging.outbox, folder.outbox)
             previous = folder.state / f"before-restore-{time.time_ns()}"
             previous.mkdir(mode=0o700)
@@ -158,7 +200,7 @@ def _copy_databases(backup: ClusterFolder, staging: ClusterFolder) -> None:
 
 
 async def _prepare_databases(staging: ClusterFolder, banks: Iterable[str]) -> None:
-    """End all sessions, stop the banks with their own ledgers, and leave each database in one file.
+    """Stop the banks with their own ledgers, and leave each database in one file.
 
     A backup needs none of this, but a copy of the folder of killed nodes does.
     """
@@ -170,31 +212,81 @@ async def _prepare_databases(staging: ClusterFolder, banks: Iterable[str]) -> No
         async with await database_at(staging.database(bank)).open_bank(bank) as ledger:
             if stored := await ledger.outbox():
                 await ledger.commit(LedgerChanges(outbox=detach(stored)), ChainPage())
-    async with await database_at(staging.database(GATEWAY)).open_gateway() as store:
-        await store.commit_sessions(SessionChanges(ended=[session.token_id for session in await store.sessions()]))
+
+
+def _read_declared(config: ClusterConfig) -> tuple[DeclaredUser, ...]:
+    """Return the users of users.json. A file that is missing or invalid cannot be applied, so it declares none."""
+    with suppress(ConfigError):
+        return read_users(config)
+    return ()
 
 
 async def _restore_access(
-    staging: ClusterFolder, current: Location | None, folder: ClusterFolder, actor: str, *, is_new: bool
+    staging: ClusterFolder,
+    replaced: Location | None,
+    heads: Heads,
+    order: tuple[str, Choice | None, Sequence[DeclaredUser]],
+    *,
+    is_new: bool,
 ) -> RestoredAccess:
-    """Repeat the later revocations, and the later changes of users, which an intact database also has."""
-    replaced = RegistryRecords()
-    if current is not None:
-        with suppress(DatabaseError), database_at(current).read_gateway() as records:
-            if not any(check_users(records.registry.changes, records.registry.users)):
-                replaced = records.registry
+    """Repeat what was withdrawn after the backup, and start a new timeline. Raises `RecoveryError`."""
+    actor, choice, declared = order
     async with await database_at(staging.database(GATEWAY)).open_gateway() as store:
-        last, (changes, _) = (await store.chain_head()).last_sequence, await store.registry.changes()
-        decided_at_us = [each.decided_at_us for each in await store.read_decisions(last - 1, last)]
-        copied_at_us = max([0, *decided_at_us, *(each.at_us for each in changes)])
-        logs = GatewayLogs(_log_folders(folder))
-        await restore_checkout(store, logs, with_requests=False)
-        return await restore_access(store, logs, actor, copied_at_us, replaced, has_old_file=is_new)
+        backup, later = await store.tables.position(), LaterChanges(store)
+        position, cause = await _read_later_changes(store, later, replaced, heads)
+        changed = await carry_over(store, later, actor, has_old_file=is_new)
+        uncertain = await settle_uncertain(store, cause, choice, actor, declared) if cause else None
+        without_password = await prepare_new_timeline(store)
+        await store.commit(with_serial(GatewayChanges(), next_timeline(heads, backup, position), 0))
+    reopened = sorted(account for account, kind in later.statuses.items() if kind is not Kind.UNFREEZE)
+    return RestoredAccess(changed, later.endings, reopened, without_password, uncertain)
 
 
-def _log_folders(folder: ClusterFolder) -> list[Path]:
-    """Return the folders with the logs of the gateway and of its replicas."""
-    return [path for path in (folder.logs, *sorted(folder.logs.glob(f"{GATEWAY}-*"))) if path.is_dir()]
+async def _read_later_changes(
+    store: GatewayStore, later: LaterChanges, replaced: Location | None, heads: Heads
+) -> tuple[LogPosition, str]:
+    """Read the replaced database and the commit logs into ``later``.
+
+    Returns the position of that database, and why neither source is known to be complete, or an empty string.
+    A source belongs to this cluster if it shares the first or the last entry of the backup's hash chain.
+    """
+    backup = await store.chain_head()
+    shared = {backup, await store.chain_entry(1) or backup}
+    newest = await store.read_decisions(backup.last_sequence - 1, backup.last_sequence)
+
+    async def explain_doubt(end: LogPosition, known: set[ChainHead]) -> str:
+        is_earlier = end.head.number < backup.number and await store.tables.has_entry(end.head)
+        # A timeline that has begun since is what the restore of an earlier backup leaves.
+        if is_earlier and any(end.timeline < decision.decided_at_us for decision in newest):
+            return "even the backup is newer"
+        return heads.explain_doubt(end, known)
+
+    position, doubt, notes = LogPosition(), "", [f"The backup ends at {describe_position(backup)}."]
+    if replaced is not None:
+        with suppress(DatabaseError), database_at(replaced).read_gateway() as records:
+            if not any(check_users(records.registry.changes, records.registry.users)):
+                await later.read_database(records)
+                known = (heads.entries | shared).intersection(records.chain.entries())
+                if not records.file_errors and known & shared:
+                    position = records.position
+                    if not (doubt := await explain_doubt(position, known)):
+                        return position, ""
+                    notes.append(f"The present database ends at {describe_position(position.head)}.")
+    logs = examine_logs(heads, position.timeline, shared)
+    for log in logs:
+        if log.known & shared:
+            await later.read_log(log)
+            if not (doubt := await explain_doubt(log.end, log.known)) and not position.is_after(log.end):
+                return position, ""
+            notes.append(log.describe())
+        elif log.problem:
+            notes.append(f"The commit log in {log.folder} is not used: {log.problem}.")
+        else:
+            notes.append(f"The commit log in {log.folder} is not used: it shares no history with the backup.")
+    notes += [] if logs else ["There is no commit log."]
+    return position, "\n".join(
+        [*notes, f"The history may go further, because {doubt or 'nothing shows where it ends'}."]
+    )
 
 
 async def _open_and_close(database: Database, bank: str) -> None:
@@ -311,6 +403,7 @@ def recover_node(  # noqa: PLR0913 - one for each option
     reason: str,
     dry_run: bool,
     own_ledger: bool | None = None,
+    choice: Choice | None = None,
 ) -> dict[str, Any]:
     """Rebuild the database of ``node``, and return the result that `nodes.recovery` prints for it.
 
@@ -327,10 +420,14 @@ def recover_node(  # noqa: PLR0913 - one for each option
     ]
     command += [f"--by={actor}", f"--reason={reason}", *(["--dry-run"] if dry_run else [])]
     command += [] if own_ledger is None else ["--own-ledger" if own_ledger else "--built-in-ledger"]
+    declared = b""
     with stopped(folder), postgres.running(config):
         if node == GATEWAY:
             banks = bank_databases(config, bank_files)
-            command += [f"--logs={path}" for path in _log_folders(folder)]
+            for log in config.commit_logs():
+                command += ["--commit-log", str(log.folder), str(log.logs)]
+            command += ["--declared-users=-", *([f"--uncertain-access={choice}"] if choice else [])]
+            declared = msgpack.encode(_read_declared(config))
         else:
             # Recovering a bank needs no other bank's database, so those of remote banks may be missing.
             banks = {bank: bank_files.get(bank) or config.database(bank) for bank in config.banks}
@@ -340,13 +437,15 @@ def recover_node(  # noqa: PLR0913 - one for each option
             if isinstance(location, PostgresLocation):
                 command += ["--password-file", name, str(location.password_file)] if location.password_file else []
                 command += ["--require-standby", name] if location.require_standby else []
-        with Popen(command, stdout=PIPE, stderr=PIPE, text=True) as process:  # noqa: S603 - our own program
+        with Popen(command, stdin=PIPE, stdout=PIPE, stderr=PIPE) as process:  # noqa: S603 - our own program
             try:
-                stdout, stderr = process.communicate()
+                stdout, stderr = process.communicate(declared)
             finally:
                 process.kill()  # If interrupted, it must release the databases before the cluster can start.
                 process.wait()
     if process.returncode:
-        raise CommandError(stderr.strip().partition("Error: ")[2] or "the recovery exited unexpectedly")
+        raise CommandError(
+            stderr.decode(errors="replace").strip().partition("Error: ")[2] or "the recovery exited unexpectedly"
+        )
     result: dict[str, Any] = json.loads(stdout)
     return result

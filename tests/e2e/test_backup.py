@@ -28,7 +28,7 @@ def test_a_cluster_continues_in_a_new_folder_from_a_backup_taken_under_load(clus
     cluster.run("down")  # The restored cluster.yaml has the same ports.
 
     with RunningCluster(tmp_path) as restored:
-        output = restored.run("restore", str(backup)).stderr
+        output = restored.run("restore", str(backup), "--uncertain-access", "keep").stderr
         assert output.startswith("Restored the databases, configuration and certificates from")
         assert f"{saved['decisions']:,} transactions, money OK 38,000.00 INR" in output
         assert "repeat `cluster certs revoke`" in output

@@ -75,7 +75,7 @@ def test_every_command_works_with_replicas(tmp_path):
         assert audited_payments(cluster, "--files") == 1
 
     with RunningCluster(tmp_path / "new") as restored:
-        restored.run("restore", backup)
+        restored.run("restore", backup, "--uncertain-access", "keep")
         assert not list(restored.folder.glob("state/*.db"))
         restored.run("up", "--wait", "60s")
         restored.shell("alice", "pay bob@HDFC 10 from ICICI")

@@ -47,9 +47,12 @@ def test_the_gateway_is_recovered_from_an_old_copy_and_an_operator_resolves_the_
     cluster.run("down")
 
     insert_holds(cluster)
+    shutil.rmtree(cluster.folder / "commit-log")
     recover = ["recover", "gateway", "--reason", "the copy of last night", "--by", "eve"]
-    assert "2 committed and 1 declined transactions would be rebuilt" in cluster.run(*recover, "--dry-run").stderr
-    result = run_json(cluster, *recover)
+    preview = cluster.run(*recover, "--dry-run").stderr
+    assert "2 committed and 1 declined transactions from the banks' ledgers would be rebuilt" in preview
+    assert "There is no commit log" in cluster.run(*recover, expect=1).stderr
+    result = run_json(cluster, *recover, "--uncertain-access", "keep")
     assert (result["committed"], result["declined"], len(result["unknown"])) == (2, 1, 2)
     cluster.run("up", expect=None)  # It fails if the start is so slow that the holds count as stuck.
 
@@ -68,7 +71,7 @@ def test_the_gateway_is_recovered_from_an_old_copy_and_an_operator_resolves_the_
     history = cluster.shell("alice", pay(50), "history")
     assert all(f"₹{amount}.00" in history for amount in (7, 10, 20, 30, 50))
     recovered, resolved, summary = cluster.run("audit").stdout.splitlines()
-    assert re.search("rebuilt from the banks' ledgers by eve, .*: the copy of last night", recovered)
+    assert re.search("and the banks' ledgers by eve, .*: the copy of last night", recovered)
     assert resolved == f"resolved by eve as committed: payment {LOST} of alice, epoch 1: bob has delivered"
     assert summary.endswith("all records agree")
 
@@ -95,7 +98,7 @@ def test_a_gateway_that_is_recovered_from_an_old_copy_keeps_its_declines_windows
     shutil.copy(f"{backup}/state/gateway.db", cluster.folder / "state")
 
     notes = cluster.run("recover", "gateway", "--reason", "disk lost").stderr
-    assert "Window 1 is restored as settled.\nWindow 2 is restored as closed." in notes
+    assert "the result is exact" in notes
     cluster.run("up")
     assert "0 paid now, 0 already paid, 1 declined" in pay_file("december", 900, expect=3)
     pay_file("december", 901, expect=1)

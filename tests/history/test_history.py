@@ -176,8 +176,8 @@ def test_the_history_survives_the_recovery_of_the_gateway(cluster):
     notes = cluster.run("recover", "gateway", *BY_EVE).stderr
     cluster.run("audit", "--files")
     start(cluster)
-    assert_unchanged(cluster, "recover gateway")
-    assert "Window 2 is restored as settled.\nWindow 3 is restored as closed." in notes
+    assert_unchanged(cluster)
+    assert "the result is exact" in notes
 
 
 @pytest.mark.ci
@@ -209,16 +209,23 @@ def test_the_history_survives_a_move_to_a_new_machine(cluster, tmp_path):
     cluster.run("backup", backup := str(tmp_path / "backup"))
     for store in STORES:
         cluster.lose_database(store)
+    shutil.move(cluster.folder / "commit-log", tmp_path)
     shutil.rmtree(cluster.folder)
     init_folder(cluster.folder)
+    assert "--uncertain-access" in cluster.run("restore", backup, expect=1).stderr
+    shutil.move(tmp_path / "commit-log", cluster.folder)
     cluster.run("restore", backup)
     start_and_resume_own_ledger(cluster)
     assert_unchanged(cluster, "restore")
 
 
 @pytest.mark.slow
-def test_a_restore_without_the_logs_keeps_credentials_withdrawn(cluster):
-    shutil.rmtree(cluster.folder / "logs")
+@pytest.mark.parametrize("lost", ["the commit log", "the database"])
+def test_a_restore_keeps_access_withdrawn_with_either_the_database_or_the_commit_log(cluster, lost):
+    if lost == "the database":
+        cluster.lose_database("gateway")
+    else:
+        shutil.rmtree(cluster.folder / "commit-log")
     cluster.run("restore", cluster.results["backup"])
     start_and_resume_own_ledger(cluster)
-    assert_unchanged(cluster, "restore", "restore of an older backup without the logs")
+    assert_unchanged(cluster, "restore", "restore of an older backup")

@@ -1,6 +1,5 @@
 """Payment requests and mandates of the merchant bob, for an `InProcessCluster`, and a history with all of them."""
 
-from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -11,10 +10,11 @@ from nodes.core.coordinator import Answer, Decided, Superseded
 from nodes.core.followups import refund_of
 from nodes.core.models import Kind, MandateTerms, Period, Reason, RequestTerms, Transaction
 from nodes.core.payment_requests import approval_of, cancellation_of, request_expiry_of
+from nodes.gateway.commit_log import CommitLog
 from nodes.gateway.expiry import due_expiries
-from nodes.gateway.transaction_log import TransactionLog
 from tests.support.every_kind import CHECKOUT_KINDS, DEADLINE_US, new_id
 from tests.support.in_process_cluster import InProcessCluster, complete
+from tests.support.recovery import log_location
 
 TERMS = MandateTerms(60, 100, Period.DAY, "UTC")
 
@@ -53,14 +53,10 @@ def follow_up(cluster: InProcessCluster) -> list[Kind]:
     return [each.kind for each in due if not reason_of(cluster.submit(each))]
 
 
-def write_log(cluster: InProcessCluster, folder: Path) -> None:
-    with closing(TransactionLog(folder / "transactions.json")) as log:
-        complete(log.open(cluster.gateway.store))
-
-
 def write_checkout_history(folder: Path) -> SimpleNamespace:
-    """Leave a stopped cluster and its transaction log in ``folder``. The banks know only of one revocation."""
-    cluster = InProcessCluster(folder)
+    """Leave a stopped cluster and its commit log in ``folder``. The banks know only of one revocation."""
+    cluster, log = InProcessCluster(folder), CommitLog(log_location(folder))
+    complete(log.require_current(cluster.gateway.store)), complete(log.lead(cluster.gateway.store))
     paid, cancelled, expired, still_open = request(10), request(11), request(12, deadline_us=1), request(13)
     active, terminated, revoked = grant(cluster, amount_minor=5), grant(cluster), grant(cluster)
     charged, revocation = charge(cluster, active, 60), mandates.revocation_of(terminated, "alice", 1)
@@ -73,19 +69,18 @@ def write_checkout_history(folder: Path) -> SimpleNamespace:
     assert {each.kind for each in (*committed, revoked)} >= CHECKOUT_KINDS
     assert reason_of(cluster.submit(approval(paid))) is Reason.REQUEST_ALREADY_PAID
     assert reason_of(cluster.submit(charge(cluster, revoked, 1))) is Reason.MANDATE_REVOKED
-    write_log(cluster, folder)
-    cluster.stop()
+    cluster.stop(), log.close()
     requests = {"paid": paid, "cancelled": cancelled, "expired": expired, "open": still_open}
     return SimpleNamespace(
         cluster=cluster, committed=committed, active=active, terminated=terminated, revoked=revoked, **requests
     )
 
 
-def assert_checkout_behaves_like(history: SimpleNamespace, folder: Path, *, has_links: bool = True) -> None:
+def assert_checkout_behaves_like(history: SimpleNamespace, folder: Path) -> None:
     """Start the cluster in ``folder``, and try what ``history`` has ended and what it has left open."""
     cluster = InProcessCluster(folder)
     cluster.now_us = history.cluster.now_us
-    assert all(cluster.submit(each).replayed for each in history.committed if each.kind is not Kind.REVOCATION)
+    assert all(cluster.submit(each).replayed for each in history.committed)
     expected = [
         (approval(history.paid), Reason.REQUEST_ALREADY_PAID),
         (approval(history.cancelled), Reason.REQUEST_CANCELLED),
@@ -96,10 +91,8 @@ def assert_checkout_behaves_like(history: SimpleNamespace, folder: Path, *, has_
         (charge(cluster, history.active, 40), Reason.NONE),
     ]
     assert [reason_of(cluster.submit(each)) for each, _ in expected] == [reason for _, reason in expected]
-    assert follow_up(cluster) == [Kind.TERMINATION] + [Kind.REQUEST_EXPIRY] * (not has_links)
-    assert reason_of(cluster.submit(approval(history.open))) is (
-        Reason.NONE if has_links else Reason.REQUEST_EXPIRED
-    )
+    assert follow_up(cluster) == [Kind.TERMINATION]
+    assert reason_of(cluster.submit(approval(history.open))) is Reason.NONE
     cluster.now_us = DEADLINE_US
     assert complete(due_expiries(cluster.gateway, cluster.now_us)) == []
     cluster.stop()

@@ -2,17 +2,21 @@
 
 import asyncio
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
 
+from nodes.common.location import LogLocation
 from nodes.core.hash_chain import HashChain
 from nodes.core.heuristic import Resolution
 from nodes.core.registry import Bank
+from nodes.gateway.commit_log import CommitLog
+from nodes.recovery.access import Choice
 from nodes.recovery.bank import BankRecoveryResult, LostBank, recover_bank
-from nodes.recovery.gateway import GatewayRecoveryResult, external_sort, recover_gateway
+from nodes.recovery.gateway import GatewayRecovery, GatewayRecoveryResult, external_sort, recover_gateway
+from nodes.recovery.replay import Heads
 from nodes.storage import database_at
 from nodes.storage.interface import GatewayChanges, GatewayStore
 from tests.support.in_process_cluster import BANKS, complete
@@ -56,11 +60,28 @@ def declare_in_file(gateway: Path, opening_minor: Mapping[str, int]) -> None:
             declare_accounts(store, opening_minor)
 
 
-def rebuild_gateway(paths: Mapping[str, Path], **options: Any) -> GatewayRecoveryResult:
-    """Have eve recover the gateway from all other ``paths``."""
+def log_location(folder: Path) -> LogLocation:
+    """Return where a gateway whose files are in ``folder`` has its commit log, as in a cluster's folder."""
+    return LogLocation(folder / "commit-log" / "gateway", folder / "logs")
+
+
+@contextmanager
+def logging_commits(store: GatewayStore, location: LogLocation) -> Iterator[CommitLog]:
+    """Record the commits of a SQLite store, as a gateway does."""
+    with closing(CommitLog(location)) as log:
+        complete(log.require_current(store))
+        complete(log.lead(store))
+        yield log
+    store.around_commit = None
+
+
+def rebuild_gateway(paths: Mapping[str, Path], *logs: LogLocation, **options: Any) -> GatewayRecoveryResult:
+    """Have eve recover the gateway from its ``logs`` and the other ``paths``. Without logs, she keeps all access."""
     banks = {node: database_at(path) for node, path in paths.items()}
+    options = {"choice": None if logs else Choice.KEEP} | options
     with external_sort(paths["gateway"].parent) as sort:
-        return asyncio.run(recover_gateway(banks.pop("gateway"), banks, "eve", "disk lost", sort=sort, **options))
+        order = GatewayRecovery(actor="eve", reason="disk lost", sort=sort, heads=Heads(logs), **options)
+        return asyncio.run(recover_gateway(banks.pop("gateway"), banks, order))
 
 
 def rebuild_bank(

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import click
 
+from nodes.common.process import EXIT_CONFIG
+
 CHECKOUT = Path(__file__).parents[2]
 PYTHON = "/srv/checkout/.venv/bin/python"
 """As each host sees it."""
@@ -91,6 +93,11 @@ class Host:
         process = self._take_process()
         process.terminate()
         assert process.wait() == 0, f"{self.name} exited with {process.returncode}"
+
+    def await_refusal(self) -> str:
+        """Wait until the node has refused to start, and return its last line in the journal."""
+        assert self._take_process().wait() == EXIT_CONFIG
+        return (self.root / "journal").read_text().splitlines()[-1]
 
     def crash(self) -> None:
         """Send SIGKILL to the node."""

@@ -158,10 +158,10 @@ class Year:
     def lose_the_gateway_and_restore(self) -> None:
         self.lose_database("gateway", advice="cluster recover gateway")
         self.office.receive(self.operator.home / "payments/backups/monday", "monday")
-        report = self.office.cluster("restore /srv/monday").stdout
+        self.office.cluster("restore /srv/monday")
         self.before_restore = self.acknowledged()
         self.return_databases()
-        self.replace_lost_password(report)
+        _require_refusals(self.withdrawn)
 
     def lose_a_bank_and_recover(self) -> None:
         self.lose_database("ICICI", advice="cluster recover ICICI")
@@ -172,9 +172,9 @@ class Year:
     def lose_the_gateway_and_recover(self) -> None:
         self.lose_database("gateway", advice="cluster recover gateway")
         self.collect_databases()
-        report = self.office.cluster("recover gateway --reason 'disk failure'").stdout
+        assert "the result is exact" in self.office.cluster("recover gateway --reason 'disk failure'").stdout
         self.return_databases()
-        self.replace_lost_password(report)
+        _require_refusals(self.withdrawn)
 
     def fill_a_disk(self) -> None:
         host, failures = self.nodes["HDFC"], self.failures()
@@ -246,18 +246,23 @@ class Year:
         self.withdraw(credentials, lambda: self.office.cluster(f"certs revoke {client}"))
 
     def lose_database(self, node: str, advice: str) -> None:
-        """Lose it under load. Once `status` has given that advice, stop all nodes and fetch the gateway's logs."""
+        """Lose it under load. Once that advice has been given, stop all nodes and fetch the commit log."""
         self.nodes[node].crash()
         for path in self.nodes[node].data.glob(f"{node}.db*"):
             path.unlink()
         self.nodes[node].start()  # as systemd does
-        wait_until(lambda: advice in self.operator.cluster("status", check=False).stdout, advice)
+        if node == "gateway":
+            assert advice in self.nodes[node].await_refusal()
+        else:
+            wait_until(lambda: advice in self.operator.cluster("status", check=False).stdout, advice)
         for host in self.nodes.values():
-            host.stop()
+            if host.name != node or node != "gateway":
+                host.stop()
+        data, log = self.nodes["gateway"].data, self.own_folder / "commit-log/gateway"
+        shutil.rmtree(log, ignore_errors=True)
+        shutil.copytree(data / "commit-log", log)
         (logs := self.own_folder / "logs").mkdir(exist_ok=True)
-        for pattern in ("audit.log*", "transactions.json*"):
-            for path in self.nodes["gateway"].data.glob(pattern):
-                shutil.copy(path, logs)
+        shutil.copy(data / "commit-log.head", logs)
 
     def collect_databases(self) -> None:
         for node, host in self.nodes.items():
@@ -274,11 +279,6 @@ class Year:
         self.apply()
         self.wait_until_healthy()
         self.operator.cluster("audit")
-
-    def replace_lost_password(self, report: str) -> None:
-        _require_refusals(self.withdrawn)  # first, because a new password would end an old one that has returned
-        assert "passwords of carol are lost" in report
-        self.operator.cluster("user passwd carol", stdin=_NEW_PASSWORD)
 
     def wait_until_healthy(self) -> None:
         wait_until(lambda: self.operator.cluster("status", check=False).returncode == 0, "a healthy cluster")

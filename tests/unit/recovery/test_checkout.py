@@ -1,9 +1,5 @@
 """Requests and mandates are known to the audit, and outlast the loss of any database."""
 
-import shutil
-from functools import partial
-from types import SimpleNamespace
-
 import pytest
 from msgspec.structs import replace
 
@@ -11,12 +7,9 @@ from nodes.core import mandates
 from nodes.core.coordinator import IdempotencyConflict
 from nodes.core.models import DecisionMessage, Kind, Prepare, Reason
 from nodes.core.payment_requests import cancellation_of
-from nodes.gateway.audit_log import PaymentAuditLog
-from nodes.gateway.batch import close_window
-from nodes.gateway.services.events import read_events
-from nodes.recovery.checkout import restore_checkout
-from nodes.recovery.logs import GatewayLogs
+from nodes.recovery.access import Choice, LaterChanges
 from nodes.recovery.rules import RecoveryError
+from nodes.storage import database_at
 from tests.support.checkout import (
     approval,
     assert_checkout_behaves_like,
@@ -26,12 +19,11 @@ from tests.support.checkout import (
     reason_of,
     request,
     write_checkout_history,
-    write_log,
 )
 from tests.support.databases import alter
 from tests.support.every_kind import authorization
 from tests.support.in_process_cluster import OPENING_MINOR, InProcessCluster, complete
-from tests.support.recovery import open_store, rebuild_bank, rebuild_gateway
+from tests.support.recovery import log_location, logging_commits, open_store, rebuild_bank, rebuild_gateway
 
 BANKS = "HDFC", "ICICI"
 
@@ -47,35 +39,16 @@ def restart(cluster):
     return restarted
 
 
-@pytest.mark.parametrize("lost", [(), BANKS, ("gateway",), ("gateway", *BANKS, "gateway")], ids=" ".join)
-def test_a_rebuilt_cluster_behaves_like_the_original_except_that_lost_links_expire(history, tmp_path, lost):
+@pytest.mark.parametrize("lost", [(), BANKS, ("gateway",), ("gateway", *BANKS)], ids=" ".join)
+def test_a_rebuilt_cluster_behaves_like_the_original(history, tmp_path, lost):
     paths = history.cluster.copy(tmp_path).paths
     for node in lost:
         paths[node].unlink()
         if node == "gateway":
-            rebuild_gateway(paths, log_folders=[history.cluster.paths[node].parent])
+            rebuild_gateway(paths, log_location(history.cluster.paths[node].parent))
         else:
             rebuild_bank(paths, node, dict.fromkeys(("alice", "bob"), OPENING_MINOR))
-    assert_checkout_behaves_like(history, tmp_path, has_links="gateway" not in lost)
-
-
-def test_a_recovery_restores_the_window_that_contains_a_charge_and_the_windows_after_it(tmp_path):
-    cluster = InProcessCluster(tmp_path)
-    audit_log = PaymentAuditLog(tmp_path / "audit.log", clock=lambda: cluster.now_us / 1e6)
-    record = partial(audit_log.record_closing, SimpleNamespace(audit_fields={}))
-    assert reason_of(cluster.submit(charge(cluster, grant(cluster), 60))) is Reason.NONE
-    closed = []
-    for _ in range(2):
-        cluster.pay(5)
-        closed.append(complete(close_window(cluster.gateway, "priya", cluster.now_us, record)))
-    write_log(cluster, tmp_path), audit_log.close(), cluster.stop()
-    cluster.paths["gateway"].unlink()
-    assert rebuild_gateway(cluster.paths, log_folders=[tmp_path]).lost_windows == []
-    cluster = restart(cluster)
-    restored = cluster.gateway.windows.closed.values()
-    cluster.stop()
-    assert [window.flows for window in restored] == [window.flows for window in closed]
-    assert cluster.audit().findings == []
+    assert_checkout_behaves_like(history, tmp_path)
 
 
 def test_without_any_log_the_banks_still_know_what_was_paid_charged_and_terminated(history, tmp_path):
@@ -115,25 +88,18 @@ def test_a_request_that_is_open_in_an_old_copy_is_not_paid_again_even_if_that_co
 @pytest.mark.parametrize("change", [{"payee_bank": "SBI"}, {"payee": "alice"}], ids=str)
 def test_a_bank_cannot_forge_the_payment_of_a_request_before_a_recovery(tmp_path, change):
     cluster = InProcessCluster(tmp_path)
-    cluster.submit(asked := request(900))
-    cluster.pay()
+    with logging_commits(cluster.gateway.store, log_location(tmp_path)):
+        cluster.submit(asked := request(900))
+        cluster.pay()
     forged = replace(
         approval(asked, "SBI", "bob" if "payee" in change else "alice"), **{"payee_bank": "SBI"} | change
     )
     cluster.send("SBI", [Prepare(forged, 1)], [])
     cluster.send("SBI", [], [DecisionMessage(*forged.key, 1, commit=True)])
-    write_log(cluster, tmp_path), cluster.stop()
-    cluster.paths["gateway"].unlink()
-    if "payee" in change:
-        with pytest.raises(RecoveryError, match="its request asks for something else"):
-            rebuild_gateway(cluster.paths, log_folders=[tmp_path])
-        return
-    rebuild_gateway(cluster.paths, log_folders=[tmp_path])
-    cluster = restart(cluster)
-    assert complete(cluster.gateway.store.load_decisions([asked.key])) == {}
-    events = complete(read_events("bob", "", 99, cluster.gateway)).events
-    assert {each.type for each in events} == {"payment.committed"}
     cluster.stop()
+    cluster.paths["gateway"].unlink()
+    with pytest.raises(RecoveryError, match="its request asks for something else"):
+        rebuild_gateway(cluster.paths, log_location(tmp_path), choice=Choice.KEEP)
 
 
 def test_a_restore_repeats_later_revocations_and_cancellations_once_and_adds_no_request(tmp_path):
@@ -150,11 +116,11 @@ def test_a_restore_repeats_later_revocations_and_cancellations_once_and_adds_no_
         cancellation_of(later, 1),
     ):
         cluster.submit(each)
-    write_log(cluster, live), cluster.stop()
-    replica = shutil.copytree(live, tmp_path / "replica")
-    with open_store(backup.paths["gateway"]) as store:
-        logs = GatewayLogs([live, replica])
-        assert [complete(restore_checkout(store, logs, with_requests=False)) for _ in range(2)] == [2, 0]
+    cluster.stop()
+    with open_store(backup.paths["gateway"]) as store, database_at(live / "gateway.db").read_gateway() as records:
+        repeated = LaterChanges(store)
+        complete(repeated.read_database(records)), complete(repeated.read_database(records))
+        assert repeated.endings == 2
     cluster = restart(backup)
     attempts = charge(cluster, granted, 1), approval(cancelled), approval(kept)
     expected = [Reason.MANDATE_REVOKED, Reason.REQUEST_CANCELLED, Reason.NONE]

@@ -386,7 +386,7 @@ def test_the_sessions_in_an_old_copy_end_while_its_passwords_and_addresses_are_k
     with open_store(cluster.paths["gateway"]) as store:
         own = StoredPassword("another", "first")
         stolen = Session("stolen", "alice", "stamp", "client/shell", "", 1.0, 2e9)
-        complete(store.commit_sessions(SessionChanges(created=[stolen])))
+        complete(store.commit(GatewayChanges(sessions=SessionChanges(created=[stolen]))))
         complete(store.commit(GatewayChanges(registry=RegistryWrites(passwords={"alice": own}))))
         complete(store.save_bank("HDFC", "hdfc.example:7001"))
     recover(cluster)

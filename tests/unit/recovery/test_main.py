@@ -30,7 +30,7 @@ def recover(cluster, node, *options, banks=BANKS):
 @pytest.mark.parametrize("node", ["gateway", "HDFC"])
 def test_the_result_is_printed_as_json(cluster, node):
     cluster.paths[node].unlink()
-    assert json.loads(recover(cluster, node).stdout)["committed"] == 1
+    assert json.loads(recover(cluster, node, "--uncertain-access=keep").stdout)["committed"] == 1
 
 
 def test_an_error_is_one_line(cluster):

@@ -11,10 +11,10 @@ from interbank.v1 import customer_pb2 as pb
 from nodes.core import enrolment
 from nodes.core.coordinator import Request
 from nodes.core.models import BY_OPERATOR, Consent, Decision, Kind, Outcome, Reason, Transaction
-from nodes.core.registry import check_users, new_user, reconcile, stamp
+from nodes.core.registry import check_users, new_user, reconcile, stamp, user_rows
 from nodes.core.roles import Role
 from nodes.gateway.services.balances import read_accounts
-from nodes.recovery.access import restore_access
+from nodes.recovery.access import LaterChanges, carry_over
 from nodes.rpc.errors import (
     FailedPrecondition,
     InvalidArgument,
@@ -231,15 +231,20 @@ async def test_a_restore_keeps_a_removal_and_never_merges_the_users_of_two_banks
     assert [each.bank for each in reconcile(enrolled, replace(ivan, name="carol")).accounts] == ["HDFC"]
 
 
-async def test_a_recovery_takes_back_a_name_that_a_bank_enrolled_while_the_gateway_had_lost_its_user(enrolling):
+async def carry_over_users(store, users):
+    later = LaterChanges(store)
+    later.add_users(user_rows(users, 0))
+    await carry_over(store, later, "dave")
+
+
+async def test_a_restore_takes_back_a_name_that_a_bank_enrolled_while_the_gateway_had_lost_its_user(enrolling):
     gateway = enrolling.administered
     frank = stamp(None, new_user(entry("frank", accounts={"ICICI": 5}), "hash", "dave"), "dave", 1)
     await enrolling.enrol("HDFC", frank="1")
     await enrolling.remove("HDFC", "frank")
     await enrolling.enrol("HDFC", frank="1")
     logged = [frank, *(call.args[1] for call in gateway.audit.record_user.mock_calls)]
-    logs = Mock(users=lambda: logged, audit_period=lambda: None)
-    await restore_access(gateway.store, logs, "dave", 0)
+    await carry_over_users(gateway.store, logged)
     await enrolling.start()
     assert (await gateway.store.registry.load_users(["frank"]))["frank"].password_digest == frank.password_digest
     assert "frank" not in gateway.engine.coordinator.enrolled
@@ -249,14 +254,13 @@ async def test_a_recovery_takes_back_a_name_that_a_bank_enrolled_while_the_gatew
 
 
 @pytest.mark.parametrize("order", [1, -1])
-async def test_a_later_recovery_leaves_a_name_with_its_first_owner_who_has_changed_since(enrolling, order):
+async def test_a_later_restore_leaves_a_name_with_its_first_owner_who_has_changed_since(enrolling, order):
     gateway = enrolling.administered
     frank = stamp(None, new_user(entry("frank", accounts={"ICICI": 5}), "hash", "dave"), "dave", 1)
     await enrolling.enrol("HDFC", frank="1")
     logged = [frank, gateway.audit.record_user.mock_calls[-1].args[1]]
     logged.append(stamp(frank, replace(frank, is_disabled=True), "dave", logged[-1].changed_at_us + 1))
-    logs = Mock(users=lambda: logged[::order], audit_period=lambda: None)
     for _ in range(2):
-        await restore_access(gateway.store, logs, "dave", 0)
+        await carry_over_users(gateway.store, logged[::order])
         restored = (await gateway.store.registry.load_users(["frank"]))["frank"]
         assert (restored.enrolled_by, restored.is_disabled) == ("", True)

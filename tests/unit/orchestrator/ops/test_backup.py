@@ -19,6 +19,7 @@ from nodes.common.errors import ConfigError
 from nodes.core.mandates import revocation_of, termination_of
 from nodes.core.models import Contradiction, Reason
 from nodes.core.records import StoredPassword
+from nodes.recovery.access import Choice
 from nodes.storage import database_at
 from nodes.storage.interface import GatewayChanges, SchemaVersionError, Session, SessionChanges
 from nodes.storage.registry import RegistryWrites
@@ -39,7 +40,6 @@ from tests.support.checkout import (
     grant,
     reason_of,
     write_checkout_history,
-    write_log,
 )
 from tests.support.databases import alter
 from tests.support.every_kind import assert_behaves_like, write_history
@@ -50,7 +50,7 @@ CONFIG = "banks:\n" + "".join(
 )
 
 
-restore_backup = partial(restore_module.restore_backup, actor="priya")
+restore_backup = partial(restore_module.restore_backup, actor="priya", choice=Choice.KEEP)
 
 
 @pytest.fixture
@@ -120,7 +120,6 @@ def test_a_restore_keeps_requests_and_mandates_and_repeats_a_later_revocation(fo
     cluster.stop()
     backup, _ = save(folder)
     (cluster := InProcessCluster(folder.state)).submit(revocation_of(granted, "alice", 1))
-    write_log(cluster, folder.logs)
     cluster.stop()
     restore_backup(folder, backup)
     cluster = InProcessCluster(folder.state)
@@ -154,10 +153,10 @@ def test_a_restore_revives_no_session_and_no_password_that_was_replaced_under_re
 
     session = Session("stolen", "alice", "stamp", "client/shell", "", 1.0, 2e9)
     then, now = StoredPassword("of then", "first"), StoredPassword("of now", "first")
-    at_gateway(folder, lambda store: store.commit_sessions(SessionChanges([], [session])))
+    at_gateway(folder, lambda store: store.commit(GatewayChanges(sessions=SessionChanges([], [session]))))
     choose(alice=then, bob=then)
     backup = save(folder)[0] if is_backup else Path(shutil.copytree(folder.root, folder.root.with_name("copied")))
-    at_gateway(folder, lambda store: store.commit_sessions(SessionChanges(["stolen"])))
+    at_gateway(folder, lambda store: store.commit(GatewayChanges(sessions=SessionChanges(["stolen"]))))
     choose(alice=now)
     if not is_here:
         folder.database("gateway").unlink()
@@ -332,7 +331,7 @@ def test_a_restore_in_a_subfolder_does_not_touch_the_cluster_above(folder, monke
     assert (done.exit_code, list(folder.state.glob("before-restore-*"))) == (1, [])
     assert "there is no cluster.yaml here: `cluster init` creates one" in str(done.exception)
     monkeypatch.chdir(folder.root)
-    assert CliRunner().invoke(restore, [str(backup)]).exit_code == 0
+    assert CliRunner().invoke(restore, [str(backup), "--uncertain-access=keep"]).exit_code == 0
 
 
 def test_a_backup_with_an_unknown_bank_is_not_restored(folder):

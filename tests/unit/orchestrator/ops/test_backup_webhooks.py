@@ -54,10 +54,10 @@ def test_a_restore_brings_back_the_webhooks_of_the_backup_or_none(folder, conten
     assert saved.stat().st_mode & 0o777 == 0o600
     at_store(folder, lambda store: store.delete_endpoint(SHOP.id))
     at_store(folder, lambda store: store.add_endpoint(OTHER))
-    assert "repeat later deletions" in run("restore", "saved").stderr
+    assert "repeat later deletions" in run("restore", "saved", "--uncertain-access=keep").stderr
     assert at_store(folder, read) == contents
     saved.unlink()
-    assert run("restore", "saved").code == 0
+    assert run("restore", "saved", "--uncertain-access=keep").code == 0
     assert at_store(folder, read) == ([], [], [])
 
 
@@ -68,7 +68,7 @@ def test_no_cursor_in_a_backup_is_ahead_of_the_gateways_snapshot(folder, run, mo
         return read(*arguments)
 
     monkeypatch.setattr(backup_module, "read_stopped", advance_and_read)
-    assert (run("backup", "saved").code, run("restore", "saved").code) == (0, 0)
+    assert (run("backup", "saved").code, run("restore", "saved", "--uncertain-access=keep").code) == (0, 0)
     assert at_store(folder, lambda store: store.endpoint(SHOP.id)).cursor == "c1"
 
 
@@ -76,7 +76,7 @@ def test_a_backup_with_a_damaged_store_is_not_restored(folder, contents, run):
     run("backup", "saved")
     saved = folder.root / "saved/state/api.db"
     saved.write_bytes(saved.read_bytes()[:8192].ljust(saved.stat().st_size, b"x"))
-    assert "api.db is corrupt" in run("restore", "saved").stderr
+    assert "api.db is corrupt" in run("restore", "saved", "--uncertain-access=keep").stderr
     assert at_store(folder, read) == contents
 
 

@@ -32,6 +32,8 @@ DIFFERENT = ReconcileResponse(
     difference_count=1, differences=[{"account": "bob", "missing_minor": "-250"}], digest="1"
 )
 
+KEEP = "--uncertain-access=keep"
+
 
 @pytest.fixture
 def folder(tmp_path):
@@ -81,7 +83,7 @@ def test_a_restored_bank_is_stopped_and_the_command_says_so(folder, run, tmp_pat
     backup = tmp_path_factory.mktemp("backups") / "backup"
     assert shutil.copytree(folder.root, backup) if is_folder_copy else run("backup", str(backup)).code == 0
     assert not is_stopped(folder)
-    assert "`cluster reconcile SBI --correct" in run("restore", str(backup)).stderr
+    assert "`cluster reconcile SBI --correct" in run("restore", str(backup), KEEP).stderr
     assert is_stopped(folder)
     assert_intact(run)
 
@@ -89,7 +91,7 @@ def test_a_restored_bank_is_stopped_and_the_command_says_so(folder, run, tmp_pat
 def test_a_restore_says_which_database_must_move_to_another_host(folder, run):
     assert run("backup", "saved").code == 0
     folder.config.write_text(folder.config.read_text().replace("SBI: {", "SBI: {runs: elsewhere, "))
-    (note,) = (line for line in run("restore", "saved").stderr.splitlines() if "another host" in line)
+    (note,) = (line for line in run("restore", "saved", KEEP).stderr.splitlines() if "another host" in line)
     assert f"move {folder.database('SBI')} to state/ there" in note
 
 
@@ -106,7 +108,7 @@ def test_a_recovery_refuses_a_kind_of_ledger_that_the_old_copy_contradicts(folde
 
 def test_a_recovery_of_the_gateway_without_logs_says_that_enrolments_are_lost(folder, run):
     folder.database("gateway").unlink()
-    assert "each bank must check `cluster customer ls`" in run("recover", "gateway", "--reason", "x").stderr
+    assert "each bank must check `cluster customer ls`" in run("recover", "gateway", "--reason=x", KEEP).stderr
 
 
 def test_a_recovery_of_the_gateway_does_not_stop_the_bank(folder, run):

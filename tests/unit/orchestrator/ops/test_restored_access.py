@@ -1,19 +1,22 @@
-"""A restore and a recovery of the gateway revive no access, and name the periods of which they know nothing."""
+"""A restore and a recovery of the gateway revive no access, and stop if they lack a part of the history."""
 
 import asyncio
 import shutil
-import time
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 
 import pytest
 
+from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Transaction
 from nodes.core.roles import Role
 from nodes.gateway.audit_log import PaymentAuditLog
+from nodes.recovery.access import Choice, ChoiceNeeded
 from nodes.rpc.errors import FailedPrecondition, Unauthenticated
 from nodes.storage import database_at
 from orchestrator.ops.restore import restore_backup
-from tests.support.recovery import rebuild_gateway
+from orchestrator.output.errors import CommandError
+from tests.support.in_process_cluster import InProcessCluster
+from tests.support.recovery import log_location, logging_commits, rebuild_gateway
 from tests.unit.gateway.administered import Administered, entry, hash_cheaply
 from tests.unit.orchestrator.ops.test_backup import BANKS, folder, pay, save  # noqa: F401 - a fixture
 
@@ -25,11 +28,14 @@ NEW = "violet ladder tuesday"
 
 @asynccontextmanager
 async def running(folder):
-    """Start the gateway, and apply `FILE` as `cluster up` does."""
+    """Start the gateway with its commit log, and apply `FILE` as `cluster up` does."""
     folder.logs.mkdir(exist_ok=True)
     async with await database_at(folder.database("gateway")).open_gateway() as store:
         gateway = Administered(store)
-        with closing(PaymentAuditLog(folder.logs / "audit.log")) as gateway.audit:
+        with (
+            closing(PaymentAuditLog(folder.logs / "audit.log")) as gateway.audit,
+            logging_commits(store, log_location(folder.root)),
+        ):
             await gateway.start()
             await gateway.apply(FILE)
             yield gateway
@@ -71,61 +77,89 @@ def backup(folder, monkeypatch):
     return save(folder)[0]
 
 
-def bring_back(folder, backup, command, disk):
-    """Leave the gateway's database as ``disk`` says, and return what the command reports about users."""
-    pay(folder)
+def delete_logs(folder):
+    shutil.rmtree(folder.logs)
+    shutil.rmtree(folder.root / "commit-log")
+
+
+def bring_back(folder, backup, command, disk, choice=None):
+    """Leave the gateway's database as ``disk`` says, run the command, and return its result."""
     if disk != "intact":
         folder.database("gateway").unlink()
     if disk == "an old copy":
         shutil.copy(backup / "state" / "gateway.db", folder.state)
     if disk.startswith("started empty"):
-        (folder.logs / "has-served").unlink(missing_ok=True)
         asyncio.run(start(folder, is_used=disk.endswith("used")))
     if command == "restore":
-        return restore_backup(folder, backup, "priya").access
+        return restore_backup(folder, backup, "priya", choice).access
     paths = {node: folder.database(node) for node in ("gateway", *BANKS)}
-    return rebuild_gateway(paths, log_folders=[folder.logs] if folder.logs.exists() else []).access
+    return rebuild_gateway(paths, log_location(folder.root), choice=choice, declared=FILE)
 
 
-LOSSES = [
-    (command, disk)
-    for command in ("restore", "recover")
-    for disk in ("lost", "an old copy", "started empty", "started empty and used")
-]
-UNCHANGED = {("carol", "carol123"): Role.CUSTOMER, ("dave", "dave123"): Role.AUDITOR}
+COMMANDS = "restore", "recover"
+AFTERWARDS = {
+    ("alice", NEW): Role.CUSTOMER,
+    ("carol", "carol123"): Role.CUSTOMER,
+    ("dave", "dave123"): Role.AUDITOR,
+    ("erin", NEW): Role.CUSTOMER,
+}
 
 
-@pytest.mark.parametrize(("command", "disk"), LOSSES)
-def test_the_audit_log_keeps_a_disabled_user_an_old_password_and_an_old_role_out(folder, backup, command, disk):
+@pytest.mark.parametrize("disk", ["lost", "an old copy"])
+@pytest.mark.parametrize("command", COMMANDS)
+def test_the_commit_log_keeps_a_disabled_user_an_old_password_and_an_old_role_out(folder, backup, command, disk):
     asyncio.run(withdraw_access(folder))
-    access = bring_back(folder, backup, command, disk)
-    assert asyncio.run(who_can_log_in(folder)) == UNCHANGED
-    assert access.without_password == ["alice", "erin"]
+    result = bring_back(folder, backup, command, disk)
+    assert (result.uncertain, result.without_password) == (None, [])
+    assert asyncio.run(who_can_log_in(folder)) == AFTERWARDS
 
 
-def test_a_restore_takes_the_changes_and_their_passwords_from_an_intact_database_without_a_log(folder, backup):
+def test_a_restore_takes_the_changes_from_an_intact_database_without_a_log(folder, backup):
     asyncio.run(withdraw_access(folder))
-    shutil.rmtree(folder.logs)
+    shutil.rmtree(folder.root / "commit-log")
     access = bring_back(folder, backup, "restore", "intact")
-    assert asyncio.run(who_can_log_in(folder)) == UNCHANGED | {
-        (name, NEW): Role.CUSTOMER for name in ("alice", "erin")
-    }
-    assert (access.changed, access.without_password, len(access.gaps)) == (4, [], 1)
+    assert (access.changed, access.without_password, access.uncertain) == (4, [], None)
+    assert asyncio.run(who_can_log_in(folder)) == AFTERWARDS
 
 
-@pytest.mark.parametrize(("command", "disk"), LOSSES)
-def test_changes_that_were_lost_with_the_log_fall_into_a_reported_gap(folder, backup, command, disk):
-    before_us = time.time_ns() // 1000
+def test_a_restore_that_cannot_tell_whether_the_database_is_the_newest_asks_and_still_uses_it(folder, backup):
     asyncio.run(withdraw_access(folder))
-    shutil.rmtree(folder.logs)
-    gaps = bring_back(folder, backup, command, disk).gaps
-    assert [(start, end) for start, end in gaps if start <= before_us and (not end or end > before_us)]
+    delete_logs(folder)
+    with pytest.raises(CommandError, match="--uncertain-access"):
+        bring_back(folder, backup, "restore", "intact")
+    bring_back(folder, backup, "restore", "intact", Choice.KEEP)
+    assert asyncio.run(who_can_log_in(folder)) == AFTERWARDS
 
 
-@pytest.mark.parametrize("command", ["restore", "recover"])
-def test_a_log_that_reaches_back_to_the_copy_leaves_only_the_time_after_its_last_line(folder, backup, command):
+def test_restores_of_an_earlier_and_then_a_later_backup_need_no_choice(folder, backup):
+    pay(folder)
+    asyncio.run(start(folder))
+    later = backup.rename(backup.with_name("earlier")), save(folder)[0]
+    for each_backup in later:
+        assert restore_backup(folder, each_backup, "priya").access.uncertain is None
+        asyncio.run(start(folder))
+
+
+@pytest.mark.parametrize("disk", ["lost", "an old copy", "started empty", "started empty and used"])
+@pytest.mark.parametrize("command", COMMANDS)
+def test_without_any_record_the_operator_must_choose_and_can_lock_everybody_out(folder, backup, command, disk):
+    pay(folder)
     asyncio.run(withdraw_access(folder))
-    assert [end for _, end in bring_back(folder, backup, command, "an old copy").gaps] == [0]
+    delete_logs(folder)
+    with pytest.raises((CommandError, ChoiceNeeded), match=r"(?s)alice, bob, carol, dave.*--uncertain-access"):
+        bring_back(folder, backup, command, disk)
+    assert bring_back(folder, backup, command, "intact", Choice.REVOKE).uncertain.is_revoked
+    assert asyncio.run(who_can_log_in(folder)) == {}
+
+
+def test_a_restore_names_the_accounts_whose_freeze_it_undoes(folder, backup):
+    cluster = InProcessCluster(folder.state)
+    freeze = Transaction(
+        bytes(16), "alice", "ICICI", THE_BANK, "ICICI", 0, "INR", "", Kind.FREEZE, None, BY_OPERATOR
+    )
+    assert cluster.submit(freeze).decision.is_committed
+    cluster.stop()
+    assert bring_back(folder, backup, "restore", "intact").reopened_accounts == ["alice@ICICI"]
 
 
 def test_the_old_file_of_a_backup_does_not_undo_what_a_newer_one_withdrew(folder, backup):
@@ -139,8 +173,11 @@ def test_the_old_file_of_a_backup_does_not_undo_what_a_newer_one_withdrew(folder
     asyncio.run(edit_file())
     shutil.rmtree(folder.certs)
     access = bring_back(folder, backup, "restore", "lost")
-    assert asyncio.run(who_can_log_in(folder)) == {("dave", "dave123"): Role.OPERATOR}
-    assert access.without_password == ["alice"]
+    assert asyncio.run(who_can_log_in(folder)) == {
+        ("alice", NEW): Role.CUSTOMER,
+        ("dave", "dave123"): Role.OPERATOR,
+    }
+    assert access.uncertain is None
 
 
 def test_a_gateway_that_has_lost_its_database_refuses_to_create_the_users_again(folder, backup):

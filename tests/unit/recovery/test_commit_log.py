@@ -1,0 +1,478 @@
+"""An intact commit log gives the lost database back exactly. Any other log is noticed, and changes nothing."""
+
+import errno
+import os
+import shutil
+from contextlib import ExitStack, closing, contextmanager
+from unittest.mock import patch
+
+import apsw
+import pytest
+from msgspec.structs import replace
+
+from interbank.v1.operator_pb2 import GetStatusResponse
+from nodes.common.errors import ConfigError
+from nodes.common.location import LogLocation
+from nodes.core import mandates
+from nodes.core.api_keys import ApiKey, KeyStatus
+from nodes.core.hash_chain import ChainPage, EntryContent, extend_chain
+from nodes.core.models import Contradiction, Reason
+from nodes.core.payment_requests import cancellation_of
+from nodes.core.records import RegisteredFile
+from nodes.core.registry import RegistryChange, StoredPassword, new_user, stamp
+from nodes.core.roles import Scope
+from nodes.gateway.commit_log import CommitLog
+from nodes.recovery.access import Choice, ChoiceNeeded
+from nodes.recovery.rules import RecoveryError
+from nodes.storage import commit_log
+from nodes.storage.gateway_tables import CHAINED, RECENT_COMMITS_KEPT, UNCHAINED
+from nodes.storage.interface import GatewayChanges, Session, SessionChanges
+from nodes.storage.registry import RegistryWrites
+from nodes.storage.registry_change import store_registry_change
+from nodes.telemetry.archives import list_archives
+from tests.support.checkout import approval, charge, grant, reason_of, request
+from tests.support.every_kind import close, payment, settle
+from tests.support.in_process_cluster import InProcessCluster, complete
+from tests.support.recovery import log_location, logging_commits, open_store, rebuild_gateway
+from tests.support.timing import wait_until
+from tests.unit.gateway.administered import entry
+
+KEY = ApiKey("ab" * 32, "till", (Scope.PAY,), "", 1)
+COMPARED = sorted({*CHAINED, *UNCHAINED, "decision", "counters", "open_authorization", "history"} - {"recovery"})
+
+
+class Logged:
+    """A cluster, as ``nodes``, whose gateway has a commit log while it runs."""
+
+    def __init__(self, folder):
+        folder.mkdir(exist_ok=True)
+        self.folder, self.location, self.database = folder, log_location(folder), folder / "gateway.db"
+        self.nodes = None
+
+    @contextmanager
+    def running(self, *, with_log=True):
+        """Start the nodes, and end them as a kill would."""
+        now_us = self.nodes.now_us if self.nodes else 10_000_000
+        self.nodes = nodes = InProcessCluster(self.folder)
+        nodes.now_us = now_us
+        with ExitStack() as stack:
+            stack.callback(nodes.stop, flush_checkpoints=False)
+            self.log = (
+                stack.enter_context(logging_commits(nodes.gateway.store, self.location)) if with_log else None
+            )
+            yield nodes
+
+    def commit(self, **changes):
+        complete(self.nodes.gateway.store.commit(GatewayChanges(**changes)))
+
+    def store_user(self, user, **passwords):
+        state, change = self.nodes.gateway, RegistryChange(0, "eve", "why", self.nodes.now_us)
+        stored = {name: StoredPassword(hashed) for name, hashed in passwords.items()}
+        complete(store_registry_change(state.store, state.chain, change, [user], stored))
+
+    def use_everything(self):
+        """Write to every table, and leave a key, a mandate and a request in force."""
+        nodes, user = self.nodes, new_user(entry("alice", accounts={"ICICI": 0}), "hash", "eve")
+        self.user = replace(user, api_keys=(replace(KEY, credential_digest=user.credential_digest),))
+        self.store_user(self.user, alice="hash")
+        nodes.pay()
+        settle(nodes, close(nodes))
+        self.granted, self.asked = grant(nodes), request(10, deadline_us=2**62)
+        nodes.submit(self.asked)
+        nodes.gateway.coordinator.limiter.caps = {"ICICI": 0}
+        self.declined = payment(900)
+        assert reason_of(nodes.submit(self.declined)) is Reason.BANK_LIMIT_EXCEEDED
+        nodes.gateway.coordinator.limiter.caps = {}
+        sessions = [Session(name, "alice", "digest", "client/shell", "", 1.5, 2e9) for name in ("ended", "live")]
+        self.commit(sessions=SessionChanges(created=sessions))
+        self.commit(sessions=SessionChanges(ended=["ended"]))
+        self.commit(files=[RegisteredFile("alice", "décembre", bytes(32))])
+        self.commit(contradictions=[Contradiction(bytes(16), "alice", 1, "commit", "HDFC: aborted")])
+        self.commit(registry=RegistryWrites(opened=[("alice", "ICICI")], notes={"note": "value"}))
+        nodes.pay()
+
+    def withdraw_everything(self):
+        revoked = replace(self.user, api_keys=(replace(self.user.api_keys[0], revoked_at_us=5),))
+        self.store_user(stamp(self.user, revoked, "alice", 5))
+        self.nodes.submit(mandates.revocation_of(self.granted, "alice", 1))
+        self.nodes.submit(cancellation_of(self.asked, 1))
+
+    def what_still_works(self):
+        with self.running() as nodes:
+            user = complete(nodes.gateway.store.registry.load_users(["alice"]))["alice"]
+            return [
+                user.status_of(user.api_keys[0], 1) is KeyStatus.ACTIVE,
+                not reason_of(nodes.submit(charge(nodes, self.granted, 1))),
+                not reason_of(nodes.submit(approval(self.asked))),
+            ]
+
+    def tables(self):
+        with closing(apsw.Connection(str(self.database))) as connection:
+            return {name: sorted(connection.execute(f"SELECT * FROM {name}"), key=repr) for name in COMPARED}
+
+    def warnings(self):
+        self.log.describe(status := GetStatusResponse())
+        return list(status.warnings)
+
+    def recover(self, *others, **options):
+        return rebuild_gateway(self.nodes.paths, self.location, *others, **options)
+
+    def assert_exact_recovery(self, *others):
+        before = self.tables()
+        self.database.unlink()
+        assert self.recover(*others).uncertain is None
+        assert self.tables() == before
+
+    def assert_refused(self, message, error=ChoiceNeeded):
+        """Require a refusal that leaves every file as it was, and return its message."""
+        before = {path: path.read_bytes() for path in self.folder.rglob("*") if path.is_file()}
+        with pytest.raises(error, match=message) as raised:
+            self.recover()
+        assert {path: path.read_bytes() for path in self.folder.rglob("*") if path.is_file()} == before
+        return str(raised.value)
+
+    @property
+    def segment(self):
+        return max(self.location.folder.glob("*.log"))
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    return Logged(tmp_path / "cluster")
+
+
+@pytest.fixture
+def used(cluster):
+    with cluster.running():
+        cluster.use_everything()
+    return cluster
+
+
+@contextmanager
+def full_disk():
+    """Let nothing be appended to a log. A head file can still be overwritten."""
+    with patch("nodes.storage.commit_log.os.write", side_effect=OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))):
+        yield
+
+
+def rewrite(cluster, edit):
+    """Edit the commits of the log, and give them valid checksums."""
+    timeline = int(cluster.segment.stem)
+    _, *commits = commit_log.read_log(cluster.location.folder, timeline)
+    cluster.segment.unlink()
+    with closing(commit_log.LogWriter(cluster.location.folder, timeline)) as writer:
+        writer.open()
+        for commit in edit(commits):
+            writer.append(commit)
+
+
+# -- an intact log --------------------------------------------------------------
+
+
+def test_every_table_comes_back_as_it_was_however_often_the_database_is_lost(used):
+    for _ in range(2):
+        used.assert_exact_recovery()
+        with used.running() as nodes:
+            assert nodes.submit(used.declined).replayed
+            nodes.pay()
+    assert len(used.nodes.audit().recoveries) == 2
+    assert len(list(used.location.folder.glob("*.log"))) == 1, "an exact recovery continues the timeline"
+
+
+def test_a_database_from_before_the_commit_log_is_written_to_it_in_small_pages(cluster, monkeypatch):
+    monkeypatch.setattr("nodes.storage.gateway_tables.RECORDS_PAGE", 1)
+    with cluster.running(with_log=False):
+        cluster.use_everything()
+    with cluster.running():
+        cluster.withdraw_everything()
+    cluster.assert_exact_recovery()
+
+
+@pytest.mark.parametrize("logins", [1, RECENT_COMMITS_KEPT + 1], ids=["recent commits", "a snapshot"])
+def test_the_log_catches_up_on_what_took_effect_while_its_disk_was_full(used, logins):
+    with used.running() as nodes, full_disk():
+        used.withdraw_everything()
+        used.commit(sessions=SessionChanges(ended=["live"]))
+        for number in range(logins):
+            used.commit(sessions=SessionChanges(created=[Session(str(number), "bob", "", "", "", 1.0, 2.0)]))
+        nodes.pay()
+        [warning] = used.warnings()
+    assert "cannot write its commit log" in warning
+    assert "No space left" in warning
+    with used.running():
+        assert used.warnings() == []
+    used.assert_exact_recovery()
+
+
+def test_a_withdrawal_is_synced_before_it_is_acknowledged_and_a_payment_is_not(used):
+    with used.running() as nodes, patch("nodes.storage.commit_log.fsync") as fsync:
+        nodes.pay()
+        assert fsync.call_count == 0
+        used.withdraw_everything()
+        used.commit(sessions=SessionChanges(ended=["live"]))
+        assert fsync.call_count == 4
+
+
+def test_a_torn_last_record_of_which_nobody_was_told_is_harmless(used):
+    for _ in range(2):
+        with used.segment.open("ab") as file:
+            file.write(b"\x40\0\0\0half a record")
+        used.assert_exact_recovery()
+        with used.running() as nodes:
+            nodes.pay()
+
+
+def test_a_log_that_is_deleted_while_the_gateway_runs_is_written_again(used):
+    with used.running():
+        shutil.rmtree(used.location.folder)
+        used.withdraw_everything()
+    with used.running():
+        pass
+    used.assert_exact_recovery()
+
+
+@pytest.mark.parametrize("is_same_boot", [True, False])
+def test_an_undecided_payment_stays_in_doubt_only_if_a_power_failure_may_have_taken_its_decision(
+    used, is_same_boot
+):
+    with used.running() as nodes:
+        held = payment(5)
+        nodes.gateway.store.around_commit = lambda _store, _changes: nodes.gateway.store.fence()  # lost
+        nodes.submit(held, missed_by="HDFC ICICI")
+    used.database.unlink()
+    with patch("nodes.recovery.replay.boot_id", commit_log.boot_id if is_same_boot else lambda: "another"):
+        result = used.recover()
+    assert (result.uncertain, len(result.unknown)) == (None, 0 if is_same_boot and commit_log.boot_id() else 2)
+
+
+def test_a_decision_that_no_bank_has_received_comes_from_the_log(used):
+    with used.running() as nodes:
+        nodes.submit(held := payment(5), missed_by="HDFC ICICI")
+    used.assert_exact_recovery()
+    with used.running() as nodes:
+        assert nodes.submit(held).decision.is_committed
+
+
+# -- segments -------------------------------------------------------------------
+
+
+@pytest.fixture
+def segmented(cluster, monkeypatch):
+    """Return a cluster whose log has closed segments, and that has a copy of the database from the middle."""
+    monkeypatch.setattr(commit_log, "SEGMENT_BYTES", 1500)
+    with cluster.running() as nodes:
+        cluster.use_everything()
+        cluster.covered = list_archives(cluster.segment)
+        nodes.copy_database("gateway", cluster.folder / "copy")
+        cluster.withdraw_everything()
+        for _ in range(9):
+            nodes.pay(1)
+        wait_until(lambda: not any(path.exists() for path in list_archives(cluster.segment)), "all is compressed")
+    return cluster
+
+
+def test_closed_segments_are_compressed_and_replayed(segmented):
+    assert len(list(segmented.location.folder.glob("*.zst"))) > 3
+    segmented.assert_exact_recovery()
+
+
+def test_segments_that_a_backup_covers_can_be_deleted(segmented):
+    for path in segmented.covered:
+        path.with_name(f"{path.name}.zst").unlink()
+    before = segmented.tables()
+    segmented.database.unlink()
+    segmented.assert_refused("needs gateway.db from a backup")
+    (segmented.folder / "copy").rename(segmented.database)
+    assert segmented.recover().uncertain is None
+    for name in ("decision", "user_record", "password", "registered_file", "settlement_window"):
+        assert segmented.tables()[name] == before[name]
+
+
+def test_a_missing_or_corrupt_segment_is_named(segmented):
+    segmented.database.unlink()
+    middle = sorted(segmented.location.folder.glob("*.zst"))[2]
+    middle.write_bytes(middle.read_bytes()[:-9] + bytes(9))
+    segmented.assert_refused(f"can be trusted up to transaction .*{middle.name} is damaged")
+    middle.unlink()
+    segmented.assert_refused("can be trusted up to transaction .* the segment before .* is missing")
+
+
+# -- a log that is not the whole history ----------------------------------------
+
+
+def fill_the_disk(cluster):
+    with cluster.running(), full_disk():
+        cluster.withdraw_everything()
+
+
+def lose_the_folder(cluster):
+    """Both the log and its own head file stay as they were before the withdrawals."""
+    kept = shutil.copytree(cluster.location.folder, cluster.folder.parent / "kept")
+    with cluster.running():
+        cluster.withdraw_everything()
+    shutil.copytree(kept, cluster.location.folder, dirs_exist_ok=True)
+
+
+def damage(change):
+    def apply(cluster):
+        size = cluster.segment.stat().st_size
+        with cluster.running():
+            cluster.withdraw_everything()
+        cluster.segment.write_bytes(change(cluster.segment.read_bytes(), size))
+
+    return apply
+
+
+def drop_a_revocation(cluster):
+    count = len(list(commit_log.read_log(cluster.location.folder, int(cluster.segment.stem)))) - 1
+    with cluster.running():
+        cluster.withdraw_everything()
+    rewrite(cluster, lambda commits: commits[:count] + commits[count + 1 :])
+
+
+GAPS = {
+    "a full disk": (fill_the_disk, "is intact up to transaction 7 .*head shows that the database had reached"),
+    "an old folder": (lose_the_folder, "commit-log.head shows that the database had reached transaction 9"),
+    "truncated between records": (damage(lambda data, at: data[:at]), "is intact up to transaction 7"),
+    "truncated in a record": (damage(lambda data, at: data[: at + 20]), "ends in the middle of a record"),
+    "a flipped bit": (
+        damage(lambda data, at: data[: at + 20] + bytes([data[at + 20] ^ 1]) + data[at + 21 :]),
+        "can be trusted up to transaction 7 .* has a wrong checksum at byte",
+    ),
+    "edited": (drop_a_revocation, "can be trusted up to transaction 7 .* it was edited"),
+}
+
+
+@pytest.mark.parametrize("choice", list(Choice))
+@pytest.mark.parametrize(("cause", "message"), GAPS.values(), ids=GAPS)
+def test_withdrawn_access_returns_only_if_the_operator_accepts_that(used, cause, message, choice):
+    cause(used)
+    used.database.unlink()
+    error = used.assert_refused(f"(?s){message}")
+    assert all(name in error for name in (f"{KEY.id} (alice)", "(alice to bob)", "(bob)"))
+    assert used.recover(dry_run=True).uncertain.users == ["alice"]
+    assert used.recover(choice=choice).uncertain.is_revoked is (choice is Choice.REVOKE)
+    with open_store(used.database) as store:
+        assert complete(store.sessions()) == []
+    assert used.what_still_works() == [choice is Choice.KEEP] * 3
+    used.assert_exact_recovery()
+
+
+def test_a_rehashed_log_is_trusted_only_as_far_as_the_banks_confirm_it(used):
+    def forge(commits):
+        head = None
+        for commit in commits:
+            if commit.decisions and commit.decisions[0].sequence >= 6:
+                commit.decisions = [replace(found, decided_at_us=1) for found in commit.decisions]
+                head = extend_chain(head, EntryContent(commit.decisions))
+                commit.chain = ChainPage([head])
+            head = commit.chain.entries[-1] if commit.chain.entries else head
+            yield commit
+
+    rewrite(used, forge)
+    used.database.unlink()
+    used.assert_refused("trusted up to transaction [1-5] .* has seen another chain entry")
+
+
+def test_the_log_of_another_cluster_contributes_nothing(used, tmp_path):
+    other = Logged(tmp_path / "other")
+    with other.running():
+        other.store_user(new_user(entry("mallory"), "hash", "eve"), mallory="hash")
+        other.nodes.pay(), other.nodes.pay()
+    shutil.rmtree(used.location.folder)
+    shutil.copytree(other.location.folder, used.location.folder)
+    used.database.unlink()
+    used.assert_refused("can be trusted nowhere: .* another cluster")
+    result = used.recover(choice=Choice.KEEP)
+    assert (result.commit_log, result.uncertain.users, result.committed) == (None, [], 4)
+
+
+def test_the_log_of_an_abandoned_timeline_is_not_replayed_as_payments(used, tmp_path):
+    backup = used.nodes.copy(tmp_path)
+    with used.running() as nodes:
+        nodes.submit(undone := payment(7))
+    abandoned = shutil.copytree(used.folder / "commit-log", tmp_path / "abandoned")
+    witness = used.location.head_files[1].read_bytes()
+    backup.copy(used.folder)
+    used.assert_refused("the log belongs to a timeline that a restore has abandoned", RecoveryError)
+
+    shutil.rmtree(used.location.folder)
+    used.recover(choice=Choice.KEEP)
+    with used.running() as nodes:
+        nodes.pay(1)
+    assert used.location.head_files[1].read_bytes() != witness
+    shutil.rmtree(used.folder / "commit-log")
+    shutil.copytree(abandoned, used.folder / "commit-log")
+    used.database.unlink()
+    used.assert_refused("can be trusted up to transaction .* abandoned")
+    used.recover(choice=Choice.KEEP)
+    with open_store(used.database) as store:
+        assert complete(store.load_decisions([undone.key])) == {}
+
+
+def test_revoking_also_covers_the_users_whom_only_the_file_declares(used):
+    shutil.rmtree(used.location.folder)
+    used.database.unlink()
+    assert used.recover(choice=Choice.REVOKE, declared=[entry("carol")]).uncertain.users == ["carol"]
+    with open_store(used.database) as store:
+        assert complete(store.registry.load_users(["carol"]))["carol"].password_digest == ""
+
+
+def test_a_window_that_the_banks_show_as_settled_is_not_settled_twice_after_a_gap(cluster):
+    with cluster.running() as nodes:
+        windows = [close(nodes), close(nodes)]
+        nodes.pay(20)
+        windows += [close(nodes)]
+        close(nodes)
+        with full_disk():
+            for window in windows:
+                settle(nodes, window)
+    cluster.database.unlink()
+    cluster.recover(choice=Choice.KEEP)
+    with cluster.running() as nodes:
+        assert nodes.gateway.windows.next_to_settle().number == 4
+
+
+# -- replicas -------------------------------------------------------------------
+
+
+def test_the_replica_whose_log_reaches_furthest_is_replayed_and_none_may_be_missing(used, tmp_path):
+    other = LogLocation(tmp_path / "gateway-2", tmp_path / "logs-2")
+    with used.running(with_log=False) as nodes, logging_commits(nodes.gateway.store, other):
+        used.withdraw_everything()
+    used.assert_exact_recovery(other)
+    used.database.unlink()
+    shutil.rmtree(other.folder), shutil.rmtree(other.logs)
+    with pytest.raises(ChoiceNeeded, match="gateway-2 is missing"):
+        used.recover(other)
+
+
+# -- the start of a gateway -----------------------------------------------------
+
+
+@pytest.mark.parametrize("remaining", ["the log", "the second head file"])
+@pytest.mark.parametrize("database", ["lost", "an old copy"])
+def test_a_gateway_refuses_a_database_that_lacks_a_logout_of_which_no_bank_knows(used, database, remaining):
+    shutil.copy(used.database, old := used.folder / "copy")
+    with used.running():
+        used.commit(sessions=SessionChanges(ended=["live"]))
+    used.database.unlink() if database == "lost" else old.replace(used.database)
+    if remaining == "the log":
+        used.location.delete_heads()
+    else:
+        shutil.rmtree(used.location.folder)
+    with pytest.raises(ConfigError, match="cluster recover gateway"), used.running():
+        pass
+
+
+def test_a_database_that_is_current_is_not_recovered(used):
+    used.assert_refused("nothing to recover", RecoveryError)
+
+
+def test_two_gateways_cannot_share_a_log(used):
+    with (
+        used.running() as nodes,
+        closing(CommitLog(used.location)) as second,
+        pytest.raises(ConfigError, match="another gateway"),
+    ):
+        complete(second.require_current(nodes.gateway.store))
