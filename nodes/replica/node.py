@@ -19,7 +19,7 @@ from nodes.common.errors import TransientError
 from nodes.common.file_watch import FileWatch
 from nodes.common.process import NodeOptions, spawn_or_die
 from nodes.common.tasks import cancel_all, first_to_end
-from nodes.core.lease import LeaseTimer
+from nodes.core.lease import LeaseTimer, Offer
 from nodes.core.records import GATEWAY
 from nodes.replica.forwarding import forward_to
 from nodes.replica.router import ReadOwnFiles, Route, Router
@@ -37,6 +37,9 @@ NodeStore = TypeVar("NodeStore", bound=Store)
 
 _POLL_INTERVAL_S = 0.1
 _RECONNECT_INTERVAL_S = 0.25
+_OFFER_INTERVAL_S = 0.25
+_REASON_LENGTH_MAX = 200
+"""An offer must fit into a notification of PostgreSQL."""
 _TAKEOVER_S = 2.0
 """How long calls wait for a new leader, beyond the duration of the lease."""
 _DRAIN_NOTICE_S = 0.5
@@ -112,6 +115,19 @@ class Node(ABC, Generic[NodeStore]):
     async def _follow(self, follower: Follower) -> None:
         """Do a follower's periodic work."""
 
+    def _unfit_reason(self) -> str:
+        """Return why this replica should not lead, in one line, or an empty string if it is fit.
+
+        It is called several times a second on a leader and on a follower, but never on SQLite. An unfit leader
+        offers its lease, and its term ends when a fit follower accepts, normally within half a second. Until then
+        the term continues, so the leader must itself refuse the work that it cannot do. An unfit follower accepts
+        no offer, and takes a free or expired lease only if no fit follower does.
+
+        A problem that only a leader can detect must still be reported after the term, for as long as it may last.
+        Otherwise two replicas with that problem would pass the lease back and forth.
+        """
+        return ""
+
     def _list_gateways(self) -> list[str]:
         """Return the gateway's replicas with which to exchange revocation lists: for one of them, its leader."""
         return [] if self._replica.is_leader else [self._replica.leader_address]
@@ -181,6 +197,8 @@ class Node(ABC, Generic[NodeStore]):
         self._term = term = Term(self._log)
         store.guard(term.watch)
         try:
+            if self._router is not None:
+                term.spawn(self._offer_lease(store))
             await first_to_end(self._lead(term, store, stop), store.keep_lease())
         finally:
             self._term = None
@@ -214,6 +232,18 @@ class Node(ABC, Generic[NodeStore]):
         finally:
             await self._link.close()
 
+    async def _offer_lease(self, store: NodeStore) -> None:
+        """Offer the lease to the followers whenever one of them might do better, until cancelled."""
+        previous = Offer()
+        while True:
+            await asyncio.sleep(_OFFER_INTERVAL_S)
+            offer = Offer(self._unfit_reason()[:_REASON_LENGTH_MAX])
+            if offer != Offer():
+                if previous == Offer():
+                    self._log.warning("lease_offered", details=offer.unfit_reason)
+                await store.offer_lease(offer)
+            previous = offer
+
     async def _wait_for_lease(self, database: Database) -> NodeStore:
         """Follow, and reconnect whenever the database fails, until this replica holds the lease."""
         while True:
@@ -243,8 +273,11 @@ class Node(ABC, Generic[NodeStore]):
             elif has_tried:
                 self._database_error = f"{self._location}: another session keeps the lease locked; see pg_locks"
             previous = lease
-            if has_tried := timer.may_take(lease, time.monotonic_ns() // 1_000_000):
-                store = await follower.take_lease(lease, self._address)
+            offer, is_fit = await follower.read_offer(lease), not self._unfit_reason()
+            is_offered = is_fit and offer is not None
+            has_tried = timer.may_take(lease, time.monotonic_ns() // 1_000_000, is_fit=is_fit)
+            if has_tried or is_offered:
+                store = await follower.take_lease(lease, self._address, is_offered=is_offered)
                 if store is not None:
                     self._database_error = ""
                     return cast(NodeStore, store)

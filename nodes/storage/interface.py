@@ -23,7 +23,7 @@ from nodes.common.file_watch import FileWatch
 from nodes.core.followups import Followups
 from nodes.core.hash_chain import ChainHead, ChainPage, PeerCheckpoint
 from nodes.core.heuristic import Resolution
-from nodes.core.lease import Lease
+from nodes.core.lease import Lease, Offer
 from nodes.core.ledger import Account, Entry, Hold, LedgerChanges
 from nodes.core.models import AttemptKey, Contradiction, Decision, IdempotencyKey, Record
 from nodes.core.records import BankRecords, GatewayRecords, LogPosition, Recovery, RegisteredFile
@@ -180,6 +180,12 @@ class Store(ABC):
     async def keep_lease(self) -> None:
         """Wait until the lease is lost, and raise `LeaseLost`. The store renews its lease without this call."""
         await asyncio.Event().wait()
+
+    async def offer_lease(self, offer: Offer) -> None:  # noqa: B027 - a file has no followers
+        """Send ``offer`` to the current followers, and keep the lease. Any task may call this.
+
+        Raises `LeaseLost`.
+        """
 
     @abstractmethod
     async def load_followups(self, references: Collection[IdempotencyKey]) -> dict[IdempotencyKey, Followups]:
@@ -440,8 +446,14 @@ class Follower(ABC):
         """Return the lease."""
 
     @abstractmethod
-    async def take_lease(self, seen: Lease, address: str) -> Store | None:
+    async def read_offer(self, seen: Lease) -> Offer | None:
+        """Return the latest offer of the holder of ``seen``, if `read_lease` received one since the last call."""
+
+    @abstractmethod
+    async def take_lease(self, seen: Lease, address: str, *, is_offered: bool = False) -> Store | None:
         """Take the lease if it is still as ``seen``, and publish ``address`` with it. Return None if it is not.
+
+        If the lease ``is_offered``, its holder may have renewed it meanwhile.
 
         The result is a `GatewayStore` or a `BankStore`, checked as by `Database.open_gateway`, on a connection
         of its own. Everything that it can read is durable.

@@ -79,10 +79,13 @@ class Connection:
         self.sqlstate = ""
         self.server = {"host": driver.info.host, "hostaddr": driver.info.hostaddr, "port": str(driver.info.port)}
         """The parameters of libpq that select this server among those of the URL."""
+        self.notifications: dict[str, str] = {}
+        """The latest payload on each channel to which this session listens. They arrive during statements."""
         self._driver = driver
         self._cursor = psycopg.AsyncRawCursor(driver)
         self._lock = asyncio.Lock()
         driver.add_notice_handler(self._on_notice)
+        driver.add_notify_handler(lambda notify: self.notifications.update({notify.channel: notify.payload}))
 
     @classmethod
     async def open(

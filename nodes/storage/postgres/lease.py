@@ -5,7 +5,9 @@ import secrets
 import time
 from contextlib import AsyncExitStack
 
-from nodes.core.lease import Lease, LeaseTimer
+import msgspec
+
+from nodes.core.lease import Lease, LeaseTimer, Offer
 from nodes.core.models import Decision
 from nodes.core.records import GATEWAY, LogPosition
 from nodes.storage.interface import DatabaseError, DatabaseInUse, Follower
@@ -14,7 +16,7 @@ from nodes.storage.postgres.connection import Connection
 from nodes.storage.postgres.executor import LeasedPostgresExecutor
 from nodes.storage.postgres.gateway import PostgresGatewayStore, read_tables
 from nodes.storage.postgres.schema import prepare
-from nodes.storage.postgres.store import PostgresStore
+from nodes.storage.postgres.store import PostgresStore, offer_channel
 from nodes.storage.postgres.tables import DECISION
 
 FOLLOWER_TIMEOUT_S = 2.5
@@ -24,8 +26,8 @@ _EXPIRY_MS = 1500
 
 _LOCK_NOT_AVAILABLE = "55P03"
 _TAKE = """
-UPDATE lease SET holder = $1, address = $2, renewals = renewals + 1 WHERE holder = $3 AND renewals = $4
-RETURNING true
+UPDATE lease SET holder = $1, address = $2, renewals = renewals + 1
+WHERE holder = $3 AND (renewals = $4 OR $5) RETURNING true
 """
 _EVICT = """
 SELECT pg_terminate_backend(pid) FROM pg_stat_activity
@@ -50,14 +52,23 @@ class PostgresFollower(Follower):
         self._durable: LogPosition | None = None
         self._unconfirmed: tuple[LogPosition, Lease] | None = None
         """A position, and the lease as it was just after that position was read."""
+        self._offer_channel = ""
 
     async def read_lease(self) -> Lease:
         return await _read_lease(self._connection)
 
-    async def take_lease(self, seen: Lease, address: str) -> PostgresStore | None:
+    async def read_offer(self, seen: Lease) -> Offer | None:
+        if (channel := offer_channel(seen.holder)) != self._offer_channel:
+            await self._connection.execute(f"UNLISTEN *; LISTEN {channel}", prepare=False)
+            self._offer_channel = channel
+        payload = self._connection.notifications.get(channel)
+        self._connection.notifications.clear()
+        return msgspec.json.decode(payload, type=Offer) if payload and seen.holder else None
+
+    async def take_lease(self, seen: Lease, address: str, *, is_offered: bool = False) -> PostgresStore | None:
         async with AsyncExitStack() as unless_taken:
             connection = await self._connect_as_holder(unless_taken)
-            if not (holder := await self._take(connection, seen, address)):
+            if not (holder := await self._take(connection, seen, address, is_offered=is_offered)):
                 return None
             connection.timeout_s = _HOLDER_TIMEOUT_S
             kind = PostgresGatewayStore if self._node == GATEWAY else PostgresBankStore
@@ -82,11 +93,12 @@ class PostgresFollower(Follower):
         await connection.execute("SET lock_timeout = '500ms'", prepare=False)
         return connection
 
-    async def _take(self, connection: Connection, seen: Lease, address: str) -> str:
+    async def _take(self, connection: Connection, seen: Lease, address: str, *, is_offered: bool = False) -> str:
         """Return the new fencing token, or an empty string if the lease has changed or is locked."""
         holder = secrets.token_hex(16)
         try:
-            return holder if await connection.value(_TAKE, holder, address, seen.holder, seen.renewals) else ""
+            is_taken = await connection.value(_TAKE, holder, address, seen.holder, seen.renewals, is_offered)
+            return holder if is_taken else ""
         except DatabaseError:
             if connection.sqlstate != _LOCK_NOT_AVAILABLE:
                 raise

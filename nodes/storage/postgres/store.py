@@ -6,6 +6,7 @@ it, and READ COMMITTED suffices. There is never an open transaction that a froze
 """
 
 import asyncio
+import hashlib
 import re
 import time
 from abc import abstractmethod
@@ -15,8 +16,11 @@ from functools import lru_cache
 from itertools import count
 from typing import NoReturn
 
+import msgspec
+
 from nodes.common.file_watch import FileWatch
 from nodes.core.hash_chain import ChainHead, ChainPage, PeerCheckpoint, genesis_head
+from nodes.core.lease import Offer
 from nodes.core.models import IdempotencyKey
 from nodes.storage.columns import CheckpointRow, Stored
 from nodes.storage.interface import DatabaseError, LeaseLost, Store
@@ -115,6 +119,10 @@ class PostgresStore(Store):
         await self._connection.ended.wait()
         raise self._connection.error()
 
+    async def offer_lease(self, offer: Offer) -> None:
+        payload = msgspec.json.encode(offer).decode()
+        await self._connection.execute("SELECT pg_notify($1, $2)::text", offer_channel(self.holder), payload)
+
     async def close(self) -> None:
         try:
             with suppress(DatabaseError):  # Then the lease expires instead.
@@ -158,6 +166,11 @@ class PostgresStore(Store):
 
     def guard(self, watch: FileWatch) -> None:
         """Do nothing: the fence fails if the database is removed or replaced."""
+
+
+def offer_channel(holder: str) -> str:
+    """Return the channel for the offers of ``holder``. Any user may notify a channel, so its name is a secret."""
+    return f"offer_{hashlib.sha256(holder.encode()).hexdigest()[:32]}"
 
 
 @lru_cache(maxsize=128)

@@ -8,6 +8,7 @@ import psycopg
 import pytest
 
 from nodes.core.hash_chain import ChainPage
+from nodes.core.lease import Offer
 from nodes.core.ledger import Account, LedgerChanges
 from nodes.core.records import GATEWAY, StoredPassword
 from nodes.storage import database_at
@@ -286,3 +287,20 @@ async def test_of_several_hosts_only_the_primary_is_used(pair, replicated, repli
     for option in ("", "&target_session_attrs=any"):
         with pytest.raises(DatabaseUnavailable, match=r"read-only|in recovery"):
             await replicas.follow(replace(replicated, url=replicated.url.replace(primary, standby) + option))
+
+
+async def test_a_follower_receives_an_offer_and_takes_the_lease_although_it_is_being_renewed(replicas, location):
+    leader, follower = await replicas.lead(location), await replicas.follow(location)
+    seen = await follower.read_lease()
+    assert await follower.read_offer(seen) is None
+    await leader.offer_lease(Offer("its clock is wrong"))
+    await leader.fence()
+    while (offer := await follower.read_offer(await follower.read_lease())) is None:
+        pass
+    assert offer == Offer("its clock is wrong")
+    assert await follower.read_offer(seen) is None
+    assert await follower.take_lease(seen, "there:1") is None
+    async with await follower.take_lease(seen, "there:1", is_offered=True):
+        with pytest.raises(LeaseLost):
+            await leader.fence()
+        assert await follower.take_lease(seen, "elsewhere:1", is_offered=True) is None
