@@ -25,6 +25,8 @@ NEEDS_ATTENTION = 16
 _IN_DOUBT_LIMIT_S = 10
 _BALANCE_CHECK_LIMIT_S = 60
 """How long the gateway's balance check may fail to run before that is a warning. After a start it is normal."""
+_CONNECTING_S = 0.5
+"""A bank counts a stream as open somewhat earlier than the gateway."""
 _RENEWAL_DAYS = 30
 _OVERDUE_DAYS = 28
 """With this many days left, the renewals of two days have failed to reach a remote bank."""
@@ -93,17 +95,43 @@ def exit_code(nodes: Nodes) -> int:
     down = {node["role"] for node in nodes if node["node"] not in serving}
     problems = {
         GATEWAY_DOWN: "gateway" in down,
-        BANK_DOWN: "bank" in down,
+        BANK_DOWN: "bank" in down or _find_broken_links(nodes),
         IN_DOUBT_TOO_LONG: _is_in_doubt_too_long(nodes),
         AUDIT_FAILED: _gateway_counters(nodes).get("balance_check_failed"),
-        NEEDS_ATTENTION: list_warnings(nodes),
+        NEEDS_ATTENTION: any(any(_node_warnings(node, nodes)) for node in nodes),
     }
     return sum(code for code, is_present in problems.items() if is_present)
 
 
 def list_warnings(nodes: Nodes) -> list[str]:
     """Return the problems that need an operator even if all nodes serve, each prefixed with its node."""
-    return [f"{node['name']}: {warning}" for node in nodes for warning in _node_warnings(node, nodes)]
+    links = [
+        f"{gateway['name']}: has no connection to {bank['name']} at {bank['address']}, so {bank['node']} cannot"
+        " be paid"
+        for gateway, bank in _find_broken_links(nodes)
+    ]
+    return links + [f"{node['name']}: {warning}" for node in nodes for warning in _node_warnings(node, nodes)]
+
+
+def _find_broken_links(nodes: Nodes) -> list[tuple[Node, Node]]:
+    """Return the gateway's leader with each bank's leader to which it is not connected, although both respond.
+
+    The gateway's view counts, because a bank may keep a dead stream for 20 s. The processes are checked at
+    different moments, so a report of the gateway is ignored for a bank that has connected since.
+    """
+    current = [node for node in leaders(nodes) if node["is_responding"] and node["counters"]]
+    gateway = next((node for node in current if node["role"] == "gateway" and node["is_ready"]), None)
+    if gateway is None or "banks" not in gateway["counters"]:
+        return []
+    explained = {bank["name"] for bank in gateway["counters"]["banks"] if bank["is_connected"]}
+    explained.update(gateway["counters"].get("diverged_banks", ()))  # each has a warning of its own
+    return [
+        (gateway, bank)
+        for bank in current
+        if bank["role"] == "bank"
+        and bank["node"] not in explained
+        and gateway["checked_at"] > bank.get("connected_at", 0) + _CONNECTING_S
+    ]
 
 
 def _node_warnings(node: Node, nodes: Nodes) -> Iterator[str]:
@@ -193,7 +221,7 @@ def _hints(nodes: Nodes) -> Iterator[str]:
         yield "certs rotate"
     if any(node["faults"] for node in nodes):
         yield "chaos ls"
-    if not all(node["is_ready"] for node in nodes):
+    if not all(node["is_ready"] for node in nodes) or _find_broken_links(nodes):
         yield "doctor" if nodes[0]["state"] == "DEPLOYED" else "events -f"
     if _is_in_doubt_too_long(nodes):
         yield "indoubt ls"
@@ -257,9 +285,11 @@ def _describe_rejections(nodes: Nodes) -> Iterator[str]:
 def summarize(nodes: Nodes) -> str:
     """Return the summary line below the table."""
     in_doubt = count_in_doubt(nodes)
+    unpaid = [bank["node"] for _, bank in _find_broken_links(nodes)]
     faults = len({fault["id"] for node in nodes for fault in node["faults"]})
     parts = (
         f"{sum(node['is_ready'] for node in nodes)} of {len(nodes)} serving",
+        f"cannot pay {', '.join(unpaid)}" if unpaid else "",
         _describe_balance_check(nodes),
         f"{in_doubt} in doubt"
         + (f" (oldest {max(map(_oldest_in_doubt_s, leaders(nodes))):.0f} s)" if in_doubt else ""),

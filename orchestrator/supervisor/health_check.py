@@ -263,7 +263,7 @@ async def check_once(target: Message, tls: Tls) -> Message:
 
 async def _poll(node: str, target: Message, get_tls: Callable[[], Tls], interval_s: float, nodes: Sized) -> None:
     probe = (_HttpProbe if "url" in target else HealthProbe)(target, get_tls)
-    first_s, is_starting = time.monotonic(), True
+    first_s, is_starting, connected_at = time.monotonic(), True, 0.0
     try:
         while True:
             started_s = time.monotonic()
@@ -275,6 +275,10 @@ async def _poll(node: str, target: Message, get_tls: Callable[[], Tls], interval
                 result["is_certificate_error"] = bool(problem or _VALIDITY_ERROR.search(result["error"]))
             elif result["health"]["is_ready"] and not result["health"]["counters"].get("opening_banks"):
                 is_starting = False
+            if (health := result.get("health")) and health["counters"].get("gateway_is_connected"):
+                health["connected_at"] = connected_at = connected_at or health["checked_at"]
+            else:
+                connected_at = 0.0
             click.echo(json.dumps({"node": node, "instance": target["instance"], **result}))
             startup_period_s = max(
                 _STARTUP_INTERVAL_PER_NODE_S * len(nodes), (started_s - first_s) * _STARTUP_SHARE

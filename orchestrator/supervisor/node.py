@@ -66,6 +66,8 @@ class Health:
     last_backup_at: str | None = None
     checked_at: float = 0.0
     """When the node reported this, as Unix time."""
+    connected_at: float = 0.0
+    """For a bank: the first of its unbroken series of reports that the gateway is connected; 0 if unknown."""
 
     def describe(self, spec: NodeSpec) -> Message:
         """Return the status of a node without a local process, except for its ``state``."""
@@ -85,6 +87,7 @@ class Health:
             "disk_size_bytes": self.disk_size_bytes,
             "last_backup_at": self.last_backup_at,
             "checked_at": self.checked_at,
+            "connected_at": self.connected_at,
             "is_responding": self.is_responding,
             "is_ready": self.is_ready,
             "is_progressing": False,

@@ -321,3 +321,26 @@ def test_the_use_of_a_cap_has_a_line(used_minor, limit_minor, text):
 def test_a_node_that_is_down_keeps_its_place():
     nodes = [node("HDFC"), stopped("ICICI"), node("SBI")]
     assert leaders(nodes) == nodes
+
+
+def linked(*, is_connected, connected_at=0.0):
+    """Return a gateway that was checked at the time 100, and a bank that believes itself to be connected."""
+    banks = [] if is_connected is None else [{"name": "HDFC", "is_connected": is_connected}]
+    bank = node(counters={"gateway_is_connected": True}, connected_at=connected_at)
+    return [node("gateway", counters={"banks": banks}, checked_at=100.0), bank]
+
+
+@pytest.mark.parametrize("is_connected", [False, None])
+def test_a_bank_to_which_the_gateway_has_no_connection_is_down_although_it_serves(is_connected):
+    nodes = linked(is_connected=is_connected, connected_at=90.0)
+    assert exit_code(nodes) == 2
+    assert list_warnings(nodes) == [
+        "gateway: has no connection to HDFC at localhost:60051, so HDFC cannot be paid"
+    ]
+    assert summarize(nodes).startswith("2 of 2 serving | cannot pay HDFC")
+
+
+@pytest.mark.parametrize(("is_connected", "connected_at"), [(True, 90.0), (False, 100.5)])
+def test_a_link_is_not_broken_if_it_is_connected_or_newer_than_the_gateways_report(is_connected, connected_at):
+    nodes = linked(is_connected=is_connected, connected_at=connected_at)
+    assert (exit_code(nodes), list_warnings(nodes)) == (0, [])
