@@ -40,7 +40,7 @@ class Deadlines:
     startup_grace_s: float = 5.0
     """How long after the gateway's start presumed abort waits for banks that have made no handshake."""
     ack_s: float = 1.5
-    """A bank that acknowledges nothing for this long is unavailable, so that new payments with it fail fast."""
+    """A bank that acknowledges no request or ping for this long is unavailable, so that new payments fail fast."""
     peer_call_s: float = 2.0
     """For a query, an inquiry or a registration, and for the last responses on a stream that was replaced."""
     snapshot_s: float = 10.0

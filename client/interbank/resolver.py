@@ -73,6 +73,12 @@ def resolve(address: str) -> Target:
     return Target(f"dns:///{quote(addresses[0], safe=':[]')}", is_replicated=False)
 
 
+def list_servers(address: str) -> list[str]:
+    """Return a host:port for each of the servers among which a channel to ``address`` balances its calls."""
+    target = resolve(address)
+    return target.uri.removeprefix("ipv6:").split(",") if target.is_replicated else address.split(",")[:1]
+
+
 @lru_cache(maxsize=1024)
 def _split(address: str) -> list[str]:
     return [encode_address(each) for each in address.split(",")]

@@ -74,13 +74,8 @@ _CHANNEL_OPTIONS: list[tuple[str, Any]] = [
     # A web proxy from the environment would see who is called, and could drop every connection.
     ("grpc.enable_http_proxy", 0),
 ]
-_FAILOVER_OPTIONS: list[tuple[str, Any]] = [
-    ("grpc.lb_policy_name", "round_robin"),
-    # Only pings detect a frozen replica. A single server gets more time, because no other can take its calls.
-    ("grpc.keepalive_time_ms", 1_000),
-    ("grpc.keepalive_timeout_ms", 1_000),
-    ("grpc.http2.ping_timeout_ms", 1_000),
-]
+REPLICA_PING_TIMEOUT_S = 1.0
+"""Only pings detect a frozen replica. A single server gets more time, because no other can take its calls."""
 _HEALTH_CHECK_OPTION = ("grpc.service_config", '{"healthCheckConfig": {"serviceName": ""}}')
 
 PRIVATE_KEY_BLOCK = re.compile(
@@ -163,15 +158,29 @@ class Tls:
 # Channels
 
 
-def dial(address: str, tls: Tls, peer: Identity) -> "grpc.aio.Channel":
+def fast_ping_options(timeout_s: float) -> list[tuple[str, Any]]:
+    """Return the options that close a connection whose peer does not answer a ping within ``timeout_s``.
+
+    A ping follows 0.7 s of silence. Servers of every release accept one every 0.5 s.
+    """
+    timeout_ms = int(timeout_s * 1000)
+    return [
+        ("grpc.keepalive_time_ms", 700),
+        ("grpc.keepalive_timeout_ms", timeout_ms),
+        ("grpc.http2.ping_timeout_ms", timeout_ms),
+    ]
+
+
+def dial(address: str, tls: Tls, peer: Identity, *, ping_timeout_s: float | None = None) -> "grpc.aio.Channel":
     """Open a channel to ``peer`` at ``address`` (host:port). Any other certificate fails the handshake.
 
     A comma-separated list, or a name with several IP addresses, stands for replicas (`interbank.resolver`). Calls
     go to each in turn, except to one that is down or has been silent for 2 s, or to a gateway that is not ready.
+    With ``ping_timeout_s``, a single server is watched as closely as replicas are (`fast_ping_options`).
     """
     import grpc
 
-    uri, options = _channel_arguments(address, tls, peer)
+    uri, options = _channel_arguments(address, tls, peer, ping_timeout_s)
     return grpc.aio.secure_channel(uri, tls.channel_credentials(), options=options)
 
 
@@ -191,7 +200,9 @@ def direct_name(gateway_name: str) -> str:
     return f"direct.{gateway_name}"
 
 
-def _channel_arguments(address: str, tls: Tls, peer: Identity) -> tuple[str, list[tuple[str, Any]]]:
+def _channel_arguments(
+    address: str, tls: Tls, peer: Identity, ping_timeout_s: float | None = None
+) -> tuple[str, list[tuple[str, Any]]]:
     target = resolve(address)
     name = expected_server_name(peer, tls.revoked)
     if peer.kind is PeerKind.GATEWAY and tls.identity.kind is not PeerKind.CLIENT:
@@ -200,9 +211,11 @@ def _channel_arguments(address: str, tls: Tls, peer: Identity) -> tuple[str, lis
     # Despite its name, this is the time allowed for a handshake.
     options.append(("grpc.min_reconnect_backoff_ms", int(deadlines.connect_s * 1000)))
     if target.is_replicated:
-        options += _FAILOVER_OPTIONS
+        options += [("grpc.lb_policy_name", "round_robin"), *fast_ping_options(REPLICA_PING_TIMEOUT_S)]
         # Not for a bank, which must be reachable before it is ready.
         options += [_HEALTH_CHECK_OPTION] if peer.kind is PeerKind.GATEWAY else []
+    if ping_timeout_s is not None:
+        options += fast_ping_options(ping_timeout_s)
     return target.uri, list(dict(options).items())
 
 

@@ -6,6 +6,7 @@ use exponential backoff with jitter, so that many banks do not call at the same 
 """
 
 import asyncio
+import math
 import random
 import time
 from collections.abc import Callable
@@ -41,6 +42,8 @@ class GatewayClient:
     def __init__(self, gateway: str, server: NodeServer, engine: BankEngine, log: EventLog) -> None:
         self.error = "not registered yet"
         """Why the bank is not registered; empty if it is."""
+        self.registered_at_s = -math.inf
+        """When the latest successful registration was sent, on the monotonic clock."""
         self._gateway = gateway
         self._server = server
         self._engine = engine
@@ -112,12 +115,13 @@ class GatewayClient:
         await self._engine.confirm_lease()  # or the gateway would leave the new leader for this replica
         failpoint("bank.register.before-send")
         stub, request = await self._stub(), pb.RegisterBankRequest(name=name, address=address)
+        sent_at_s = time.monotonic()
         try:
             response = await stub.RegisterBank(request, timeout=deadlines.peer_call_s)
         except (grpc.aio.AioRpcError, ConnectionError) as error:
             raise self._record_failure(error) from error
         failpoint("bank.register.after-response")
-        self.error = ""
+        self.error, self.registered_at_s = "", sent_at_s
         self._log.info("registered", epoch=response.epoch)
 
     async def _stub(self) -> "registry_pb2_grpc.RegistryServiceAsyncStub":

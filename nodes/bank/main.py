@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from interbank.deadlines import scale_deadlines
+from interbank.deadlines import deadlines, scale_deadlines
 from interbank.names import BANK_NAME_RULE, PeerKind, is_bank_name
 from interbank.v1 import audit_pb2_grpc, bank_pb2_grpc, operator_pb2
 from nodes.audit.service import BankAuditService
@@ -35,15 +35,18 @@ from nodes.common.process import (
 from nodes.common.tasks import cancel_all
 from nodes.core.ledger import BALANCE_MAX, clearing_account, counterparty_bank
 from nodes.core.own_ledger import BACKLOG_AGE_MAX_US
+from nodes.core.records import GATEWAY
 from nodes.replica.node import Node, Term
 from nodes.rpc.server import NodeServer
 from nodes.security.certificate_store import CertificateStore
 from nodes.storage import enable_storage_failpoints
-from nodes.storage.interface import BankStore, Database
+from nodes.storage.interface import BankStore, Database, Follower
 from nodes.telemetry.audit_log import AuditLog
 from nodes.telemetry.logs import log_contradiction, open_event_log
 
 _SERVICES = bank_pb2_grpc.add_BankServiceServicer_to_server, audit_pb2_grpc.add_AuditServiceServicer_to_server
+_HANDSHAKE_INTERVAL_S = 3.0
+"""A gateway that reaches this bank but refuses it, as for a stale database, repeats its handshake more often."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -125,7 +128,11 @@ class Bank(Node[BankStore]):
         )
         log = open_event_log(options.log, options.name)
         self._audit = AuditLog(options.audit, options.retention_days)
-        server = NodeServer(options.listen, tls, log, store=certificates, denied=self._audit.deny)
+        # A replica must soon notice that the gateway's stream is dead, because another replica may get a new one.
+        ping_timeout_s = None if isinstance(options.database, Path) else deadlines.ack_s
+        server = NodeServer(
+            options.listen, tls, log, store=certificates, denied=self._audit.deny, ping_timeout_s=ping_timeout_s
+        )
         super().__init__(options.name, options, server, log, _SERVICES)
 
     async def serve(self, stop: asyncio.Event) -> None:
@@ -138,6 +145,9 @@ class Bank(Node[BankStore]):
 
     def _list_gateways(self) -> list[str]:
         return self._options.gateway.split(",")
+
+    async def _list_peers(self, _follower: Follower) -> dict[str, str]:
+        return {GATEWAY: self._options.gateway}
 
     async def _lead(self, term: Term, store: BankStore, stop: asyncio.Event) -> None:
         """Serve until ``stop`` is set, and then shut down."""
@@ -154,6 +164,7 @@ class Bank(Node[BankStore]):
         self._customers = await engine.query(lambda state: state.store.count_customers())
         log.info("started", in_doubt=engine.status.in_doubt)
         term.describe = partial(self._describe_ledger, engine, service, gateway)
+        term.survey_peers = partial(self._survey_gateway, service, gateway)
         servicers = service, BankAuditService(engine.query, engine.snapshots)
         async with self._serving(dict(zip(_SERVICES, servicers, strict=True))):
             failpoint("bank.start.listening")
@@ -173,6 +184,17 @@ class Bank(Node[BankStore]):
         engine.stop()
         await running
         failpoint("bank.stop.database-closed")
+
+    def _survey_gateway(self, service: BankService, gateway: GatewayClient) -> tuple[set[str], set[str]]:
+        """Implement `Term.survey_peers`."""
+        peers = {GATEWAY}
+        if service.is_connected():
+            self._partitions.record_gateway_connected()
+            return peers, peers
+        # A registration makes the gateway call, and a firewall may stop only the connections in that direction.
+        if gateway.registered_at_s > service.handshake_at_s + _HANDSHAKE_INTERVAL_S and not gateway.error:
+            return peers, set()
+        return peers, self._prober.poll({GATEWAY: self._options.gateway})
 
     async def _require_same_ledger(self, store: BankStore) -> None:
         """Net flows would pass for balances, and balances would be spent again in the other ledger."""

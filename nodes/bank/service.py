@@ -1,6 +1,8 @@
 """A bank's gRPC service: the gateway's Transact stream, and queries about the ledger."""
 
 import asyncio
+import math
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
@@ -50,6 +52,8 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
         self._audit = audit
         self.first_connected = asyncio.Event()
         """Set once the gateway has opened its first stream."""
+        self.handshake_at_s = -math.inf
+        """When the gateway last began a handshake, on the monotonic clock."""
         self._name = name
         self._engine = engine
         self._gateway = gateway
@@ -137,6 +141,7 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
 
     async def CompareHeads(self, request: pb.CompareHeadsRequest, context: Context) -> pb.CompareHeadsResponse:
         """Respond to the gateway's handshake, which detects a stale database on either side."""
+        self.handshake_at_s = time.monotonic()
 
         async def compare(state: BankState) -> pb.CompareHeadsResponse:
             entry = await state.store.chain_entry(min(request.number, EPOCH_MAX))

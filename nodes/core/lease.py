@@ -32,6 +32,12 @@ class Offer(Record, frozen=True):
 
     unfit_reason: str = ""
     """Why the leader cannot do its work, in one line."""
+    unreachable: tuple[str, ...] = ()
+    """The peers that the leader cannot reach. `nodes.core.partitions` explains this field and the next two."""
+    suspended: tuple[str, ...] = ()
+    """Those of them that have recently caused a failover."""
+    reached_count: int = 0
+    """The number of peers that the leader reaches."""
 
 
 class LeaseTimer:

@@ -239,6 +239,9 @@ class Gateway(Node[GatewayStore]):
     async def _open(self, database: Database) -> GatewayStore:
         return await database.open_gateway()
 
+    async def _list_peers(self, follower: Follower) -> dict[str, str]:
+        return await follower.banks()
+
     async def _follow(self, follower: Follower) -> None:
         await self._commit_log.follow(follower)
         await self._transaction_log.follow(follower)
@@ -261,7 +264,7 @@ class Gateway(Node[GatewayStore]):
             observe=self._tracer.observe if self._tracer else None,
             report=partial(log_contradiction, log),
         )
-        banks = BankRegistry(engine, self._server, log, self._issuer.public_keys, term)
+        banks = BankRegistry(engine, self._server, log, self._issuer.public_keys, term, prober=self._prober)
         registry = Registry(
             audit, self._options.await_apply, refuses_demo_passwords=self._options.refuse_demo_passwords
         )

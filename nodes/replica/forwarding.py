@@ -7,7 +7,7 @@ sessions and limits exist in one place. Payments share one stream, in batches. O
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import cache
 from typing import Any, NoReturn, cast
 
@@ -18,7 +18,7 @@ from google.protobuf.message_factory import GetMessageClass
 from google.rpc.status_pb2 import Status
 
 from interbank.connection import REQUEST_ID_KEY
-from interbank.tls import Tls, dial
+from interbank.tls import REPLICA_PING_TIMEOUT_S, Tls, dial
 from nodes.common.tasks import cancel_all
 from nodes.replica.router import Route, RouteLost, Router, idempotency_of
 from nodes.rpc.call_batcher import CallBatcher, StreamLost
@@ -33,12 +33,18 @@ _STREAMS_PER_CHANNEL = 64
 _TRANSPORT_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 
 
-async def forward_to(address: str, fencing_token: str, tls: Tls, router: Router) -> NoReturn:
-    """Give ``router`` a route to the leader at ``address`` whenever that can be reached, until cancelled."""
+async def forward_to(
+    address: str, fencing_token: str, tls: Tls, router: Router, set_broken: Callable[[bool], None]
+) -> NoReturn:
+    """Give ``router`` a route to the leader at ``address`` whenever that can be reached, until cancelled.
+
+    The link is reported as broken from the failure of a route, or from an attempt to connect that gets no
+    response, until the next route. A leader that stops ends the route in good order, and then refuses connections.
+    """
     while True:
-        with suppress(grpc.aio.AioRpcError):
-            async with dial(address, tls, tls.identity) as channel:
-                await _LeaderClient(channel, lambda: dial(address, tls, tls.identity), fencing_token).run(router)
+        async with dial(address, tls, tls.identity, ping_timeout_s=REPLICA_PING_TIMEOUT_S) as channel:
+            client = _LeaderClient(channel, lambda: dial(address, tls, tls.identity), fencing_token)
+            await client.run(router, set_broken)
         await asyncio.sleep(_REDIAL_INTERVAL_S)
 
 
@@ -54,11 +60,25 @@ class _LeaderClient:
         self._batcher = CallBatcher(channel)
         self._stream_counts = Counter[grpc.aio.Channel]()
 
-    async def run(self, router: Router) -> None:
+    async def run(self, router: Router, set_broken: Callable[[bool], None]) -> None:
         """Be the route until the stream ends."""
-        if await self._batcher.open():
-            with router.use(Route(self._forward)):
-                await self._batcher.run()
+
+        def report_silence() -> None:
+            if self._channel.get_state() is grpc.ChannelConnectivity.CONNECTING:
+                set_broken(True)
+
+        timer = asyncio.get_running_loop().call_later(REPLICA_PING_TIMEOUT_S, report_silence)
+        is_open = False
+        try:
+            if is_open := await self._batcher.open():
+                set_broken(False)
+                with router.use(Route(self._forward)):
+                    await self._batcher.run()
+        except grpc.aio.AioRpcError:
+            if is_open:
+                set_broken(True)
+        finally:
+            timer.cancel()
 
     async def _forward(self, call: Call) -> Message | None:
         metadata = [*_forwarded_metadata(call), (FENCING_TOKEN_KEY, self._fencing_token)]

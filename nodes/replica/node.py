@@ -6,9 +6,10 @@ lease is lost, without sending anything more.
 """
 
 import asyncio
+import math
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Set
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, Generic, TypeVar, cast
@@ -19,9 +20,11 @@ from nodes.common.errors import TransientError
 from nodes.common.file_watch import FileWatch
 from nodes.common.process import NodeOptions, spawn_or_die
 from nodes.common.tasks import cancel_all, first_to_end
-from nodes.core.lease import LeaseTimer, Offer
+from nodes.core.lease import Lease, LeaseTimer, Offer
+from nodes.core.partitions import PartitionRule
 from nodes.core.records import GATEWAY
 from nodes.replica.forwarding import forward_to
+from nodes.replica.probes import Prober
 from nodes.replica.router import ReadOwnFiles, Route, Router
 from nodes.replica.service import ReplicaService
 from nodes.rpc.certificate_service import CertificateService
@@ -55,6 +58,8 @@ class Term:
         self.watch = FileWatch(lambda error: log.warning("file_invalid", error=error))
         self.describe: Callable[[pb.GetStatusResponse], None] | None = None
         """Fills in the leader's part of the status."""
+        self.survey_peers: Callable[[], tuple[Set[str], Set[str]]] = lambda: (set(), set())
+        """Returns the names of the leader's peers, and of those among them that it reaches."""
         self.tasks: list[asyncio.Task[None]] = []
 
     def spawn(self, coroutine: Coroutine[None, None, None]) -> "asyncio.Task[None]":
@@ -84,6 +89,8 @@ class Node(ABC, Generic[NodeStore]):
         self._own_files: dict[str, ReadOwnFiles] = {}
         """See `Router`."""
         self._replica = pb.ReplicaStatus()
+        self._prober = Prober(server)
+        self._partitions = PartitionRule()
         self._database_error = ""
         self._refusal, self._refusal_until_s = "", 0.0
         self._has_connected = False
@@ -111,6 +118,10 @@ class Node(ABC, Generic[NodeStore]):
 
         It is cancelled if the lease is lost.
         """
+
+    @abstractmethod
+    async def _list_peers(self, follower: Follower, /) -> Mapping[str, str]:
+        """Return the peers that a leader must reach, as `Prober.poll` takes them."""
 
     async def _follow(self, follower: Follower) -> None:
         """Do a follower's periodic work."""
@@ -148,6 +159,8 @@ class Node(ABC, Generic[NodeStore]):
             status.warnings.extend(filter(None, [self._database_error]))
         else:
             waiting = "taking over" if self._term else "waiting for a leader"
+            if self._router is not None and self._router.is_cut_off:
+                waiting = f"cannot reach its leader at {self._replica.leader_address}"
             status.not_ready_reason = self._database_error or refusal or waiting
 
     # -- life cycle -------------------------------------------------------------
@@ -162,6 +175,7 @@ class Node(ABC, Generic[NodeStore]):
             stack.push_async_callback(cancel_all, spawn_or_die(self._server.track_validity()))
             exchange = self._certificates.exchange_revocations(self._list_gateways)
             stack.push_async_callback(cancel_all, spawn_or_die(exchange))
+            stack.push_async_callback(self._prober.close)
             if database.is_shared:
                 await self._replicate(database, stop)
             else:
@@ -172,6 +186,7 @@ class Node(ABC, Generic[NodeStore]):
     async def _serving(self, servicers: Mapping[AddToServer, object]) -> AsyncIterator[None]:
         """Pass calls to the leader's ``servicers`` until the block ends."""
         self._servicers.update(servicers)
+        self._server.set_leading(True)
         if self._router is None:
             await self._server.start()
         try:
@@ -179,6 +194,7 @@ class Node(ABC, Generic[NodeStore]):
                 yield
         finally:
             self._servicers.clear()
+            self._server.set_leading(False)
             self._forwarded.payments = None
 
     async def _stop_server(self) -> None:
@@ -198,7 +214,7 @@ class Node(ABC, Generic[NodeStore]):
         store.guard(term.watch)
         try:
             if self._router is not None:
-                term.spawn(self._offer_lease(store))
+                term.spawn(self._offer_lease(term, store))
             await first_to_end(self._lead(term, store, stop), store.keep_lease())
         finally:
             self._term = None
@@ -232,17 +248,33 @@ class Node(ABC, Generic[NodeStore]):
         finally:
             await self._link.close()
 
-    async def _offer_lease(self, store: NodeStore) -> None:
+    async def _offer_lease(self, term: Term, store: NodeStore) -> None:
         """Offer the lease to the followers whenever one of them might do better, until cancelled."""
-        previous = Offer()
+        was_fit = True
         while True:
             await asyncio.sleep(_OFFER_INTERVAL_S)
-            offer = Offer(self._unfit_reason()[:_REASON_LENGTH_MAX])
+            reason = self._unfit_reason()[:_REASON_LENGTH_MAX]
+            if reason and was_fit:
+                self._log.warning("lease_offered", details=reason)
+            was_fit = not reason
+            offer = Offer(reason) if reason else self._partitions.make_offer(*term.survey_peers(), _now_ms())
             if offer != Offer():
-                if previous == Offer():
-                    self._log.warning("lease_offered", details=offer.unfit_reason)
                 await store.offer_lease(offer)
-            previous = offer
+
+    async def _consider_offer(self, follower: Follower, lease: Lease, offer: Offer) -> Store | None:
+        """Take the lease and return its store, if this replica would do better than the leader."""
+        if offer.unfit_reason:
+            return await follower.take_lease(lease, self._address, is_offered=True)
+        peers = await self._list_peers(follower)
+        # A bank may be down for days, during which the others need no probes.
+        missing = {name: address for name, address in peers.items() if name in offer.unreachable}
+        reached = self._prober.poll(missing) and self._prober.poll(peers)
+        if not self._partitions.should_accept(offer, reached, _now_ms()):
+            return None
+        if store := await follower.take_lease(lease, self._address, is_offered=True):
+            self._partitions.record_takeover(offer, reached, _now_ms())
+            self._log.warning("leader_cut_off", leader=lease.address, peers=sorted(reached & missing.keys()))
+        return store
 
     async def _wait_for_lease(self, database: Database) -> NodeStore:
         """Follow, and reconnect whenever the database fails, until this replica holds the lease."""
@@ -274,16 +306,17 @@ class Node(ABC, Generic[NodeStore]):
                 self._database_error = f"{self._location}: another session keeps the lease locked; see pg_locks"
             previous = lease
             offer, is_fit = await follower.read_offer(lease), not self._unfit_reason()
-            is_offered = is_fit and offer is not None
-            has_tried = timer.may_take(lease, time.monotonic_ns() // 1_000_000, is_fit=is_fit)
-            if has_tried or is_offered:
-                store = await follower.take_lease(lease, self._address, is_offered=is_offered)
-                if store is not None:
-                    self._database_error = ""
-                    return cast(NodeStore, store)
+            store = None
+            if has_tried := timer.may_take(lease, _now_ms(), is_fit=is_fit):
+                store = await follower.take_lease(lease, self._address)
+            elif is_fit and offer is not None:
+                store = await self._consider_offer(follower, lease, offer)
+            if store is not None:
+                self._database_error = ""
+                return cast(NodeStore, store)
             leader = lease.address if lease.holder and lease.address != self._address else ""
             self._replica.leader_address = leader
-            await self._link.connect(leader, lease.holder)
+            await self._link.connect(leader, lease)
             self._server.set_ready(self._router.expects_leader)
             await self._follow(follower)
             await asyncio.sleep(_POLL_INTERVAL_S)
@@ -297,24 +330,44 @@ class _LeaderLink:
         self._router = router
         self._target: tuple[object, ...] = ()
         self._task: asyncio.Task[None] | None = None
+        self._broken_at_s = math.inf
+        self._lease_when_broken: Lease | None = None
 
     @property
     def is_connected(self) -> bool:
         return self._router.route is not None
 
-    async def connect(self, address: str, holder: str) -> None:
-        """Connect to ``address``, if there is one. Start anew if the holder or our certificate has changed."""
-        target = address, holder, self._server.tls
+    async def connect(self, address: str, lease: Lease) -> None:
+        """Connect to ``address``, if there is one. Start anew if the holder or our certificate has changed.
+
+        Call it with each ``lease`` that is read. A holder that renews its lease behind a broken link is alive, so
+        no failover will end the wait of the calls that are held.
+        """
+        target = address, lease.holder, self._server.tls
         if target != self._target:
             await self.close()
             self._target = target
             if address:
-                self._task = spawn_or_die(forward_to(address, holder, self._server.tls, self._router))
+                self._task = spawn_or_die(
+                    forward_to(address, lease.holder, self._server.tls, self._router, self._set_broken)
+                )
+        # The last statement of a leader that was killed may commit just after its connection has ended.
+        if time.monotonic() - self._broken_at_s > _POLL_INTERVAL_S:
+            self._lease_when_broken = self._lease_when_broken or lease
+            self._router.set_cut_off(lease != self._lease_when_broken)
 
     async def close(self) -> None:
         if self._task is not None:
             await cancel_all(self._task)
         self._target, self._task = (), None
+        self._set_broken(False)
+
+    def _set_broken(self, is_broken: bool) -> None:
+        if is_broken:
+            self._broken_at_s = min(self._broken_at_s, time.monotonic())
+        else:
+            self._broken_at_s, self._lease_when_broken = math.inf, None
+            self._router.set_cut_off(False)
 
 
 class _LeaderServicer:
@@ -329,6 +382,10 @@ class _LeaderServicer:
             return getattr(self._servicers[self._service], method)(request, context)
 
         return call
+
+
+def _now_ms() -> int:
+    return time.monotonic_ns() // 1_000_000
 
 
 async def _unless_stopped(waiting: Awaitable[NodeStore], stop: asyncio.Event) -> NodeStore | None:

@@ -1,7 +1,10 @@
 """Routes each call of a replica: to its own services while it leads, and otherwise to the leader.
 
-While there is no leader, calls wait for one. A call whose route ends has an unknown outcome. It is repeated on the
-next route if its method declares an ``idempotency_level``, and otherwise fails.
+While there is no leader, calls wait for one. If there is a leader that this replica cannot reach, they fail at
+once, so that their callers turn to another replica.
+
+A call whose route ends has an unknown outcome. It is repeated on the next route if its method declares an
+``idempotency_level``, and otherwise fails.
 """
 
 import asyncio
@@ -22,6 +25,8 @@ from nodes.rpc.server import NodeServer
 
 _LOCAL_SERVICES = ("/grpc.", "/interbank.v1.NodeService/", "/interbank.v1.CertificateService/")
 _REPEAT_INTERVAL_S = 0.05
+_CUT_OFF_RETRY_S = 0.05
+"""Short, because the retry goes to another replica."""
 _UNKNOWN_OUTCOME = "the leader changed during the call; retry, with the same id if it is a payment"
 
 ReadOwnFiles = Callable[[Any], Awaitable[Message]]
@@ -72,24 +77,36 @@ class Router(Interceptor):
         self.route: Route | None = None
         self._hold_s = hold_s
         self._server = server
-        self._has_route = asyncio.Event()
+        self.is_cut_off = False
+        """Whether a leader is alive, but this replica cannot reach it."""
+        self._changed = asyncio.Event()
         self._lost_at_s = -math.inf
 
     @property
     def expects_leader(self) -> bool:
         """Whether there is a route, or was one so recently that a call should wait for the next."""
-        return self.route is not None or time.monotonic() - self._lost_at_s < self._hold_s
+        is_recent = time.monotonic() - self._lost_at_s < self._hold_s
+        return self.route is not None or (is_recent and not self.is_cut_off)
+
+    def set_cut_off(self, is_cut_off: bool) -> None:
+        """Set `is_cut_off`. While it is set and there is no route, no call waits."""
+        if is_cut_off != self.is_cut_off:
+            self.is_cut_off = is_cut_off
+            self._notify()
+
+    def _notify(self) -> None:
+        self._changed.set()
+        self._changed.clear()
 
     @contextmanager
     def use(self, route: Route) -> Iterator[None]:
         """Send calls along ``route`` until the block ends, and then interrupt them."""
         self.route = route
-        self._has_route.set()
+        self._notify()
         try:
             yield
         finally:
             self.route, self._lost_at_s = None, time.monotonic()
-            self._has_route.clear()
             route.interrupt()
 
     async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
@@ -120,7 +137,9 @@ class Router(Interceptor):
         try:
             async with asyncio.timeout(deadline_s - time.monotonic()):
                 while self.route is None:
-                    await self._has_route.wait()
+                    if self.is_cut_off:
+                        raise Unavailable("this replica cannot reach its leader", retry_after_s=_CUT_OFF_RETRY_S)
+                    await self._changed.wait()
         except TimeoutError:
             raise Unavailable("no replica leads at present; retry later", retry_after_s=RETRY_AFTER_S) from None
         return self.route

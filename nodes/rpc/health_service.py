@@ -14,6 +14,8 @@ from nodes.rpc.errors import NotFound, Unimplemented
 
 WATCH_METHOD = "/grpc.health.v1.Health/Watch"
 """A channel to replicas keeps this call open at each, and makes no other call where it fails."""
+LEADER = "leader"
+"""The name under which Check reports whether this process serves as the leader of its node."""
 _SERVING = pb.HealthCheckResponse(status=pb.HealthCheckResponse.SERVING)
 _NOT_SERVING = pb.HealthCheckResponse(status=pb.HealthCheckResponse.NOT_SERVING)
 _UNKNOWN = pb.HealthCheckResponse(status=pb.HealthCheckResponse.SERVICE_UNKNOWN)
@@ -23,6 +25,7 @@ class HealthService(health_pb2_grpc.HealthServicer):
     """The health of one node, under the empty service name. It starts as NOT_SERVING."""
 
     def __init__(self) -> None:
+        self.is_leading = False
         self._status = _NOT_SERVING
         self._is_shut_down = False
         self._changed = asyncio.Event()
@@ -43,8 +46,10 @@ class HealthService(health_pb2_grpc.HealthServicer):
 
     async def Check(self, request: pb.HealthCheckRequest, context: Context) -> pb.HealthCheckResponse:
         """Return whether the node serves."""
+        if request.service == LEADER:
+            return self._status if self.is_leading else _NOT_SERVING
         if request.service:
-            raise NotFound("the only service here has an empty name")
+            raise NotFound(f"the services here are the one with an empty name, and {LEADER!r}")
         return self._status
 
     async def List(self, request: object, context: Context) -> None:

@@ -18,7 +18,7 @@ from grpc_health.v1 import health_pb2_grpc
 from grpc_reflection.v1alpha.reflection_pb2_grpc import add_ServerReflectionServicer_to_server
 
 from interbank.names import Identity
-from interbank.tls import Tls
+from interbank.tls import Tls, fast_ping_options
 from nodes.common.errors import ConfigError, TransientError
 from nodes.common.failpoints import failpoint
 from nodes.common.file_watch import POLL_INTERVAL_S, FileWatch
@@ -59,7 +59,8 @@ class NodeServer:
     precedes it for an API key. ``denied`` is called for each call that fails authentication or access control, and
     ``on_console_call`` as `AccessControlInterceptor` describes.
     A request larger than ``max_message_bytes`` fails with
-    RESOURCE_EXHAUSTED. ``tls`` is reloaded from ``store``, by default from its own files.
+    RESOURCE_EXHAUSTED. ``tls`` is reloaded from ``store``, by default from its own files. With
+    ``ping_timeout_s``, the connection of a silent caller is closed as `fast_ping_options` describes.
     """
 
     def __init__(  # noqa: PLR0913 - keyword options
@@ -75,6 +76,7 @@ class NodeServer:
         on_console_call: Callable[[Call, AccessRule], None] = lambda _call, _rule: None,
         limits: Limits | None = None,
         max_message_bytes: int = _MESSAGE_BYTES_MAX,
+        ping_timeout_s: float | None = None,
     ) -> None:
         self.port = 0
         self.tls = tls
@@ -94,7 +96,8 @@ class NodeServer:
         self._on_console_call = on_console_call
         self._logging = LoggingInterceptor(log, _MONITORING_METHODS)
         self.limits = LimitsInterceptor(limits or Limits())
-        self._max_message_bytes = max_message_bytes
+        self._options = dict(server_options(max_message_bytes))
+        self._options.update(fast_ping_options(ping_timeout_s) if ping_timeout_s else ())
         self._services = ServiceRegistry()
         self._authentication: AuthenticationInterceptor | None = None
         self._access_control: AccessControlInterceptor | None = None
@@ -130,7 +133,7 @@ class NodeServer:
         server = grpc.aio.server(
             handlers=self._services.handlers,
             interceptors=interceptors,
-            options=server_options(self._max_message_bytes),
+            options=list(self._options.items()),
         )
         try:
             self.port = server.add_secure_port(self._listen, self._certificate.credentials())
@@ -184,6 +187,10 @@ class NodeServer:
         """Answer health checks with SERVING or NOT_SERVING. The former also needs a valid certificate."""
         self._is_ready = is_ready
         self._health.set_ready(is_ready and not diagnose_certificate(self.tls))
+
+    def set_leading(self, is_leading: bool) -> None:
+        """Set the answer to health checks of the service `LEADER`."""
+        self._health.is_leading = is_leading
 
     async def track_validity(self) -> None:
         """Update the answer to health checks as the certificate expires or is replaced, until cancelled."""

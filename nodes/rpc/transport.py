@@ -48,7 +48,7 @@ def server_options(max_message_bytes: int) -> list[tuple[str, Any]]:
         ("grpc.max_connection_idle_ms", 5 * 60_000),
         # Calls in flight continue. Later calls use a new connection, with a new handshake.
         ("grpc.max_connection_age_ms", 30 * 60_000),
-        ("grpc.http2.min_ping_interval_without_data_ms", 500),  # clients of replicas ping every second
+        ("grpc.http2.min_ping_interval_without_data_ms", 500),  # see `interbank.tls.fast_ping_options`
         *PING_OPTIONS,
     ]
 

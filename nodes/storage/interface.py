@@ -476,6 +476,10 @@ class Follower(ABC):
         """Like `GatewayStore.decisions_of`."""
 
     @abstractmethod
+    async def banks(self) -> dict[str, str]:
+        """Like `GatewayStore.banks`."""
+
+    @abstractmethod
     async def close(self) -> None:
         """Close the connection. ``async with follower`` calls it."""
 

@@ -8,9 +8,11 @@ import asyncio
 import contextvars
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 
 import grpc
 
+from interbank.deadlines import deadlines
 from interbank.names import Identity, PeerKind
 from interbank.tls import Tls, dial, expected_server_name
 from nodes.common.tasks import cancel_all
@@ -18,6 +20,7 @@ from nodes.core.registry import Bank
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.engine import PaymentEngine
 from nodes.replica.node import Term
+from nodes.replica.probes import Prober
 from nodes.rpc.channels import guard_channel
 from nodes.rpc.server import NodeServer
 from nodes.storage.interface import GatewayStore
@@ -38,6 +41,8 @@ class BankRegistry:
         log: EventLog,
         token_keys: Callable[[], Sequence[str]],
         term: Term,
+        *,
+        prober: Prober,
     ) -> None:
         self._engine = engine
         self._server = server
@@ -45,6 +50,7 @@ class BankRegistry:
         self._token_keys = token_keys
         self._term = term
         self._tasks: dict[str, asyncio.Task[None]] = {}
+        term.survey_peers = partial(self._survey, prober)
 
     async def admit(self, store: GatewayStore, banks: Mapping[str, Bank]) -> None:
         """Admit exactly these banks, and dial those that registered in earlier runs. Call it in a query.
@@ -86,6 +92,15 @@ class BankRegistry:
             is_revoked = expected_server_name(bank, new.revoked) != expected_server_name(bank, old.revoked)
             connection.renew(within_s=_REVOCATION_GRACE_S if is_revoked else None)
 
+    def _survey(self, prober: Prober) -> tuple[set[str], set[str]]:
+        """Return the names of the dialed banks, and of those that this replica reaches.
+
+        A bank that responds to a probe counts even without a stream, because no other replica would do better.
+        """
+        connections = self._engine.banks.connections
+        missing = {name: bank.address for name, bank in connections.items() if not bank.is_connected}
+        return set(connections), (connections.keys() - missing.keys()) | prober.poll(missing)
+
     async def wait_for_first_attempts(self, timeout_s: float) -> None:
         """Wait until each known bank is connected or has proved unreachable."""
         with suppress(TimeoutError):
@@ -105,4 +120,4 @@ class BankRegistry:
     def _open_channel(self, name: str, address: str) -> grpc.aio.Channel:
         tls = self._server.tls
         bank = Identity(tls.identity.cluster, PeerKind.BANK, name)
-        return guard_channel(dial(address, tls, bank), bank)
+        return guard_channel(dial(address, tls, bank, ping_timeout_s=deadlines.ack_s), bank)

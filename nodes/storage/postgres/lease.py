@@ -125,6 +125,9 @@ class PostgresFollower(Follower):
         found = await DECISION.select_in(self._connection, "payment_id", [payment_id])
         return [decision for decision in found if decision.sequence <= told]
 
+    async def banks(self) -> dict[str, str]:
+        return dict(await self._connection.execute("SELECT name, address FROM bank ORDER BY name"))
+
     async def close(self) -> None:
         await self._connection.close()
 

@@ -27,3 +27,11 @@ async def test_a_shutdown_during_a_write_is_sent_to_the_watcher():
     async with asyncio.timeout(10):
         await health.Watch(pb.HealthCheckRequest(), watcher)
     assert watcher.statuses == [pb.HealthCheckResponse.SERVING, pb.HealthCheckResponse.NOT_SERVING]
+
+
+async def test_only_a_ready_leader_serves_under_the_name_leader():
+    health, statuses = HealthService(), []
+    for is_ready, health.is_leading in ((True, False), (False, True), (True, True)):
+        health.set_ready(is_ready)
+        statuses.append((await health.Check(pb.HealthCheckRequest(service="leader"), None)).status)
+    assert [status == pb.HealthCheckResponse.SERVING for status in statuses] == [False, False, True]
