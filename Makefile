@@ -125,8 +125,8 @@ bench-forwarding: setup ## the leader's CPU time for a payment through a followe
 	touch $@
 
 .PHONY: bench-replicas failover
-failover: setup .venv-failover/.stamp ## 100 faults on three hosts with Patroni; needs root; FAULTS=n, SEED=n, OPTIONS=--help
-	$(PY) -m tests.failover --faults $(or $(FAULTS),100) --seed $(or $(SEED),1) $(OPTIONS)
+failover: setup .venv-failover/.stamp ## 125 faults on three hosts with Patroni; needs root; FAULTS=n, SEED=n, OPTIONS=--help
+	$(PY) -m tests.failover --faults $(or $(FAULTS),125) --seed $(or $(SEED),1) $(OPTIONS)
 
 .PHONY: test-containers
 test-containers: setup ## build the image with buildah, and run the Compose export from it; needs root

@@ -18,10 +18,10 @@ def probe_nodes(config: ClusterConfig) -> Nodes:
 
     Raises if the operator's certificate is missing or unusable.
     """
-    tls = load_operator_tls(config.folder)
+    tls, members = load_operator_tls(config.folder), config.members + config.web_members
 
     async def probe_all() -> Nodes:
-        return await asyncio.gather(*(_probe(config, each, tls) for each in config.members + config.web_members))
+        return await asyncio.gather(*(probe_member(config, member, tls) for member in members))
 
     return asyncio.run(probe_all())
 
@@ -33,8 +33,8 @@ def web_url(config: ClusterConfig, member: Member) -> str:
     return f"https://{member.address}" if is_container else config.web[member.node].url_at(member.address)
 
 
-async def _probe(config: ClusterConfig, member: Member, tls: Tls) -> Node:
-    assert config.deployment is not None
+async def probe_member(config: ClusterConfig, member: Member, tls: Tls) -> Node:
+    """Return the status of one process, with the operator's certificate ``tls``."""
     role = "bank" if member.node in config.banks else member.node
     spec = NodeSpec(member.name, role, member.address, [], replica_of=member.node if member.is_replica else "")
     target = {"role": role, "node": member.node, "address": member.address, "instance": ""}

@@ -94,7 +94,7 @@ def _format_gaps(events: Sequence[Event], attempts: Sequence[Attempt]) -> str:
 
 
 @click.command(context_settings={"show_default": True})
-@click.option("--faults", type=click.IntRange(1), default=100, help="The number of faults.")
+@click.option("--faults", type=click.IntRange(1), default=125, help="The number of faults.")
 @click.option("--seed", type=int, default=1, help="Selects their order and targets, and the payments.")
 @click.option("--only", type=click.Choice(list(KINDS)), multiple=True, help="Only this kind; may be repeated.")
 @click.option("--asynchronous", is_flag=True, help="Replicate asynchronously, to see the run fail.")

@@ -1,10 +1,12 @@
 """The replicas of the gateway and the banks on their hosts, and the faults."""
 
+import asyncio
 import signal
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import product
 from random import Random
 from typing import NamedTuple
 
@@ -13,12 +15,15 @@ from interbank.v1.operator_pb2 import GetStatusResponse
 from orchestrator.chaos.harness.cluster import poll
 from orchestrator.chaos.harness.workload import History
 from orchestrator.config.cluster_yaml import ClusterConfig, Member, role_name
-from orchestrator.ops.admin_client import connect_member
+from orchestrator.ops.admin_client import connect_member, load_operator_tls
 from orchestrator.ops.apply import apply_declarations
+from orchestrator.ops.deployment import probe_member
+from orchestrator.ops.status import BANK_DOWN, exit_code, list_warnings
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY, split_address
 from orchestrator.supervisor.planner import node_command
 from tests.failover.hosts import Host
+from tests.failover.judge import measure_stall
 from tests.failover.patroni import PORT, Patroni, wait_for
 
 BANKS = ("HDFC", "ICICI")
@@ -28,6 +33,13 @@ _COMMIT_TIMEOUT_S = 120.0
 _SETTLE_TIMEOUT_S = 20.0
 _HANG_S = 3.0
 """Longer than a lease, but shorter than wal_sender_timeout, after which Patroni would promote no standby."""
+_RESUME_S = 10.0
+"""How soon after a partial partition every bank must be paid again."""
+_STALL_S = 3.0
+"""The longest wait of a client whose follower is cut off. The guide promises about 2 s."""
+_WATCH_S = 12.0
+"""For how long a cut lasts that must cause no failover. It is longer than any failover takes."""
+_DIRECTIONS = ("both ways", "outgoing", "incoming")
 _CANCEL = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 
 
@@ -63,6 +75,7 @@ class Deployment:
     ) -> None:
         self._config, self._hosts, self._patroni = config, hosts, patroni
         self._history, self._random = history, random
+        self._hostile_banks: set[str] = set()
         for member in config.members:
             self._host_of(member).add(member.name, node_command(config, config.folder, member))
 
@@ -131,6 +144,101 @@ class Deployment:
         successor = self._wait_for_leader([member for member in members if member is not leader])
         return f"{leader.name}, then {successor.name}", at_s, None
 
+    def cut_gateway_from_banks(self) -> tuple[str, float, None]:
+        """Cut the gateway's leader from every replica of every bank."""
+        leader = self._leader_of(GATEWAY)
+        return self._cut_until_resumed(leader, self._bank_members, GATEWAY)
+
+    def cut_bank_from_gateway(self) -> tuple[str, float, None]:
+        """Cut a bank's leader from the gateway's leader."""
+        bank = self._random.choice(BANKS)
+        return self._cut_until_resumed(self._leader_of(bank), [self._leader_of(GATEWAY)], bank)
+
+    def cut_follower(self) -> tuple[str, float, None]:
+        """Cut a follower of the gateway from its leader. Clients still reach both."""
+        leader = self._leader_of(GATEWAY)
+        follower = self._random.choice([member for member in self._config.members_of(GATEWAY) if member != leader])
+        direction = self._cut([follower], [leader])
+        at_s = self._history.now_s()
+        time.sleep(2 * _STALL_S)
+        stall_s = measure_stall(list(self._history.attempts), at_s, self._history.now_s())
+        if stall_s > _STALL_S:
+            raise CommandError(f"a client received no outcome for {stall_s:.1f} s")
+        return f"{follower.name}, {direction}; the longest stall was {stall_s:.1f} s", at_s, None
+
+    def cut_all_banks(self) -> tuple[str, float, None]:
+        """Cut every gateway from every bank for a while. No lease may move, and `status` must name each link."""
+        terms = self._count_terms(self._config.members)
+        direction = self._cut(self._config.members_of(GATEWAY), self._bank_members)
+        time.sleep(_WATCH_S)
+        tls = load_operator_tls(self._config.folder)
+        nodes = [asyncio.run(probe_member(self._config, member, tls)) for member in self._config.members]
+        warnings = "; ".join(list_warnings(nodes))
+        if not exit_code(nodes) & BANK_DOWN or not all(f"{bank} cannot be paid" in warnings for bank in BANKS):
+            raise CommandError(f"status does not report the broken links: {warnings or 'it has no warning'}")
+        self.heal()
+        at_s = self._history.now_s()
+        time.sleep(_WATCH_S / 2)  # The replicas notice the repair at different moments.
+        if moved := self._count_terms(self._config.members) - terms:
+            raise CommandError(f"{moved} leases moved, although no replica could do better")
+        return direction, at_s, None
+
+    def shun_leaders(self) -> tuple[str, float, None]:
+        """Let one bank drop the packets of the gateway's leader, and then those of its successor instead."""
+        bank, gateways = self._random.choice(BANKS), self._config.members_of(GATEWAY)
+        members, terms = self._config.members_of(bank), self._count_terms(gateways)
+        for _ in range(2):
+            self._cut([self._leader_of(GATEWAY)], members)
+            at_s = self._history.now_s()
+            if bank in self._hostile_banks:
+                time.sleep(_WATCH_S)
+            else:  # The first time, this cannot be told from a fault of the network.
+                self._history.wait_for_commits(BANKS, at_s, _RESUME_S)
+                self._hostile_banks.add(bank)
+            self.heal()
+            self._history.wait_for_commits(BANKS, at_s := self._history.now_s(), _RESUME_S)
+        if (moved := self._count_terms(gateways) - terms) > 1:
+            raise CommandError(f"{bank} has caused {moved} failovers of the gateway")
+        return f"{bank}; {moved} failover", at_s, None
+
+    def _cut_until_resumed(self, leader: Member, peers: Sequence[Member], node: str) -> tuple[str, float, None]:
+        """Cut the ``leader`` of ``node`` from ``peers``. Payments must resume with one failover, of that node."""
+        terms = self._count_terms(self._config.members)
+        direction = self._cut([leader], peers)
+        at_s = self._history.now_s()
+        self._history.wait_for_commits(BANKS, at_s, _RESUME_S)
+        successor, moved = self._leader_of(node), self._count_terms(self._config.members) - terms
+        if successor == leader or moved != 1:
+            raise CommandError(f"{moved} leases moved and {successor.name} leads, after a cut of {leader.name}")
+        return f"{leader.name}, {direction}, then {successor.name}", at_s, None
+
+    def _cut(self, members: Sequence[Member], peers: Sequence[Member]) -> str:
+        """Drop the packets from ``members`` to ``peers``, those on the way back, or both. Return which."""
+        direction = self._random.choice(_DIRECTIONS)
+        links = [
+            *(product(members, peers) if direction != "incoming" else ()),
+            *(product(peers, members) if direction != "outgoing" else ()),
+        ]
+        matches: dict[Host, list[str]] = {}
+        for sender, receiver in links:
+            for caller, callee, way in ((sender, receiver, "original"), (receiver, sender, "reply")):
+                host = self._host_of(caller)
+                match = f"{host.calls_of(caller.name, callee.address)} ct direction {way}"
+                matches.setdefault(host, []).append(match)
+        for host, own in matches.items():
+            host.drop(*own)
+        return direction
+
+    def _leader_of(self, node: str) -> Member:
+        return self._wait_for_leader(self._config.members_of(node))
+
+    def _count_terms(self, members: Sequence[Member]) -> int:
+        return sum(self._status(member).replica.leases_taken for member in members)
+
+    @property
+    def _bank_members(self) -> list[Member]:
+        return [member for bank in BANKS for member in self._config.members_of(bank)]
+
     def kill_primary(self) -> tuple[str, float, float]:
         """Kill the primary server, but not its Patroni."""
         self._patroni.kill_server(self._primary)
@@ -173,7 +281,7 @@ class Deployment:
 
 
 class Kind(NamedTuple):
-    """A kind of fault, and how many of 100 faults are of it. Those that take long to heal are rarer."""
+    """A kind of fault, and how many of 125 faults are of it. Those that take long to heal are rarer."""
 
     share: int
     inject: Callable[[Deployment], tuple[str, float, float | None]]
@@ -197,6 +305,11 @@ KINDS = {
         for role, nodes in ((GATEWAY, [GATEWAY]), ("bank", BANKS))
         for name, (share, fail) in _LEADER_FAULTS.items()
     },
+    "gateway-cut-from-banks": Kind(5, Deployment.cut_gateway_from_banks),
+    "bank-cut-from-gateway": Kind(5, Deployment.cut_bank_from_gateway),
+    "follower-cut-from-leader": Kind(5, Deployment.cut_follower),
+    "all-banks-cut": Kind(5, Deployment.cut_all_banks),
+    "bank-shuns-leaders": Kind(5, Deployment.shun_leaders),
     "primary-killed": Kind(6, Deployment.kill_primary),
     "switchover": Kind(6, Deployment.switch_over),
     "commits-hang": Kind(5, partial(Deployment.lose_commits, cancel=False)),

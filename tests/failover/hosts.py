@@ -34,9 +34,13 @@ class Host:
     def add(self, service: str, command: Sequence[str]) -> None:
         """Start a service, and again at each `heal` after it was killed."""
         self._commands[service] = command
-        # A group of its own marks its connections, so that a rule can cut off one process.
+        # A group of its own marks its connections, so that a rule can cut off one process. The lower half of
+        # the mark is the group that has last sent a packet, and the upper half is the group that has connected.
         group = self._group(service)
-        self.filter(f"insert rule ip filter output meta skgid {group} ct mark set {group}")
+        marks = {"original": f"{group << 16 | group}", "reply": f"ct mark & 0xffff0000 | {group}"}
+        for direction, mark in marks.items():
+            rule = f"meta skgid {group} ct direction {direction} ct mark set {mark}"
+            self.filter(f"insert rule ip filter output {rule}")
         self._start(service)
 
     def kill(self, service: str) -> None:
@@ -51,7 +55,13 @@ class Host:
 
     def packets_of(self, service: str) -> str:
         """Return the expression that matches the connections of a service."""
-        return f"ct mark {self._group(service)}"
+        return f"ct mark & 0xffff == {self._group(service)}"
+
+    def calls_of(self, service: str, address: str) -> str:
+        """Return the expression that matches the connections that a service has opened to ``address``."""
+        ip, _, port = address.partition(":")
+        callee = f"meta l4proto tcp ct original ip daddr {ip} ct original proto-dst {port}"
+        return f"ct mark & 0xffff0000 == {self._group(service) << 16} {callee}"
 
     def lose(self) -> None:
         """Become a black hole, and kill every process. No peer sees a connection close."""

@@ -2,12 +2,13 @@
 
 import statistics
 from collections.abc import Sequence
+from itertools import pairwise
 from math import inf
 from pathlib import Path
 
 from orchestrator.chaos.harness import checker
 from orchestrator.chaos.harness.checker import Verdict
-from orchestrator.chaos.harness.workload import COMMITTED, Attempt, History
+from orchestrator.chaos.harness.workload import COMMITTED, UNKNOWN, Attempt, History
 from orchestrator.chaos.run import HOT_USER
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.proxy.addresses import GATEWAY
@@ -48,6 +49,15 @@ def measure_gaps(attempts: Sequence[Attempt], faults_s: Sequence[float]) -> list
         if each.outcome == COMMITTED and len(set(each.banks)) == 2
     ]
     return [min((ended for begun, ended in commits if begun >= at_s), default=inf) - at_s for at_s in faults_s]
+
+
+def measure_stall(attempts: Sequence[Attempt], from_s: float, until_s: float) -> float:
+    """Return the longest time in this period for which one of the clients received no outcome."""
+    answered_s: dict[str, list[float]] = {attempt.client: [from_s, until_s] for attempt in attempts}
+    for attempt in attempts:
+        if attempt.outcome != UNKNOWN and from_s < attempt.ended_s < until_s:
+            answered_s[attempt.client].append(attempt.ended_s)
+    return max(later - earlier for times in answered_s.values() for earlier, later in pairwise(sorted(times)))
 
 
 def format_spread(seconds: Sequence[float]) -> list[str]:

@@ -13,7 +13,7 @@ from orchestrator.chaos.harness.cluster import ClusterSpec, TempCluster
 from orchestrator.chaos.harness.workload import COMMITTED, DECLINED, UNKNOWN, Attempt, History, Worker, new_request
 from orchestrator.config.cluster_yaml import load_config
 from tests.failover.faults import KINDS, make_schedule
-from tests.failover.judge import judge, measure_gaps
+from tests.failover.judge import judge, measure_gaps, measure_stall
 
 pytestmark = pytest.mark.slow
 
@@ -83,6 +83,13 @@ def test_a_gap_ends_only_with_a_payment_between_banks_that_was_begun_after_the_f
     assert measure_gaps(attempts, [10]) == [4]
 
 
-def test_100_faults_have_every_kind_at_least_five_times():
-    counts = Counter(make_schedule(list(KINDS), 100, Random(1)))
+def test_a_stall_lasts_until_the_slowest_client_receives_an_outcome():
+    attempts = [Attempt("quick", request(), second, second + 0.5, COMMITTED) for second in range(9, 16)]
+    attempts += [Attempt("slow", request(), 9, 9.5, COMMITTED), Attempt("slow", request(), 10, 12, UNKNOWN)]
+    assert measure_stall(attempts, 10, 16) == 6
+    assert measure_stall([*attempts, Attempt("slow", request(), 12, 14, DECLINED)], 10, 16) == 4
+
+
+def test_125_faults_have_every_kind_at_least_five_times():
+    counts = Counter(make_schedule(list(KINDS), 125, Random(1)))
     assert min(counts[kind] for kind in KINDS) >= 5
