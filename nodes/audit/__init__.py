@@ -11,11 +11,14 @@ snapshot of running ones, which `service` serves. It trusts no record. Each find
     holds         every hold belongs to an attempt that can still end
     atomicity     a committed transaction is posted or held at each of its banks, and any other transaction at none
     exactly once  no transaction is decided twice, or posted twice at one bank
-    follow-up     refunds stay within their original, an authorization ends once, and both keep its accounts
+    follow-up     refunds, captures and charges keep their limits, deadlines and accounts; nothing ends twice
     reservation   each account's reserved money is the sum of its open authorizations at the gateway
     window        a closed window is the sum of its decisions and never changes; each debt is settled exactly
     money         customers' balances plus the money in transit equal the money paid in, net of withdrawals
     receipt       every outcome that a client received matches the decision
+
+The audit computes money with its own arithmetic, and imports none of the rules that it checks. Otherwise a bug in
+a rule would make the audit accept the records that the same bug has written (docs/decisions/0025).
 
 A transaction in flight is not a finding, because a bank that has not received the decision still has the hold. A
 contradiction that a bank once reported is only a warning. If it is real, the ledgers show it as a finding;

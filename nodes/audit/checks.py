@@ -10,12 +10,13 @@ from heapq import merge
 from typing import Any, NamedTuple
 
 from interbank.money import format_money
+from nodes.audit.balances import Balances
 from nodes.audit.decision_log import DecisionLogChecker
+from nodes.audit.effects import is_customer, paid_in_account
 from nodes.audit.matching import Matcher
 from nodes.audit.reconcile import Finding, Reconciliation
+from nodes.audit.record_types import Entry, Resolution
 from nodes.audit.verify_chain import ChainVerifier, check_peer_checkpoints
-from nodes.core.heuristic import Resolution
-from nodes.core.ledger import Entry, JournalSums, check_accounts, paid_in_account
 from nodes.core.models import Kind, Outcome
 from nodes.core.records import GATEWAY, BankRecords, ClientReceipt, GatewayRecords, Recovery
 from nodes.core.registry import check_users
@@ -145,13 +146,13 @@ class _JournalChecker:
     def __init__(self, bank: BankRecords) -> None:
         self.chain = ChainVerifier(bank.name, bank.chain)
         self._bank = bank
-        self._sums = JournalSums()
+        self._balances = Balances()
         self._opened: set[str] = set()
 
     def feed(self, page: Sequence[Entry]) -> Iterator[Finding]:
         """Check the next page."""
         yield from self.chain.feed(page)
-        self._sums.add(page)
+        self._balances.add(page)
         opens = Kind.OPEN
         for entry in page:
             if not entry.payment_id:
@@ -177,11 +178,7 @@ class _JournalChecker:
         bank = self._bank
         yield from (Finding("file", bank.name, error) for error in bank.file_errors)
         yield from self.chain.finish()
-        yield from map(self._finding, check_accounts(bank.accounts, bank.holds, self._sums))
-        for account in bank.accounts:
-            if account.is_customer and account.available < 0 and not account.is_external:
-                available = format_money(account.available, account.currency)
-                yield self._finding(f"account {account.name} is overdrawn: {available}")
+        yield from map(self._finding, self._balances.compare(bank.accounts, bank.holds))
 
     def _finding(self, message: str) -> Finding:
         return Finding("double entry", self._bank.name, message)
@@ -194,7 +191,7 @@ def _sum_money(banks: Sequence[BankRecords], in_transit: Counter[str]) -> dict[s
     paid_in, customers, flows = Counter[str](), Counter[str](), Counter[str]()
     for bank in banks:
         for account in bank.accounts:
-            if account.is_customer:
+            if is_customer(account.name):
                 (flows if account.is_external else customers)[account.currency] += account.posted
             elif account.name == paid_in_account(account.currency):
                 paid_in[account.currency] -= account.posted

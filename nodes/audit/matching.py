@@ -10,7 +10,8 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from operator import attrgetter
 from typing import TypeVar
 
-from nodes.core.ledger import Entry, Hold, clearing_account, paid_in_account
+from nodes.audit.effects import banks_of, clearing_account, paid_in_account
+from nodes.audit.record_types import Entry, Hold
 from nodes.core.models import Decision, IdempotencyKey, Kind, MandateTerms, Outcome, Transaction
 from nodes.core.records import Pages
 
@@ -83,7 +84,7 @@ class Matcher:
             payment_id, initiator = key = transaction.key
             hashed = hash(key)
             self._hashes[hashed % _PARTITIONS].append(hashed)
-            for bank in transaction.banks:
+            for bank in banks_of(transaction):
                 posting = expected_posting(bank, transaction) if decision.outcome == committed else None
                 _add(counts, (payment_id, initiator, decision.epoch, bank, posting), -1)
 

@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 from interbank.money import format_money
 from interbank.sanitize import escape_unprintable
+from nodes.audit.effects import TRANSFERS, banks_of, is_clearing
 from nodes.audit.matching import Posting, actual_posting, expected_posting
-from nodes.core.kinds import TRANSFERS
-from nodes.core.ledger import Entry, Hold, counterparty_bank
+from nodes.audit.record_types import Entry, Hold
 from nodes.core.models import UNKNOWN_USER, AttemptKey, Decision, IdempotencyKey, Kind, Outcome, Transaction
 from nodes.core.records import GATEWAY, BankRecords, ClientReceipt, GatewayRecords, last_gateway_recovery
 from nodes.core.validation import format_payment_id
@@ -91,7 +91,7 @@ class Reconciliation:
         for key, decision in self._decisions.items():
             if (
                 decision.outcome == Outcome.COMMITTED
-                and bank.name in decision.transaction.banks
+                and bank.name in banks_of(decision.transaction)
                 and key not in posted
             ):
                 self._check_unposted(bank.name, decision, holds.get(key))
@@ -115,7 +115,7 @@ class Reconciliation:
                 self._report("atomicity", bank, key, message)
         elif self._heuristic_commit.get(entry.attempt):
             # There is no decision to compare with. The money is in transit until the other bank posts it too.
-            sign = bool(counterparty_bank(entry.credit_account)) - bool(counterparty_bank(entry.debit_account))
+            sign = is_clearing(entry.credit_account) - is_clearing(entry.debit_account)
             self.in_transit[entry.currency] += sign * entry.amount_minor * (entry.kind in TRANSFERS)
             self.undecided[bank].append(entry)
         elif decision := self._decisions.get(key):

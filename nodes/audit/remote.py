@@ -16,9 +16,9 @@ from interbank.errors import Internal, NotFound, SnapshotExpired
 from interbank.sanitize import escape_unprintable
 from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import bank_pb2, operator_pb2
+from nodes.audit.record_types import Entry
 from nodes.audit.service import StatePage
 from nodes.core.hash_chain import ChainPage
-from nodes.core.ledger import Entry
 from nodes.core.models import Decision
 from nodes.core.records import (
     CHAIN_PAGE,

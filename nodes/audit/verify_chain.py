@@ -8,6 +8,7 @@ from heapq import merge
 from operator import attrgetter, itemgetter
 
 from nodes.audit.reconcile import Finding
+from nodes.audit.record_types import Entry
 from nodes.core.hash_chain import (
     ChainHead,
     EntryContent,
@@ -16,7 +17,6 @@ from nodes.core.hash_chain import (
     check_entry,
     genesis_head,
 )
-from nodes.core.ledger import Entry
 from nodes.core.models import Decision
 from nodes.core.records import GATEWAY, BankRecords, Chain, GatewayRecords, last_gateway_recovery
 

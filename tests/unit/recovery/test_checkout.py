@@ -131,14 +131,16 @@ def test_a_restore_repeats_later_revocations_and_cancellations_once_and_adds_no_
 
 
 WIDER = "mandate_terms = replace(mandate_terms, ':100', ':900')"
+NO_ZONE = "mandate_terms = replace(mandate_terms, 'UTC', 'Nowhere')"
 
 
 @pytest.mark.parametrize(
     ("node", "statement", "check", "message"),
     [
-        ("gateway", "UPDATE decision SET outcome = 2 WHERE reason = 25", "follow-up", "request already paid"),
+        ("gateway", "UPDATE decision SET outcome = 2 WHERE reason = 25", "follow-up", "request was already paid"),
         ("gateway", "UPDATE decision SET outcome = 2 WHERE reason = 30", "follow-up", "had been revoked"),
-        ("gateway", "UPDATE decision SET amount_minor = 61 WHERE amount_minor = 60", "follow-up", "charge limit"),
+        ("gateway", "UPDATE decision SET amount_minor = 61 WHERE amount_minor = 60", "follow-up", "the charge is"),
+        ("gateway", f"UPDATE decision SET {NO_ZONE}", "follow-up", "its period cannot be determined"),
         ("gateway", "UPDATE decision SET amount_minor = 9 WHERE kind = 17", "follow-up", "asks for something"),
         ("gateway", f"UPDATE decision SET {WIDER} WHERE kind = 14", "follow-up", "asks for something else"),
         ("gateway", "UPDATE decision SET request_terms = 'x' WHERE kind = 17", "chain", "were altered"),

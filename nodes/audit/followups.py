@@ -1,0 +1,264 @@
+"""Checks each committed follow-up against its original, and against the follow-ups that committed before it.
+
+    refund       The refunds of a payment, a capture or a charge add up to at most its amount.
+    capture      One capture, void or expiry ends an authorization, and accounts for exactly its amount. A capture
+                 precedes the deadline, and an expiry does not.
+    approval     One approval, cancellation or expiry ends a payment request. An approval precedes the deadline,
+                 and gives exactly what the request asks for.
+    charge       The merchant orders it before the mandate expires or is revoked. It is within the limit for one
+                 charge, and the charges of a calendar period in the mandate's time zone are within the allowance.
+    settlement   One settlement cancels a debt. `nodes.audit.windows` checks its amount.
+
+A decision that a recovery or an operator inferred from the banks' records has neither its original time nor its
+place among the records that only the gateway had. The rules that depend on those two are not applied to it.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Iterator
+from datetime import date, datetime
+from hashlib import sha256
+from typing import assert_never
+
+from interbank.money import format_money
+from interbank.names import parse_time_zone
+from nodes.audit.effects import AUTHORIZATION_ENDINGS, GATEWAY_ONLY
+from nodes.audit.reconcile import Finding
+from nodes.core.models import (
+    BY_GATEWAY,
+    LOST_MEMO,
+    Decision,
+    IdempotencyKey,
+    Kind,
+    MandateTerms,
+    Outcome,
+    Period,
+    Transaction,
+)
+from nodes.core.records import GATEWAY, Pages
+
+_APPROVALS = frozenset({Kind.PAYMENT, Kind.AUTHORIZATION, Kind.MANDATE})
+_REQUEST_ENDINGS = _APPROVALS | {Kind.CANCELLATION, Kind.REQUEST_EXPIRY}
+_MANDATE_USES = frozenset({Kind.CHARGE, Kind.REVOCATION, Kind.TERMINATION})
+_FOLLOWUPS = _REQUEST_ENDINGS | _MANDATE_USES | AUTHORIZATION_ENDINGS | {Kind.REFUND, Kind.SETTLEMENT}
+NEED_REFERENCE = _FOLLOWUPS - {Kind.PAYMENT, Kind.AUTHORIZATION}
+_REFUNDABLE = frozenset({Kind.PAYMENT, Kind.CAPTURE, Kind.CHARGE})
+
+_ENDED_AS = {
+    Kind.CAPTURE: "captured",
+    Kind.VOID: "voided",
+    Kind.EXPIRY: "expired",
+    Kind.CANCELLATION: "cancelled",
+    Kind.REQUEST_EXPIRY: "expired",
+    Kind.SETTLEMENT: "settled",
+}
+
+_BOUNDARY_TOLERANCE_US = 300 * 1_000_000
+"""The gateway chooses a charge's period when the call arrives, but records the time of the batch that follows."""
+
+
+def check_followups(decisions: Pages[Decision], referenced: Collection[IdempotencyKey]) -> Iterator[Finding]:
+    """Read the decisions once. Only the transactions whose keys are ``referenced`` stay in memory."""
+    history = _History()
+    for page in decisions():
+        for decision in page:
+            if decision.outcome != Outcome.COMMITTED:
+                continue
+            transaction = decision.transaction
+            if transaction.reference and (error := history.add(decision, transaction.reference)):
+                yield Finding("follow-up", GATEWAY, f"committed, although {error}", transaction.key)
+            if transaction.kind is Kind.AUTHORIZATION and transaction.key in history.ended:
+                yield Finding("follow-up", GATEWAY, "an earlier transaction refers to it", transaction.key)
+            if transaction.key in referenced:
+                history.originals[transaction.key] = transaction
+
+
+class _History:
+    """The committed transactions so far. Each method records a follow-up, and returns the rule that it breaks."""
+
+    def __init__(self) -> None:
+        self.originals: dict[IdempotencyKey, Transaction] = {}
+        self.ended: dict[IdempotencyKey, Kind] = {}
+        """What has ended each authorization, payment request and debt."""
+        self._revoked: set[IdempotencyKey] = set()
+        self._spent_minor = Counter[IdempotencyKey]()
+        """The sum of the refunds of each original, and of the charges under each `_allowance_key`."""
+
+    def add(self, decision: Decision, reference: IdempotencyKey) -> str | None:
+        transaction, kind = decision.transaction, decision.transaction.kind
+        if kind is Kind.REFUND:
+            return self._refund(transaction, reference)
+        if kind in AUTHORIZATION_ENDINGS:
+            return self._end_authorization(decision, reference)
+        if kind in _REQUEST_ENDINGS:
+            return self._end_request(decision, reference)
+        if kind in _MANDATE_USES:
+            return self._use_mandate(decision, reference)
+        if kind is Kind.SETTLEMENT:
+            return self._end_once("debt", reference, kind)
+        return "its kind refers to no other transaction"
+
+    def _end_once(self, noun: str, reference: IdempotencyKey, kind: Kind) -> str | None:
+        if earlier := self.ended.get(reference):
+            return f"its {noun} was already {_ENDED_AS.get(earlier, 'paid')}"
+        self.ended[reference] = kind
+        return None
+
+    def _refund(self, refund: Transaction, reference: IdempotencyKey) -> str | None:
+        original = self.originals.get(reference)
+        if original is None or original.kind not in _REFUNDABLE:
+            return "its original is not refundable"
+        self._spent_minor[reference] += refund.amount_minor
+        if refund.amount_minor <= 0:
+            return "its amount is not positive"
+        if self._spent_minor[reference] > original.amount_minor:
+            return _excess("the refunds add up to", self._spent_minor[reference], original.amount_minor, original)
+        return _compare_accounts(refund, original)
+
+    def _end_authorization(self, decision: Decision, reference: IdempotencyKey) -> str | None:
+        ending, authorization = decision.transaction, self.originals.get(reference)
+        if authorization is None or authorization.kind is not Kind.AUTHORIZATION:
+            return "its original is not an authorization"
+        if error := self._end_once("authorization", reference, ending.kind):
+            return error
+        if ending.amount_minor > authorization.amount_minor:
+            return _excess("its amount is", ending.amount_minor, authorization.amount_minor, authorization)
+        if ending.amount_minor <= 0 or ending.amount_minor + ending.released_minor != authorization.amount_minor:
+            return "its amount and the released rest do not add up to the authorized amount"
+        is_late = ending.kind is Kind.CAPTURE and _is_after(decision, authorization.expires_at_us)
+        is_early = ending.kind is Kind.EXPIRY and _is_before(decision, authorization.expires_at_us)
+        if is_late or is_early:
+            return f"its authorization had {'expired' if is_late else 'not expired'}"
+        return _compare_accounts(ending, authorization)
+
+    def _end_request(self, decision: Decision, reference: IdempotencyKey) -> str | None:
+        ending, request = decision.transaction, self.originals.get(reference)
+        is_inferred_approval = ending.memo == LOST_MEMO and ending.kind in _APPROVALS
+        if is_inferred_approval and self.ended.get(reference) in GATEWAY_ONLY:
+            del self.ended[reference]
+        if error := self._end_once("payment request", reference, ending.kind):
+            return error
+        if ending.kind not in _APPROVALS:
+            return _compare_accounts(ending, request) if request else None
+        _, merchant = reference
+        if request is None and is_inferred_approval and ending.payee == merchant:
+            return None  # The request was lost with the gateway's database.
+        if request is None or not _is_requested(ending, request):
+            return "its request asks for something else"
+        # A request that a recovery has restored has neither terms nor its deadline.
+        is_late = request.request_terms and _is_after(decision, request.expires_at_us)
+        return "its payment request had expired" if is_late else None
+
+    def _use_mandate(self, decision: Decision, reference: IdempotencyKey) -> str | None:
+        transaction = decision.transaction
+        grant = self.originals.get(transaction.mandate) if transaction.mandate else None
+        if grant is None or grant.mandate_terms is None or grant.reference is None:
+            return "no payer has granted its mandate"
+        is_revoked = grant.key in self._revoked
+        if transaction.kind is not Kind.CHARGE:
+            self._revoked.add(grant.key)
+            is_repeated = is_revoked and transaction.kind is Kind.REVOCATION
+            return "its mandate was already revoked" if is_repeated else _compare_accounts(transaction, grant)
+        _, merchant = grant.reference
+        if transaction.initiator != merchant:
+            return "the merchant of its mandate did not order it"
+        if is_revoked and transaction.memo != LOST_MEMO:
+            return "its mandate had been revoked"
+        return self._charge(decision, reference, grant, grant.mandate_terms)
+
+    def _charge(
+        self, decision: Decision, reference: IdempotencyKey, grant: Transaction, terms: MandateTerms
+    ) -> str | None:
+        charge = decision.transaction
+        try:
+            allowance = _allowance_of(decision, reference, grant.key, terms)
+        except (ValueError, OverflowError, OSError) as error:  # A tampered record can hold any value.
+            return f"its period cannot be determined: {error}"
+        self._spent_minor[allowance] += charge.amount_minor
+        if terms.ends_at_us and _is_after(decision, terms.ends_at_us):
+            return "its mandate had expired"
+        if charge.amount_minor <= 0:
+            return "its amount is not positive"
+        if charge.amount_minor > terms.per_charge_minor:
+            return _excess("the charge is", charge.amount_minor, terms.per_charge_minor, grant)
+        if (charged_minor := self._spent_minor[allowance]) > terms.per_period_minor:
+            return _excess("the charges of its period add up to", charged_minor, terms.per_period_minor, grant)
+        return _compare_accounts(charge, grant)
+
+
+# -- time -----------------------------------------------------------------------
+
+
+def _is_after(decision: Decision, deadline_us: int) -> bool:
+    """Return whether the deadline had passed at both recorded times, between which the clock may be set back."""
+    is_dated = decision.transaction.memo != LOST_MEMO
+    return is_dated and min(decision.created_at_us, decision.decided_at_us) >= deadline_us
+
+
+def _is_before(decision: Decision, deadline_us: int) -> bool:
+    is_dated = decision.transaction.memo != LOST_MEMO
+    return is_dated and max(decision.created_at_us, decision.decided_at_us) < deadline_us
+
+
+def _allowance_of(
+    charge: Decision, reference: IdempotencyKey, mandate: IdempotencyKey, terms: MandateTerms
+) -> IdempotencyKey:
+    """Return the allowance that a charge counts towards, which is that of the period of its recorded time.
+
+    The charge's ``reference`` names the period that the gateway chose. It is believed only if the time is lost, or
+    is close to the boundary of that period.
+    """
+    if charge.transaction.memo == LOST_MEMO:
+        return reference
+    allowance = _allowance_key(mandate, terms, charge.created_at_us)
+    nearby = (
+        _allowance_key(mandate, terms, charge.created_at_us + offset_us)
+        for offset_us in (-_BOUNDARY_TOLERANCE_US, _BOUNDARY_TOLERANCE_US)
+    )
+    return reference if reference == allowance or reference in nearby else allowance
+
+
+def _allowance_key(mandate: IdempotencyKey, terms: MandateTerms, at_us: int) -> IdempotencyKey:
+    """Return the stored form of the period that contains ``at_us``: a hash of the mandate and the first day."""
+    local = datetime.fromtimestamp(at_us // 1_000_000, parse_time_zone(terms.time_zone))
+    match period := Period(terms.period):
+        case Period.DAY:
+            first_day = local.date()
+        case Period.WEEK:
+            year, week, _ = local.isocalendar()
+            first_day = date.fromisocalendar(year, week, 1)
+        case Period.MONTH:
+            first_day = date(local.year, local.month, 1)
+        case _:
+            assert_never(period)
+    payment_id, payer = mandate
+    return sha256(payment_id + f"{payer} {first_day}".encode()).digest()[:16], BY_GATEWAY
+
+
+# -- contents -------------------------------------------------------------------
+
+
+def _is_requested(approval: Transaction, request: Transaction) -> bool:
+    """Return whether an approval gives exactly what a payment request asks for, from a payer whom it allows."""
+    if terms := request.request_terms:
+        kind = Kind.AUTHORIZATION if terms.is_manual_capture else Kind.PAYMENT
+        is_right_kind = approval.kind is (kind if request.amount_minor else Kind.MANDATE)
+        if not is_right_kind or terms.payer not in ("", approval.payer):
+            return False
+    fields = "payee", "payee_bank", "amount_minor", "currency", "mandate_terms"
+    return request.kind is Kind.REQUEST and all(
+        getattr(approval, name) == getattr(request, name) for name in fields
+    )
+
+
+def _compare_accounts(followup: Transaction, original: Transaction) -> str | None:
+    accounts = [(followup.payer, followup.payer_bank), (followup.payee, followup.payee_bank)]
+    if followup.kind is Kind.REFUND:
+        accounts.reverse()
+    if accounts != [(original.payer, original.payer_bank), (original.payee, original.payee_bank)]:
+        return "its accounts are not those of its original"
+    return None
+
+
+def _excess(subject: str, actual_minor: int, limit_minor: int, original: Transaction) -> str:
+    actual, limit = (format_money(minor, original.currency) for minor in (actual_minor, limit_minor))
+    return f"{subject} {actual}, which exceeds the limit of {limit}"

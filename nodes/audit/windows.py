@@ -1,0 +1,127 @@
+"""Adds up the transfers of each settlement window again, and checks that its settlements cancel its debts."""
+
+from collections import Counter, deque
+from collections.abc import Iterator, Sequence
+from hashlib import sha256
+
+from msgspec.structs import replace
+
+from interbank.money import format_money
+from nodes.audit.effects import CUSTOMER_TRANSFERS
+from nodes.audit.reconcile import Finding
+from nodes.audit.record_types import Window
+from nodes.core.models import BY_OPERATOR, Decision, Kind, Outcome, Transaction
+from nodes.core.records import GATEWAY
+
+_Pair = tuple[str, str]
+"""(the bank that pays or owes, the bank that receives or is owed)"""
+
+
+class WindowChecker:
+    """Pass the gateway's pages to `feed` in order, and then call `finish`. ``records`` are the stored windows."""
+
+    def __init__(self, records: Sequence[Window]) -> None:
+        self._records = records
+        first_records = {window.number: window for window in reversed(records)}
+        self._unchecked = deque(sorted(first_records.values(), key=lambda window: window.entry))
+        self._number, self._after, self._sequence = 1, 0, 0
+        """The number of the open window, the decision after which it begins, and the newest decision."""
+        self._counts, self._gross_minor = Counter[_Pair](), Counter[_Pair]()
+        """The transfers that no checked window covers."""
+        self._currencies: dict[_Pair, str] = {}
+        self._settlements: list[Transaction] = []
+
+    def feed(self, page: Sequence[Decision]) -> Iterator[Finding]:
+        """Check the windows that end before the last decision of this page."""
+        committed, settlement, unchecked = Outcome.COMMITTED, Kind.SETTLEMENT, self._unchecked
+        for decision in page:
+            while unchecked and unchecked[0].until < decision.sequence:
+                yield from self._close(unchecked.popleft())
+            self._sequence, transaction = decision.sequence, decision.transaction
+            if decision.outcome != committed:
+                continue
+            if transaction.kind is settlement:
+                self._settlements.append(transaction)
+            elif unchecked and transaction.kind in CUSTOMER_TRANSFERS:
+                pair = transaction.payer_bank, transaction.payee_bank
+                self._counts[pair] += 1
+                self._gross_minor[pair] += transaction.amount_minor
+                self._currencies.setdefault(pair, transaction.currency)
+
+    def finish(self) -> Iterator[Finding]:
+        """Check the remaining windows, that settling changed no window, and the settlements."""
+        while self._unchecked:
+            yield from self._close(self._unchecked.popleft())
+        windows: dict[int, Window] = {}
+        for window in self._records:
+            unsettled = replace(window, settled_at_us=0, settled_by="", reference="", entry=0)
+            if (closed := windows.get(window.number)) and replace(closed, entry=0) != unsettled:
+                yield _finding(window, "was changed after it had closed")
+            windows[window.number] = window
+        yield from self._check_settlements(windows)
+
+    def _close(self, window: Window) -> Iterator[Finding]:
+        """Require that a window follows the previous one, and reports exactly the transfers since then."""
+        reported = {
+            (payer_bank, payee_bank): (flow.currency, flow.count, flow.gross_minor)
+            for payer_bank, flows in window.flows.items()
+            for payee_bank, flow in flows.items()
+        }
+        if window.is_recovered:  # It stands for lost windows, and covers only the amounts that they settled.
+            self._number, covered = max(self._number, window.number), reported
+        else:
+            covered = {
+                pair: (currency, self._counts[pair], self._gross_minor[pair])
+                for pair, currency in self._currencies.items()
+                if self._counts[pair] or self._gross_minor[pair]
+            }
+        if (window.number, window.after, window.until) != (self._number, self._after, self._sequence):
+            yield _finding(window, f"is not window {self._number}, after decision {self._after}")
+        elif reported != covered:
+            yield _finding(window, f"differs from decisions {window.after + 1} to {window.until}")
+        for pair, (_, count, gross_minor) in covered.items():
+            self._counts[pair] -= count
+            self._gross_minor[pair] -= gross_minor
+        self._number, self._after = self._number + 1, self._sequence
+
+    def _check_settlements(self, windows: dict[int, Window]) -> Iterator[Finding]:
+        paid = {number: Counter[_Pair]() for number in sorted(windows)}
+        currency = ""
+        for settlement in self._settlements:
+            currency, pair = settlement.currency, (settlement.payee_bank, settlement.payer_bank)
+            # The reference of a debt is the window's number in eight bytes, and then a hash of the two banks.
+            debt_id, initiator = settlement.reference or (b"", "")
+            is_debt = (debt_id[8:], initiator) == (sha256("/".join(pair).encode()).digest()[:8], BY_OPERATOR)
+            number = int.from_bytes(debt_id[:8])
+            # A recovered window also stands for the lost ones before it.
+            covering = number if number in paid else next((later for later in paid if later > number), None)
+            if covering is None or not is_debt:
+                yield Finding("window", GATEWAY, "it settles no debt of a closed window", settlement.key)
+            else:
+                paid[covering][pair] += settlement.amount_minor
+        for number, window in windows.items():
+            owed = _debts(window)
+            for pair in sorted({*paid[number], *(owed if window.settled_at_us else ())}):
+                if paid[number][pair] != owed[pair]:
+                    flow = window.flows.get(pair[0], {}).get(pair[1])
+                    debt, settled = (
+                        format_money(minor, flow.currency if flow else currency)
+                        for minor in (owed[pair], paid[number][pair])
+                    )
+                    amounts = f"{debt}, but {settled} were settled"
+                    yield _finding(window, f"has a debt of {' to '.join(pair)} of {amounts}")
+
+
+def _debts(window: Window) -> Counter[_Pair]:
+    """Return what each bank owes each other bank, net. The flows of a recovered window are already its debts."""
+    owed_minor = Counter[_Pair]()
+    for debtor, flows in window.flows.items():
+        for creditor, flow in flows.items():
+            owed_minor[debtor, creditor] += flow.gross_minor
+            if not window.is_recovered:
+                owed_minor[creditor, debtor] -= flow.gross_minor
+    return +owed_minor
+
+
+def _finding(window: Window, message: str) -> Finding:
+    return Finding("window", GATEWAY, f"window {window.number} {message}")
