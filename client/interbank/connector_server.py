@@ -74,6 +74,8 @@ class _Handler(BaseHTTPRequestHandler):
                 transfers = read_field(self._read_body(), "transfers", list[Transfer], "request")
                 if any(each.amount_minor < 1 for each in transfers):
                     raise ValueError("amount_minor must be at least 1")
+                if any(each.debit == each.credit for each in transfers):
+                    raise ValueError("debit and credit must be different accounts")
                 return "answers", list[Answer], lambda: connector.transfer(transfers)
             case "POST", "/v1/accounts/lookup":
                 names = read_field(self._read_body(), "names", list[str], "request")

@@ -104,10 +104,11 @@ export class Ledger {
 
   // The bank's other business. It names an account by its number, or by the user that it is linked to.
 
-  open(number) {
+  open(number, currency = this.currency) {
+    check(matches(FIELDS.currency, currency), "a currency is three capital letters");
     check(matches(/^[0-9]{1,20}$/, number), "an account's number is up to 20 digits");
     check(!this.#byNumber.has(number) && !this.#byName.has(number), `${number} is taken`);
-    this.#record({ kind: "open", number, currency: this.currency });
+    this.#record({ kind: "open", number, currency });
   }
 
   link(number, name) {

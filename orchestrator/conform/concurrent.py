@@ -11,11 +11,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from itertools import zip_longest
 from typing import TypeVar
 
-from interbank.connector import CLEARING, SETTLEMENT, SUSPENSE, UNAPPLIED, Posting
-from orchestrator.conform.probe import APPLIED, CannotRun, Case, Failure, Probe, case, describe
+from interbank.connector import CLEARING, SETTLEMENT, SUSPENSE, UNAPPLIED, Posting, Transfer
+from nodes.core.outbox import PAGE
+from orchestrator.conform.probe import APPLIED, CannotRun, Case, Failure, Probe, case, describe, expect_unchanged
 
 _Result = TypeVar("_Result")
 
@@ -33,13 +33,64 @@ _LONG_LISTS_S = 4.0
     "The id is looked up before the lock is taken, or has no unique constraint, or the lock is in one process.",
 )
 def racing_repeats(probe: Probe) -> None:
+    def send_and_find(transfers: list[Transfer], after: int) -> None:
+        probe.insist(transfers)
+        if transfers[-1] not in [posting.transfer for posting in probe.read_list(after)]:
+            got = ["applied, but right afterwards it was not listed"]
+            raise Failure("an applied transfer is not listed", describe(transfers[-1:]), got)
+
     probe.begin()
+    start = after = probe.begin_list()
     for number in range(_ROUNDS):
         probe.set_balances({probe.first: 100})
         transfers = [probe.new(probe.first, SUSPENSE, 100)] if number % 3 == 0 else []
         transfers += probe.round_trips(CLEARING, probe.second, number % 3 * 3)
-        _race([partial(probe.insist, transfers)] * _THREADS)
+        race([partial(send_and_find, transfers, after)] * _THREADS)
         probe.check_balances([f"on {_THREADS} connections at once:", *describe(transfers)])
+        after = probe.check_list(start)[-1].position
+
+
+@case(
+    "rule 2",
+    "A debit that arrives on many connections while its funds arrive is refused on all of them, or on none.",
+    "A refusal is answered before it is stored, or is stored after the lock has been released.",
+)
+def racing_refusals(probe: Probe) -> None:
+    probe.begin()
+    for _ in range(_ROUNDS * 2):
+        probe.set_balances({probe.first: 0})
+        debit, credit = probe.new(probe.first, SUSPENSE, 100), probe.new(CLEARING, probe.first, 100)
+        lists = [[debit], [credit, debit]] * (_THREADS // 2)
+        race([partial(probe.send, transfers, may_fail=True) for transfers in lists])
+        probe.send([debit])
+        probe.check_balances([f"on {_THREADS} connections at once:", *describe([credit, debit])])
+
+
+@case(
+    "rules 1 and 7",
+    "No lookup and no page shows a transfer that is refused, or that a failing call rolls back.",
+    "The debit is booked first and reversed if the credit is refused, or readers see uncommitted work.",
+)
+def racing_readers(probe: Probe) -> None:
+    probe.begin(100)
+    start, name, seen = probe.begin_list(), probe.first, list[Posting]()
+    probe.apply(earlier := probe.new(CLEARING, probe.second, 1))
+    payees = [f"nobody-{secrets.token_hex(8)}", *filter(None, [probe.target.accounts.closed])]
+
+    def look_up() -> None:
+        account = probe.accounts([name]).get(name)
+        if account is None or account.balance_minor != 100:
+            sent = [f"accounts([{name!r}]), while all transfers from that account were being refused"]
+            raise Failure("expected the balance 100", sent, [str(account or "no account")])
+
+    def follow() -> None:
+        seen.extend(probe.page(seen[-1].position if seen else start))
+
+    with repeating([look_up, follow]):
+        for _ in range(_ROUNDS):
+            probe.send([probe.new(name, payee, 10) for payee in payees * 5], may_fail=True)
+            probe.attempt([*probe.round_trips(CLEARING, probe.second, 10), replace(earlier, amount_minor=2)])
+    expect_unchanged(seen, probe.read_list(start), "calls that failed")
 
 
 @case(
@@ -52,7 +103,7 @@ def racing_contents(probe: Probe) -> None:
     for _ in range(_ROUNDS):
         one = probe.new(CLEARING, probe.first, 10)
         rivals = one, replace(one, debit=SETTLEMENT, credit=probe.second)
-        _race([partial(probe.attempt, [each]) for each in rivals * 2])
+        race([partial(probe.attempt, [each]) for each in rivals * 2])
         for each in rivals:
             probe.attempt([each])
         probe.check_balances(["at once:", *(line for each in rivals for line in describe([each]))])
@@ -75,7 +126,7 @@ def racing_debits(probe: Probe) -> None:
             _THREADS // 4
         )
         lists = [[probe.new(name, credit, 10) for _ in range(length)] for credit in payees]
-        answers = [each for got in _race([partial(probe.send, x, may_fail=True) for x in lists]) for each in got]
+        answers = [each for got in race([partial(probe.send, x, may_fail=True) for x in lists]) for each in got]
         sent = [f"{len(answers)} debits of 10 on {_THREADS} connections at once, while {name} had {covered * 10}"]
         if answers.count(APPLIED) != covered or set(answers) != {APPLIED, "insufficient_funds"}:
             got = [f"{answers.count(each)} {each or 'applied'}" for each in set(answers)]
@@ -96,7 +147,7 @@ def racing_credits(probe: Probe) -> None:
             probe.insist(probe.round_trips(source, name, 2) if number % 3 == 0 else [probe.new(source, name, 7)])
 
     sources, names = (CLEARING, SETTLEMENT, UNAPPLIED), (probe.first, probe.second, SUSPENSE)
-    _race([partial(credit, source, name) for source in sources for name in names])
+    race([partial(credit, source, name) for source in sources for name in names])
     probe.check_balances([f"transfers from each of {sources} to each of {names} and back, all at once"])
 
 
@@ -171,7 +222,7 @@ def paging_under_load(probe: Probe) -> None:
     " connector does not connect to its database again.",
 )
 def kills(probe: Probe) -> None:
-    probe.command("restart")
+    probe.require("restart")
     probe.begin()
     start, sent = probe.begin_list(), ["lists of transfers on 4 connections, during the command `restart`"]
     probe.expect((short := probe.new(probe.second, SUSPENSE, 10), "insufficient_funds"))
@@ -181,11 +232,21 @@ def kills(probe: Probe) -> None:
     def follow() -> None:
         listed.extend(probe.page(listed[-1].position if listed else start))
 
+    def overdraw() -> None:
+        probe.send([debit := probe.new(probe.second, SUSPENSE, 1000)])
+        refused.append(debit)
+
     for _ in range(_KILLS):
-        known, last = _restart_under_load(probe, probe.first, follow)
+        refused = list[Transfer]()
+        known, last = _restart_under_load(probe, probe.first, follow, overdraw)
         probe.check_balances(sent)
-        _expect_unchanged(listed, now := probe.check_list(start))
+        expect_unchanged(listed, now := probe.check_list(start), "the command `restart`")
         listed[:] = now
+        # With these funds, a debit whose refusal has been lost is applied.
+        probe.set_balances({probe.second: 1000})
+        for index in range(0, len(refused), PAGE):
+            probe.send(refused[index : index + PAGE])
+        probe.set_balances({probe.second: 10})
         transfers = [transfer for transfer, _ in probe.answered.values()]
         for repeated in ([short], transfers[max(0, known - 20) : known], transfers[max(0, last - 200) : last]):
             probe.send(repeated)
@@ -200,8 +261,7 @@ def kills(probe: Probe) -> None:
     " floating-point numbers, or a failed call keeps in memory what it has not written.",
 )
 def recovery(probe: Probe) -> None:
-    for name in ("restart", "withdraw", "freeze", "unfreeze"):
-        probe.command(name)
+    probe.require("restart", "withdraw", "freeze", "unfreeze")
     probe.begin(100)
     start, first = probe.begin_list(), probe.first
     # A refusal or a failed call may use up a position, and a ledger that counts again closes those gaps.
@@ -214,16 +274,17 @@ def recovery(probe: Probe) -> None:
         probe.apply(probe.new(first, SETTLEMENT, 2**53 + 1))
     probe.run_command("withdraw", ACCOUNT=first, AMOUNT_MINOR=5)
     probe.balances[first] -= 5
-    earlier, listed = [transfer for transfer, _ in probe.answered.values()], probe.check_list(start)
     probe.run_command("freeze", ACCOUNT=first)
     try:
+        probe.expect((probe.new(first, SUSPENSE, 1), "account_frozen"))
+        earlier, listed = [transfer for transfer, _ in probe.answered.values()], probe.check_list(start)
         _restart_under_load(probe, probe.second)
         if (account := probe.accounts([first]).get(first)) is None or account.status != "frozen":
             raise Failure("expected a frozen account", ["the commands `freeze` and `restart`"], [str(account)])
     finally:
         probe.run_command("unfreeze", ACCOUNT=first)
     probe.check_balances(["transfers, a failed call, and the commands `withdraw` and `restart`"])
-    _expect_unchanged(listed, probe.check_list(start))
+    expect_unchanged(listed, probe.check_list(start), "the command `restart`")
     probe.send(earlier)
     probe.may_be_down = False  # or the errors that are due now would be repeated
     for each in (credit, short, unknown):
@@ -241,6 +302,10 @@ def recovery(probe: Probe) -> None:
 )
 def old_ids(probe: Probe) -> None:
     probe.begin()
+    probe.expect((short := probe.new(probe.second, SUSPENSE, 5), "insufficient_funds"))
+    probe.send([probe.new(probe.second, SUSPENSE, 5) for _ in range(PAGE)])
+    probe.set_balances({probe.second: 5})
+    probe.send([short])
     # In a whole run, the other cases have already put many more behind the oldest.
     probe.insist(probe.round_trips(CLEARING, probe.first, 250))
     for posting in probe.page(0, 10):
@@ -249,7 +314,7 @@ def old_ids(probe: Probe) -> None:
         probe.check_balances([f"again, from position {posting.position}:", *describe([posting.transfer])])
 
 
-def _restart_under_load(probe: Probe, customer: str, *readers: Callable[[], object]) -> tuple[int, int]:
+def _restart_under_load(probe: Probe, customer: str, *others: Callable[[], object]) -> tuple[int, int]:
     """Return how many transfers had been answered before the command, and how many at its end."""
 
     def write(source: str, name: str) -> None:
@@ -257,26 +322,18 @@ def _restart_under_load(probe: Probe, customer: str, *readers: Callable[[], obje
 
     probe.may_be_down = True
     writers = [partial(write, source, name) for source in (CLEARING, SETTLEMENT) for name in (customer, SUSPENSE)]
-    _race(writers)
+    race(writers)
     known, errors = len(probe.answered), len(probe.errors)
-    with repeating([*writers, *readers]):
+    with repeating([*writers, *others]):
         probe.run_command("restart")
         last = len(probe.answered)
-    _race(writers)
+    race(writers)
     if len(probe.errors) == errors:
         raise CannotRun("no call failed during `commands.restart`, which must kill the connector's server too")
     return known, last
 
 
-def _expect_unchanged(earlier: Sequence[Posting], now: Sequence[Posting]) -> None:
-    for before, after in zip_longest(earlier, now[: len(earlier)]):
-        if before != after:
-            got = [f"first {before.transfer.id} at {before.position}"]
-            got += [f"then  {after.transfer.id} at {after.position}" if after else "then  the end of the list"]
-            raise Failure("the list has changed", ["transfers(), before and after the command `restart`"], got)
-
-
-def _race(calls: Sequence[Callable[[], _Result]]) -> list[_Result]:
+def race(calls: Sequence[Callable[[], _Result]]) -> list[_Result]:
     """Make all calls at the same moment."""
     barrier = threading.Barrier(len(calls))
 

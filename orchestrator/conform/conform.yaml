@@ -14,6 +14,8 @@ accounts:
   second: bob # the same
   closed: carol # linked and closed
   unlinked: treasury # the ledger's own name or number of an account that has money, and is not linked
+  # foreign: dave # linked and active, in another currency
+  # held: erin # linked and active, with a hold or an overdraft, so that its available amount is not its balance
 
 # Shell commands, run in this folder. A case that needs a missing one cannot run.
 commands:
@@ -21,5 +23,20 @@ commands:
   # withdraw: ./bank withdraw "$ACCOUNT" "$AMOUNT_MINOR"
   # freeze: ./bank freeze "$ACCOUNT"
   # unfreeze: ./bank unfreeze "$ACCOUNT"
+  # Create an empty account and link it to a new user. Close such an account.
+  # open: ./bank open "$ACCOUNT"
+  # close: ./bank close "$ACCOUNT"
   # Kill the ledger's database and the connector's server with SIGKILL, and start them again in the background.
   # restart: ./bank crash
+  # Stop only the ledger, and let it continue. The connector must keep running.
+  # pause: kill -STOP $(cat ledger.pid)
+  # resume: kill -CONT $(cat ledger.pid)
+  # Kill only the ledger and start it again in the background, or end the connector's connections to it.
+  # disconnect: kill -9 $(cat ledger.pid); ./start-ledger &
+
+# The longest pause, in seconds. It must outlast every timeout in the connector.
+pause_s: 35
+
+# Name the cases about something that your ledger does not have: foreign-account if it has one currency, held-funds
+# if it has neither holds nor overdrafts, paused-ledger and lost-connection if it runs in the connector's process.
+not_applicable: []

@@ -6,12 +6,13 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from itertools import cycle, pairwise
+from itertools import cycle, pairwise, zip_longest
 from typing import Any, NamedTuple
 
 from interbank.connector import CLEARING, OWN_ACCOUNTS, SUSPENSE, Account, Posting, Refusal, Transfer
 from nodes.core.ledger import BALANCE_MAX
 from nodes.core.outbox import PAGE
+from orchestrator.conform.settings import HINTS
 from orchestrator.conform.target import LOG_NAME, Target
 
 APPLIED = None
@@ -40,7 +41,13 @@ class TimedOut(Failure):
 
 
 class CannotRun(Failure):
-    """A case lacks something, so it says nothing about the ledger."""
+    """A case lacks something, so it says nothing about the ledger. ``hints`` say what to add to the settings."""
+
+    hints: Sequence[str] = ()
+
+
+class NotApplicable(Failure):
+    """The settings say that the ledger does not have what a case is about."""
 
 
 class Case(NamedTuple):
@@ -102,10 +109,21 @@ class Probe:
         """Return ``count`` pairs of transfers to an account and back, which leave a trace if either is lost."""
         return [each for _ in range(count) for each in (self.new(source, name, 3), self.new(name, source, 2))]
 
+    def require(self, *commands: str) -> None:
+        """Raise `CannotRun` unless the settings have all of these commands."""
+        if missing := [f"commands.{name}" for name in commands if name not in self.target.commands]:
+            raise _lacks(missing)
+
+    def test_account(self, role: str) -> str:
+        """Return the name of an optional test account, such as ``closed``. Raises `CannotRun`."""
+        name: str = getattr(self.target.accounts, role)
+        if not name:
+            raise _lacks([f"accounts.{role}"])
+        return name
+
     def command(self, name: str) -> Callable[..., bool]:
         """Return one of the institution's commands. Raises `CannotRun`."""
-        if name not in self.target.commands:
-            raise CannotRun(f"it needs `commands.{name}` in the settings")
+        self.require(name)
         return self.target.commands[name]
 
     def run_command(self, name: str, **variables: object) -> None:
@@ -252,7 +270,7 @@ class Probe:
         return self.end_of_list()
 
     def _call(self, name: str, sent: Callable[[], list[str]], *arguments: object, may_fail: bool = False) -> Any:
-        attempts, patience_s = 0, time.monotonic() + _RETURN_TIMEOUT_S
+        attempts, patience_s = 0, time.monotonic() + _RETURN_TIMEOUT_S + self.target.pause_s
         while time.monotonic() < self._deadline_s:
             with self._lock:
                 connector = next(self._connectors[name])
@@ -278,6 +296,21 @@ def describe(transfers: Sequence[Transfer], marked: int | None = None) -> list[s
     shown = enumerate(transfers[start : start + _SHOWN_MAX], start)
     lines = [f"{'>' if index == marked else ' '} {index + 1}. {_show(each)}" for index, each in shown]
     return [f"a list of {len(transfers)}:", *lines]
+
+
+def expect_unchanged(earlier: Sequence[Posting], now: Sequence[Posting], event: str) -> None:
+    """Require that the list still begins with what it showed before ``event``."""
+    for before, after in zip_longest(earlier, now[: len(earlier)]):
+        if before != after:
+            got = [f"first {before.transfer.id} at {before.position}"]
+            got += [f"then  {after.transfer.id} at {after.position}" if after else "then  the end of the list"]
+            raise Failure("the list has changed", [f"transfers(), before and after {event}"], got)
+
+
+def _lacks(settings: Sequence[str]) -> CannotRun:
+    error = CannotRun(f"it needs {' and '.join(f'`{name}`' for name in settings)} in the settings")
+    error.hints = [f"{name}: {HINTS[name]}" for name in settings]
+    return error
 
 
 def _show(transfer: Transfer) -> str:

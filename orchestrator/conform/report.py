@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from xml.etree.ElementTree import Element, SubElement, indent, tostring
 
 from interbank.sanitize import escape_unprintable
+from orchestrator.conform.probe import CannotRun
 from orchestrator.conform.run import Result
 
 _LINE_MAX = 700
@@ -12,7 +13,7 @@ _LINE_MAX = 700
 
 def format_result(result: Result, *, is_wide: bool) -> list[str]:
     """Return a line with the outcome, and those that explain it. A wide line also has the case's claim."""
-    outcome = result.outcome if result.failure is None else result.outcome.upper()
+    outcome = result.outcome if result.outcome in ("passed", "skipped") else result.outcome.upper()
     title = f"{result.case.name:<20} {result.case.claim}" if is_wide else result.case.name
     return [f"{outcome:<8} {title}", *(f"    {line}" for line in _explain(result))]
 
@@ -20,7 +21,8 @@ def format_result(result: Result, *, is_wide: bool) -> list[str]:
 def summarize(results: Sequence[Result]) -> str:
     """Return the verdict."""
     counts = Counter(each.outcome for each in results)
-    figures = f"{counts['passed']} passed, {counts['failed']} failed, {counts['not run']} not run."
+    figures = f"{counts['passed']} passed, {counts['failed']} failed, {counts['not run']} not run"
+    figures += f", {counts['skipped']} skipped as not applicable." if counts["skipped"] else "."
     if counts["failed"]:
         return f"{figures} The connector does not conform. Begin with the first failure, which may cause others."
     if counts["not run"]:
@@ -37,7 +39,12 @@ def to_json(result: Result) -> dict[str, object]:
 def to_junit(results: Sequence[Result]) -> bytes:
     """Return a test suite. A case that was not run is an error, because CI takes a skipped test for a success."""
     counts = Counter(each.outcome for each in results)
-    totals = {"tests": len(results), "failures": counts["failed"], "errors": counts["not run"], "skipped": 0}
+    totals = {
+        "tests": len(results),
+        "failures": counts["failed"],
+        "errors": counts["not run"],
+        "skipped": counts["skipped"],
+    }
     suite = SubElement(root := Element("testsuites"), "testsuite", {key: str(n) for key, n in totals.items()})
     suite.set("name", "conform")
     for result in results:
@@ -45,7 +52,7 @@ def to_junit(results: Sequence[Result]) -> bytes:
             suite, "testcase", classname="conform", name=result.case.name, time=f"{result.seconds:.3f}"
         )
         if result.failure:
-            tag = "failure" if result.outcome == "failed" else "error"
+            tag = {"failed": "failure", "not run": "error", "skipped": "skipped"}[result.outcome]
             SubElement(test, tag, message=_clean(result.failure.problem)).text = "\n".join(_explain(result))
     indent(root)
     content: bytes = tostring(root, encoding="utf-8", xml_declaration=True)
@@ -60,6 +67,8 @@ def _explain(result: Result) -> list[str]:
         sections |= {"problem": [failure.problem], "sent": failure.sent, "came back": failure.got}
     if result.outcome == "failed":
         sections["usual cause"] = [case.cause]
+    if isinstance(failure, CannotRun):
+        sections["add"] = failure.hints
     if result.errors:
         sections["note"] = [f"{len(result.errors)} calls failed and were repeated; the first: {result.errors[0]}"]
     return [

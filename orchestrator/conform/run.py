@@ -7,11 +7,11 @@ from contextlib import suppress
 from typing import Literal, NamedTuple
 
 from interbank import ClientError
-from interbank.connector import OWN_ACCOUNTS, Connector
+from interbank.connector import CLEARING, OWN_ACCOUNTS, Connector
 from interbank.http_connector import HttpConnectorError
 from nodes.core.outbox import PAGE
-from orchestrator.conform import concurrent, sequential
-from orchestrator.conform.probe import CannotRun, Case, Failure, Probe, TimedOut, case
+from orchestrator.conform import concurrent, outages, sequential
+from orchestrator.conform.probe import CannotRun, Case, Failure, NotApplicable, Probe, TimedOut, case
 from orchestrator.conform.target import Target
 from orchestrator.conform.whole_cluster import cluster
 from orchestrator.output.errors import CommandError
@@ -29,10 +29,12 @@ class Result(NamedTuple):
     errors: tuple[str, ...] = ()
 
     @property
-    def outcome(self) -> Literal["passed", "failed", "not run"]:
+    def outcome(self) -> Literal["passed", "failed", "not run", "skipped"]:
         """In the words of the report."""
         if self.failure is None:
             return "passed"
+        if isinstance(self.failure, NotApplicable):
+            return "skipped"
         return "not run" if isinstance(self.failure, CannotRun) else "failed"
 
 
@@ -60,7 +62,25 @@ def client_certificate(probe: Probe) -> None:
             )
 
 
-CASES = [*sequential.CASES, client_certificate, *concurrent.CASES, cluster]
+@case(
+    "the limits of a call",
+    "The server accepts a body of 4 MiB, and ignores a field that it does not know.",
+    "The framework or a proxy has a lower limit, such as 1 MB, or the parser rejects unknown fields.",
+)
+def large_body(probe: Probe) -> None:
+    probe.begin()
+    assert probe.target.padded
+    try:
+        probe.target.padded.accounts([probe.first])
+        probe.target.padded.transfer([credit := probe.new(CLEARING, probe.first, 1)])
+    except HttpConnectorError as error:
+        sent = ["a lookup and a transfer, each with an unknown field `padding` that fills the body to 4 MiB"]
+        raise Failure("the call has failed", sent, [str(error)]) from error
+    probe.apply(credit)
+
+
+_HTTP_CASES = client_certificate, large_body
+CASES = [*sequential.CASES, *_HTTP_CASES, *concurrent.CASES, *outages.CASES, cluster]
 
 
 def require_test_ledger(target: Target) -> None:
@@ -87,10 +107,12 @@ def run_cases(target: Target, only: Collection[str] = ()) -> Iterator[Result]:
     """Yield the result of every case that applies to the target. With ``only``, the others are not run."""
     timeouts = 0
     for each in CASES:
-        if each is client_certificate and not target.strangers:
+        if each in _HTTP_CASES and not target.strangers:
             continue  # a connector in Python has no server
         if only and each.name not in only:
             yield Result(each, CannotRun("it was not selected"))
+        elif each.name in target.not_applicable:
+            yield Result(each, NotApplicable("the settings list it under `not_applicable`"))
         elif timeouts == _TIMEOUTS_MAX:
             yield Result(each, CannotRun(f"{timeouts} cases have already waited in vain for the ledger"))
         else:

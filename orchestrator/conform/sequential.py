@@ -4,14 +4,17 @@ import secrets
 from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
+from itertools import permutations
+from uuid import uuid4
 
-from interbank.connector import CLEARING, OWN_ACCOUNTS, SETTLEMENT, SUSPENSE, UNAPPLIED, Transfer
+from interbank.connector import CLEARING, OWN_ACCOUNTS, SETTLEMENT, SUSPENSE, UNAPPLIED, Posting, Refusal, Transfer
 from interbank.money import AMOUNT_MAX
 from nodes.core.ledger import BALANCE_MAX
 from nodes.core.outbox import PAGE
-from orchestrator.conform.probe import APPLIED, CannotRun, Case, Failure, Probe, case, describe
+from orchestrator.conform.probe import APPLIED, CannotRun, Case, Failure, Probe, case, describe, expect_unchanged
 
 _REFERENCE_MAX = 255
+_NAME_MAX = 64
 
 
 @case(
@@ -45,9 +48,43 @@ def transfer(probe: Probe) -> None:
     route += [UNAPPLIED, CLEARING, SUSPENSE, SETTLEMENT, SUSPENSE, first]
     for step in range(len(route) - 1):
         probe.apply(probe.new(route[step], route[step + 1], 10_000 - 100 * step))
-    if (account := probe.accounts([first])[first]).available_minor != account.balance_minor:
-        problem = "expected all of the balance to be available"
-        raise Failure(problem, [f"accounts([{first!r}])"], [str(account)])
+    _expect_available(probe)
+
+
+@case(
+    "the call `accounts`",
+    "Each account of a lookup has its own balance, whatever the order of the names and the gaps between them.",
+    "The ledger's results are paired with the names by position, although it sorts them or leaves some out.",
+)
+def lookup_order(probe: Probe) -> None:
+    probe.begin(11)
+    probe.set_balances({probe.second: 22, SUSPENSE: 33})
+    known = list(probe.balances)
+    for names in (known[::-1], sorted(known), [name for real in known for name in (_unknown(), real)], known[:1]):
+        found = {name: account.balance_minor for name, account in probe.accounts(names).items()}
+        if found != (expected := {name: probe.balances[name] for name in names if name in known}):
+            raise Failure(f"expected the balances {expected}", [f"accounts({names})"], [str(found)])
+
+
+@case(
+    "rules 6 and 7",
+    "A large transfer between any two of the accounts is applied and listed, and only an overdraft is refused.",
+    "The list is read from the history of some accounts only, the own accounts have limits, or funds are checked"
+    " only for a transfer to suspense.",
+)
+def all_pairs(probe: Probe) -> None:
+    probe.begin()
+    start, names = probe.begin_list(), list(probe.balances)
+    for debit, credit in permutations(names, 2):
+        transfer, back = probe.new(debit, credit, AMOUNT_MAX), probe.new(credit, debit, AMOUNT_MAX)
+        if debit in (probe.first, probe.second, SUSPENSE):
+            probe.expect((probe.new(debit, credit, 1), "insufficient_funds"))
+            probe.apply(
+                probe.new(CLEARING, debit, AMOUNT_MAX), transfer, back, probe.new(debit, CLEARING, AMOUNT_MAX)
+            )
+        else:
+            probe.apply(transfer, back)
+    probe.check_list(start)
 
 
 @case(
@@ -115,7 +152,7 @@ def amounts(probe: Probe) -> None:
 @case(
     "rule 2",
     "A transfer that is repeated gets its first answer, and moves nothing.",
-    "The funds are checked before the id is looked up, a duplicate is an error, or only part of the id is kept.",
+    "The funds are checked before the id is looked up, or a duplicate is an error.",
 )
 def repeat(probe: Probe) -> None:
     probe.begin(300)
@@ -123,15 +160,29 @@ def repeat(probe: Probe) -> None:
     for each in (debit, debit, debit, credit, credit):
         probe.apply(each)
     probe.apply(probe.new(CLEARING, probe.second, 40), credit, probe.new(CLEARING, probe.second, 40), debit)
-    digits = f"{secrets.randbelow(10**30):030}"
-    for key in (f"0{digits}0", f"0{digits}1", f"1{digits}1"):
-        probe.apply(probe.new(CLEARING, probe.second, 40, id=key))
 
 
 @case(
     "rule 2",
-    "A refusal is final: after a deposit, the same id is still refused.",
-    "Only applied transfers are stored, or the refusal is rolled back, or some refusals return before the insert.",
+    "Every digit of an id counts, and nothing but the id makes a transfer a repeat.",
+    "The id is shortened, or stored as a number or as a UUID with version bits, or duplicates are recognized by"
+    " their reference or their content.",
+)
+def distinct_ids(probe: Probe) -> None:
+    probe.begin()
+    start, digits = probe.begin_list(), f"{secrets.randbelow(10**30):032}"
+    transfer = probe.new(CLEARING, probe.first, 40, id=digits)
+    probe.apply(transfer)
+    # These differ from the first id in one bit each. Leading zeros must come back in the list.
+    probe.apply(*(replace(transfer, id=f"{int(digits, 16) ^ 1 << bit:032x}") for bit in range(128)))
+    probe.check_list(start)
+
+
+@case(
+    "rule 2",
+    "A refusal is final: after a deposit, the same id is still refused, for the same reason.",
+    "Only applied transfers are stored, or the refusal is rolled back, or some refusals return before the insert,"
+    " or the reason is not stored.",
 )
 def refusal_is_final(probe: Probe) -> None:
     probe.begin()
@@ -139,11 +190,12 @@ def refusal_is_final(probe: Probe) -> None:
     probe.set_balances({probe.first: 100})
     for _ in range(2):
         probe.expect((short, "insufficient_funds"))
-    # The kit cannot link an account, but an id that was stored cannot be used for another transfer.
+    # An id that was stored keeps its reason, and cannot be used for another transfer.
     for changes in ({"credit": _unknown()}, {"debit": _unknown()}, {"currency": _other_currency(probe)}):
         valid = probe.new(CLEARING, probe.first, 5)
-        probe.send([replace(valid, **changes)])  # type: ignore[arg-type]
+        probe.send([refused := replace(valid, **changes)])  # type: ignore[arg-type]
         probe.attempt([valid])
+        probe.send([short, refused])
     probe.check_balances(["refused transfers, and then valid ones under the same ids"])
 
 
@@ -151,19 +203,28 @@ def refusal_is_final(probe: Probe) -> None:
     "rule 3",
     "An id that comes again with any field changed is an error, and changes nothing.",
     "The stored answer is returned without comparing all five fields, or the mismatch is answered as a refusal, or"
-    " the error leaves a transaction open or half done.",
+    " the error leaves a transaction open or half done, or the new content overwrites the stored content.",
 )
 def other_content(probe: Probe) -> None:
     probe.begin(1000)
     probe.set_balances({probe.second: 1000})
-    for original in (probe.new(probe.first, SUSPENSE, 10), probe.new(probe.first, SUSPENSE, 5000)):
+    start = probe.begin_list()
+    for amount_minor in (10, 5000):
+        original = probe.new(probe.first, SUSPENSE, amount_minor)
+        original = replace(original, reference=original.reference.ljust(_REFERENCE_MAX - 1, "x"))
         probe.send([original])
         for changed in (
             replace(original, debit=probe.second),
             replace(original, credit=CLEARING),
+            replace(original, debit=SUSPENSE, credit=probe.first),
+            replace(original, debit=_unknown()),
+            replace(original, credit=_unknown()),
             replace(original, amount_minor=11),
+            replace(original, amount_minor=amount_minor - 1),
+            replace(original, amount_minor=amount_minor + 2**32),
             replace(original, currency=_other_currency(probe)),
             replace(original, reference=f"{original.reference}."),
+            replace(original, reference=f"{original.reference} "),
             replace(original, reference=original.reference.upper()),
         ):
             probe.attempt([changed])
@@ -171,7 +232,24 @@ def other_content(probe: Probe) -> None:
         # Whether the failed call has applied its other transfer is open, but it must take effect once.
         probe.attempt([other := probe.new(CLEARING, probe.second, 7), changed])
         probe.apply(other)
+        probe.check_list(start)
         probe.send([original])
+
+
+@case(
+    "the errors",
+    "A malformed transfer fails the call, and no answer is stored for its id.",
+    "The amount is not checked to be positive, or the accounts to differ, or the ledger's rejection is answered"
+    " as a refusal.",
+)
+def malformed(probe: Probe) -> None:
+    probe.begin(100)
+    for changes in ({"amount_minor": 0}, {"amount_minor": -5}, {"credit": probe.first}):
+        valid = probe.new(probe.first, SUSPENSE, 5)
+        probe.attempt([invalid := replace(valid, **changes)])
+        if valid.id in probe.answered:
+            raise Failure("expected an error", describe([invalid]), [probe.answered[valid.id][1] or "applied"])
+        probe.apply(valid)
 
 
 @case(
@@ -235,14 +313,75 @@ def long_list(probe: Probe) -> None:
 
 
 @case(
+    "rules 1 and 2",
+    "A long list keeps its order, its refusals and its repeats, from the first transfer to the last.",
+    "The list is split into parts, which run in parallel, or whose refusals are numbered from the start of the"
+    " part.",
+)
+def long_mixed_list(probe: Probe) -> None:
+    probe.begin(50)
+    start, route = probe.begin_list(), [probe.first, SUSPENSE, probe.second, SUSPENSE]
+    steps = list[tuple[Transfer, Refusal | None]]()
+    while len(steps) < PAGE - 6:
+        steps.append((probe.new(route[0], route[1], 50), APPLIED))
+        if len(steps) % 7 == 0:
+            steps.append((probe.new(route[0], CLEARING, 1), "insufficient_funds"))
+        if len(steps) % 97 == 0:
+            steps.append((probe.new(CLEARING, _unknown(), 1), "account_not_found"))
+        route = [*route[1:], route[0]]
+    for _ in range(2):
+        probe.expect(*steps, steps[0], steps[7])
+    probe.check_list(start)
+
+
+@case(
     "the refusals",
     "A transfer in another currency is refused as `currency_mismatch`.",
-    "The currency is not compared with that of both accounts.",
+    "The currency is not compared with that of the accounts, or one that the ledger does not know is an error.",
 )
 def currency(probe: Probe) -> None:
     probe.begin(100)
     for debit, credit in ((probe.first, SUSPENSE), (CLEARING, probe.first), (CLEARING, SETTLEMENT)):
         probe.expect((probe.new(debit, credit, 10, currency=_other_currency(probe)), "currency_mismatch"))
+    rare = "ISK" if probe.target.currency == "KWD" else "KWD"
+    probe.expect((probe.new(CLEARING, probe.first, 10, currency=rare), "currency_mismatch"))
+
+
+@case(
+    "the refusals",
+    "An account in another currency is shown with that currency, and refuses every transfer with an own account.",
+    "The currency is compared with a setting, or with that of only one of the two accounts.",
+)
+def foreign_account(probe: Probe) -> None:
+    name = probe.test_account("foreign")
+    probe.begin()
+    account = probe.accounts([name]).get(name)
+    if account is None or account.currency == probe.target.currency:
+        problem = f"expected an account that is not in {probe.target.currency}"
+        raise Failure(problem, [f"accounts([{name!r}])"], [str(account or "no account")])
+    for code in (probe.target.currency, account.currency):
+        probe.expect((probe.new(CLEARING, name, 10, currency=code), "currency_mismatch"))
+        probe.expect((probe.new(name, SUSPENSE, 1, currency=code), "currency_mismatch", "insufficient_funds"))
+
+
+@case(
+    "rule 4",
+    "With a hold or an overdraft, exactly `available_minor` can be debited.",
+    "The lookup or the check of funds uses the balance, and ignores the ledger's own holds or overdrafts.",
+)
+def held_funds(probe: Probe) -> None:
+    name = probe.test_account("held")
+    probe.begin()
+    probe.apply(probe.new(CLEARING, name, 100))
+    account = probe.accounts([name]).get(name)
+    if account is None or account.available_minor in (account.balance_minor, 0) or account.available_minor < 0:
+        problem = "expected a positive available amount that is not the balance"
+        raise Failure(problem, [f"a credit of 100, and then accounts([{name!r}])"], [str(account or "no account")])
+    probe.expect((probe.new(name, SUSPENSE, account.available_minor + 1), "insufficient_funds"))
+    probe.apply(
+        probe.new(name, SUSPENSE, account.available_minor), probe.new(SUSPENSE, name, account.available_minor)
+    )
+    probe.apply(probe.new(name, CLEARING, 100))
 
 
 @case(
@@ -259,14 +398,24 @@ def unknown_account(probe: Probe) -> None:
 @case(
     "rule 5",
     "Names are compared exactly.",
-    "The lookup uses LIKE, a pattern or a collation that ignores case, puts the name into its SQL, drops the @, or"
-    " looks in a JavaScript object instead of a Map.",
+    "The lookup uses LIKE, a pattern or a collation that ignores case, puts the name into its SQL or a URL, drops"
+    " the @, or looks in a JavaScript object instead of a Map.",
 )
 def similar_names(probe: Probe) -> None:
     probe.begin(100)
     name = probe.first
     similar = [name.upper(), f"{name[:-1]}_", f"{name[:-1]}.", f"{name[:-1]}%", name[:-1], f"{name[:63]} "]
     similar += [SUSPENSE.upper(), *(each[1:] for each in OWN_ACCOUNTS), "constructor", "x' OR ''='", 'x"\\']
+    similar += [
+        f"{name[:63]}x",
+        f" {name[:63]}",
+        f"{name[:60]}@OWN",
+        f"{name[:62]}?x",
+        f"./{name[:62]}",
+        "*",
+        "..",
+    ]
+    similar += [f"%{ord(name[0]):02x}{name[1:62]}", f"{name[:63]}\N{COMBINING ACUTE ACCENT}", "__proto__"]
     for each in similar:
         if each and each not in probe.target.accounts.names:
             _expect_unknown(probe, each)
@@ -278,8 +427,7 @@ def similar_names(probe: Probe) -> None:
     "Accounts are found by the ledger's own name or number, so a new user could spend the account of that name.",
 )
 def unlinked_account(probe: Probe) -> None:
-    if not (name := probe.target.accounts.unlinked):
-        raise CannotRun("it needs `accounts.unlinked` in the settings")
+    name = probe.test_account("unlinked")
     probe.begin(100)
     _expect_unknown(probe, name)
 
@@ -290,12 +438,61 @@ def unlinked_account(probe: Probe) -> None:
     "Only the status of the debited account is checked, or closed accounts are left out of the lookup.",
 )
 def closed_account(probe: Probe) -> None:
-    if not (name := probe.target.accounts.closed):
-        raise CannotRun("it needs `accounts.closed` in the settings")
+    name = probe.test_account("closed")
     probe.begin()
     _expect_status(probe, name, "closed")
     probe.expect((probe.new(CLEARING, name, 10), "account_closed"))
     probe.expect((probe.new(name, SUSPENSE, 1), "account_closed", "insufficient_funds"))
+
+
+@case(
+    "rules 2 and 5",
+    "A newly linked account works at once, under exactly its name, and its earlier refusals remain final.",
+    "Links are cached, `account_not_found` is not stored, or a name is shortened or loses its punctuation.",
+)
+def new_account(probe: Probe) -> None:
+    probe.require("open")
+    probe.begin()
+    name = f"kit.{secrets.token_hex(8)}_0-".ljust(_NAME_MAX, "z")
+    _expect_unknown(probe, name)
+    earlier = [transfer for transfer, refusal in probe.answered.values() if refusal]
+    _open(probe, name)
+    probe.apply(probe.new(CLEARING, name, 10))
+    probe.send(earlier)
+    probe.apply(probe.new(name, CLEARING, 10))
+    for similar in (
+        name[:-1],
+        f"{name[:-1]}y",
+        name.replace(".", "_"),
+        name.replace("-", "_"),
+        name.replace(".", ""),
+    ):
+        _expect_unknown(probe, similar)
+
+
+@case(
+    "rules 2 and 7",
+    "Closing an account takes effect at once, and changes neither an earlier answer nor the list.",
+    "The status is checked before the id is looked up, or is cached, or `account_closed` is not stored. Or the"
+    " list omits closed accounts, or shows the closure.",
+)
+def closing_account(probe: Probe) -> None:
+    probe.require("open", "close")
+    probe.begin()
+    start = probe.begin_list()
+    _open(probe, name := f"kit-{secrets.token_hex(8)}")
+    earlier = [probe.new(CLEARING, name, 10), probe.new(name, SUSPENSE, 11), probe.new(name, SUSPENSE, 10)]
+    probe.expect((earlier[0], APPLIED), (earlier[1], "insufficient_funds"), (earlier[2], APPLIED))
+    listed = probe.check_list(start)
+    probe.run_command("close", ACCOUNT=name)
+    _expect_status(probe, name, "closed")
+    for transfer in earlier:
+        probe.send([transfer])
+        probe.attempt([replace(transfer, amount_minor=12)])
+    probe.expect((refused := probe.new(SUSPENSE, name, 10), "account_closed"))
+    probe.attempt([replace(refused, credit=probe.first)])
+    probe.expect((refused, "account_closed"), (probe.new(SUSPENSE, UNAPPLIED, 10), APPLIED))
+    expect_unchanged(listed, probe.check_list(start), "the command `close`")
 
 
 @case(
@@ -304,25 +501,31 @@ def closed_account(probe: Probe) -> None:
     "The status is cached or not checked, or it is checked before the id is looked up.",
 )
 def frozen_account(probe: Probe) -> None:
-    probe.command("freeze")
-    probe.command("unfreeze")
+    probe.require("freeze", "unfreeze")
     probe.begin(100)
-    probe.apply(earlier := probe.new(probe.first, SUSPENSE, 10))
+    start, first = probe.begin_list(), probe.first
+    earlier = [probe.new(first, SUSPENSE, 10), probe.new(first, SUSPENSE, 91), probe.new(CLEARING, first, 5)]
+    probe.expect((earlier[0], APPLIED), (earlier[1], "insufficient_funds"), (earlier[2], APPLIED))
     try:
         probe.run_command("freeze", ACCOUNT=probe.first)
         _expect_status(probe, probe.first, "frozen")
         probe.expect((debit := probe.new(probe.first, SUSPENSE, 10), "account_frozen"))
         probe.expect((probe.new(CLEARING, probe.first, 10), APPLIED, "account_frozen"))
-        probe.apply(earlier)
+        probe.expect((probe.new(first, CLEARING, 10), "account_frozen"))
+        probe.send(earlier)
+        probe.check_list(start)
     finally:
         probe.run_command("unfreeze", ACCOUNT=probe.first)
     probe.expect((debit, "account_frozen"), (probe.new(probe.first, SUSPENSE, 10), APPLIED))
+    _expect_status(probe, first, "active")
+    probe.check_list(start)
 
 
 @case(
     "rules 4 and 7",
     "A cash withdrawal shows in the balance and in the check of funds at once, and is not listed.",
-    "The connector keeps balances of its own, or lists the ledger's whole journal.",
+    "The connector keeps balances of its own, lists the ledger's whole journal, or removes the other business"
+    " from a page after the limit has been applied.",
 )
 def other_business(probe: Probe) -> None:
     withdraw = probe.command("withdraw")
@@ -332,7 +535,9 @@ def other_business(probe: Probe) -> None:
     probe.balances[probe.first] -= 30
     probe.check_balances([f"the command `withdraw`, for 30 from {probe.first}"])
     probe.expect((probe.new(probe.first, SUSPENSE, 71), "insufficient_funds"))
-    probe.check_list(start)
+    _expect_available(probe)
+    probe.apply(probe.new(CLEARING, probe.second, 1))
+    _expect_first_page(probe, start, "a withdrawal")
     if withdraw(ACCOUNT=probe.first, AMOUNT_MINOR=71):
         raise CannotRun("`commands.withdraw` has exited with 0 for more than the balance")
 
@@ -344,7 +549,7 @@ def other_business(probe: Probe) -> None:
 )
 def listing(probe: Probe) -> None:
     probe.begin()
-    start = probe.begin_list()
+    start, listed = probe.begin_list(), list[Posting]()
     for amount_minor in (1, 29, 57, 2**31 + 1, AMOUNT_MAX - 1):
         credit, back = (
             probe.new(CLEARING, probe.first, amount_minor),
@@ -352,13 +557,14 @@ def listing(probe: Probe) -> None:
         )
         for transfers in ([credit], [probe.new(probe.second, SUSPENSE, 1), back], [credit]):
             probe.send(transfers)
-            probe.check_list(start)
+            earlier, listed = listed, probe.check_list(start)
+            expect_unchanged(earlier, listed, "further transfers and repeats")
 
 
 @case(
     "rule 7",
-    "A reference of up to 255 characters comes back unchanged.",
-    "The column is too short, or the text is trimmed, escaped, split at a separator, or changed in case.",
+    "A reference of 1 to 255 characters comes back unchanged, and is not interpreted.",
+    "The column is too short, or the text is trimmed, escaped, split at a separator, changed in case, or parsed.",
 )
 def references(probe: Probe) -> None:
     probe.begin()
@@ -368,6 +574,22 @@ def references(probe: Probe) -> None:
             probe.new(CLEARING, probe.first, 1, reference=template.replace("{}", secrets.token_hex(16), 1))
         )
         probe.check_list(start)
+    probe.apply(
+        *(probe.new(CLEARING, probe.first, 1, reference=text) for text in ("0", "007", "1e3", "null", "{}"))
+    )
+    # A node's references look like these, and share their beginning. They must have no effect of their own.
+    prefix = f"{uuid4()} {probe.first} 1"
+    for text in (
+        f"{prefix} hold",
+        f"{prefix} end",
+        f"{prefix} end in place of {probe.first}",
+        f"correction {uuid4()}",
+    ):
+        probe.expect(
+            (probe.new(probe.second, SUSPENSE, 1, reference=text), "insufficient_funds"),
+            (probe.new(CLEARING, probe.first, 1, reference=text), APPLIED),
+        )
+    probe.check_list(start)
 
 
 @case(
@@ -386,13 +608,19 @@ def paging(probe: Probe) -> None:
     postings = probe.check_list(start)
     positions = [each.position for each in postings]
     # The node asks from one below the last position that it has seen, which may be in a gap.
-    for after in (start, *(each - gap for each in (*positions[:8], *positions[-2:]) for gap in (0, 1))):
+    nearby = (position - gap for position in (*positions[:8], *positions[-2:]) for gap in (0, 1))
+    beyond = (min(positions[-1] + gap, BALANCE_MAX) for gap in (1, 2**32, BALANCE_MAX))
+    for after in (start, *nearby, *beyond):
         for limit in (1, 7):
             expected = [each for each in postings if each.position > after][:limit]
             if (page := probe.page(after, limit)) != expected:
                 problem = f"expected the transfers at {[each.position for each in expected]}, as listed before"
                 got = [f"{each.position}: {each.transfer.id}" for each in page] or ["an empty page"]
                 raise Failure(problem, [f"transfers(after={after}, limit={limit})"], got)
+    start = probe.begin_list()
+    probe.send([probe.new(probe.second, SUSPENSE, 1) for _ in range(PAGE)])
+    probe.apply(probe.new(CLEARING, probe.first, 1))
+    _expect_first_page(probe, start, f"{PAGE} refusals")
 
 
 @case(
@@ -404,14 +632,39 @@ def paging(probe: Probe) -> None:
 def huge_amounts(probe: Probe) -> None:
     probe.begin()
     start = probe.begin_list()
-    for amounts_minor in ([2**53 + 1], [AMOUNT_MAX - 1] * 11, [2**62 + 1] * 2, [BALANCE_MAX]):
-        sent = [probe.new(SETTLEMENT, probe.first, each) for each in amounts_minor]
+    lists = [
+        [probe.new(SETTLEMENT, probe.first, minor) for minor in amounts_minor]
+        for amounts_minor in ([2**53 + 1], [AMOUNT_MAX - 1] * 11, [2**62 + 1] * 2, [BALANCE_MAX])
+    ]
+    # In these two lists, only the credited or only the debited account would leave its range.
+    lists.append([probe.new(debit, probe.first, 2**62 + 1) for debit in (SETTLEMENT, UNAPPLIED)])
+    lists.append([probe.new(SETTLEMENT, credit, 3 * 2**61) for credit in (probe.first, probe.second)])
+    for sent in lists:
         try:
             probe.expect(*((each, APPLIED, "declined") for each in sent))
         finally:
             _reverse(probe, sent)
-    probe.check_balances(["these transfers, and their reversals"])
+        probe.send(sent)  # A transfer that was declined would fit now.
+    probe.expect((probe.new(probe.first, SUSPENSE, BALANCE_MAX), "insufficient_funds", "declined"))
     probe.check_list(start)
+
+
+def _open(probe: Probe, name: str) -> None:
+    probe.run_command("open", ACCOUNT=name)
+    _expect_status(probe, name, "active")
+
+
+def _expect_available(probe: Probe) -> None:
+    for name, account in probe.accounts([probe.first, probe.second]).items():
+        if account.available_minor != account.balance_minor:
+            raise Failure("expected all of the balance to be available", [f"accounts([{name!r}])"], [str(account)])
+
+
+def _expect_first_page(probe: Probe, start: int, unlisted: str) -> None:
+    """Require that a page of one transfer is full, although something that is not listed precedes the transfer."""
+    if (page := probe.page(start, 1)) != probe.check_list(start)[:1]:
+        sent = [f"{unlisted}, a transfer, and then transfers(after={start}, limit=1)"]
+        raise Failure("expected that transfer", sent, [str(page or "an empty page")])
 
 
 def _reverse(probe: Probe, transfers: list[Transfer]) -> None:
@@ -431,7 +684,9 @@ def _expect_unknown(probe: Probe, name: str) -> None:
 
 def _expect_status(probe: Probe, name: str, status: str) -> None:
     if (account := probe.accounts([name]).get(name)) is None or account.status != status:
-        raise Failure(f"expected a {status} account", [f"accounts([{name!r}])"], [str(account or "no account")])
+        raise Failure(
+            f"expected an account that is {status}", [f"accounts([{name!r}])"], [str(account or "no account")]
+        )
 
 
 def _unknown() -> str:

@@ -1,9 +1,17 @@
 """The schema of conform.yaml, which says where the connector is, and what the institution has prepared."""
 
 from pathlib import Path
-from typing import Annotated, Self
+from typing import Annotated, Literal, Self
 
-from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, ValidationError, model_validator
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    ValidationError,
+    model_validator,
+)
 
 from interbank.money import normalize_currency
 from interbank.names import normalize_user
@@ -14,6 +22,27 @@ from orchestrator.output.errors import CommandError
 from orchestrator.pki.connector import create_test_certificates
 
 FILE_NAME = "conform.yaml"
+HINTS = {
+    "accounts.closed": "the user of a linked account that is closed",
+    "accounts.unlinked": "the ledger's own name or number of an account that has money, and is not linked",
+    "accounts.foreign": "the user of a linked account in another currency. If your ledger has only one currency,"
+    " add foreign-account to `not_applicable`",
+    "accounts.held": "the user of a linked account with a hold or an overdraft. If your ledger has neither, add"
+    " held-funds to `not_applicable`",
+    "commands.withdraw": "a shell command that pays $AMOUNT_MINOR out of $ACCOUNT in cash, if the balance covers"
+    " it",
+    "commands.freeze": "a shell command that freezes $ACCOUNT",
+    "commands.unfreeze": "a shell command that unfreezes $ACCOUNT",
+    "commands.open": "a shell command that creates an empty account, and links it to the new user $ACCOUNT",
+    "commands.close": "a shell command that closes $ACCOUNT, which is empty",
+    "commands.restart": "a shell command that kills the ledger and the connector's server, and starts them again",
+    "commands.pause": "a shell command that stops only the ledger, as `kill -STOP` does. If the ledger and the"
+    " connector are one process, add paused-ledger to `not_applicable`",
+    "commands.resume": "a shell command that lets the paused ledger continue, as `kill -CONT` does",
+    "commands.disconnect": "a shell command that kills only the ledger and starts it again, or ends its"
+    " connections. If the ledger and the connector are one process, add lost-connection to `not_applicable`",
+}
+"""What to write for each optional setting, which the report shows if a case needs that setting."""
 _User = Annotated[str, AfterValidator(normalize_user)]
 _MESSAGES = {"missing": "is required", "extra_forbidden": "is not a known key", "model_type": "must be a block"}
 
@@ -29,11 +58,15 @@ class Accounts(_Section):
     second: _User
     closed: _User = ""
     unlinked: str = ""
+    foreign: _User = ""
+    held: _User = ""
 
     @property
     def names(self) -> list[str]:
         """Those that are given."""
-        return [name for name in (self.first, self.second, self.closed, self.unlinked) if name]
+        return [
+            name for name in (self.first, self.second, self.closed, self.unlinked, self.foreign, self.held) if name
+        ]
 
     @model_validator(mode="after")
     def _require_distinct(self) -> Self:
@@ -48,7 +81,12 @@ class Commands(_Section):
     withdraw: str = ""
     freeze: str = ""
     unfreeze: str = ""
+    open: str = ""
+    close: str = ""
     restart: str = ""
+    pause: str = ""
+    resume: str = ""
+    disconnect: str = ""
 
 
 class Settings(_Section):
@@ -58,6 +96,10 @@ class Settings(_Section):
     currency: Annotated[str, AfterValidator(normalize_currency)]
     accounts: Accounts
     commands: Annotated[Commands, BeforeValidator(lambda value: value or {})] = Commands()
+    pause_s: Annotated[float, Field(gt=0, le=120)] = 35
+    """The longest pause of the ledger. The default outlasts the common timeouts of 5 to 30 seconds."""
+    not_applicable: tuple[Literal["foreign-account", "held-funds", "paused-ledger", "lost-connection"], ...] = ()
+    """The cases about something that this ledger does not have."""
 
 
 def load_settings(path: Path) -> Settings:

@@ -9,7 +9,7 @@ import os
 import select
 import signal
 import subprocess
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -18,7 +18,7 @@ from tempfile import TemporaryDirectory
 from typing import IO, NamedTuple
 
 from interbank.connector import Connector
-from interbank.http_connector import HttpConnector
+from interbank.http_connector import BODY_MAX, HttpConnector
 from orchestrator.config.ledger import LedgerConfig
 from orchestrator.config.ports import reserve_port
 from orchestrator.conform.settings import Accounts, Settings
@@ -44,15 +44,28 @@ class Target:
     """Calls alternate between the ``connectors``.
 
     Each of the ``commands`` takes environment variables as keyword arguments, and returns whether it succeeded.
-    ``strangers`` are clients that the institution's server must reject, by description.
+    ``strangers`` are clients that the institution's server must reject, by description. ``padded`` sends the
+    largest bodies that the server must accept.
     """
 
     connectors: Sequence[Connector]
     currency: str
     accounts: Accounts
     commands: Mapping[str, Callable[..., bool]]
+    pause_s: float
+    not_applicable: Collection[str] = ()
     endpoint: Endpoint | None = None
     strangers: Mapping[str, Connector] = field(default_factory=dict)
+    padded: Connector | None = None
+
+
+class _PaddedConnector(HttpConnector):
+    """Fills each body up to the limit with a field that no server knows."""
+
+    def _request(self, path: str, body: bytes | None) -> tuple[int, bytes]:
+        if body:
+            body = b'{"padding": "'.ljust(BODY_MAX - len(body) - 1, b"x") + b'",' + body[1:]
+        return super()._request(path, body)
 
 
 @contextmanager
@@ -92,7 +105,17 @@ def open_target(settings: Settings, folder: Path) -> Iterator[Target]:
             if line
         }
         connectors = [stack.enter_context(closing(HttpConnector(*each))) for each in endpoints]
-        yield Target(connectors, settings.currency, settings.accounts, commands, endpoints[0], strangers)
+        yield Target(
+            connectors,
+            settings.currency,
+            settings.accounts,
+            commands,
+            settings.pause_s,
+            settings.not_applicable,
+            endpoint=endpoints[0],
+            strangers=strangers,
+            padded=stack.enter_context(closing(_PaddedConnector(*endpoints[0]))) if ledger.url else None,
+        )
 
 
 def _run(line: str, folder: Path, log: IO[bytes], **variables: object) -> bool:

@@ -59,7 +59,7 @@ class LaterTransfers(HttpConnector):
     "Correct what the other cases have found first. Otherwise the node's message above says what it has seen.",
 )
 def cluster(probe: Probe) -> None:
-    probe.command("restart")
+    probe.require("restart")
     probe.begin(_FUNDS_MINOR)
     own_minor = {name: probe.balances[name] for name in OWN_ACCOUNTS}
     options = {"endpoint": probe.target.endpoint, "after": probe.end_of_list(), "balances_minor": own_minor}

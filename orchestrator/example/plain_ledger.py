@@ -50,6 +50,8 @@ class PlainLedger:
 
     def transfer(self, transfers: Sequence[Transfer]) -> list[Answer]:
         """Answer all transfers in one database transaction."""
+        if any(each.amount_minor < 1 or each.debit == each.credit for each in transfers):
+            raise ValueError("a transfer needs a positive amount and two different accounts")
         names = {name for each in transfers for name in (each.debit, each.credit)}
         with (database := self._connect()).transaction():
             # Every call locks suspense, after its customers, and keeps it until it commits. So no other call can

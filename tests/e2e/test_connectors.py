@@ -1,6 +1,5 @@
 """Each reference connector (connectors/README.md) passes the whole conformance kit."""
 
-import json
 import os
 import shutil
 import socket
@@ -24,9 +23,6 @@ from tests.support.tools import require_programs, skip_for_lack_of
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 ROOT = Path(__file__).parents[2]
-ACCOUNTS = {"first": "alice", "second": "bob", "closed": "carol", "unlinked": "treasury"}
-# The server then ends all of its processes, and recovers from its log.
-CRASH = """kill -9 $(psql -Atc "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'")"""
 
 
 class Institution:
@@ -39,19 +35,21 @@ class Institution:
             "PATH": f"{find_programs()}:{os.environ['PATH']}",
             "PYTHONPATH": f"{ROOT}:{ROOT / 'client'}",
             "CURRENCY": "INR",
+            "PGDATA": str(postgres.data),
             "PGHOST": "127.0.0.1",
             "PGPORT": str(postgres.port),
             "PGUSER": "postgres",
             "PGPASSWORD": PASSWORD,
         }
         create_folder(folder)
+        shutil.copy(ROOT / "connectors/postgres-fault", folder)
 
     def execute(self, script):
         self.sql(f"SET search_path = public; {script}")
 
     @contextmanager
     def serving(self, command, port):
-        """Run a connector's server, again whenever it dies, with its id in server.pid. Yield its ``ledger``."""
+        """Run a connector's server, again whenever it dies, with its id in server.pid."""
         processes, lock, stop = [], threading.Lock(), threading.Event()
 
         def supervise():
@@ -71,28 +69,26 @@ class Institution:
         (thread := threading.Thread(target=supervise)).start()
         try:
             wait_until(is_listening, "the connector listens")
-            yield served_at(port)
+            yield
         finally:
             with lock:
                 stop.set()
                 processes[-1].kill()
             thread.join()
 
-    def assert_conforms(self, ledger, **commands):
-        assert_conforms(self.folder, self.environment, ledger, ACCOUNTS, commands)
+    def assert_conforms(self, name, port=8443):
+        self.execute((ROOT / "connectors" / name / "test_accounts.sql").read_text())
+        assert_conforms(self.folder, self.environment, name, port)
 
 
-def assert_conforms(folder, environment, ledger, accounts, commands):
-    settings = {"ledger": ledger, "currency": "INR", "accounts": accounts, "commands": commands}
-    (folder / "conform.yaml").write_text(json.dumps(settings))
+def assert_conforms(folder, environment, name, port):
+    """Run the kit with the connector's own settings. No connector here has a timeout that a pause must outlast."""
+    settings = (ROOT / "connectors" / name / "conform.yaml").read_text().replace(":8443", f":{port}")
+    (folder / "conform.yaml").write_text(f"{settings}pause_s: 1\n")
     command = [sys.executable, "-P", "-m", "orchestrator", "conform", "--junit", "results.xml"]
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert ElementTree.parse(folder / "results.xml").find(".//testcase[@name='cluster']") is not None
-
-
-def served_at(port):
-    return {"url": f"https://127.0.0.1:{port}", "ca": "ca.crt", "certificate": "node.crt", "key": "node.key"}
 
 
 @pytest.fixture
@@ -101,46 +97,9 @@ def institution(tmp_path):
         yield Institution(tmp_path / "kit", postgres)
 
 
-def status_commands(table):
-    update = f"""psql -c "UPDATE {table} SET status = '%s' WHERE user_name = '$ACCOUNT'" """
-    return {"freeze": update % "frozen", "unfreeze": update % "active"}
-
-
 def test_the_connector_of_the_plain_table_conforms(institution):
-    institution.execute(
-        f"{SCHEMA} INSERT INTO accounts (user_name, balance, status) VALUES"
-        " ('alice', 0, 'active'), ('bob', 0, 'active'), ('carol', 0, 'closed'), (NULL, 500, 'active')"
-    )
-    withdraw = "UPDATE accounts SET balance = balance - $AMOUNT_MINOR WHERE user_name = '$ACCOUNT'"
-    withdraw += " AND balance >= $AMOUNT_MINOR"
-    options = {"dsn": "dbname=postgres", "currency": "INR"}
-    institution.assert_conforms(
-        {"connector": "orchestrator.example.plain_ledger:PlainLedger", "options": options},
-        withdraw=f'psql -c "{withdraw}" | grep "UPDATE 1"',
-        restart=CRASH,
-        **status_commands("accounts"),
-    )
-
-
-HORDAK_BUSINESS = """
-INSERT INTO hordak_account (uuid, name, type, is_bank_account, currencies, lft, rght, tree_id, level)
-SELECT gen_random_uuid(), name, 'LI', false, '["INR"]', 1, 2, 100 + number, 0
-FROM unnest(ARRAY['alice', 'bob', 'carol', 'treasury', 'till']) WITH ORDINALITY AS each (name, number);
-INSERT INTO connector_link SELECT name, id, CASE name WHEN 'carol' THEN 'closed' ELSE 'active' END
-FROM hordak_account WHERE name IN ('alice', 'bob', 'carol');
-
-CREATE PROCEDURE withdraw(customer text, amount numeric) LANGUAGE plpgsql AS $$
-DECLARE payer bigint; entry bigint;
-BEGIN
-    SELECT id INTO payer FROM hordak_account WHERE name = customer FOR NO KEY UPDATE;
-    ASSERT amount <= (SELECT sum(coalesce(credit, -debit)) FROM hordak_leg WHERE account_id = payer);
-    INSERT INTO hordak_transaction (uuid, timestamp, date, description)
-    VALUES (gen_random_uuid(), now(), now(), 'cash') RETURNING id INTO entry;
-    INSERT INTO hordak_leg (uuid, transaction_id, account_id, debit, credit, currency, description) VALUES
-        (gen_random_uuid(), entry, payer, amount, NULL, 'INR', ''),
-        (gen_random_uuid(), entry, (SELECT id FROM hordak_account WHERE name = 'till'), NULL, amount, 'INR', '');
-END $$;
-"""
+    institution.execute(SCHEMA)
+    institution.assert_conforms("plain")
 
 
 def test_the_connector_of_hordak_conforms(institution):
@@ -148,15 +107,9 @@ def test_the_connector_of_hordak_conforms(institution):
         skip_for_lack_of("django-hordak: run `make .venv-hordak/.stamp`")
     program, port = [ROOT / ".venv-hordak/bin/python", ROOT / "connectors/hordak/hordak_ledger.py"], reserve_port()
     subprocess.run([*program, "setup"], env=institution.environment, check=True)
-    institution.execute(HORDAK_BUSINESS)
     serve = [*program, "serve", "127.0.0.1", str(port), "ca.crt", "server.crt", "server.key"]
-    with institution.serving(serve, port) as ledger:
-        institution.assert_conforms(
-            ledger,
-            withdraw="""psql -c "CALL withdraw('$ACCOUNT', $AMOUNT_MINOR / 100.0)" """,
-            restart=f"{CRASH} $(cat server.pid)",
-            **status_commands("connector_link"),
-        )
+    with institution.serving(serve, port):
+        institution.assert_conforms("hordak", port)
 
 
 class NodeBank:
@@ -193,15 +146,8 @@ def node_bank(tmp_path):
 
 def test_the_connector_in_node_conforms(node_bank):
     node_bank.run("open 1", "link 1 alice", "open 2", "link 2 bob", "open 3", "link 3 carol", "close carol")
-    node_bank.run("open 4", "deposit 4 500")
-    commands = {
-        "withdraw": './bank withdraw "$ACCOUNT" "$AMOUNT_MINOR"',
-        "freeze": './bank freeze "$ACCOUNT"',
-        "unfreeze": './bank unfreeze "$ACCOUNT"',
-        "restart": "./bank crash",
-    }
-    accounts = ACCOUNTS | {"unlinked": "4"}
-    assert_conforms(node_bank.folder, node_bank.environment, served_at(node_bank.port), accounts, commands)
+    node_bank.run("open 4", "deposit 4 500", "open 5 USD", "link 5 dave")
+    assert_conforms(node_bank.folder, node_bank.environment, "node", node_bank.port)
 
 
 def test_the_journal_in_node_has_one_writer_drops_half_a_line_and_stops_at_a_damaged_one(node_bank):

@@ -5,43 +5,106 @@ these sleep, so that other threads can get in between.
 """
 
 import random
+import secrets
+import threading
 import time
 from collections import defaultdict
 from dataclasses import replace
 from itertools import count
 
-from interbank.connector import CLEARING, OWN_ACCOUNTS, SUSPENSE, Account, Answer, Posting
+from interbank.connector import CLEARING, OWN_ACCOUNTS, SETTLEMENT, SUSPENSE, UNAPPLIED, Account, Answer, Posting
 from orchestrator.conform.settings import Accounts
 from orchestrator.conform.target import Target
 from tests.support.memory_ledger import MemoryLedger
 
 FAULTS = defaultdict(list)
-ACCOUNTS = Accounts(first="alice", second="bob", closed="carol", unlinked="treasury")
+ACCOUNTS = Accounts(first="alice", second="bob", closed="carol", unlinked="treasury", foreign="dan", held="erin")
+COMMANDS = "withdraw", "freeze", "unfreeze", "open", "close", "restart", "pause", "resume", "disconnect"
 
 
 class Correct(MemoryLedger):
+    raises = False
+    """Whether the mistake is that a call fails."""
+
     def __init__(self):
-        super().__init__(alice=0, bob=0, carol=0)
-        self.statuses["carol"], self.is_down = "closed", False
+        super().__init__(alice=0, bob=0, carol=0, dan=0, erin=50)
+        self.statuses["carol"], self.currencies, self.holds = "closed", {"dan": "USD"}, {"erin": 30}
+        self.is_down, self.is_connected, self.running = False, True, threading.Event()
+        self.running.set()
 
     def target(self, **changes):
-        commands = {name: getattr(self, name) for name in ("withdraw", "freeze", "unfreeze", "restart")}
-        return replace(Target([self], self.currency, ACCOUNTS, commands), **changes)
+        commands = {name: getattr(self, name) for name in COMMANDS}
+        return replace(Target([self], self.currency, ACCOUNTS, commands, pause_s=0.15), **changes)
 
     def transfer(self, transfers):
         self.wait()
+        self.reach()
         if self.is_down:
             raise ConnectionError("the ledger is down")
+        self.validate(transfers)
         return self.answer_all(transfers)
+
+    def accounts(self, names):
+        self.wait(0)
+        self.reach()
+        return [
+            replace(
+                account,
+                currency=self.currencies.get(account.name, self.currency),
+                available_minor=account.balance_minor - self.holds.get(account.name, 0),
+            )
+            for account in super().accounts(names)
+        ]
+
+    def transfers(self, after, limit):
+        self.wait(0)
+        self.reach()
+        return super().transfers(after, limit)
+
+    def reach(self):
+        """Stand for the connector's request to its ledger."""
+        if not self.running.wait(0.03):
+            raise TimeoutError("the ledger does not answer")
+        if not self.is_connected:
+            raise ConnectionError("the connection was lost")
+
+    def validate(self, transfers):
+        if any(transfer.amount_minor < 1 or transfer.debit == transfer.credit for transfer in transfers):
+            raise ValueError("a transfer is malformed")
 
     def answer_all(self, transfers):
         return super().transfer(transfers)
 
     def _check(self, transfer):
-        if refusal := super()._check(transfer):
+        held_minor = self.holds.get(transfer.debit, 0)
+        if refusal := super()._check(replace(transfer, amount_minor=transfer.amount_minor + held_minor)):
             return refusal
+        if self.currencies.keys() & {transfer.debit, transfer.credit}:
+            return "currency_mismatch"
         largest = max(-self.balances[transfer.debit], self.balances[transfer.credit]) + transfer.amount_minor
         return "declined" if largest >= 2**63 else None
+
+    def open(self, ACCOUNT):  # noqa: N803
+        self.balances[ACCOUNT] = 0
+        return True
+
+    def close(self, ACCOUNT):  # noqa: N803
+        self.statuses[ACCOUNT] = "closed"
+        return True
+
+    def pause(self):
+        self.running.clear()
+        return True
+
+    def resume(self):
+        self.running.set()
+        return True
+
+    def disconnect(self):
+        self.is_connected = False
+        time.sleep(0.1)
+        self.is_connected = True
+        return True
 
     def withdraw(self, ACCOUNT, AMOUNT_MINOR):  # noqa: N803
         time.sleep(random.uniform(0.001, 0.006))
@@ -190,6 +253,7 @@ class ForgetsRefusals(Correct):
 
 
 @fails("refusal-is-final")
+@fails("new-account")
 class ForgetsUnknownAccounts(ForgetsRefusals):
     forgotten = "account_not_found"
 
@@ -247,6 +311,8 @@ class LooksUpIdsOnce(Correct):
 
 @fails("long-list")
 class LimitsTheBody(Correct):
+    raises = True
+
     def answer_all(self, transfers):
         if len(str(transfers)) > 100_000:
             raise ValueError("request entity too large")
@@ -488,6 +554,466 @@ class KeepsOnlyRecentIds(Correct):
         if len(self.answered) > 400:
             del self.answered[next(iter(self.answered))]
         return super()._answer(transfer)
+
+
+# -- mistakes in lookups and lists ------------------------------------------------
+
+
+def shows(case, name, change):
+    """Register a ledger that shows each account with a change."""
+
+    def accounts(self, names):
+        return [change(self, account) for account in Correct.accounts(self, names)]
+
+    fails(case)(type(name, (Correct,), {"accounts": accounts}))
+
+
+def hides(case, name, is_hidden):
+    """Register a ledger that leaves some applied transfers out of its list."""
+
+    def transfers(self, after, limit):
+        postings = Correct.transfers(self, after, len(self.applied))
+        return [posting for posting in postings if not is_hidden(self, posting.transfer)][:limit]
+
+    fails(case)(type(name, (Correct,), {"transfers": transfers}))
+
+
+shows("transfer", "ShowsNothingAsAvailable", lambda _, account: replace(account, available_minor=0))
+shows("held-funds", "HidesHolds", lambda _, account: replace(account, available_minor=account.balance_minor))
+shows("foreign-account", "ShowsOneCurrency", lambda _, account: replace(account, currency="INR"))
+shows(
+    "frozen-account",
+    "ShowsFrozenAsClosed",
+    lambda _, account: replace(account, status=account.status.replace("frozen", "closed")),
+)
+hides(
+    "all-pairs",
+    "ListsOnlySuspenseAndClearing",
+    lambda _, sent: not {sent.debit, sent.credit} & {SUSPENSE, CLEARING},
+)
+hides("all-pairs", "ListsOnlyCustomers", lambda _, sent: sent.debit[0] == sent.credit[0] == "@")
+hides("closing-account", "HidesClosedAccounts", lambda self, sent: self.statuses.get(sent.credit) == "closed")
+hides("frozen-account", "HidesFrozenAccounts", lambda self, sent: self.statuses.get(sent.debit) == "frozen")
+hides("references", "HidesCorrections", lambda _, sent: sent.reference.startswith("correction"))
+lists("distinct-ids", "DropsLeadingZeros", lambda sent: replace(sent, id=sent.id.lstrip("0")))
+lists(
+    "references",
+    "StoresNumbers",
+    lambda sent: replace(sent, reference=str(int(sent.reference))) if sent.reference.isdigit() else sent,
+)
+
+
+@fails("lookup-order")
+class PairsAccountsByPosition(Correct):
+    def accounts(self, names):
+        linked = [name for name in names if name in self.balances]
+        found = super().accounts(sorted(linked, key=["alice", "bob", *OWN_ACCOUNTS].index))
+        return [replace(account, name=name) for name, account in zip(linked, found, strict=True)]
+
+
+@fails("other-business")
+class DoesNotLowerTheAvailableAmount(Correct):
+    withdrawn_minor = 0
+
+    def withdraw(self, ACCOUNT, AMOUNT_MINOR):  # noqa: N803
+        self.withdrawn_minor += AMOUNT_MINOR
+        return super().withdraw(ACCOUNT, AMOUNT_MINOR)
+
+    def accounts(self, names):
+        found = super().accounts(names)
+        return [
+            replace(account, available_minor=account.balance_minor + self.withdrawn_minor) for account in found
+        ]
+
+
+@fails("other-business")
+class RemovesWithdrawalsAfterTheLimit(Correct):
+    def withdraw(self, ACCOUNT, AMOUNT_MINOR):  # noqa: N803
+        self.applied.append(None)
+        return super().withdraw(ACCOUNT, AMOUNT_MINOR)
+
+    def transfers(self, after, limit):
+        return [posting for posting in super().transfers(after, limit) if posting.transfer]
+
+
+@fails("closing-account")
+@fails("frozen-account")
+class ListsChangesOfStatus(Correct):
+    """Some ledgers close or freeze an account with a transfer."""
+
+    def close(self, ACCOUNT, status="closed"):  # noqa: N803
+        self.applied.append(replace(self.applied[-1], id=secrets.token_hex(16)))
+        self.statuses[ACCOUNT] = status
+        return True
+
+    def freeze(self, ACCOUNT):  # noqa: N803
+        return self.close(ACCOUNT, "frozen")
+
+
+@fails("paging")
+class ReadsAFewExtraRows(ListsRefusals):
+    def transfers(self, after, limit):
+        rows = super().transfers(after, limit + 100)
+        return [row for row in rows if not self.answered[row.transfer.id][1]][:limit]
+
+
+@fails("paging")
+class WrapsAroundAtTheLastPosition(Correct):
+    def transfers(self, after, limit):
+        return super().transfers(after % (2**63 - 1), limit)
+
+
+@fails("listing")
+class MovesARepeatToTheEnd(Correct):
+    def _answer(self, transfer):
+        if transfer in self.applied:
+            self.applied[self.applied.index(transfer)] = None
+            self.applied.append(transfer)
+        return super()._answer(transfer)
+
+    def transfers(self, after, limit):
+        return [posting for posting in super().transfers(after, len(self.applied)) if posting.transfer][:limit]
+
+
+# -- mistakes in the checks ---------------------------------------------------------
+
+overlooks("all-pairs", "ChecksFundsOnlyForSuspense", "insufficient_funds", lambda sent: sent.credit == UNAPPLIED)
+overlooks("held-funds", "SpendsHeldFunds", "insufficient_funds", lambda sent: sent.debit == "erin")
+overlooks("foreign-account", "ComparesWithASetting", "currency_mismatch", lambda sent: sent.currency == "INR")
+overlooks("foreign-account", "ComparesOnlyTheCustomer", "currency_mismatch", lambda sent: sent.currency == "USD")
+overlooks(
+    "references", "LetsCorrectionsOverdraw", "insufficient_funds", lambda sent: "correction" in sent.reference
+)
+overlooks("huge-amounts", "OverflowsOnlyDownwards", "declined", lambda sent: sent.credit == "bob")
+overlooks("huge-amounts", "OverflowsOnlyUpwards", "declined", lambda sent: sent.debit == UNAPPLIED)
+
+
+@fails("all-pairs")
+class LimitsTheOwnAccounts(Correct):
+    def _check(self, transfer):
+        is_limited = transfer.debit == SETTLEMENT and transfer.amount_minor > 10**12
+        return "declined" if is_limited else super()._check(transfer)
+
+
+@fails("currency")
+class RaisesForAnUnknownCurrency(Correct):
+    raises = True
+
+    def _check(self, transfer):
+        ["INR", "EUR", "USD"].index(transfer.currency)
+        return super()._check(transfer)
+
+
+@fails("malformed")
+class AcceptsAnything(Correct):
+    def validate(self, transfers):
+        pass
+
+
+@fails("malformed")
+class RefusesOneAccountOnBothSides(Correct):
+    def validate(self, transfers):
+        super().validate([transfer for transfer in transfers if transfer.debit != transfer.credit])
+
+    def _check(self, transfer):
+        return "declined" if transfer.debit == transfer.credit else super()._check(transfer)
+
+
+@fails("similar-names")
+class PutsNamesIntoUrls(IgnoresCase):
+    def resolve(self, name):
+        return name.partition("?")[0]
+
+
+@fails("new-account")
+class ShortensNames(Correct):
+    def accounts(self, names):
+        linked = {name[:32]: name for name in self.balances}
+        found = ((name, linked[name[:32]]) for name in names if name[:32] in linked)
+        return [replace(Correct.accounts(self, [real])[0], name=name) for name, real in found]
+
+
+@fails("new-account")
+class ReadsTheLinksOnce(Correct):
+    def open(self, ACCOUNT):  # noqa: N803
+        return True
+
+
+@fails("closing-account")
+class CachesTheStatus(Correct):
+    def close(self, ACCOUNT):  # noqa: N803
+        return True
+
+
+# -- mistakes about ids ---------------------------------------------------------------
+
+
+def checks_first(case, name, refusal):
+    """Register a ledger that gives one refusal before it looks for a stored answer, and does not store it."""
+
+    def answer(self, transfer):
+        return refusal if self._check(transfer) == refusal else Correct._answer(self, transfer)
+
+    fails(case)(type(name, (Correct,), {"_answer": answer}))
+
+
+def identifies_by(name, identity):
+    """Register a ledger that takes a transfer with a known ``identity`` for a repeat."""
+
+    def answer(self, transfer):
+        same = (sent for sent, _ in self.answered.values() if identity(sent) == identity(transfer))
+        return Correct._answer(self, next(same, transfer))
+
+    fails("distinct-ids")(type(name, (Correct,), {"_answer": answer}))
+
+
+checks_first("closing-account", "ChecksClosedBeforeTheId", "account_closed")
+checks_first("frozen-account", "ChecksFrozenBeforeTheId", "account_frozen")
+checks_first("other-content", "ChecksTheLinksBeforeTheId", "account_not_found")
+checks_first("other-content", "ChecksTheCurrencyBeforeTheId", "currency_mismatch")
+checks_first("huge-amounts", "ChecksTheRangeBeforeTheId", "declined")
+identifies_by("KeepsHalfOfTheId", lambda sent: sent.id[16:])
+identifies_by("SetsTheVersionOfAUuid", lambda sent: sent.id[:12] + sent.id[13:])
+identifies_by("IdentifiesByTheReference", lambda sent: sent.reference)
+
+
+@fails("closing-account")
+class ForgetsClosedAccounts(ForgetsRefusals):
+    forgotten = "account_closed"
+
+
+@fails("refusal-is-final")
+class GuessesTheReasonOfARepeat(Correct):
+    """The ledger remembers only that an id has failed."""
+
+    def _answer(self, transfer):
+        is_repeat = transfer.id in self.answered
+        refusal = super()._answer(transfer)
+        return "insufficient_funds" if refusal and is_repeat else refusal
+
+
+@fails("other-content")
+class ComparesPartOfTheReference(Correct):
+    def _answer(self, transfer):
+        first = self.answered.get(transfer.id, [transfer])[0]
+        is_same = first.reference[:140] == transfer.reference[:140]
+        return super()._answer(replace(transfer, reference=first.reference) if is_same else transfer)
+
+
+@fails("other-content")
+class OverwritesTheReference(Correct):
+    """It keeps the references in a store of its own, which it writes before the ledger has compared the fields."""
+
+    def _answer(self, transfer):
+        self.applied = [
+            replace(sent, reference=transfer.reference) if sent.id == transfer.id else sent
+            for sent in self.applied
+        ]
+        return super()._answer(transfer)
+
+
+@fails("long-mixed-list")
+class NumbersRefusalsWithinEachPart(Correct):
+    def answer_all(self, transfers):
+        answers = super().answer_all(transfers)
+        refusals = {index % 500: answer.refusal for index, answer in enumerate(answers) if answer.refusal}
+        return [Answer(answer.id, refusals.get(index)) for index, answer in enumerate(answers)]
+
+
+@fails("long-mixed-list")
+class RunsThePartsInAnyOrder(Correct):
+    def answer_all(self, transfers):
+        super().answer_all(transfers[250:])
+        return super().answer_all(transfers)
+
+
+@fails("racing-repeats")
+class AnswersARepeatBeforeItIsListed(Correct):
+    unlisted = frozenset()
+
+    def answer_all(self, transfers):
+        with self.lock:
+            new = {transfer.id for transfer in transfers} - self.answered.keys()
+            self.unlisted |= new
+            answers = super().answer_all(transfers)
+        self.wait(0.02 * bool(new))
+        with self.lock:
+            self.unlisted -= new
+        return answers
+
+    def transfers(self, after, limit):
+        return [posting for posting in super().transfers(after, limit) if posting.transfer.id not in self.unlisted]
+
+
+@fails("racing-refusals")
+class StoresRefusalsAfterTheLock(Correct):
+    def _answer(self, transfer):
+        return (
+            super()._answer(transfer)
+            if transfer.id in self.answered
+            else self._check(transfer) or super()._answer(transfer)
+        )
+
+    def answer_all(self, transfers):
+        answers = super().answer_all(transfers)
+        self.wait(0.003)
+        for transfer, answer in zip(transfers, answers, strict=True):
+            self.answered.setdefault(transfer.id, (transfer, answer.refusal))
+        return answers
+
+
+@fails("racing-readers")
+class DebitsAndThenReverses(Correct):
+    def answer_all(self, transfers):
+        for transfer in [sent for sent in transfers if sent.credit == "carol"]:
+            self.balances[transfer.debit] -= transfer.amount_minor
+            self.wait()
+            self.balances[transfer.debit] += transfer.amount_minor
+        return super().answer_all(transfers)
+
+
+@fails("racing-readers")
+class ListsWhatItRollsBack(Correct):
+    def answer_all(self, transfers):
+        before = dict(self.balances), dict(self.answered), list(self.applied)
+        try:
+            return super().answer_all(transfers)
+        except ValueError:
+            self.wait(0.003)
+            self.balances, self.answered, self.applied = before
+            raise
+
+
+@fails("kills")
+class WritesRefusalsLate(Correct):
+    def recover(self):
+        newest = [key for key, (_, refusal) in self.answered.items() if refusal][1:][-1:]
+        for key in newest:
+            del self.answered[key]
+
+
+@fails("old-ids")
+class KeepsOnlyRecentRefusals(Correct):
+    def answer_all(self, transfers):
+        answers = super().answer_all(transfers)
+        for key in [key for key, (_, refusal) in self.answered.items() if refusal][:-1000]:
+            del self.answered[key]
+        return answers
+
+
+# -- mistakes in an outage ------------------------------------------------------------
+
+
+def swallows(name, call, result):
+    """Register two ledgers that return ``result`` from a call: after a timeout, and after a lost connection."""
+    for case, error in (("paused-ledger", TimeoutError), ("lost-connection", ConnectionError)):
+
+        def method(self, *arguments, error=error):
+            try:
+                return getattr(Correct, call)(self, *arguments)
+            except error:
+                return result(self, *arguments)
+
+        fails(case)(type(f"{name}_{error.__name__}", (Correct,), {call: method}))
+
+
+def _book_again(self, transfers):
+    """Apply the request that has had no reply, under the new id that it was sent with."""
+    self.answer_all([replace(transfer, id=secrets.token_hex(16)) for transfer in transfers])
+    raise OSError("the outcome is unknown")
+
+
+swallows("Refuses", "transfer", lambda _, transfers: [Answer(sent.id, "declined") for sent in transfers])
+swallows("StoresARefusal", "transfer", lambda self, transfers: [self.book(sent, "declined") for sent in transfers])
+swallows(
+    "AssumesSuccess",
+    "transfer",
+    lambda self, transfers: [Answer(sent.id, self.answered.get(sent.id, (sent, None))[1]) for sent in transfers],
+)
+swallows("UsesANewIdForEachAttempt", "transfer", _book_again)
+swallows("FindsNoAccount", "accounts", lambda _, names: [])
+swallows("ShowsNoMoney", "accounts", lambda _, names: [Account(name, "INR", "active", 0, 0) for name in names])
+swallows("ListsNothing", "transfers", lambda *_: [])
+
+
+@fails("paused-ledger")
+class AnswersFromAQueue(Correct):
+    def reach(self):
+        pass
+
+
+@fails("paused-ledger")
+class LeavesAnIdInProgress(Correct):
+    raises, stuck = True, frozenset()
+
+    def transfer(self, transfers):
+        ids = {transfer.id for transfer in transfers}
+        if ids & self.stuck:
+            raise RuntimeError("the transfer is in progress")
+        try:
+            return super().transfer(transfers)
+        except TimeoutError:
+            self.stuck |= ids
+            raise
+
+
+@fails("lost-connection")
+class DoesNotReconnect(Correct):
+    raises = True
+
+    def disconnect(self):
+        self.is_connected = False
+        return True
+
+
+class FollowsTheRecipe(Correct):
+    """The guide's recipe, for an API that stores no text and forgets refusals, and whose requests can be late.
+
+    ``booked`` is the ledger's record of each id. ``pending``, ``answered`` and ``applied`` are the connector's.
+    """
+
+    def __init__(self):
+        super().__init__()
+        self.booked, self.pending, self.late = {}, {}, []
+
+    def request(self, transfer):
+        """Return the refusal of the ledger, which does not remember it."""
+        if transfer.id not in self.booked:
+            if refusal := self._check(transfer):
+                return refusal
+            self.balances[transfer.debit] -= transfer.amount_minor
+            self.balances[transfer.credit] += transfer.amount_minor
+            self.booked[transfer.id] = "transfer"
+        return None
+
+    def transfer(self, transfers):
+        self.wait()
+        if self.is_down:
+            raise ConnectionError("the ledger is down")
+        self.validate(transfers)
+        with self.lock:
+            self.finish()
+            for transfer in transfers:
+                if transfer.id not in self.answered:
+                    self.pending[transfer.id] = transfer
+                    self.finish()
+                elif self.answered[transfer.id][0] != transfer:
+                    raise ValueError(f"transfer {transfer.id} was first sent with other content")
+            while self.late and self.running.is_set():
+                self.request(self.late.pop())
+            return [Answer(transfer.id, self.answered[transfer.id][1]) for transfer in transfers]
+
+    def finish(self):
+        for transfer in list(self.pending.values()):
+            try:
+                self.reach()
+            except OSError:
+                self.late.append(transfer)
+                raise
+            refusal = self.request(transfer)
+            if self.booked.setdefault(transfer.id, "marker") == "transfer":
+                self.applied.append(transfer)
+            self.answered[transfer.id] = self.pending.pop(transfer.id), refusal
 
 
 class BooksReleasesTwice(Correct):

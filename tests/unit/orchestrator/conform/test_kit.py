@@ -11,18 +11,25 @@ import pytest
 from click.testing import CliRunner
 
 from interbank.connector import CLEARING, Transfer
-from interbank.http_connector import HttpConnector
+from interbank.http_connector import BODY_MAX, HttpConnector
 from nodes.common.errors import ConfigError
 from orchestrator.cli.conform import conform
 from orchestrator.conform.run import CASES, run_cases
-from orchestrator.conform.settings import create_folder
+from orchestrator.conform.settings import HINTS, Accounts, Commands, create_folder
 from orchestrator.conform.target import Endpoint
 from orchestrator.example.plain_ledger import SCHEMA
 from orchestrator.output.errors import CommandError
-from tests.support.faulty_ledgers import ACCOUNTS, FAULTS, BooksReleasesTwice, Correct, ForgetsRefusals
+from tests.support.faulty_ledgers import (
+    ACCOUNTS,
+    FAULTS,
+    BooksReleasesTwice,
+    Correct,
+    FollowsTheRecipe,
+    ForgetsRefusals,
+)
 from tests.support.served_connector import files_of, serving
 
-IN_MEMORY = [each.name for each in CASES if each.name not in ("client-certificate", "cluster")]
+IN_MEMORY = [each.name for each in CASES if each.name not in ("client-certificate", "large-body", "cluster")]
 
 
 def run(target, *names):
@@ -50,18 +57,76 @@ def test_a_correct_ledger_passes_every_case_and_again_on_the_same_books():
         assert {each.case.name: each.failure for each in run(target, *IN_MEMORY)} == dict.fromkeys(IN_MEMORY)
 
 
+@pytest.mark.slow
+def test_a_connector_that_follows_the_guides_recipe_for_an_api_passes_every_case():
+    results = run(FollowsTheRecipe().target(), *IN_MEMORY)
+    assert {result.case.name: result.failure for result in results} == dict.fromkeys(IN_MEMORY)
+
+
 def test_every_case_has_a_faulty_ledger():
-    assert sorted(FAULTS) == sorted(IN_MEMORY)  # the other two have theirs below
+    assert sorted(FAULTS) == sorted(IN_MEMORY)  # the other three have theirs below
 
 
 @pytest.mark.parametrize(
     ("name", "faulty"),
     [pytest.param(name, each, id=f"{name}-{each.__name__}") for name in FAULTS for each in FAULTS[name]],
 )
-def test_a_case_fails_on_the_ledger_that_was_made_for_it(name, faulty):
+def test_a_case_fails_on_the_ledger_that_was_made_for_it(name, faulty, monkeypatch):
+    if faulty.raises:
+        monkeypatch.setattr("orchestrator.conform.probe._RETURN_TIMEOUT_S", 0.3)
     [result] = run(faulty().target(), name)
     assert result.outcome == "failed"
-    assert "the call has failed" not in result.failure.problem or name == "long-list", result.failure.got
+    assert ("the call has failed" in result.failure.problem) == faulty.raises, result.failure.got
+
+
+@pytest.mark.parametrize(("limit", "outcome"), [(BODY_MAX, "passed"), (BODY_MAX - 1, "FAILED")])
+def test_a_server_must_accept_the_largest_body(folder, monkeypatch, limit, outcome):
+    monkeypatch.setattr("interbank.connector_server.BODY_MAX", limit)
+    with serving(Correct(), folder) as (_, url):
+        assert f"{outcome}   large-body" in command(folder, url, "--only", "large-body").stdout
+
+
+@pytest.mark.slow
+def test_a_connector_without_a_timeout_of_its_own_may_outlast_the_nodes_during_a_pause(folder):
+    ledger = Correct()
+    ledger.reach = ledger.running.wait
+    with (
+        serving(ledger, folder) as (_, url),
+        closing(HttpConnector(url, *files_of(folder, "node"), timeout_s=0.3)) as connector,
+    ):
+        [result] = run(ledger.target(connectors=[connector], pause_s=0.4), "paused-ledger")
+    assert result.failure is None
+
+
+def test_the_ledger_is_resumed_after_a_failure():
+    ledger = FAULTS["paused-ledger"][0]()
+    [result] = run(ledger.target(), "paused-ledger")
+    assert (result.outcome, ledger.running.is_set()) == ("failed", True)
+
+
+def test_settings_of_release_1_1_are_told_what_to_add_and_a_skipped_case_is_shown(folder):
+    with serving(Correct(), folder) as (_, url):
+        only = "--only=paused-ledger", "--only=closing-account", "--only=held-funds"
+        done = command(folder, url, *only, restart="true")
+        assert done.return_value == 9
+        assert (
+            "NOT RUN  paused-ledger\n    problem:     it needs `commands.pause` and `commands.resume`"
+            in done.stdout
+        )
+        assert "commands.close: a shell command that closes $ACCOUNT" in done.stdout
+        settings = json.loads((file := folder / "conform.yaml").read_text())
+        file.write_text(json.dumps(settings | {"not_applicable": ["held-funds"]}))
+        output = CliRunner().invoke(conform, [str(folder), *only], standalone_mode=False).output
+    assert "skipped  held-funds" in output
+    assert "1 skipped as not applicable" in output
+    file.write_text(json.dumps(settings | {"not_applicable": ["kills"]}))
+    with pytest.raises(ConfigError, match=r"not_applicable.*'foreign-account'"):
+        conform.main([str(folder)], standalone_mode=False)
+
+
+def test_every_optional_setting_has_a_hint():
+    accounts = [f"accounts.{name}" for name, field in Accounts.model_fields.items() if not field.is_required()]
+    assert sorted(HINTS) == sorted([*accounts, *(f"commands.{name}" for name in Commands.model_fields)])
 
 
 @pytest.mark.parametrize(("mode", "outcome"), [(ssl.CERT_REQUIRED, "passed"), (ssl.CERT_OPTIONAL, "FAILED")])

@@ -1,0 +1,13 @@
+# The kit's settings for this connector. See ../README.md.
+ledger: {url: "https://127.0.0.1:8443", ca: ca.crt, certificate: node.crt, key: node.key}
+currency: INR
+accounts: {first: alice, second: bob, closed: carol, unlinked: "4", foreign: dave}
+commands:
+  withdraw: ./bank withdraw "$ACCOUNT" "$AMOUNT_MINOR"
+  freeze: ./bank freeze "$ACCOUNT"
+  unfreeze: ./bank unfreeze "$ACCOUNT"
+  open: number=$(date +%s%N) && ./bank open "$number" && ./bank link "$number" "$ACCOUNT"
+  close: ./bank close "$ACCOUNT"
+  restart: ./bank crash
+# The ledger has no holds, and runs in the connector's process.
+not_applicable: [held-funds, paused-ledger, lost-connection]

@@ -1,0 +1,19 @@
+# The kit's settings for the example ledger, which is one PostgreSQL table. See ../README.md.
+ledger:
+  connector: orchestrator.example.plain_ledger:PlainLedger
+  options: {dsn: "application_name=conform", currency: INR} # the PG* variables name the database
+currency: INR
+accounts: {first: alice, second: bob, closed: carol, unlinked: treasury}
+commands:
+  withdraw: >-
+    psql -c "UPDATE accounts SET balance = balance - $AMOUNT_MINOR
+    WHERE user_name = '$ACCOUNT' AND balance >= $AMOUNT_MINOR" | grep "UPDATE 1"
+  freeze: psql -c "UPDATE accounts SET status = 'frozen' WHERE user_name = '$ACCOUNT'"
+  unfreeze: psql -c "UPDATE accounts SET status = 'active' WHERE user_name = '$ACCOUNT'"
+  open: psql -c "INSERT INTO accounts (user_name) VALUES ('$ACCOUNT')"
+  close: psql -c "UPDATE accounts SET status = 'closed' WHERE user_name = '$ACCOUNT'"
+  restart: ./postgres-fault crash
+  pause: ./postgres-fault pause
+  resume: ./postgres-fault resume
+  disconnect: ./postgres-fault disconnect
+not_applicable: [foreign-account, held-funds]
