@@ -143,6 +143,10 @@ torture: setup ## 500 kills under load, each round checked; resumes where it sto
 torture-own-ledger: setup ## 200 kills of a bank, its own ledger and the gateway; KILLS=n, SEED=n, OPTIONS=--replicated
 	$(PY) -m tests.crashes.own_ledger --kills $(or $(KILLS),200) --seed $(or $(SEED),1) $(OPTIONS)
 
+.PHONY: torture-recovery
+torture-recovery: setup ## lose and recover the gateway's database 50 times; ROUNDS=n, SEED=n, OPTIONS=--replicated
+	$(PY) -m tests.crashes.recovery --rounds $(or $(ROUNDS),50) --seed $(or $(SEED),1) $(OPTIONS)
+
 soak: setup ## an hour of all faults under load, with a report; SEED=n
 	nice $(PY) -m orchestrator chaos run --for 1h --every 8s --seed $(or $(SEED),1) --report $(or $(REPORT),soak)
 

@@ -1,0 +1,265 @@
+"""``make torture-recovery``: kill the gateway under load, delete its database, and recover it, round after round.
+
+Each recovery must be exact without an operator's choice. Every outcome and every withdrawal of access that
+`tests.crashes.recovery_load` was told of must survive its own round, and all later rounds. A last round also
+truncates the commit log, to show that the same checks notice a loss.
+"""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from random import Random
+from threading import Event
+from typing import Any, NamedTuple
+
+import click
+
+from interbank import ClientError, OutcomeUnknown, Unavailable
+from orchestrator.chaos.harness import checker
+from orchestrator.chaos.harness.checker import Verdict, verdict
+from orchestrator.chaos.harness.cluster import ClusterHandle, TempCluster, poll
+from orchestrator.config.cluster_yaml import role_name
+from orchestrator.output.errors import FAILED, OK, CommandError
+from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.supervisor.process import module_command
+from tests.benchmarks.slices import errors_as_messages
+from tests.crashes.recovery_load import (
+    ACCESS_KINDS,
+    LIMIT_DECLINE,
+    AccessStream,
+    Clients,
+    Load,
+    Login,
+    cluster_spec,
+    connect,
+    find_lost,
+)
+
+_CLAIMS = {
+    "exact": "each recovery is exact, and leaves no payment unknown",
+    "outcomes": "every acknowledged outcome has survived",
+    "withdrawals": "every acknowledged withdrawal of access has survived",
+    "grants": "the access that was not withdrawn is still in force",
+    "in doubt": "nothing stays in doubt",
+    "audit": "`cluster audit` finds nothing",
+    "control": "those checks fail if the commit log is truncated",
+}
+_RECOVER = "recover", GATEWAY, "--by=torture", "--reason=the database was deleted", "-o", "json"
+_KILL_AFTER_S = 0.2, 1.2
+"""This counts from when every kind of withdrawal has been acknowledged in the round."""
+_PAUSE_S = 0.02
+"""Between the steps of a stream. It leaves processor time for password hashing, which has a low priority."""
+_TIMEOUT_S = 120.0
+
+
+class _Finding(NamedTuple):
+    """A violation of one of the `_CLAIMS`. ``kind`` is that of the receipt or of the withdrawal, if any."""
+
+    claim: str
+    text: str
+    kind: str = ""
+
+
+class _Mark(NamedTuple):
+    """How many receipts, and withdrawals of each stream, there were at some time."""
+
+    receipts: int = 0
+    withdrawals: tuple[int, ...] = (0,) * len(ACCESS_KINDS)
+    decided_from: datetime | None = None
+    """No later receipt was decided before this time."""
+
+
+class _Proof:
+    """The rounds on one cluster. Its methods raise `CommandError` and `ClientError` if a round cannot go on."""
+
+    def __init__(self, cluster: ClusterHandle, seed: int) -> None:
+        self.load = Load(cluster.password, seed)
+        self.streams = [AccessStream(kind, self.load) for kind in ACCESS_KINDS]
+        self.examined = Counter[str]()
+        self._cluster, self._random = cluster, Random(f"{seed}/kills")
+        self._round_started_at: datetime | None = None
+
+    def run_round(self) -> list[_Finding]:
+        """Lose and recover the database of the running cluster, and check what this round has acknowledged."""
+        mark = self._begin_round()
+        self._kill_under_load()
+        self._lose_database()
+        result = json.loads(self._cluster.run(*_RECOVER, timeout_s=10 * _TIMEOUT_S).stdout)
+        expected: dict[str, Any] = {"uncertain": None, "unknown": [], "previous_file": None}
+        findings = [
+            _Finding("exact", f"{key} is {result[key]}") for key in expected if result[key] != expected[key]
+        ]
+        self._cluster.up()
+        findings += (_Finding("in doubt", text) for text in checker.check_in_doubt(self._cluster, _TIMEOUT_S))
+        self.examined.update(["exact", "in doubt"])
+        return findings + self._check(mark)
+
+    def check_all_rounds(self) -> list[_Finding]:
+        """Check everything that was ever acknowledged, and audit the running cluster."""
+        done = self._cluster.run("audit", check=False, timeout_s=10 * _TIMEOUT_S)
+        self.examined["audit"] += 1
+        return self._check(_Mark()) + [_Finding("audit", done.stdout + done.stderr)] * bool(done.returncode)
+
+    def run_control(self) -> list[_Finding]:
+        """Lose a decline and a withdrawal of each kind from the log too, and report what goes unnoticed."""
+        folders = [location.folder for location in self._cluster.config.commit_logs()]
+        sizes = {segment: segment.stat().st_size for folder in folders for segment in folder.glob("*.log")}
+        mark = self._begin_round()
+        with connect(self._cluster) as clients:
+            poll(lambda: self.load.pay(clients), _TIMEOUT_S)
+            # Banks that have heard of a mandate's end would bring the revocation back.
+            self._kill(*self._cluster.config.banks)
+            for stream in self.streams:
+                if stream.kind is not Login:
+                    stream.withdraw_oldest(clients)
+        self._kill(GATEWAY)
+        self._lose_database()
+        for segment, size in sizes.items():
+            os.truncate(segment, min(size, segment.stat().st_size))
+        refusal = self._cluster.run(*_RECOVER, check=False, timeout_s=10 * _TIMEOUT_S)
+        if "--uncertain-access" not in refusal.stdout + refusal.stderr or not refusal.returncode:
+            return [
+                _Finding("control", f"the recovery did not ask for a choice: {refusal.stdout}{refusal.stderr}")
+            ]
+        self._cluster.run(*_RECOVER, "--uncertain-access=keep", timeout_s=10 * _TIMEOUT_S)
+        self._cluster.up()
+        noticed = {(finding.claim, finding.kind) for finding in self._check(mark)}
+        # Such a recovery ends all sessions. So no logout is undone, but the session that should be left is lost.
+        losses = [("grants" if kind is Login else "withdrawals", kind.withdrawals) for kind in ACCESS_KINDS]
+        losses.append(("outcomes", LIMIT_DECLINE))
+        self.examined["control"] = len(losses)
+        return [_Finding("control", f"not noticed: {', '.join(loss)}") for loss in losses if loss not in noticed]
+
+    def _begin_round(self) -> _Mark:
+        withdrawals = tuple(len(stream.withdrawn) for stream in self.streams)
+        # A payment that is resent may have been decided in the previous round.
+        mark = _Mark(len(self.load.receipts), withdrawals, self._round_started_at)
+        self._round_started_at = datetime.now(UTC)
+        return mark
+
+    def _kill(self, *nodes: str) -> None:
+        """Kill all replicas of these nodes, in a random order."""
+        processes, config = self._cluster.nodes(), self._cluster.config
+        pids = [processes[member.name]["pid"] for node in nodes for member in config.members_of(node)]
+        for pid in self._random.sample(pids, len(pids)):
+            os.kill(pid, signal.SIGKILL)
+
+    def _kill_under_load(self) -> None:
+        """Run the load until the gateway has been killed."""
+        steps = {"declines": self.load.pay} | {stream.kind.withdrawals: stream.advance for stream in self.streams}
+        missing, killed = set(steps), Event()
+
+        def repeat(name: str, step: Callable[[Clients], bool]) -> None:
+            while not killed.wait(_PAUSE_S):
+                with suppress(Unavailable, OutcomeUnknown):
+                    if step(clients):
+                        missing.discard(name)
+
+        with connect(self._cluster) as clients, ThreadPoolExecutor(len(steps)) as threads:
+            workers = [threads.submit(repeat, name, step) for name, step in steps.items()]
+            try:
+                poll(lambda: not missing or any(worker.done() for worker in workers), _TIMEOUT_S)
+                time.sleep(self._random.uniform(*_KILL_AFTER_S))
+                self._kill(GATEWAY)
+            finally:
+                killed.set()
+        for worker in workers:
+            worker.result()
+        if missing:
+            raise CommandError(f"there were no {' and no '.join(sorted(missing))} within {_TIMEOUT_S:g} s")
+
+    def _lose_database(self) -> None:
+        """Stop the cluster, and delete the gateway's SQLite files or replace its database with an empty one."""
+        self._cluster.down()
+        folder, name = self._cluster.folder, role_name(GATEWAY)
+        if self._cluster.config.postgres is None:
+            for file in folder.state.glob(f"{folder.database(GATEWAY).name}*"):
+                file.unlink()
+            return
+        command = module_command("orchestrator.supervisor.postmaster", data=folder.postgres_data, do="sql")
+        script = f"SET exit_on_error = on\nDROP DATABASE {name}\nCREATE DATABASE {name} OWNER {name}\n"
+        done = subprocess.run(command, input=script, capture_output=True, text=True, check=False)
+        if done.returncode:
+            raise CommandError(f"the gateway's database could not be dropped: {done.stderr.strip()}")
+
+    def _check(self, mark: _Mark) -> list[_Finding]:
+        """Ask the gateway about everything that was acknowledged since ``mark``, and about the access in force."""
+        with connect(self._cluster) as clients:
+            lost = find_lost(clients, self.load.receipts[mark.receipts :], mark.decided_from)
+            findings = [_Finding("outcomes", text, receipt.kind) for receipt, text in lost]
+            for stream, start in zip(self.streams, mark.withdrawals, strict=True):
+                kind = stream.kind.withdrawals
+                for claim, accesses in (("withdrawals", stream.withdrawn[start:]), ("grants", stream.granted)):
+                    for access in accesses:
+                        try:
+                            if (is_in_force := access.is_in_force(clients)) != (claim == "grants"):
+                                state = "is in force again" if is_in_force else "is no longer in force"
+                                findings.append(_Finding(claim, f"{access.name} {state}", kind))
+                        except ClientError as error:
+                            findings.append(_Finding(claim, f"{access.name} cannot be checked: {error}"))
+        return findings
+
+
+def prove(cluster: ClusterHandle, rounds: int, seed: int) -> tuple[list[Verdict], dict[str, int]]:
+    """Start a new cluster, and run rounds until one fails. Return the verdicts, and what was acknowledged."""
+    cluster.up()
+    proof, findings = _Proof(cluster, seed), []
+    for number in range(1, rounds + 1):
+        started_s = time.monotonic()
+        findings = proof.run_round()
+        proof.examined["grants"] += sum(len(stream.granted) for stream in proof.streams)
+        withdrawals = {stream.kind.withdrawals: len(stream.withdrawn) for stream in proof.streams}
+        click.echo(
+            f"round {number}: {time.monotonic() - started_s:.1f} s; so far {len(proof.load.receipts):,} outcomes"
+            f" and {sum(withdrawals.values()):,} withdrawals",
+            err=True,
+        )
+        if findings:
+            break
+    counts = dict(sorted(Counter(receipt.kind for receipt in proof.load.receipts).items())) | withdrawals
+    proof.examined.update(outcomes=len(proof.load.receipts), withdrawals=sum(withdrawals.values()))
+    # After a failure, the cluster stays as it is for whoever investigates.
+    findings = findings or proof.check_all_rounds() or proof.run_control()
+    verdicts = [
+        verdict(name, claim, proof.examined[name], (found.text for found in findings if found.claim == name))
+        for name, claim in _CLAIMS.items()
+    ]
+    return [found for found in verdicts if found.examined or found.findings], counts
+
+
+@click.command(context_settings={"show_default": True})
+@click.option("--rounds", type=click.IntRange(1), default=50, help="How often the database is lost.")
+@click.option("--seed", default=1, help="The seed of the kills and the payments.")
+@click.option("--replicated", is_flag=True, help="Run two replicas of each node on PostgreSQL.")
+@click.option("--scratch", type=click.Path(path_type=Path), default="/var/tmp", help="Where to put the cluster.")
+@errors_as_messages()
+def main(*, rounds: int, seed: int, replicated: bool, scratch: Path) -> None:
+    """Lose the gateway's database under load, recover it, and check that nothing acknowledged was lost.
+
+    After a failure the cluster's folder is kept.
+    """
+    with TempCluster(cluster_spec(is_replicated=replicated), scratch) as cluster:
+        verdicts, counts = prove(cluster, rounds, seed)
+        for name, count in counts.items():
+            click.echo(f"{count:9,}  {name}")
+        for found in verdicts:
+            click.echo(f"{'ok' if found.is_passed else 'FAILED':>9}  {found.claim} ({found.examined:,})")
+            for finding in found.findings:
+                click.echo(f"{'':11}{finding}")
+        if not (is_passed := all(found.is_passed for found in verdicts)):
+            cluster.keep()
+        click.echo("PASSED" if is_passed else f"FAILED: the cluster's folder is kept: {cluster.folder.root}")
+    sys.exit(OK if is_passed else FAILED)
+
+
+if __name__ == "__main__":
+    main()
