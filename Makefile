@@ -109,6 +109,10 @@ bench-history: setup ## rate and memory with 10,000,000 payments on record; OPTI
 bench-disk: setup ## the disk space of a payment, once the logs are compressed; OPTIONS="--seconds 10"
 	$(PY) -m tests.benchmarks.disk $(OPTIONS)
 
+.PHONY: bench-commit-log
+bench-commit-log: setup ## what the commit log adds to a payment's CPU time, latency and disk; OPTIONS="--load 64"
+	$(PY) -m tests.benchmarks.commit_log $(OPTIONS)
+
 bench-console: setup ## the time of each page with 1,000,000 payments, and what an open console costs; OPTIONS=--help
 	$(PY) -m tests.benchmarks.console $(OPTIONS)
 

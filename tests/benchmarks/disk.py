@@ -5,7 +5,7 @@ from pathlib import Path
 
 import click
 
-from nodes.telemetry.archives import Archiver, list_archives, read_log
+from nodes.telemetry.archives import Archiver, list_archives, list_logs, read_log
 from orchestrator.chaos.bench import BenchLoad, bench_cluster
 from orchestrator.chaos.harness.cluster import poll
 from orchestrator.chaos.harness.generator import CallStyle
@@ -17,7 +17,7 @@ _TARGET_BYTES = 600
 _COMPRESSION_TIMEOUT_S = 120.0
 
 
-def _compressed_size(log: Path) -> int:
+def compressed_size(log: Path) -> int:
     """Archive the rest of a stopped node's log, as the node would once it is full."""
     with closing(Archiver(log)) as archiver:
         archiver.rotate()
@@ -39,7 +39,9 @@ def main(seconds: float, scratch: Path) -> None:
         cluster.down()
         sizes = {path.name: (size := path.stat().st_size, size) for path in sorted(folder.state.glob("*.db"))}
         for log in (folder.transaction_log("gateway"), folder.audit_log("gateway")):
-            sizes[log.name] = sum(map(len, read_log(log))), _compressed_size(log)
+            sizes[log.name] = sum(map(len, read_log(log))), compressed_size(log)
+        (log,) = (path for path in list_logs(cluster.config.commit_log("gateway")) if path.suffix == ".log")
+        sizes["commit log"] = sum(map(len, read_log(log))), compressed_size(log)
     before, after = (sum(column) for column in zip(*sizes.values(), strict=True))
     sizes["**total**"] = before, after
     lines = [[name, *(f"{size / system.committed:,.0f}" for size in pair)] for name, pair in sizes.items()]

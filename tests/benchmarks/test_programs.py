@@ -51,6 +51,12 @@ def test_a_history_is_compared_with_none_and_each_node_has_its_peak_memory():
     assert messages.count("money OK") == 2
 
 
+def test_a_gateway_with_a_commit_log_is_compared_with_one_that_writes_none():
+    titles, messages = run(sys.executable, "commit_log", "--load batch-64")
+    assert titles == ["batches of 64"]
+    assert messages.count("money OK") == 2
+
+
 def test_postgresql_is_compared_with_sqlite_with_and_without_replicas():
     if not HAS_POSTGRES:
         skip_for_lack_of("PostgreSQL")
