@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from interbank.deadlines import DEFAULT_PAYMENT_TIMEOUT_S, scale_deadlines
+from nodes.common import clock as node_clock
 from tests.support.durations import pytest_addoption, pytest_terminal_summary  # noqa: F401 - hooks
 from tests.support.postgres import postgres  # noqa: F401 - a fixture
 from tests.support.timing import PAYMENT_TIMEOUT_S, Clock
@@ -50,6 +51,12 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     """Give this process the deadlines of a test cluster. The simulator's time is virtual, so it needs no slack."""
     is_simulated = item.path.is_relative_to(Path(__file__).with_name("simulation"))
     scale_deadlines(DEFAULT_PAYMENT_TIMEOUT_S if is_simulated else PAYMENT_TIMEOUT_S)
+
+
+@pytest.fixture(autouse=True)
+def _reset_process_clock() -> None:
+    """Undo the start of the clock by an earlier test that has run the ``main`` of a node in this process."""
+    vars(node_clock.clock).update(vars(node_clock.Clock()))
 
 
 @pytest.fixture

@@ -6,8 +6,8 @@ one fsync (group commit). Other tasks see only what is durable, through `BankEng
 """
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable
+from itertools import compress
 
 from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import operator_pb2
@@ -26,9 +26,10 @@ from nodes.bank.batch import (
 from nodes.bank.connector import LedgerClient
 from nodes.bank.consent import TokenVerifier
 from nodes.common.batch_queue import BatchQueue, PendingQuery, Result
+from nodes.common.clock import clock
 from nodes.common.failpoints import failpoint
 from nodes.core.ledger import Hold, LedgerChanges
-from nodes.core.models import Contradiction, Record
+from nodes.core.models import Contradiction, Prepare, Record
 from nodes.core.own_ledger import Call
 from nodes.core.validation import validate_prepares
 from nodes.storage import STORE_FAILURES
@@ -90,7 +91,7 @@ class BankEngine:
         try:
             async for events in self._queue.batches():
                 failpoint("bank.batch.collected")
-                await process_batch(state, events, time.time_ns() // 1000, self._send, self._start_call)
+                await process_batch(state, events, clock.now_us(), self._send, self._start_call)
                 self.status = _status_of(state)
                 if self._is_stopping and not self._queue:
                     break
@@ -167,13 +168,14 @@ class BankEngine:
         prepares = prepares_from_proto(request.prepares, request.epoch) if request.HasField("prepares") else []
         decisions = decisions_from_proto(request.decisions) if request.HasField("decisions") else []
         validate_prepares(self._bank, prepares)
+        prepares, consented = _omit_untimely(prepares, list(map(self._verifier.has_consent, prepares)))
         if prepares:
             failpoint("bank.prepare.received")
         elif decisions:
             failpoint("bank.decision.received")
         event = Received(
             prepares=prepares,
-            consented=list(map(self._verifier.has_consent, prepares)),
+            consented=consented,
             decisions=decisions,
             stream=stream,
             number=request.number,
@@ -209,6 +211,20 @@ class BankEngine:
         if snapshot is not None and snapshot.accounts is not None:
             self.snapshots.add(snapshot.number, SnapshotState(snapshot.accounts.page, snapshot.holds))
         response.stream(message)
+
+
+def _omit_untimely(prepares: list[Prepare], consented: list[bool]) -> tuple[list[Prepare], list[bool]]:
+    """Omit the prepares that have consent, but whose time is far from this bank's clock.
+
+    They get no vote, because a no would be final even if the clock is corrected before the gateway's timeout.
+    """
+    times_us = [prepare.consent.accepted_at_us if prepare.consent else 0 for prepare in prepares]
+    if not times_us or (clock.admit_prepare(min(times_us)) and clock.admit_prepare(max(times_us))):
+        return prepares, consented
+    kept = [
+        not is_ordered or clock.admit_prepare(at_us) for is_ordered, at_us in zip(consented, times_us, strict=True)
+    ]
+    return list(compress(prepares, kept)), list(compress(consented, kept))
 
 
 def snapshot_to_proto(snapshot: LedgerSnapshot, bank: str) -> pb.BankSnapshot:
@@ -248,7 +264,7 @@ def _describe_own_ledger(state: BankState) -> operator_pb2.OwnLedgerStatus | Non
     outbox = participant.outbox
     return operator_pb2.OwnLedgerStatus(
         outbox=len(outbox.unanswered),
-        oldest_ms=participant.backlog_age_us(time.time_ns() // 1000) // 1000,
+        oldest_ms=participant.backlog_age_us(clock.now_us()) // 1000,
         error=outbox.error,
         stopped=outbox.link.stopped,
         redirected=outbox.link.redirected,

@@ -8,7 +8,6 @@ use exponential backoff with jitter, so that many banks do not call at the same 
 import asyncio
 import math
 import random
-import time
 from collections.abc import Callable
 from itertools import takewhile
 
@@ -22,6 +21,7 @@ from interbank.tls import Tls, dial
 from interbank.v1 import registry_pb2 as pb
 from interbank.v1 import registry_pb2_grpc
 from nodes.bank.engine import BankEngine
+from nodes.common.clock import clock
 from nodes.common.failpoints import failpoint
 from nodes.core.ledger import Hold
 from nodes.core.validation import INQUIRY_MAX, ProtocolError
@@ -78,7 +78,7 @@ class GatewayClient:
         operator. Raises ConnectionError.
         """
         in_doubt = await self._engine.holds()
-        now_us = time.time_ns() // 1000
+        now_us = clock.now_us()
 
         def is_old(hold: Hold) -> bool:
             # A time in the future means that the clock was set back, so the age is unknown.

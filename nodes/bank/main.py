@@ -2,8 +2,7 @@
 
 import asyncio
 import sys
-import time
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -22,6 +21,7 @@ from nodes.bank.engine import BankEngine
 from nodes.bank.gateway_client import GatewayClient
 from nodes.bank.reconciliation import new_generation
 from nodes.bank.service import BankService
+from nodes.common.clock import clock
 from nodes.common.errors import ConfigError
 from nodes.common.failpoints import failpoint
 from nodes.common.process import (
@@ -44,6 +44,7 @@ from nodes.storage.interface import BankStore, Database, Follower
 from nodes.telemetry.audit_log import AuditLog
 from nodes.telemetry.logs import log_contradiction, open_event_log
 
+_FIRST_COMPARISON_S = 0.5
 _SERVICES = bank_pb2_grpc.add_BankServiceServicer_to_server, audit_pb2_grpc.add_AuditServiceServicer_to_server
 _HANDSHAKE_INTERVAL_S = 3.0
 """A gateway that reaches this bank but refuses it, as for a stale database, repeats its handshake more often."""
@@ -102,6 +103,7 @@ def main(**values: Any) -> None:
     The bank registers with the gateway by itself, and serves until SIGTERM.
     """
     options = BankOptions(**values)
+    clock.start(options.max_clock_offset, options.clock_fault)
     scale_deadlines(options.payment_timeout)
     options.require_reachable("the gateway", "bank")
     if not options.ledger and (options.ledger_path or options.ledger_option or options.ledger_options):
@@ -155,6 +157,11 @@ class Bank(Node[BankStore]):
         verifier = TokenVerifier(self._server.tls.identity.cluster)
         await self._require_same_ledger(store)
         state = await load_state(name, store, new_generation() if self._ledger else "")
+        if state.participant.ledger.holds or self._ledger:
+            # These lead to records at once, which should have the gateway's time if this clock is wrong.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_FIRST_COMPARISON_S):
+                    await self._gateway_clock.attempted.wait()
         engine = BankEngine(state, verifier, partial(log_contradiction, log), self._ledger)
         gateway = GatewayClient(self._options.gateway, self._server, engine, log)
         service = BankService(name, engine, gateway, self._audit, self._options.approvals)
@@ -236,7 +243,7 @@ class Bank(Node[BankStore]):
             elif outside.oldest_ms * 1000 >= BACKLOG_AGE_MAX_US:
                 status.warnings.append("declines payments, because its ledger is behind with the outbox")
         if ledger.oldest_hold:
-            bank.oldest_in_doubt_ms = max(0, time.time_ns() // 1_000_000 - ledger.oldest_hold.at_us // 1000)
+            bank.oldest_in_doubt_ms = max(0, (clock.now_us() - ledger.oldest_hold.at_us) // 1000)
         bank.gateway_is_connected = status.is_ready
         bank.customers = self._customers + ledger.opened
         bank.currency = next(iter(ledger.own_balances), "").partition("/")[2]

@@ -11,7 +11,6 @@ ledger applies after the comparison, such as that of a deposed leader, is unexpe
 
 import asyncio
 import secrets
-import time
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import suppress
@@ -28,6 +27,7 @@ from nodes.bank.batch import BankState, commit
 from nodes.bank.connector import LedgerClient, LedgerError
 from nodes.bank.engine import BankEngine
 from nodes.bank.snapshot import AccountsSnapshot
+from nodes.common.clock import clock
 from nodes.common.files import replace_file
 from nodes.core.ledger import BALANCE_MAX
 from nodes.core.outbox import PAGE, Link, Outbox
@@ -115,7 +115,7 @@ async def _is_stopped(state: BankState) -> bool:
 async def _is_stuck(state: BankState) -> bool:
     """Only a correction removes a row on which the connector always raises, although that is no difference."""
     assert state.own_ledger is not None
-    return await _is_stopped(state) or state.own_ledger.is_behind(time.time_ns() // 1000)
+    return await _is_stopped(state) or state.own_ledger.is_behind(clock.now_us())
 
 
 async def _compare(engine: BankEngine, ledger: LedgerClient, *, stop: bool) -> _Comparison:
@@ -124,7 +124,7 @@ async def _compare(engine: BankEngine, ledger: LedgerClient, *, stop: bool) -> _
         outbox, stopped = _outbox(state), _outbox(state).link.stopped
         if stop:
             state.own_ledger.begin_generation(new_generation())
-            await commit(state, time.time_ns() // 1000)
+            await commit(state, clock.now_us())
         state.snapshots.append(AccountsSnapshot(state.store))
         return _Start(state.snapshots[-1], outbox.link, outbox.transfers(), stopped)
 
@@ -232,7 +232,7 @@ async def _resume(engine: BankEngine, found: _Comparison) -> None:
         raise LedgerError("a difference is larger than any transfer")
 
     async def resume(state: BankState) -> bool:
-        outbox, now_us = _outbox(state), time.time_ns() // 1000
+        outbox, now_us = _outbox(state), clock.now_us()
         if is_current := outbox.link.generation == found.generation:
             outbox.resume(found.last, transfers, now_us)
             await commit(state, now_us)

@@ -26,6 +26,7 @@ from nodes.core.models import PAYMENT_ID_BYTES
 from nodes.core.records import GATEWAY, RECORDS_PAGE
 from nodes.core.settlement import clearing_of
 from nodes.core.validation import EPOCH_MAX, ProtocolError
+from nodes.rpc.clock_service import describe_time
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable, invalid_fields
 from nodes.telemetry.audit_log import AuditLog
@@ -152,6 +153,7 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
                 peer_checkpoint=pb.ChainHead(number=peer.number, hash=peer.hash) if peer else None,
                 knows_committed=await knows_committed(state, key_from_proto(request.committed)),
                 posted=key_to_proto(posted) if posted else None,
+                time=describe_time(),
             )
 
         return await self._engine.query(compare)

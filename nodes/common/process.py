@@ -38,6 +38,7 @@ from interbank.tls import TlsFiles
 from nodes.common.errors import ConfigError, DiskError, TransientError, print_error
 from nodes.common.location import Location, PostgresLocation, parse_database
 from nodes.common.platform import set_parent_death_signal
+from nodes.core.clocks import MAX_OFFSET_DEFAULT_S
 
 EXIT_CRASHED = 70
 EXIT_TEMPFAIL = 75
@@ -92,6 +93,8 @@ class ProcessOptions:
     log: Path
     instance: str
     lifeline_fd: int | None
+    max_clock_offset: float = MAX_OFFSET_DEFAULT_S
+    clock_fault: Path | None = None
 
     @property
     def tls_files(self) -> TlsFiles:
@@ -175,6 +178,17 @@ process_options = combine_options(
     click.option("--log", type=FILE, required=True, help="Log of requests and events (JSON lines); - for stdout."),
     click.option("--instance", default="", help="An id for this process, which its status reports."),
     click.option("--lifeline-fd", type=int, metavar="FD", help="Exit when this pipe is closed."),
+    click.option(
+        "--max-clock-offset",
+        type=parse_duration,
+        metavar="DURATION",
+        default=f"{MAX_OFFSET_DEFAULT_S}s",
+        show_default=True,
+        help="How far the clocks of two processes may differ before one of them counts as wrong.",
+    ),
+    click.option(
+        "--clock-fault", type=FILE, help="File with seconds to add to the clock. For test clusters only."
+    ),
 )
 payment_timeout_option = click.option(
     "--payment-timeout",

@@ -14,6 +14,7 @@ The glossary in docs/architecture.md defines the terms. In reading order:
     payment_requests
                     a merchant's request for money, and its approval, cancellation and expiry
     mandates        a payer's permission for charges, its allowances, and its revocation
+    clocks          which time a process may act on, and whose clock is wrong
     totals          running totals of the decision log
     limits          users' limits and banks' net debit caps
     consent         the evidence that the initiator ordered a transaction

@@ -6,7 +6,8 @@ The states of one transaction:
     state       event                      result
     ==========  =========================  =====================================================
     (none)      begin                      -> PENDING; send a prepare to each bank
-    (none)      begin, bank unavailable    rejected, not started (likewise at capacity)
+    (none)      begin, bank unavailable    rejected, not started (likewise at capacity, and
+                                           while a clock is wrong)
     (none)      begin, a rule is broken    -> DECLINED(the reason); no bank is asked
     (none)      begin, it depends on a     -> PENDING; the prepares wait until the other
                 follow-up in flight        follow-up is decided, because a decline is final
@@ -151,6 +152,12 @@ class DiskFull(Record, frozen=True):
     node: str
 
 
+class WrongClock(Record, frozen=True):
+    """The transaction was not started, because the clock of ``node``, the gateway or a bank, is not trusted."""
+
+    node: str
+
+
 class RecordConflict(Record, frozen=True):
     """The record that ``bank`` has of this transaction contradicts the gateway's. An operator must resolve it."""
 
@@ -172,6 +179,7 @@ Answer = (
     | BankUnknown
     | Overloaded
     | DiskFull
+    | WrongClock
     | RecordConflict
 )
 """The result of a transaction request."""
@@ -282,6 +290,8 @@ class Coordinator:
         """The banks that must open their pending accounts before they take part in anything else."""
         self.enrolled: dict[str, str] = {}
         """The bank of each customer whom a bank has enrolled, even if it has removed them since."""
+        self.wrong_clocks: set[str] = set()
+        """The banks whose clocks are wrong, and `GATEWAY` if its own clock is wrong or unconfirmed."""
         self._full_disks: set[str] = set()
         self._timeout_ms = timeout_ms
         self._capacity = capacity
@@ -316,7 +326,9 @@ class Coordinator:
         """Set the time of this batch: ``monotonic_ms`` for deadlines, ``wall_us`` for records."""
         self._now_ms = monotonic_ms
         self._now_us = wall_us
-        self.totals.set_clock(wall_us, self.time_zone)
+        # An unconfirmed clock must not begin a new day. Whatever is in flight began under a confirmed clock.
+        if self.in_flight or GATEWAY not in self.wrong_clocks:
+            self.totals.set_clock(wall_us, self.time_zone)
 
     def take_effects(self) -> Effects:
         """End the batch and return its output."""
@@ -498,6 +510,10 @@ class Coordinator:
 
     # -- queries ----------------------------------------------------------------
 
+    def is_available(self, bank: str) -> bool:
+        """Return whether ``bank`` is connected, and both its clock and the gateway's are trusted."""
+        return bool(self.connected.get(bank)) and self.wrong_clocks.isdisjoint((GATEWAY, bank))
+
     def awaits(self, bank: str, key: IdempotencyKey) -> bool:
         """Return whether ``bank`` has yet to vote on a transaction."""
         return key in self._awaited[bank]
@@ -527,10 +543,12 @@ class Coordinator:
 
     # -- rules ------------------------------------------------------------------
 
-    def _check_admission(self, transaction: Transaction, key: IdempotencyKey) -> Answer | None:
+    def _check_admission(self, transaction: Transaction, key: IdempotencyKey) -> Answer | None:  # noqa: PLR0911
         """Return why a new transaction cannot be started, or None if it can."""
         if self.contradicted and key in self.contradicted:
             return RecordConflict(self.contradicted[key])
+        if self.wrong_clocks and (node := self._find_wrong_clock(transaction)):
+            return WrongClock(node)
         if transaction.kind in GATEWAY_ONLY:
             is_refused = GATEWAY in self._full_disks and transaction.kind is not Kind.REVOCATION
             return DiskFull(GATEWAY) if is_refused else None
@@ -553,6 +571,15 @@ class Coordinator:
         if self._abandoned:
             is_full |= any(self._abandoned[bank] >= _ABANDONED_MAX for bank in transaction.banks)
         return Overloaded() if is_full else None
+
+    def _find_wrong_clock(self, transaction: Transaction) -> str:
+        """Return the node whose clock prevents a transaction, unless an unavailable bank prevents it anyway."""
+        # An operator must be able to withdraw a user's requests and mandates at any time.
+        if transaction.kind in (Kind.CANCELLATION, Kind.REVOCATION):
+            return ""
+        if not all(self.connected.get(bank) for bank in transaction.banks):
+            return ""
+        return next((node for node in (GATEWAY, *transaction.banks) if node in self.wrong_clocks), "")
 
     def _missing_bank(self, transaction: Transaction) -> Answer:
         for bank, account in (

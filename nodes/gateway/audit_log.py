@@ -4,7 +4,6 @@ A payment's line is written before the payment can be decided, because buffered 
 iteration of the event loop. The outcome is in the database, under the same payment id.
 """
 
-import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import datetime
@@ -14,6 +13,7 @@ from cachetools import TTLCache
 from msgspec import json, to_builtins
 
 from interbank.v1.operator_pb2 import SearchAuditLogRequest, SearchAuditLogResponse
+from nodes.common.clock import clock
 from nodes.common.failpoints import failpoint
 from nodes.core.models import Transaction
 from nodes.core.records import RegisteredFile
@@ -35,7 +35,7 @@ class PaymentAuditLog(AuditLog):
     """An audit log with records for payments. Files beside it note the last backup, and that it has served."""
 
     def __init__(
-        self, path: Path, retention_days: int | None = None, *, clock: Callable[[], float] = time.time
+        self, path: Path, retention_days: int | None = None, *, clock: Callable[[], float] = clock.now_s
     ) -> None:
         super().__init__(path, retention_days, clock=clock)
         self._search = AuditSearch(path)

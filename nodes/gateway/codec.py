@@ -18,6 +18,7 @@ from nodes.core.coordinator import (
     Overloaded,
     PendingAttempt,
     RecordConflict,
+    WrongClock,
 )
 from nodes.core.kinds import FUNDING, TRAITS
 from nodes.core.models import BY_OPERATOR, LOST_MEMO, AttemptKey, Decision, IdempotencyKey, Kind, Transaction
@@ -161,7 +162,7 @@ def error_to_proto(error: RpcError) -> payment_pb2.PayError:
     )
 
 
-def rejection_error(answer: Answer) -> RpcError:
+def rejection_error(answer: Answer) -> RpcError:  # noqa: PLR0911 - one for each answer
     """Return the error for a transaction that the coordinator did not start."""
     match answer:
         case IdempotencyConflict(field):
@@ -180,6 +181,9 @@ def rejection_error(answer: Answer) -> RpcError:
             return Unavailable(message, retry_after_s=RETRY_AFTER_S)
         case DiskFull(node):
             message = f"{node} is short of disk space; the payment was not started, retry with the same id"
+            return Unavailable(message, retry_after_s=RETRY_AFTER_S)
+        case WrongClock(node):
+            message = f"the clock of {node} is not trusted; the payment was not started, retry with the same id"
             return Unavailable(message, retry_after_s=RETRY_AFTER_S)
         case Overloaded():
             message = "too many payments are in flight; retry later with the same id"

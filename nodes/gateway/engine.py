@@ -19,8 +19,10 @@ from typing import Protocol, TypeVar
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.common.batch_queue import BatchQueue, PendingQuery
+from nodes.common.clock import Clock, clock
 from nodes.common.commit_delay import CommitDelay
 from nodes.common.failpoints import failpoint
+from nodes.core.clocks import Sample, Verdict
 from nodes.core.coordinator import Answer, Request
 from nodes.core.heuristic import AttemptState, Resolution, ResolutionError
 from nodes.core.models import (
@@ -32,6 +34,7 @@ from nodes.core.models import (
     Prepare,
     Transaction,
 )
+from nodes.core.records import GATEWAY
 from nodes.gateway.banks.connection import BankConnection, BankListener
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.banks.membership import Membership
@@ -88,6 +91,7 @@ class PaymentEngine(BankListener):
         report: Callable[[Contradiction], None],
         observe: Callable[[dict[str, BankConnection], list[Request]], None] | None = None,
     ) -> None:
+        self.clock: Clock = clock
         self.coordinator = state.coordinator
         self.epoch = state.coordinator.epoch
         self.banks = Membership(state.coordinator.connected)
@@ -205,6 +209,7 @@ class PaymentEngine(BankListener):
     def bank_disconnected(self, bank: str) -> None:
         """Handle the loss of a bank's stream."""
         self.snapshots.bank_disconnected(bank)
+        self.clock.evidence.banks.pop(bank, None)
         self._queue.put(Disconnected(bank))
         self._stream_changes[bank] += 1
 
@@ -217,7 +222,23 @@ class PaymentEngine(BankListener):
         if response.votes.payment_ids or response.contradictions:
             failpoint("gateway.vote.received")
             contradictions = _contradictions_from_proto(bank, response.contradictions)
-            self._queue.put(Voted(bank, votes_from_proto(response.votes), contradictions, time.time_ns() // 1000))
+            self._queue.put(Voted(bank, votes_from_proto(response.votes), contradictions, self.clock.now_us()))
+
+    # -- clocks -----------------------------------------------------------------
+
+    def record_bank_time(self, bank: str, sample: Sample | None) -> None:
+        """Handle the time of a bank, or None for a bank that sends no time."""
+        self.clock.evidence.banks[bank] = sample
+        self.judge_clocks()
+
+    def judge_clocks(self) -> None:
+        """Decide again whose clock is wrong."""
+        evidence = self.clock.evidence
+        evidence.bank_count = len(self.coordinator.connected)
+        evidence.awaited_count = len(self.banks.unattempted() - evidence.banks.keys())
+        # Only a step changes the coordinator's verdict, which must belong to the time that the step has read.
+        if _list_wrong_clocks(self.clock.judge()) != self.coordinator.wrong_clocks:
+            self._tick()
 
     # -- one step ---------------------------------------------------------------
 
@@ -234,7 +255,8 @@ class PaymentEngine(BankListener):
             events += [self._queries.popleft() for _ in range(min(len(self._queries), _QUERIES_PER_STEP_MAX))]
             if self._queries:
                 self._tick()
-        now = Now(time.monotonic_ns() // 1_000_000, time.time_ns() // 1000)
+        self.coordinator.wrong_clocks = _list_wrong_clocks(self.clock.verdict())
+        now = Now(time.monotonic_ns() // 1_000_000, self.clock.now_us())
         await process_batch(self._state, events, now, partial(self._send, events))
         self.statistics.commits = self._state.store.commits
         failpoint("gateway.transaction-log.before-write")
@@ -317,6 +339,10 @@ class PaymentEngine(BankListener):
 
     def _tick(self) -> None:
         self._queue.put(Tick())
+
+
+def _list_wrong_clocks(verdict: Verdict) -> set[str]:
+    return {*verdict.wrong_banks} if verdict.is_trusted else {GATEWAY}
 
 
 def _contradictions_from_proto(bank: str, messages: Sequence[pb.Contradiction]) -> list[Contradiction]:

@@ -6,6 +6,7 @@ An authorization or a payment request expires at its deadline, and a revoked man
 import asyncio
 import time
 
+from nodes.common.clock import clock
 from nodes.core.consent import fingerprint
 from nodes.core.coordinator import Decided
 from nodes.core.followups import expiry_of
@@ -22,8 +23,8 @@ _ENDINGS = {Kind.AUTHORIZATION: expiry_of, Kind.REQUEST: request_expiry_of, Kind
 
 
 async def due_expiries(state: GatewayState, now_us: int) -> list[tuple[Transaction, Consent]]:
-    """Return the next transactions that are due. Those of an unavailable bank wait for it."""
-    banks = [bank for bank, is_connected in state.coordinator.connected.items() if is_connected]
+    """Return the next transactions that are due. Those of an unavailable bank, or a wrong clock, wait."""
+    banks = list(filter(state.coordinator.is_available, state.coordinator.connected))
     # A request needs no bank. But until one has accepted this database as current, it may lack the payment.
     due = await state.store.due_decisions(now_us, banks and ["", *banks], _IN_FLIGHT_MAX)
     expiries = [_ENDINGS[decision.transaction.kind](decision.transaction, now_us) for decision in due]
@@ -46,6 +47,6 @@ async def follow_up_due(engine: PaymentEngine) -> None:
 
 async def _expire_some(engine: PaymentEngine) -> list[Transaction]:
     """Submit one batch, and return those of its transactions that committed."""
-    due = await engine.query(lambda state: due_expiries(state, time.time_ns() // 1000))
+    due = await engine.query(lambda state: due_expiries(state, clock.now_us()))
     decisions = (answer.decision for _, answer in await engine.pay_all(due) if isinstance(answer, Decided))
     return [each.transaction for each in decisions if each.is_committed]

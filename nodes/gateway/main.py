@@ -34,6 +34,7 @@ from interbank.v1 import (
     webhook_pb2_grpc,
 )
 from nodes.audit.service import GatewayAuditService
+from nodes.common.clock import clock
 from nodes.common.failpoints import failpoint
 from nodes.common.location import LogLocation
 from nodes.common.process import (
@@ -49,6 +50,7 @@ from nodes.gateway.access import Access
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.balance_monitor import BalanceMonitor
+from nodes.gateway.banks.clocks import compare_clocks
 from nodes.gateway.banks.registry import BankRegistry
 from nodes.gateway.batch import GatewayState, begin_epoch
 from nodes.gateway.commit_log import CommitLog
@@ -73,6 +75,7 @@ from nodes.gateway.status import GatewayStatusReporter
 from nodes.gateway.transaction_log import TransactionLog
 from nodes.gateway.window_schedule import DAY_S, close_windows, parse_times
 from nodes.replica.node import Node, Term
+from nodes.rpc.clock_service import GET_TIME
 from nodes.rpc.context import Principal
 from nodes.rpc.errors import Unauthenticated, Unavailable
 from nodes.rpc.interceptors.base import current_call
@@ -89,8 +92,11 @@ if TYPE_CHECKING:
     from nodes.gateway.tracing import PaymentTracer
 
 _LOGOUT = "/interbank.v1.PaymentService/Logout"
-_EXEMPT_FROM_LIMITS = frozenset({_LOGOUT})
-"""Otherwise a thief who uses up the certificate's quota could keep the victim from ending the stolen session."""
+_EXEMPT_FROM_LIMITS = frozenset({_LOGOUT, GET_TIME})
+"""Otherwise a thief who uses up the certificate's quota could keep the victim from ending the stolen session.
+
+The console's requests for the time must not use up the quota of the logins from its host.
+"""
 _CONNECT_S = 2.0
 """How long readiness waits for the first attempt to connect to each bank."""
 _TAKEOVER_CONNECT_S = 0.5
@@ -189,6 +195,7 @@ def main(**values: Any) -> None:
     the gateway finishes the payments in flight and exits.
     """
     options = GatewayOptions(**values)
+    clock.start(options.max_clock_offset, options.clock_fault)
     scale_deadlines(options.payment_timeout)
     if not isinstance(options.database, Path):
         options.require_reachable("other replicas", "replica")
@@ -302,7 +309,7 @@ class Gateway(Node[GatewayStore]):
             running = term.spawn(engine.run())
             term.spawn(self._disk.run(partial(state.coordinator.set_disk_full, GATEWAY)))
             await engine.query(access.put_into_force)
-            background = [term.spawn(component.run()) for component in (term.watch, access.opener)]
+            background = [*map(term.spawn, (term.watch.run(), access.opener.run(), compare_clocks(engine)))]
             background += [term.spawn(balance_monitor.run(access.is_starting)), term.spawn(follow_up_due(engine))]
             background.append(term.spawn(self._commit_log.run(engine.query)))
             background.append(term.spawn(close_windows(engine, audit, self._options.closing_times_s)))

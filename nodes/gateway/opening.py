@@ -9,7 +9,6 @@ Otherwise a payment that had waited for the bank would be declined for good, bec
 """
 
 import asyncio
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -17,6 +16,7 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
+from nodes.common.clock import clock
 from nodes.core.consent import fingerprint
 from nodes.core.coordinator import Answer, Decided, IdempotencyConflict, Request
 from nodes.core.models import BY_OPERATOR, THE_BANK, Consent, Kind, Reason, Transaction
@@ -93,7 +93,7 @@ class AccountOpener:
         while True:
             self._wakeup.clear()
             self._note_waiting()
-            banks = [bank for bank in self._due if coordinator.connected.get(bank)]
+            banks = [bank for bank in self._due if coordinator.is_available(bank)]
             self._due.difference_update(banks)
             for bank in banks:
                 if not await self._open_all(bank):
@@ -108,14 +108,14 @@ class AccountOpener:
 
     def _note_waiting(self) -> None:
         coordinator = self._engine.coordinator
-        waiting = {bank for bank in self._due if not coordinator.connected.get(bank)}
+        waiting = {bank for bank in self._due if not coordinator.is_available(bank)}
         coordinator.opening = coordinator.opening & self._pending.keys() | waiting
 
     async def _open_all(self, bank: str) -> bool:
         """Return whether the bank has opened or refused all its pending accounts."""
         after, is_complete = "", True
         while users := await self._engine.query(partial(_read_pending, bank, after)):
-            if not self._engine.coordinator.connected.get(bank):
+            if not self._engine.coordinator.is_available(bank):
                 return False
             openings = [each for each in map(partial(self._opening_of, bank), users) if each]
             opened, is_page_complete = await self._order(openings)
@@ -157,7 +157,7 @@ class AccountOpener:
         return opened, is_complete
 
     async def _submit(self, openings: Sequence[Transaction]) -> list[tuple[Request, Answer]]:
-        now = time.time()
+        now = clock.now_s()
         token = self._issuer.operator_bank_token(now)
         return await self._engine.pay_all(
             [(each, Consent(token, fingerprint(each), int(now * 1e6))) for each in openings]

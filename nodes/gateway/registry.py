@@ -3,12 +3,12 @@
 Users are read from the database when they are needed, so their number costs neither memory nor time at the start.
 """
 
-import time
 from collections.abc import Callable, Mapping, Sequence
 
 from msgspec.structs import replace
 
 from interbank.names import is_user_name
+from nodes.common.clock import clock
 from nodes.core.providers import STAFF, Provider
 from nodes.core.registry import Bank, RegistryChange, RegistryError, StoredPassword, User, describe_change, stamp
 from nodes.core.roles import Role
@@ -101,7 +101,7 @@ class Registry:
 
         ``why`` is the actor and the reason.
         """
-        now_us = time.time_ns() // 1000
+        now_us = clock.now_us()
         users = [stamp(old, new, why[0], now_us) for old, new in changed]
         # Logged first, so that no change is in force without a line in the audit log.
         for (old, _), user in zip(changed, users, strict=True):
@@ -120,7 +120,7 @@ class Registry:
         """Store the admitted banks and the providers of ``change``. Call it in a query, and then `load`."""
         for name, description in descriptions.items():
             self._audit.record(caller, "change_bank", bank=name, change=description, actor=change.actor)
-        await store_registry_change(state.store, state.chain, replace(change, at_us=time.time_ns() // 1000))
+        await store_registry_change(state.store, state.chain, replace(change, at_us=clock.now_us()))
 
 
 def start_note(start_id: str) -> str:

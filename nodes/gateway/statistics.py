@@ -1,9 +1,9 @@
 """The gateway's counters for its status. They are as of the last commit, so they may be read during the next."""
 
-import time
 from collections import Counter
 from collections.abc import Collection
 
+from nodes.common.clock import clock
 from nodes.core.models import Decision, Outcome, Reason
 from nodes.storage.interface import Counters
 from nodes.telemetry.metrics import LatencyHistogram
@@ -28,4 +28,4 @@ class Statistics:
             self.declined += len(decisions) - committed
             if committed < len(decisions):
                 self.decline_reasons.update(each.reason for each in decisions if not each.is_committed)
-            self.durations.observe([decision.created_at_us for decision in decisions], time.time_ns() // 1000)
+            self.durations.observe([decision.created_at_us for decision in decisions], clock.now_us())

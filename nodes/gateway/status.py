@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from interbank.v1 import operator_pb2 as pb
+from nodes.core.clocks import describe_offset
 from nodes.core.models import Reason
 from nodes.gateway.balance_monitor import BalanceMonitor
 from nodes.gateway.engine import PaymentEngine
@@ -25,6 +26,11 @@ class GatewayStatusReporter:
         connections, statistics = self.engine.banks.connections.values(), self.engine.statistics
         status.is_ready = self.is_ready
         status.not_ready_reason = "" if self.is_ready else "connecting to the banks"
+        verdict = self.engine.clock.verdict()
+        if verdict.offset_us:
+            status.is_ready, status.not_ready_reason = False, "refuses clients until its clock is corrected"
+        for bank, offset_us in sorted(verdict.wrong_banks.items()):
+            status.warnings.append(f"refuses payments with {bank}, whose clock is {describe_offset(offset_us)}")
         status.commits = statistics.commits
         status.certificate.has_stale_streams = any(each.has_stale_stream for each in connections)
         status.warnings.extend(self._warnings())
@@ -42,7 +48,10 @@ class GatewayStatusReporter:
         gateway.balance_check_error = self.balance_monitor.error
         for connection in connections:
             gateway.banks.add(
-                name=connection.name, address=connection.address, is_connected=connection.is_connected
+                name=connection.name,
+                address=connection.address,
+                is_connected=connection.is_connected,
+                clock_error_s=verdict.wrong_banks.get(connection.name, 0) / 1_000_000,
             )
         gateway.diverged_banks.extend(each.name for each in connections if each.divergence)
         self.describe_access(status)

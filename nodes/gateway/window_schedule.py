@@ -6,13 +6,14 @@ that has been corrected since, counts from when that is noticed.
 """
 
 import asyncio
-import time
 from bisect import bisect_right
 from collections.abc import Sequence
 from datetime import datetime, timedelta, tzinfo
 from functools import partial
 
+from nodes.common.clock import clock
 from nodes.core.models import BY_GATEWAY
+from nodes.core.records import GATEWAY
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.batch import CLOCK_SKEW_MAX_US, GatewayState, close_window
 from nodes.gateway.engine import PaymentEngine
@@ -48,11 +49,14 @@ def next_close_us(after_us: int, times_s: Sequence[int], time_zone: tzinfo) -> i
 
 async def close_windows(engine: PaymentEngine, audit: PaymentAuditLog, times_s: Sequence[int]) -> None:
     """Close the open window whenever one of ``times_s`` has passed since it began, until cancelled."""
-    started_at_us = time.time_ns() // 1000
+    await clock.wait_until_known()
+    started_at_us = clock.now_us()
     corrected_at_us: dict[int, int] = {}  # by the number of the window
 
     async def close_if_due(state: GatewayState) -> float:
         if state.coordinator.may_lack_records:  # The window may have been closed, with another report.
+            return 1.0
+        if GATEWAY in state.coordinator.wrong_clocks:
             return 1.0
         window = state.windows.current(state.coordinator.totals)
         began_at_us = corrected_at_us.get(window.number, window.opened_at_us)
@@ -60,7 +64,7 @@ async def close_windows(engine: PaymentEngine, audit: PaymentAuditLog, times_s: 
             began_at_us = min(
                 [started_at_us, *(each.decided_at_us for each in await state.store.read_decisions(0, 1))]
             )
-        now_us = time.time_ns() // 1000
+        now_us = clock.now_us()
         if began_at_us > now_us + CLOCK_SKEW_MAX_US:
             began_at_us = corrected_at_us[window.number] = now_us
         if (wait_us := next_close_us(began_at_us, times_s, state.coordinator.time_zone) - now_us) <= 0:

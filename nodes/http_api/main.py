@@ -15,6 +15,7 @@ from starlette.routing import Match
 from interbank.deadlines import scale_deadlines
 from interbank.errors import Rejected
 from interbank.names import PeerKind
+from nodes.common.clock import clock
 from nodes.common.process import (
     DatabaseOptions,
     database_options,
@@ -69,6 +70,7 @@ class ApiOptions(WebOptions, DatabaseOptions):
 def main(**values: Any) -> None:
     """Serve the HTTP API until SIGTERM or SIGINT."""
     options = ApiOptions(**values)
+    clock.start(options.max_clock_offset, options.clock_fault)
     scale_deadlines(options.payment_timeout)
     exit_with_parent(options.lifeline_fd)
     sys.exit(run_node(lambda stop: _serve(options, stop)))

@@ -31,6 +31,7 @@ from weakref import WeakValueDictionary
 from interbank.deadlines import deadlines
 from interbank.errors import ClientError, InvalidArgument
 from interbank.v1 import feed_pb2, webhook_pb2
+from nodes.common.clock import clock
 from nodes.common.process import spawn_or_die
 from nodes.common.tasks import cancel_all
 from nodes.http_api.schemas import event_to_json
@@ -81,7 +82,7 @@ def new_delivery(endpoint_id: str, event: Mapping[str, Any]) -> Delivery:
     """Return a delivery of an event, given as JSON, that is due now."""
     payload = json.dumps(event, separators=(",", ":")).encode()
     payment_id = "" if event["type"] in ("mandate.created", "mandate.revoked") else event["data"].get("id", "")
-    return Delivery(endpoint_id, event["id"], event["type"], payment_id, payload, time.time())
+    return Delivery(endpoint_id, event["id"], event["type"], payment_id, payload, clock.now_s())
 
 
 def signed_headers(endpoint: Endpoint, delivery: Delivery, now: float) -> dict[str, str]:
@@ -166,6 +167,7 @@ class Sender(Webhooks):
 
     async def _persist(self, work: Callable[[], Awaitable[None]]) -> None:
         """Repeat ``work`` until it returns."""
+        await clock.wait_until_known()  # A wrong time would prune recent deliveries, or postpone them.
         logged_at_s = float("-inf")
         while True:
             try:
@@ -194,7 +196,7 @@ class Sender(Webhooks):
 
     async def _prune(self) -> None:
         while True:
-            await self.store.prune(time.time() - _RETENTION_S)
+            await self.store.prune(clock.now_s() - _RETENTION_S)
             await asyncio.sleep(_HOUR_S)
 
     async def _read(self, endpoint_id: str) -> None:
@@ -258,7 +260,7 @@ class Sender(Webhooks):
                 [] if endpoint.disabled_reason else await self.store.pending(endpoint_id, _REQUESTS_PER_ENDPOINT)
             )
             for delivery in pending:
-                if (due_in_s := (delivery.next_attempt_at or 0) - time.time()) > 0:
+                if (due_in_s := (delivery.next_attempt_at or 0) - clock.now_s()) > 0:
                     sleep_s = due_in_s
                     break
                 if delivery.event_id not in in_flight and len(in_flight) < _REQUESTS_PER_ENDPOINT:
@@ -275,11 +277,11 @@ class Sender(Webhooks):
         async with self._user_requests.setdefault(user, asyncio.Semaphore(REQUESTS_PER_USER)), self._requests:
             if not (endpoint := await self.check(delivery.endpoint_id)) or endpoint.disabled_reason:
                 return None
-            start = time.time()
+            start = clock.now_s()
             reply = await self.client.post(
                 endpoint.url, signed_headers(endpoint, delivery, start), delivery.payload, user
             )
-        end, delay_s, error = time.time(), None, ""
+        end, delay_s, error = clock.now_s(), None, ""
         if not 200 <= (reply.status or 0) < 300:
             error = reply.error or f"HTTP {reply.status}"
             age_s = start - (delivery.first_attempt_at or start)

@@ -1,7 +1,6 @@
 """The routes for webhook endpoints. Docstrings of routes and models appear in the OpenAPI document."""
 
 import secrets
-import time
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from typing import Annotated, Any
@@ -16,6 +15,7 @@ from interbank.deadlines import deadlines
 from interbank.models import EVENT_TYPES
 from interbank.names import split_transaction_id
 from interbank.v1 import access_pb2, feed_pb2, webhook_pb2
+from nodes.common.clock import clock
 from nodes.http_api.caller import Caller, CurrentCaller, customer_with
 from nodes.http_api.openapi import CONFLICT
 from nodes.http_api.schemas import JsonRoute, OptionalText, Page, Resource, StrictModel
@@ -172,7 +172,7 @@ async def create_webhook_endpoint(
     await _check_url(webhooks, body.url, user)
     cursor, types = await _check_cursor(caller, "now"), tuple(body.event_types)
     endpoint = Endpoint(
-        f"we_{secrets.token_hex(12)}", user, body.url, new_secret(), cursor, time.time(), body.description, types
+        f"we_{secrets.token_hex(12)}", user, body.url, new_secret(), cursor, clock.now_s(), body.description, types
     )
     if len(await webhooks.store.endpoints(user)) < _ENDPOINTS_PER_USER:  # before the gateway records a creation
         grant = await _authorize(caller, endpoint, "create", confirm=True)
@@ -221,7 +221,7 @@ async def rotate_webhook_secret(
     endpoint: _OwnEndpoint, caller: CurrentCaller, webhooks: _Webhooks
 ) -> WebhookEndpointWithSecret:
     """Replace the secret. For 24 hours, requests are signed with the previous one as well."""
-    previous = {"previous_secret": endpoint.secret, "previous_secret_expires_at": time.time() + _ROTATION_S}
+    previous = {"previous_secret": endpoint.secret, "previous_secret_expires_at": clock.now_s() + _ROTATION_S}
     rotated = await _update(webhooks, caller, endpoint.id, "rotate_secret", secret=new_secret(), **previous)
     return WebhookEndpointWithSecret.model_validate(rotated)
 
@@ -231,7 +231,8 @@ async def send_test_webhook(endpoint: _OwnEndpoint, webhooks: _Webhooks) -> Webh
     """Send an event of the type `webhook.test`, which is not part of the feed."""
     _require_enabled(endpoint)
     event = {"id": f"evt_{secrets.token_hex(16)}", "type": "webhook.test", "data": {"endpoint_id": endpoint.id}}
-    delivery = new_delivery(endpoint.id, {**event, "timestamp": f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"})
+    now = datetime.fromtimestamp(clock.now_s(), UTC)
+    delivery = new_delivery(endpoint.id, {**event, "timestamp": f"{now:%Y-%m-%dT%H:%M:%S.%fZ}"})
     await webhooks.store.enqueue(endpoint.id, [delivery])
     return WebhookDelivery.model_validate(delivery)
 
@@ -251,7 +252,7 @@ async def retry_webhook(
 ) -> WebhookDelivery:
     """Send one event again now, even if it has succeeded or was given up."""
     _require_enabled(endpoint)
-    if not (delivery := await webhooks.store.retry(endpoint.id, event_id, time.time())):
+    if not (delivery := await webhooks.store.retry(endpoint.id, event_id, clock.now_s())):
         raise Problem(404, "not_found", "this endpoint has no such delivery in the last 7 days; use a replay")
     return WebhookDelivery.model_validate(delivery)
 

@@ -28,6 +28,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from interbank.names import Identity, PeerKind
 from interbank.tls import Tls
 from interbank.v1.operator_pb2 import GetStatusResponse
+from nodes.common.clock import clock
 from nodes.common.errors import TransientError
 from nodes.common.file_watch import FileWatch
 from nodes.common.process import ProcessOptions, combine_options, process_options
@@ -36,6 +37,7 @@ from nodes.http_server import certificates
 from nodes.http_server.connections import Acceptor, Connection
 from nodes.http_server.problems import Problem
 from nodes.rpc.certificate_service import CertificateService
+from nodes.rpc.clock_service import GatewayClockClient
 from nodes.rpc.node_service import process_status
 from nodes.security.certificate_store import CertificateStore
 from nodes.security.tls import diagnose_certificate, read_der_peer
@@ -148,7 +150,11 @@ class WebServer:
                 with _listening(self._options.listen) as sockets:
                     self.log.info("started", listen=self._options.listen)
                     exchange = self._certificates.exchange_revocations(lambda: self._options.gateway.split(","))
-                    await first_to_end(stop.wait(), self.watch.run(), exchange, *map(acceptor.accept, sockets))
+                    comparison = GatewayClockClient(
+                        lambda: self._options.gateway, lambda: self.tls, self.log
+                    ).run()
+                    accepting = map(acceptor.accept, sockets)
+                    await first_to_end(stop.wait(), self.watch.run(), exchange, comparison, *accepting)
             finally:
                 server.should_exit = True
 
@@ -171,7 +177,7 @@ class WebServer:
         peer = read_der_peer(der)
         return (
             peer.identity == Identity(self.tls.identity.cluster, PeerKind.OPERATOR)
-            and time.time() <= peer.valid_until
+            and clock.now_s() <= peer.valid_until
             and peer.is_signed_by_any(self.tls.ca_pem)
             and not peer.is_revoked(self.tls.revoked)
         )

@@ -14,8 +14,9 @@ from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppres
 from pathlib import Path
 from typing import Any, Generic, TypeVar, cast
 
-from interbank.v1 import certificate_pb2_grpc, operator_pb2_grpc, replica_pb2_grpc
+from interbank.v1 import certificate_pb2_grpc, clock_pb2_grpc, operator_pb2_grpc, replica_pb2_grpc
 from interbank.v1 import operator_pb2 as pb
+from nodes.common.clock import clock
 from nodes.common.errors import TransientError
 from nodes.common.file_watch import FileWatch
 from nodes.common.process import NodeOptions, spawn_or_die
@@ -28,6 +29,7 @@ from nodes.replica.probes import Prober
 from nodes.replica.router import ReadOwnFiles, Route, Router
 from nodes.replica.service import ReplicaService
 from nodes.rpc.certificate_service import CertificateService
+from nodes.rpc.clock_service import ClockService, GatewayClockClient
 from nodes.rpc.node_service import NodeService
 from nodes.rpc.server import AddToServer, NodeServer
 from nodes.storage import database_at
@@ -103,6 +105,8 @@ class Node(ABC, Generic[NodeStore]):
         server.add(operator_pb2_grpc.add_NodeServiceServicer_to_server, self._status)
         self._certificates = CertificateService(server)
         server.add(certificate_pb2_grpc.add_CertificateServiceServicer_to_server, self._certificates)
+        server.add(clock_pb2_grpc.add_ClockServiceServicer_to_server, ClockService())
+        self._gateway_clock = GatewayClockClient(lambda: ",".join(self._list_gateways()), lambda: server.tls, log)
         for service in services:
             server.add(service, _LeaderServicer(self._servicers, service))
 
@@ -137,10 +141,10 @@ class Node(ABC, Generic[NodeStore]):
         A problem that only a leader can detect must still be reported after the term, for as long as it may last.
         Otherwise two replicas with that problem would pass the lease back and forth.
         """
-        return ""
+        return f"its clock is {offset}" if (offset := clock.describe_problem()) else ""
 
     def _list_gateways(self) -> list[str]:
-        """Return the gateway's replicas with which to exchange revocation lists: for one of them, its leader."""
+        """Return the gateway's replicas, for revocation lists and the time: for one of them, its leader."""
         return [] if self._replica.is_leader else [self._replica.leader_address]
 
     def _describe(self, status: pb.GetStatusResponse) -> None:
@@ -172,6 +176,7 @@ class Node(ABC, Generic[NodeStore]):
             if self._monitoring:
                 await stack.enter_async_context(serve_monitoring(self._monitoring, self._status.status))
             stack.push_async_callback(cancel_all, spawn_or_die(self._server.watch.run()))
+            stack.push_async_callback(cancel_all, spawn_or_die(self._gateway_clock.run()))
             stack.push_async_callback(cancel_all, spawn_or_die(self._server.track_validity()))
             exchange = self._certificates.exchange_revocations(self._list_gateways)
             stack.push_async_callback(cancel_all, spawn_or_die(exchange))

@@ -14,6 +14,7 @@ from interbank.names import PeerKind
 from interbank.tls import Tls
 from interbank.v1 import operator_pb2 as pb
 from interbank.v1 import operator_pb2_grpc
+from nodes.common.clock import clock
 from nodes.common.file_watch import FileWatch
 from nodes.rpc.context import Context
 from nodes.rpc.server import NodeServer
@@ -67,7 +68,7 @@ class NodeService(operator_pb2_grpc.NodeServiceServicer):
         return status
 
     def _describe_expiries(self, status: pb.GetStatusResponse) -> None:
-        now, ca_not_after = datetime.now(UTC), self._server.tls.ca_not_after
+        now, ca_not_after = datetime.fromtimestamp(clock.now_s(), UTC), self._server.tls.ca_not_after
         if now < ca_not_after < now + _EXPIRY_WARNING:
             status.warnings.append(
                 f"the authority expires at {ca_not_after:%Y-%m-%d}, and all certificates with it:"
@@ -88,6 +89,9 @@ class NodeService(operator_pb2_grpc.NodeServiceServicer):
 def process_status(name: str, tls: Tls, watch: FileWatch) -> pb.GetStatusResponse:
     """Return the part of the status that every process has: its version, its certificate and its warnings."""
     status = pb.GetStatusResponse(version=__version__, warnings=[*watch.errors, *log_errors()])
+    if offset := clock.describe_problem():
+        status.clock_error_s = clock.verdict().offset_us / 1_000_000
+        status.warnings.append(f"its clock is {offset}: correct the clock of its host")
     status.certificate.serial = tls.serial
     status.certificate.not_after.FromDatetime(tls.not_after)
     status.certificate.authority_not_after.FromDatetime(tls.ca_not_after)

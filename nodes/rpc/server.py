@@ -22,6 +22,7 @@ from interbank.tls import Tls, fast_ping_options
 from nodes.common.errors import ConfigError, TransientError
 from nodes.common.failpoints import failpoint
 from nodes.common.file_watch import POLL_INTERVAL_S, FileWatch
+from nodes.rpc.clock_service import GET_TIME
 from nodes.rpc.context import Context
 from nodes.rpc.errors import Unimplemented
 from nodes.rpc.health_service import HealthService
@@ -48,6 +49,7 @@ _MONITORING_METHODS = frozenset(
         "/grpc.health.v1.Health/Watch",
         "/interbank.v1.NodeService/GetStatus",
         "/interbank.v1.CertificateService/GetCertificate",
+        GET_TIME,
     }
 )
 

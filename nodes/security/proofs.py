@@ -5,7 +5,6 @@ connection: the operator signs each call to an HTTP server, and a process signs 
 The console also signs its cookies, which its other replicas can then verify.
 """
 
-import time
 from typing import Any
 
 from cryptography import x509
@@ -16,6 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 from interbank.names import Identity
 from interbank.tls import Tls, certificate_identity, is_issued_by, is_revoked
 from interbank.v1.certificate_pb2 import Proof
+from nodes.common.clock import clock
 
 PROOF_HEADER = "x-operator-proof"
 _CLOCK_SKEW_S = 300
@@ -24,7 +24,7 @@ _CLOCK_SKEW_S = 300
 def prove(tls: Tls, statement: bytes) -> Proof:
     """Sign ``statement`` with the key of ``tls``."""
     key: Any = serialization.load_pem_private_key(tls.key_pem, password=None)
-    now = int(time.time())
+    now = int(clock.now_s())
     signature = key.sign(_signed_bytes(now, statement), *_scheme(key))
     return Proof(certificate=tls.certificate_pem, signed_at=now, signature=signature)
 
@@ -40,7 +40,7 @@ def verify_proof(proof: Proof, statement: bytes, signer: Identity, trust: Tls, *
         key.verify(proof.signature, _signed_bytes(proof.signed_at, statement), *_scheme(key))
     except (InvalidSignature, TypeError, UnsupportedAlgorithm):
         raise ValueError(f"the signature is not that of {signer.path}") from None
-    if not -_CLOCK_SKEW_S <= time.time() - proof.signed_at <= lifetime_s + _CLOCK_SKEW_S:
+    if not -_CLOCK_SKEW_S <= clock.now_s() - proof.signed_at <= lifetime_s + _CLOCK_SKEW_S:
         raise ValueError(f"the signature of {signer.path} is not recent: check the clocks of both hosts")
 
 
@@ -57,7 +57,7 @@ def verify_certificate(pem: bytes, owner: Identity, trust: Tls) -> x509.Certific
     start, end = certificate.not_valid_before_utc.timestamp(), certificate.not_valid_after_utc.timestamp()
     if is_revoked(trust.revoked, owner, start):
         raise ValueError(f"the certificate of {owner.path} was revoked")
-    if not start <= time.time() <= end:
+    if not start <= clock.now_s() <= end:
         raise ValueError(f"the certificate of {owner.path} has expired, or is not valid yet")
     return certificate
 

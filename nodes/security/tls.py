@@ -29,6 +29,7 @@ from interbank.tls import (
     is_revoked,
     load_tls,
 )
+from nodes.common.clock import clock
 from nodes.common.errors import ConfigError, TransientError
 
 FORWARDED_CERTIFICATE_KEY = "x-forwarded-client-cert"
@@ -59,7 +60,7 @@ def reload_server_tls(tls: Tls) -> Tls:
 
 def diagnose_certificate(tls: Tls) -> str:
     """Return why peers now reject the process that presents ``tls``, or an empty string."""
-    now = datetime.now(UTC)
+    now = datetime.fromtimestamp(clock.now_s(), UTC)
     if tls.ca_not_after < now:
         return f"its certificate authority expired at {tls.ca_not_after:%Y-%m-%d %H:%M} UTC"
     if tls.is_revoked:

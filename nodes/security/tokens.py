@@ -21,7 +21,6 @@ An approval token is an access token with the claim ``approval``, which limits i
 """
 
 import math
-import time
 from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import NamedTuple
@@ -32,6 +31,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from jwt.types import Options
 
 from interbank.names import Identity, PeerKind, is_bank_name, is_user_name
+from nodes.common.clock import clock
 from nodes.core.models import BY_OPERATOR
 from nodes.core.roles import Role, Scope
 from nodes.security.signing_keys import TokenKeys, key_id, public_key_to_pem
@@ -140,7 +140,7 @@ class TokenIssuer:
     Verifying a signature takes about 70 us, so accepted tokens are cached.
     """
 
-    def __init__(self, keys: TokenKeys, cluster: str, *, clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, keys: TokenKeys, cluster: str, *, clock: Callable[[], float] = clock.now_s) -> None:
         self._cluster = cluster
         self._clock = clock
         self._cache: LRUCache[str, AccessToken] = LRUCache(_CACHED_MAX)

@@ -9,7 +9,6 @@ the same database transaction. Nothing claims a delivery, because only one repli
 
 import asyncio
 import secrets
-import time
 from collections.abc import AsyncIterable, AsyncIterator, Iterable
 from contextlib import aclosing, suppress
 from typing import Any
@@ -17,6 +16,7 @@ from typing import Any
 from msgspec import field
 from msgspec.structs import asdict, astuple
 
+from nodes.common.clock import clock
 from nodes.common.location import Location
 from nodes.core.models import Record
 from nodes.storage import database_at
@@ -79,7 +79,7 @@ class Attempt(Record, frozen=True):
     duration_ms: int
     next_attempt_at: float | None
     """None if this was the last attempt."""
-    id: str = field(default_factory=lambda: f"att_{time.time_ns():016x}{secrets.token_hex(4)}")
+    id: str = field(default_factory=lambda: f"att_{clock.now_us() * 1000:016x}{secrets.token_hex(4)}")
     """Ids ascend with time."""
     transaction_id: str = ""
 

@@ -18,6 +18,7 @@ from contextlib import contextmanager, suppress
 from io import BufferedIOBase
 from pathlib import Path
 
+from nodes.common.clock import clock
 from nodes.common.errors import print_error
 from nodes.common.platform import fsync, fsync_directory
 
@@ -38,6 +39,8 @@ _BLOCK_BYTES = 4 * 1024 * 1024
 _DAY_NS = 86_400 * 10**9
 _EXPIRY_INTERVAL_S = 3600.0
 _RETRY_INTERVAL_S = 60.0
+_CLOCK_INTERVAL_S = 1.0
+"""While the clock is not trusted, as at the start, no archive is deleted."""
 
 
 class Archiver:
@@ -60,7 +63,7 @@ class Archiver:
     def rotate(self) -> None:
         """Make the current file an archive. The caller must open a new one. Raises OSError."""
         newest_ns = self._newest_ns or max(map(archived_at_ns, list_archives(self._path)), default=0)
-        self._newest_ns = max(time.time_ns(), newest_ns + 1)  # in order, even if the clock is set back
+        self._newest_ns = max(clock.now_us() * 1000, newest_ns + 1)  # in order, even if the clock is set back
         self._path.rename(f"{self._path}.{self._newest_ns}")
         self._wake.set()
 
@@ -79,7 +82,7 @@ class Archiver:
 
     def _run(self) -> None:
         while not self._is_closed:
-            interval_s = _EXPIRY_INTERVAL_S
+            interval_s = _EXPIRY_INTERVAL_S if clock.is_trusted or not self._retention_days else _CLOCK_INTERVAL_S
             try:
                 for archive in list_archives(self._path):
                     self._tidy(archive)
@@ -90,7 +93,8 @@ class Archiver:
             self._wake.clear()
 
     def _tidy(self, archive: Path) -> None:
-        if self._retention_days and time.time_ns() - archived_at_ns(archive) > self._retention_days * _DAY_NS:
+        age_ns = clock.now_us() * 1000 - archived_at_ns(archive) if clock.is_trusted else 0
+        if self._retention_days and age_ns > self._retention_days * _DAY_NS:
             for suffix in ("", _SUFFIX):
                 Path(f"{archive}{suffix}").unlink(missing_ok=True)
         elif not self._is_closed:

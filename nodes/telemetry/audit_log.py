@@ -11,12 +11,12 @@ The next denial that is written says how many were ``suppressed``.
 
 import asyncio
 import json
-import time
 from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
+from nodes.common.clock import clock
 from nodes.common.limits import LeakyBuckets, source_of
 from nodes.telemetry import archives
 from nodes.telemetry.log_file import LogFile
@@ -51,7 +51,7 @@ class AuditLog:
     """The audit log of one node, for one event loop. The constructor raises `ConfigError`."""
 
     def __init__(
-        self, path: Path, retention_days: int | None = None, *, clock: Callable[[], float] = time.time
+        self, path: Path, retention_days: int | None = None, *, clock: Callable[[], float] = clock.now_s
     ) -> None:
         self._archiver = archives.Archiver(path, retention_days)
         self._file = LogFile(path, archives.MAX_BYTES, rotate=self._archiver.rotate)

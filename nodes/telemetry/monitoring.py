@@ -36,12 +36,14 @@ METRICS = {
     "authority_expiry_seconds": "Unix time at which the certificate authority expires.",
     "client_certificate_expiry_seconds": "Unix time at which the certificate of a recent caller expires.",
     "warnings": "Problems that need an operator; `cluster status` marks them with !.",
+    "node_clock_error_seconds": "How far the process's clock is ahead (negative: behind) if it is wrong, or 0.",
     "disk_free_bytes": "Free space on the fuller of the disks with the SQLite database and the permanent logs.",
     "disk_size_bytes": "The size of that disk.",
     "commit_log_lag_seconds": "For how long a gateway's commit log has lacked commits of its database.",
     "last_backup_seconds": "Unix time of the last backup that this replica was told of; 0 if there is none.",
     "gateway_epoch": "The epoch. It increases with each start or failover of the gateway.",
     "gateway_bank_connected": "Whether the gateway is connected to the bank, according to the gateway.",
+    "gateway_bank_clock_error_seconds": "How far the bank's clock is ahead of the gateway's if it is wrong, or 0.",
     "payments_total": "Payments with a final outcome.",
     "payments_in_flight": "Payments that have started and are not decided.",
     "payment_seconds": "Time from receiving a payment to reporting its outcome, in this epoch.",
@@ -75,6 +77,7 @@ def status_samples(status: GetStatusResponse) -> Iterator[Sample]:
     yield "node_ready", {}, status.is_ready
     yield "node_leader", {}, status.replica.is_leader or status.HasField("detail")
     yield "warnings", {}, len(status.warnings)
+    yield "node_clock_error_seconds", {}, status.clock_error_s
     if status.HasField("replica"):
         yield "node_leases_taken_total", {}, status.replica.leases_taken
     if status.disk_size_bytes:
@@ -111,6 +114,8 @@ def _gateway_samples(gateway: GatewayStatus) -> Iterator[Sample]:
     yield "gateway_epoch", {}, gateway.epoch
     for bank in gateway.banks:
         yield "gateway_bank_connected", {"bank": bank.name}, bank.is_connected
+    for bank in gateway.banks:
+        yield "gateway_bank_clock_error_seconds", {"bank": bank.name}, bank.clock_error_s
     yield "payments_total", {"outcome": "committed"}, gateway.committed
     yield "payments_total", {"outcome": "declined"}, gateway.declined
     yield "payments_in_flight", {}, gateway.in_flight

@@ -121,6 +121,7 @@ def test_the_consoles_key_reads_the_status_and_exchanges_signed_lists_and_nothin
     before_login |= {f"OidcService/{each}" for each in ("ListProviders", "BeginLogin", "CompleteLogin")}
     assert admitted - before_login == {
         "NodeService/GetStatus",
+        "ClockService/GetTime",
         "CertificateService/GetCertificate",
         "CertificateService/UpdateRevocations",
     }

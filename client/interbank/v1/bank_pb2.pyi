@@ -10,6 +10,7 @@ import google.protobuf.internal.containers
 import google.protobuf.internal.enum_type_wrapper
 import google.protobuf.message
 import interbank.v1.checkout_pb2
+import interbank.v1.clock_pb2
 import interbank.v1.payment_pb2
 import sys
 import typing
@@ -599,6 +600,7 @@ class CompareHeadsResponse(google.protobuf.message.Message):
     PEER_CHECKPOINT_FIELD_NUMBER: builtins.int
     KNOWS_COMMITTED_FIELD_NUMBER: builtins.int
     POSTED_FIELD_NUMBER: builtins.int
+    TIME_FIELD_NUMBER: builtins.int
     knows_committed: builtins.bool
     """Whether `committed` is posted or held here."""
     @property
@@ -613,6 +615,12 @@ class CompareHeadsResponse(google.protobuf.message.Message):
     def posted(self) -> Global___TransactionKey:
         """The newest transaction that is posted here; absent if there was none recently."""
 
+    @property
+    def time(self) -> interbank.v1.clock_pb2.GetTimeResponse:
+        """The bank's clock, which the gateway must know before it starts a transaction with this bank.
+        Absent in releases 1.0 and 1.1.
+        """
+
     def __init__(
         self,
         *,
@@ -620,9 +628,10 @@ class CompareHeadsResponse(google.protobuf.message.Message):
         peer_checkpoint: Global___ChainHead | None = ...,
         knows_committed: builtins.bool = ...,
         posted: Global___TransactionKey | None = ...,
+        time: interbank.v1.clock_pb2.GetTimeResponse | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["entry", b"entry", "peer_checkpoint", b"peer_checkpoint", "posted", b"posted"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["entry", b"entry", "knows_committed", b"knows_committed", "peer_checkpoint", b"peer_checkpoint", "posted", b"posted"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["entry", b"entry", "peer_checkpoint", b"peer_checkpoint", "posted", b"posted", "time", b"time"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["entry", b"entry", "knows_committed", b"knows_committed", "peer_checkpoint", b"peer_checkpoint", "posted", b"posted", "time", b"time"]) -> None: ...
 
 Global___CompareHeadsResponse: typing_extensions.TypeAlias = CompareHeadsResponse
 

@@ -124,6 +124,7 @@ class GetStatusResponse(google.protobuf.message.Message):
     DISK_FREE_BYTES_FIELD_NUMBER: builtins.int
     DISK_SIZE_BYTES_FIELD_NUMBER: builtins.int
     LAST_BACKUP_AT_FIELD_NUMBER: builtins.int
+    CLOCK_ERROR_S_FIELD_NUMBER: builtins.int
     COMMIT_LOG_LAG_MS_FIELD_NUMBER: builtins.int
     name: builtins.str
     role: builtins.str
@@ -150,6 +151,10 @@ class GetStatusResponse(google.protobuf.message.Message):
     disk_free_bytes: builtins.int
     """The fuller of the disks that have the node's SQLite database and its permanent logs."""
     disk_size_bytes: builtins.int
+    clock_error_s: builtins.float
+    """How far the wall clock of this process is ahead, in seconds, if it is wrong; otherwise 0.
+    Negative if the clock is behind.
+    """
     commit_log_lag_ms: builtins.int
     """Gateway only: for how long this replica's commit log has lacked commits of the database, in
     milliseconds. It is 0 while the log is complete.
@@ -203,10 +208,11 @@ class GetStatusResponse(google.protobuf.message.Message):
         disk_free_bytes: builtins.int = ...,
         disk_size_bytes: builtins.int = ...,
         last_backup_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        clock_error_s: builtins.float = ...,
         commit_log_lag_ms: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["bank", b"bank", "certificate", b"certificate", "detail", b"detail", "gateway", b"gateway", "last_backup_at", b"last_backup_at", "replica", b"replica", "started_at", b"started_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "caps_digest", b"caps_digest", "certificate", b"certificate", "commit_log_lag_ms", b"commit_log_lag_ms", "commits", b"commits", "detail", b"detail", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "gateway", b"gateway", "instance", b"instance", "is_ready", b"is_ready", "last_backup_at", b"last_backup_at", "name", b"name", "not_ready_reason", b"not_ready_reason", "pid", b"pid", "rejections", b"rejections", "replica", b"replica", "role", b"role", "started_at", b"started_at", "users_digest", b"users_digest", "version", b"version", "warnings", b"warnings"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "caps_digest", b"caps_digest", "certificate", b"certificate", "clock_error_s", b"clock_error_s", "commit_log_lag_ms", b"commit_log_lag_ms", "commits", b"commits", "detail", b"detail", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "gateway", b"gateway", "instance", b"instance", "is_ready", b"is_ready", "last_backup_at", b"last_backup_at", "name", b"name", "not_ready_reason", b"not_ready_reason", "pid", b"pid", "rejections", b"rejections", "replica", b"replica", "role", b"role", "started_at", b"started_at", "users_digest", b"users_digest", "version", b"version", "warnings", b"warnings"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["detail", b"detail"]) -> typing.Literal["gateway", "bank"] | None: ...
 
 Global___GetStatusResponse: typing_extensions.TypeAlias = GetStatusResponse
@@ -488,17 +494,21 @@ class BankConnectionStatus(google.protobuf.message.Message):
     NAME_FIELD_NUMBER: builtins.int
     ADDRESS_FIELD_NUMBER: builtins.int
     IS_CONNECTED_FIELD_NUMBER: builtins.int
+    CLOCK_ERROR_S_FIELD_NUMBER: builtins.int
     name: builtins.str
     address: builtins.str
     is_connected: builtins.bool
+    clock_error_s: builtins.float
+    """How far the bank's clock is ahead of the gateway's, in seconds, if it is wrong; otherwise 0."""
     def __init__(
         self,
         *,
         name: builtins.str = ...,
         address: builtins.str = ...,
         is_connected: builtins.bool = ...,
+        clock_error_s: builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "is_connected", b"is_connected", "name", b"name"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "clock_error_s", b"clock_error_s", "is_connected", b"is_connected", "name", b"name"]) -> None: ...
 
 Global___BankConnectionStatus: typing_extensions.TypeAlias = BankConnectionStatus
 

@@ -16,6 +16,7 @@ from functools import partial
 from msgspec import json
 
 from interbank.api_key_format import digest_api_key, user_of_api_key
+from nodes.common.clock import clock
 from nodes.common.limits import LeakyBuckets, source_of
 from nodes.core.api_keys import ApiKey, KeyStatus
 from nodes.core.registry import User
@@ -23,7 +24,7 @@ from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import RunQuery
 from nodes.gateway.registry import Registry
 from nodes.rpc.context import Principal
-from nodes.rpc.errors import ResourceExhausted, Unauthenticated
+from nodes.rpc.errors import RETRY_AFTER_S, ResourceExhausted, Unauthenticated, Unavailable
 from nodes.security.tokens import LIFETIME_S_MAX, TokenIssuer
 from nodes.storage.interface import GatewayChanges
 from nodes.storage.registry import RegistryWrites, key_uses_note
@@ -39,6 +40,12 @@ _ENDINGS = {
     KeyStatus.EXPIRED: "has expired",
     KeyStatus.INVALIDATED: "ended when the password, role or status of its user changed",
 }
+
+
+def untrusted_clock() -> Unavailable:
+    """Return the error for a credential whose expiry cannot be checked."""
+    message = "the gateway cannot check an expiry until its banks confirm its clock; retry later"
+    return Unavailable(message, retry_after_s=RETRY_AFTER_S)
 
 
 class ApiKeyVerifier:
@@ -99,6 +106,8 @@ class ApiKeyVerifier:
         if (found := self._keys.get(digest_api_key(secret))) is None:
             raise Unauthenticated(_UNKNOWN)
         (user, key), now = found, self._clock()
+        if key.expires_at_us and not clock.verdict().is_trusted:
+            raise untrusted_clock()
         key_id, status = key.id, user.status_of(key, int(now * 1e6))
         if status in _ENDINGS:
             raise Unauthenticated(f"the API key {key_id} {_ENDINGS[status]}: create a new one", about=user.name)

@@ -27,6 +27,7 @@ from cachetools import TTLCache
 from msgspec import json
 
 from interbank.v1 import oidc_pb2 as pb
+from nodes.common.clock import clock
 from nodes.common.limits import source_of
 from nodes.core.providers import STAFF, TICKET_LIFETIME_S, Provider
 from nodes.core.registry import ProviderIdentity, User
@@ -65,7 +66,7 @@ class OidcLogins:
         registry: Registry,
         query: RunQuery,
         *,
-        clock: Callable[[], float] = time.time,
+        clock: Callable[[], float] = clock.now_s,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self._registry = registry

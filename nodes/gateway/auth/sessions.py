@@ -25,14 +25,16 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar
 
+from cachetools import LRUCache
 from msgspec.structs import replace
 
 from interbank.api_key_format import API_KEY_PREFIX
 from interbank.names import USER_NAME_RULE, fold_user, is_user_name
+from nodes.common.clock import clock
 from nodes.common.limits import source_of
 from nodes.common.platform import lower_thread_priority
 from nodes.core.registry import User, digest_password
-from nodes.gateway.auth.api_keys import ApiKeyVerifier
+from nodes.gateway.auth.api_keys import ApiKeyVerifier, untrusted_clock
 from nodes.gateway.auth.login_limiter import LoginLimiter
 from nodes.gateway.auth.session_scope import SessionScope
 from nodes.gateway.batch import GatewayState
@@ -64,6 +66,7 @@ RECENT_LOGIN_S = 300
 _NICE_INCREMENT = 5
 """Leaves the hashing thread a quarter of a saturated core, on which a login takes 0.1 s."""
 _IMITATED_HASHES = 100
+_EARLY_TOKENS_MAX = 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +94,7 @@ class SessionManager:
         tokens: TokenIssuer,
         query: RunQuery,
         *,
-        clock: Callable[[], float] = time.time,
+        clock: Callable[[], float] = clock.now_s,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self.on_ended: Callable[[list[str]], None] = lambda _: None
@@ -120,6 +123,10 @@ class SessionManager:
         """By user and token id, oldest first."""
         self._deadlines: dict[str, float] = {}
         """The monotonic expiry of each durable session, so that setting the clock back extends no session."""
+        self._loaded: list[Session] = []
+        """The sessions of earlier terms, until a trusted clock tells how long they have left."""
+        self._early_tokens = LRUCache[str, None](_EARLY_TOKENS_MAX)
+        """The tokens that were issued before any bank had confirmed the clock."""
         self._login_purposes: dict[str, object] = {}
         """By token id. They are not stored, so after a restart or a failover the user logs in again."""
         registry.on_changed.append(self._use_changes)
@@ -137,9 +144,10 @@ class SessionManager:
                 self._users |= await store.registry.load_users(names)
             for session in sessions:
                 self._sessions.setdefault(session.user, {})[session.token_id] = session
-                self._activate(session)
+            self._loaded = list(sessions)
             for user in self._users.values():
                 self.on_user(user)
+        self._activate_loaded()
         self._end_outdated(self._sessions)
         self.api_keys.recheck()
         # Last, because from here on a session that is not in memory counts as ended.
@@ -158,11 +166,16 @@ class SessionManager:
         """
         if token.startswith(API_KEY_PREFIX):
             return self.api_keys.authenticate(token)
+        # The monotonic clock limits a session of this term. An older one can be judged only by a trusted clock.
+        can_judge = clock.verdict().is_trusted or token in self._early_tokens
+        self._activate_loaded()
         try:
             claims = self._tokens.verify(token, binding, self._clock())
         except TokenError as error:
-            raise Unauthenticated(str(error), about=error.user) from None
+            raise (Unauthenticated(str(error), about=error.user) if can_judge else untrusted_clock()) from None
         session = self._sessions.get(claims.user, {}).get(claims.token_id)
+        if session is not None and not can_judge:
+            raise untrusted_clock()
         # The claims must match the session, so that a stolen signing key can neither take it over nor extend it.
         if (
             session is None
@@ -320,6 +333,7 @@ class SessionManager:
 
     def list_sessions(self, user: str) -> list[Session]:
         """Return the unexpired sessions of ``user``, newest first."""
+        self._activate_loaded()
         now = self._clock()
         return [
             session
@@ -401,7 +415,8 @@ class SessionManager:
         """Return the expired sessions of ``user``, or else the oldest if a new one would exceed the limit."""
         sessions, now = self._sessions_of(user), self._clock()
         excess = max(0, len(sessions) + 1 - SESSIONS_PER_USER_MAX)
-        return [session for session in sessions if session.expires_at <= now] or sessions[:excess]
+        expired = [session for session in sessions if session.expires_at <= now] if clock.is_trusted else []
+        return expired or sessions[:excess]
 
     async def _create_session(self, user: User, caller: Caller, scope: SessionScope) -> LoginResult:
         # Nothing suspends from here until the commit is queued, so a later change of the user ends this session.
@@ -429,6 +444,8 @@ class SessionManager:
         await self._commit(ended=self._sessions_to_evict(user.name), created=[session])
         if token_id in self._sessions[user.name]:
             self._activate(session)
+        if not clock.is_trusted:
+            self._early_tokens.update(dict.fromkeys(filter(None, [token, approval_token])))
         return LoginResult(token, expires_at, user.name, user.role, token_id, approval_token)
 
     def _commit(self, *, ended: Collection[Session], created: Collection[Session] = ()) -> Awaitable[None]:
@@ -446,6 +463,12 @@ class SessionManager:
         if ended:
             self._last_ending = commit
         return asyncio.shield(commit)
+
+    def _activate_loaded(self) -> None:
+        while self._loaded and clock.is_trusted:
+            session = self._loaded.pop()
+            if session.token_id in self._sessions[session.user]:
+                self._activate(session)
 
     def _activate(self, session: Session) -> None:
         remaining_s = min(session.expires_at - self._clock(), LIFETIME_S_MAX)

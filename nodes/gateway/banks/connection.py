@@ -21,13 +21,16 @@ from tenacity import AsyncRetrying, retry_if_exception_type, wait_exponential, w
 
 from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
-from interbank.v1 import bank_pb2_grpc
+from interbank.v1 import bank_pb2_grpc, clock_pb2
+from nodes.common.clock import clock
 from nodes.common.failpoints import failpoint
 from nodes.common.tasks import cancel_all
+from nodes.core.clocks import Sample
 from nodes.core.validation import ProtocolError
 from nodes.gateway.banks.handshake import DivergenceCheck, StaleDatabaseError
 from nodes.gateway.banks.stream import BankStream, Batch
 from nodes.gateway.batch import GatewayState
+from nodes.rpc.clock_service import sample_from_proto
 from nodes.telemetry.logs import EventLog
 from nodes.wire.validation import (
     validate_attempts,
@@ -60,6 +63,9 @@ class BankListener(Protocol):
 
     def query(self, function: Callable[[GatewayState], Awaitable[Response]]) -> Awaitable[Response]:
         """Run ``function`` between two batches."""
+
+    def record_bank_time(self, bank: str, sample: Sample | None) -> None:
+        """Handle the time in the handshake of a stream that has opened, or None if there was none."""
 
     def bank_connected(self, bank: str, opening: pb.TransactResponse) -> None:
         """Handle the first message of a stream."""
@@ -201,6 +207,17 @@ class BankConnection:
             validate_totals(self.name, response)
             return response
 
+    async def get_time(self) -> Sample:
+        """Return the bank's time. This does not wait for earlier decisions, and needs no new TLS handshake."""
+        if self._stream is None:
+            raise ConnectionError(f"{self.name} is unavailable")
+        asked_at_us = clock.monotonic_us()
+        try:
+            call = self._stream.clock_stub().GetTime(clock_pb2.GetTimeRequest(), timeout=deadlines.peer_call_s)
+            return sample_from_proto(await call, asked_at_us)
+        except grpc.aio.AioRpcError as error:
+            raise ConnectionError(f"{self.name} did not respond ({_describe(error)})") from error
+
     async def flush(self) -> None:
         """Wait until the bank has applied all earlier decisions, or is unavailable."""
         if self._stream is not None:
@@ -263,7 +280,7 @@ class BankConnection:
         channel, revocation_count = self._open_channel(self.name, self.address), self._revocation_count
         try:
             async with asyncio.timeout(None) as self._opening:
-                await self._handshake(bank_pb2_grpc.BankServiceStub(channel))
+                sample = await self._handshake(bank_pb2_grpc.BankServiceStub(channel))
                 stream = BankStream(
                     channel, partial(self._engine.bank_responded, self.name), self._token_keys, self._epoch
                 )
@@ -275,6 +292,7 @@ class BankConnection:
             if self._revocation_count != revocation_count:
                 raise ConnectionError(_REVOKED)
             self._opening = None
+            self._engine.record_bank_time(self.name, sample)
             return stream, opening
         except BaseException as error:
             self._opening = None
@@ -283,13 +301,17 @@ class BankConnection:
                 self._log_failure(error)
             raise
 
-    async def _handshake(self, stub: "bank_pb2_grpc.BankServiceAsyncStub") -> None:
+    async def _handshake(self, stub: "bank_pb2_grpc.BankServiceAsyncStub") -> Sample | None:
+        """Rule out a stale database, and return the bank's time if the bank sends one."""
         query, divergence = self._engine.query, self._engine.divergence
         challenge = await query(lambda state: divergence.challenge(state, self.name))
+        asked_at_us = clock.monotonic_us()
         response = await stub.CompareHeads(challenge.to_proto(), timeout=deadlines.handshake_s)
+        sample = sample_from_proto(response.time, asked_at_us) if response.HasField("time") else None
         self.divergence = await query(lambda state: divergence.check(state, self.name, challenge, response))
         if self.divergence:
             raise StaleDatabaseError(self.divergence)
+        return sample
 
     async def _serve(self, opened: _OpenedStream) -> None:
         """Run a stream, and after each renewal its replacement, until the current one fails."""

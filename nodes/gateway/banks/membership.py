@@ -42,6 +42,10 @@ class Membership:
         """Return the admitted banks that have never registered."""
         return self._connected.keys() - self.connections.keys()
 
+    def unattempted(self) -> set[str]:
+        """Return the registered banks to which the first attempt to connect has not ended."""
+        return {name for name, connection in self.connections.items() if not connection.attempted.is_set()}
+
     def disconnect_all(self, reason: str) -> None:
         """End the stream to every bank."""
         for connection in self.connections.values():

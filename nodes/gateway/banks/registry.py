@@ -107,6 +107,7 @@ class BankRegistry:
             async with asyncio.timeout(timeout_s):
                 for connection in list(self._engine.banks.connections.values()):
                     await connection.attempted.wait()
+        self._engine.judge_clocks()
 
     async def close(self) -> None:
         """Give the banks a moment to apply the last decisions, and close all connections."""

@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
-from interbank.v1 import bank_pb2_grpc
+from interbank.v1 import bank_pb2_grpc, clock_pb2_grpc
 from nodes.common.failpoints import failpoint
 from nodes.common.tasks import first_to_end
 from nodes.core.hash_chain import ChainHead
@@ -181,6 +181,12 @@ class BankStream:
         number = self._window.sent_number
         await self._wait_until(lambda: self._window.acked_number >= number)
         return self._stub
+
+    def clock_stub(self) -> "clock_pb2_grpc.ClockServiceAsyncStub":
+        """Return a stub on the stream's channel. Raises ConnectionError if the stream is closed."""
+        if self._is_closed:
+            raise ConnectionError("the stream is closed")
+        return clock_pb2_grpc.ClockServiceStub(self._channel)
 
     def drain(self) -> None:
         """Send what is queued, pass on the remaining responses, and then close."""

@@ -1,7 +1,6 @@
 """The operator's service for the registry (`nodes.core.registry`). Each change is one query of the engine."""
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -14,6 +13,7 @@ from interbank.deadlines import deadlines
 from interbank.names import fold_user, is_user_name
 from interbank.v1 import admin_pb2 as pb
 from interbank.v1 import admin_pb2_grpc, checkout_pb2
+from nodes.common.clock import clock
 from nodes.core import registry as rules
 from nodes.core.api_keys import KeyStatus
 from nodes.core.enrolment import NAMES_MAX
@@ -379,7 +379,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         response = pb.SecureUserResponse()
 
         async def lock_out(state: GatewayState) -> User:
-            old, now_us = await _load_user(name, state), time.time_ns() // 1000
+            old, now_us = await _load_user(name, state), clock.now_us()
             if request.idempotency_key and old.idempotency_key == request.idempotency_key:
                 return old
             response.ended_sessions = len(self._access.sessions.list_sessions(name))

@@ -1,6 +1,5 @@
 """The services that create, list and revoke API keys. Each change is one of its user's record in the registry."""
 
-import time
 from collections.abc import Sequence
 from functools import partial
 
@@ -13,6 +12,7 @@ from interbank.names import USER_NAME_RULE, fold_user, is_user_name
 from interbank.sanitize import validate_memo
 from interbank.v1 import access_pb2, api_key_pb2_grpc
 from interbank.v1 import api_key_pb2 as pb
+from nodes.common.clock import clock
 from nodes.core.api_keys import ACTIVE_KEYS_MAX, LIFETIME_S_MAX, ApiKey, add_key
 from nodes.core.registry import User
 from nodes.core.roles import Scope
@@ -47,7 +47,7 @@ class ApiKeyService(api_key_pb2_grpc.ApiKeyServiceServicer, api_key_pb2_grpc.Api
         secret = new_api_key(name)
 
         async def create(state: GatewayState) -> pb.ApiKey:
-            old, now_us = await self._load(name, state), time.time_ns() // 1000
+            old, now_us = await self._load(name, state), clock.now_us()
             if old.credential_digest != verified.credential_digest:
                 raise Unauthenticated("this session has ended: log in again")
             key = ApiKey(
@@ -119,13 +119,13 @@ class ApiKeyService(api_key_pb2_grpc.ApiKeyServiceServicer, api_key_pb2_grpc.Api
         if (key := next((each for each in user.api_keys if each.id == key_id), None)) is None:
             raise NotFound(f"{name} has no API key with this id; an id begins with key_, and the list has it")
         if not key.revoked_at_us:
-            key = replace(key, revoked_at_us=time.time_ns() // 1000)
+            key = replace(key, revoked_at_us=clock.now_us())
             new = replace(user, api_keys=tuple(key if each.id == key_id else each for each in user.api_keys))
             await self._registry.commit_users(state, caller, why, [(user, new)], {})
         return (await self._describe(user, [key], state))[0]
 
     async def _describe(self, user: User, keys: Sequence[ApiKey], state: GatewayState) -> list[pb.ApiKey]:
-        uses, now_us = await self._sessions.api_keys.read_uses(user, state), time.time_ns() // 1000
+        uses, now_us = await self._sessions.api_keys.read_uses(user, state), clock.now_us()
         return [
             pb.ApiKey(
                 id=key.id,

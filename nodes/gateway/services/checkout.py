@@ -6,7 +6,6 @@ recognized first (`nodes.gateway.services.lookup.find_earlier`), and is exempt f
 """
 
 import secrets
-import time
 from collections.abc import Sequence
 from datetime import tzinfo
 from functools import partial
@@ -16,6 +15,7 @@ from msgspec.structs import replace
 from interbank.names import split_account
 from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import checkout_pb2_grpc
+from nodes.common.clock import clock
 from nodes.core import mandates
 from nodes.core.coordinator import IdempotencyConflict
 from nodes.core.models import LOST_MEMO, UNKNOWN_USER, Decision, IdempotencyKey, Kind, Transaction
@@ -87,7 +87,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         self, request: pb.CreatePaymentRequestRequest, context: Context
     ) -> pb.CreatePaymentRequestResponse:
         """Record a request, or return the one that its key already has."""
-        user, now_us = current_principal().user, _now_us()
+        user, now_us = current_principal().user, clock.now_us()
         created = codec.parse_request(request, user, self._time_zone, now_us)
         created = await self._engine.query(partial(self._admit_request, created))
         self._access.sessions.require_current(current_caller())
@@ -136,7 +136,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         message = await self._read_request(key)
         if message.status == _OPEN:
             self._require_current_database()
-            created, now_us = (await self._engine.query(partial(_find_request, key))).transaction, _now_us()
+            created, now_us = (await self._engine.query(partial(_find_request, key))).transaction, clock.now_us()
             order = request_expiry_of if now_us >= created.expires_at_us else cancellation_of
             await self._submitter.end(order(created, now_us))
             message = await self._read_request(key)
@@ -232,7 +232,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         merchant = payee.merchant if payee else None
         if merchant is None and status == _OPEN:
             raise codec.unknown_link()
-        if status == _OPEN and _now_us() >= request.expires_at_us:
+        if status == _OPEN and clock.now_us() >= request.expires_at_us:
             status = pb.PAYMENT_REQUEST_STATUS_EXPIRED
         assert request.request_terms is not None
         view = pb.GetOwnCheckoutResponse(
@@ -269,7 +269,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         if asked.mandate_terms and not is_repeat:
             await sessions.authenticate_afresh(caller, request.password, peer_host(context), link)
         sessions.require_current(caller)
-        approval = annotated(approval_of(asked, payment_id, account, _now_us()), {}, request.idempotency_key)
+        approval = annotated(approval_of(asked, payment_id, account, clock.now_us()), {}, request.idempotency_key)
         answer = await self._submitter.submit(approval)
         return pb.ApproveResponse(payment=payment_to_proto(answer.decision, user), replayed=answer.replayed)
 
@@ -318,7 +318,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         grant = await self._engine.query(find)
         if request.currency.upper() not in ("", grant.currency):
             raise invalid_fields(("currency", f"must be {grant.currency}, the currency of the mandate"))
-        now_us = _now_us()
+        now_us = clock.now_us()
         charge = mandates.charge_of(grant, payment_id, request.amount_minor, now_us)
         charge = replace(charge, memo=request.memo, end_to_end_id=request.end_to_end_id)
         answer = await self._submitter.submit(annotated(charge, request.metadata, request.idempotency_key), now_us)
@@ -338,7 +338,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         """Revoke a mandate unless that has been done, and return it."""
         mandate, user = codec.parse_mandate_id(request.mandate_id), current_principal().user
         granted = await self._engine.query(partial(find_grant, mandate, user))
-        await self._submitter.end(mandates.revocation_of(granted.transaction, user, _now_us()))
+        await self._submitter.end(mandates.revocation_of(granted.transaction, user, clock.now_us()))
         return pb.RevokeMandateResponse(mandate=await self._engine.query(partial(_read_mandate, mandate, user)))
 
     # -- checks -----------------------------------------------------------------
@@ -356,10 +356,6 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         """No bank takes part in a request, so none would keep it out of a database that is known to be stale."""
         if self._engine.divergence.gateway_error:
             raise Unavailable("the gateway's records are incomplete", retry_after_s=RETRY_AFTER_S)
-
-
-def _now_us() -> int:
-    return time.time_ns() // 1000
 
 
 def _keys(decisions: Sequence[Decision]) -> list[IdempotencyKey]:
@@ -436,7 +432,7 @@ async def _read_mandate(mandate: IdempotencyKey, user: str, state: GatewayState)
 
 async def describe_mandates(store: GatewayStore, granted: Sequence[Decision], user: str) -> list[pb.Mandate]:
     """Encode mandates in their present state."""
-    now_us, grants = _now_us(), [each.transaction for each in granted]
+    now_us, grants = clock.now_us(), [each.transaction for each in granted]
     endings = await find_endings(store, [mandates.end_key(grant.key) for grant in grants])
     requests = await store.load_decisions([grant.reference for grant in grants if grant.reference])
     payees = await store.registry.load_users({grant.payee for grant in grants})

@@ -1,6 +1,5 @@
 """The service for payment files: resolving their accounts, and registering each file so that it is paid once."""
 
-import time
 from contextlib import suppress
 from datetime import datetime, tzinfo
 
@@ -9,6 +8,7 @@ from interbank.payment_files import file_payment_id
 from interbank.sanitize import validate_memo
 from interbank.v1 import file_pb2 as pb
 from interbank.v1 import file_pb2_grpc, payment_pb2
+from nodes.common.clock import clock
 from nodes.core.coordinator import is_repeat_of
 from nodes.core.hash_chain import HASH_BYTES
 from nodes.core.models import Decision, IdempotencyKey
@@ -54,7 +54,7 @@ class FileService(file_pb2_grpc.FileServiceServicer):
         banks, texts = self._registry.banks, request.accounts[:admitted]
         response = pb.ResolveAccountsResponse(
             currency=self._currency,
-            local_time=datetime.now(self._time_zone).isoformat(timespec="seconds"),
+            local_time=datetime.fromtimestamp(clock.now_s(), self._time_zone).isoformat(timespec="seconds"),
             bics={} if request.accounts else {name: bank.bic for name, bank in banks.items()},
         )
         for each in await self._engine.query(lambda state: resolve_accounts(state.store.registry, banks, texts)):
@@ -78,7 +78,7 @@ class FileService(file_pb2_grpc.FileServiceServicer):
             if len(getattr(request, field)) not in (0, HASH_BYTES):
                 raise invalid_fields((field, f"must be empty or have {HASH_BYTES} bytes"))
         hashes = request.sha256, request.payments_sha256 or request.sha256, request.dates_sha256
-        file = RegisteredFile(current_principal().user, request.name, *hashes, time.time_ns() // 1000)
+        file = RegisteredFile(current_principal().user, request.name, *hashes, clock.now_us())
         caller = current_caller()
 
         # One query, so that no other registration comes between the reads and the write.

@@ -1,6 +1,5 @@
 """The service for operators: payment traces and searches, snapshots, totals and in-doubt attempts."""
 
-import time
 from collections.abc import Mapping, Sequence
 from itertools import count
 
@@ -9,6 +8,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from interbank.names import is_user_name
 from interbank.v1 import bank_pb2, operator_pb2_grpc, payment_pb2
 from interbank.v1 import operator_pb2 as pb
+from nodes.common.clock import clock
 from nodes.core.coordinator import PendingAttempt
 from nodes.core.heuristic import (
     JUSTIFICATION_MAX,
@@ -241,9 +241,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         if request.commit and len({_terms(bank, hold) for bank, hold in holds.items()}) > 1:
             message = f"{' and '.join(holds)} report different amounts or terms, so it can only be aborted"
             raise FailedPrecondition(message)
-        resolution = Resolution(
-            *key.key, key.epoch, request.commit, request.actor, request.reason, time.time_ns() // 1000
-        )
+        resolution = Resolution(*key.key, key.epoch, request.commit, request.actor, request.reason, clock.now_us())
         try:
             await self._engine.resolve(resolution, heuristic_decision(resolution, holds), states)
         except ResolutionError as error:

@@ -5,7 +5,6 @@ only their own accounts, and other users' payments look as if they did not exist
 """
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
@@ -17,6 +16,7 @@ from interbank.names import format_transaction_id
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
 from nodes.common.batch_queue import BatchQueue
+from nodes.common.clock import clock
 from nodes.common.failpoints import failpoint
 from nodes.core.consent import fingerprint
 from nodes.core.coordinator import (
@@ -121,7 +121,7 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
         assert caller.principal is not None
         self._audit.record_payments(caller, [payment])
         failpoint("gateway.pay.admitted")
-        return Consent(caller.principal.bank_token, fingerprint(payment), time.time_ns() // 1000)
+        return Consent(caller.principal.bank_token, fingerprint(payment), clock.now_us())
 
     async def PayMany(
         self, request_iterator: AsyncIterator[pb.PayManyRequest], context: Context
@@ -167,7 +167,7 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
         duration_s = request.duration.seconds if request.HasField("duration") else AUTHORIZATION_DEFAULT_S
         if not 0 < duration_s <= AUTHORIZATION_MAX_S or request.duration.nanos:
             raise invalid_fields(("duration", "must be whole seconds, from 1 second to 30 days"))
-        expires_at_us = time.time_ns() // 1000 + duration_s * 1_000_000
+        expires_at_us = clock.now_us() + duration_s * 1_000_000
         transaction = replace(
             transaction, kind=Kind.AUTHORIZATION, expires_at_us=expires_at_us, duration_s=duration_s
         )
@@ -329,7 +329,7 @@ class _PaymentStream:
         """Queue the valid payments in the engine, and reject the others individually."""
         self._window.acquire(len(requests))
         self._user_window.acquire(len(requests))
-        now_us, reply = time.time_ns() // 1000, self._reply
+        now_us, reply = clock.now_us(), self._reply
         accepted: list[Request] = []
         admitted, over_limit = admit_items(len(requests))
         if over_limit is not None:

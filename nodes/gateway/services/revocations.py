@@ -6,13 +6,13 @@ flight can add one, and `Revoker` waits for those. It reads one page in each que
 """
 
 import asyncio
-import time
 from collections.abc import Sequence
 from functools import partial
 
 from msgspec.structs import replace
 
 from interbank.v1 import checkout_pb2, payment_pb2
+from nodes.common.clock import clock
 from nodes.core import mandates
 from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind, Transaction
 from nodes.core.payment_requests import cancellation_of
@@ -36,7 +36,7 @@ class Revoker:
 
     async def revoke_mandate(self, granted: Decision, why: tuple[str, str]) -> checkout_pb2.Mandate:
         """Revoke a mandate unless that has been done, and return it."""
-        await self._end(mandates.revocation_of(granted.transaction, BY_OPERATOR, _now_us()), why)
+        await self._end(mandates.revocation_of(granted.transaction, BY_OPERATOR, clock.now_us()), why)
         [mandate] = await self._engine.query(lambda state: describe_mandates(state.store, [granted], BY_OPERATOR))
         return mandate
 
@@ -59,7 +59,7 @@ class Revoker:
             requests, found, after = await self._engine.query(partial(_read_open, user, after))
             if requests and self._engine.divergence.gateway_error:  # they may have been paid
                 raise Unavailable("the gateway's records are incomplete", retry_after_s=RETRY_AFTER_S)
-            endings = (self._end(cancellation_of(request, _now_us()), why) for request in requests)
+            endings = (self._end(cancellation_of(request, clock.now_us()), why) for request in requests)
             cancelled += sum(await asyncio.gather(*endings))
             authorizations += found
         return cancelled, authorizations
@@ -78,10 +78,6 @@ class Revoker:
         while undecided:
             await asyncio.sleep(_POLL_INTERVAL_S)
             undecided &= await self._engine.query(read)
-
-
-def _now_us() -> int:
-    return time.time_ns() // 1000
 
 
 async def _read_grants(user: str, before: int, state: GatewayState) -> tuple[list[Decision], int]:

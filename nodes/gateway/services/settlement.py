@@ -1,7 +1,6 @@
 """The service for settlement windows (`nodes.core.settlement`)."""
 
 import asyncio
-import time
 from collections import Counter, defaultdict
 from functools import partial
 from uuid import uuid4
@@ -13,6 +12,8 @@ from interbank.names import is_user_name
 from interbank.sanitize import validate_memo
 from interbank.v1 import settlement_pb2 as pb
 from interbank.v1 import settlement_pb2_grpc
+from nodes.common.clock import clock
+from nodes.core.records import GATEWAY
 from nodes.core.settlement import Debt, Window
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.batch import GatewayState, close_window, store_window
@@ -57,8 +58,10 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
                 return window, True
             if state.coordinator.may_lack_records:  # This window may have been closed, with another report.
                 raise Unavailable("the gateway's records may be incomplete; see `cluster status`", retry_after_s=1)
+            if GATEWAY in state.coordinator.wrong_clocks:
+                raise Unavailable("the gateway's clock is not trusted; see `cluster status`", retry_after_s=1)
             log = partial(self._audit.record_closing, caller)
-            return await close_window(state, request.actor, time.time_ns() // 1000, log), False
+            return await close_window(state, request.actor, clock.now_us(), log), False
 
         window, replayed = await self._engine.query(close)
         return pb.CloseWindowResponse(window=_report(window), replayed=replayed)
@@ -83,7 +86,7 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
                 return window, True, []
             if debts := await _remaining_debts(state, window):
                 return window, False, debts
-            now_us = time.time_ns() // 1000
+            now_us = clock.now_us()
             self._audit.record(caller, "settle_window", window=window.number, actor=actor, reference=reference)
             window = replace(window, settled_at_us=now_us, settled_by=actor, reference=reference)
             return await store_window(state, window, now_us), False, []

@@ -17,6 +17,7 @@ from typing import NamedTuple
 from interbank.names import parse_time_zone
 from interbank.v1 import bank_pb2
 from interbank.v1 import feed_pb2 as pb
+from nodes.common.clock import clock
 from nodes.core.kinds import TRANSFERS
 from nodes.core.models import Decision, IdempotencyKey, Transaction
 from nodes.gateway.batch import GatewayState
@@ -161,7 +162,7 @@ def parse_period(request: pb.GetStatementsRequest, default_zone: tzinfo) -> Peri
     if request.first_date or request.last_date:
         first, last = _parse_date("first_date", request.first_date), _parse_date("last_date", request.last_date)
     else:
-        first = datetime.now(zone).date().replace(day=1)
+        first = datetime.fromtimestamp(clock.now_s(), zone).date().replace(day=1)
         last = first.replace(day=monthrange(first.year, first.month)[1])
     if last < first:
         raise invalid_fields(("last_date", "must not be before the first day"))

@@ -1,8 +1,8 @@
 """What the services share for transactions other than plain payments: submitting them for the current caller."""
 
-import time
 from collections.abc import Mapping
 
+from nodes.common.clock import clock
 from nodes.core.consent import fingerprint
 from nodes.core.coordinator import Answer, Decided, Superseded
 from nodes.core.models import BY_OPERATOR, Consent, Transaction
@@ -54,7 +54,7 @@ class Submitter:
 
     async def order(self, transaction: Transaction, accepted_at_us: int = 0) -> Answer:
         """Like `submit`, but return any answer. ``accepted_at_us`` is the time of the consent, by default now."""
-        now_us = accepted_at_us or time.time_ns() // 1000
+        now_us = accepted_at_us or clock.now_us()
         self._audit.record_request(current_caller(), transaction)
         is_operator = transaction.other_initiator == BY_OPERATOR
         token = self._issuer.operator_bank_token(now_us / 1e6) if is_operator else current_principal().bank_token

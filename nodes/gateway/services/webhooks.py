@@ -4,7 +4,6 @@ The HTTP API stores a grant with the endpoint, and asks before each attempt whet
 reach the API when a password changes, or a client or an API key is revoked, so it cannot miss that by being down.
 """
 
-import time
 from collections.abc import Callable
 from functools import partial
 from hashlib import sha256
@@ -13,6 +12,7 @@ from interbank.names import PeerKind
 from interbank.tls import RevocationList
 from interbank.v1 import webhook_pb2 as pb
 from interbank.v1 import webhook_pb2_grpc
+from nodes.common.clock import clock
 from nodes.core.api_keys import KeyStatus
 from nodes.core.registry import User
 from nodes.core.roles import Role
@@ -119,5 +119,5 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
 
 
 def _active_api_keys(user: User) -> set[str]:
-    now_us = time.time_ns() // 1000
+    now_us = clock.now_us()
     return {key.id for key in user.api_keys if user.status_of(key, now_us) is KeyStatus.ACTIVE}

@@ -24,8 +24,9 @@ from interbank.api_key_format import API_KEY_PREFIX
 from interbank.errors import CERTIFICATE_FIELD
 from interbank.names import Identity, PeerKind
 from interbank.tls import Tls
+from nodes.common.clock import clock
 from nodes.rpc.context import FORWARDED_FOR_KEY, Caller, Metadata, Principal, forwarded_host, peer_host
-from nodes.rpc.errors import PermissionDenied, Unauthenticated, Unavailable
+from nodes.rpc.errors import RETRY_AFTER_S, PermissionDenied, Unauthenticated, Unavailable
 from nodes.rpc.interceptors.access_control import DENY_ALL, AccessRule
 from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
 from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, Peer, read_forwarded_peer
@@ -33,6 +34,12 @@ from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, Peer, read_forwarded_p
 FENCING_TOKEN_KEY = "x-fencing-token"  # noqa: S105 - the name of metadata
 _PROXIES = PeerKind.PROXY, PeerKind.API
 _BEARER_API_KEY = f"Bearer {API_KEY_PREFIX}"
+_CLIENTS = PeerKind.CLIENT, PeerKind.API
+_TIMELESS_SERVICES = (
+    "/grpc.",
+    *(f"/interbank.v1.{name}Service/" for name in ("Node", "Certificate", "Clock", "Replica")),
+)
+"""The calls that ReplicaService carries are checked one by one."""
 _HOST_MAX = 64
 _CALLER_REMEMBERED_S = 24 * 3600
 
@@ -69,6 +76,7 @@ class AuthenticationInterceptor(Interceptor):
     async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
         """Verify the certificate, and the bearer token if the method requires a session."""
         identity = self.verify_certificate(call)
+        _require_right_clock(call, identity)
         rule = self._rules.get(call.method, DENY_ALL).for_identity(identity)
         admit_api_key = self._admit_api_key if _has_api_key(call.metadata) else None
         # A certificate that may not call the method is denied by the next interceptor, whatever its token.
@@ -170,7 +178,7 @@ class AuthenticationInterceptor(Interceptor):
             problem = "the certificate must have exactly one URI, a SPIFFE ID of a payment cluster"
         elif identity.cluster != cluster:
             problem = f"the certificate belongs to the cluster {identity.cluster}, not to {cluster}"
-        elif peer.valid_until < time.time():
+        elif peer.valid_until < clock.now_s():
             problem = f"the certificate of {identity.path} has expired: use a new one"
         elif not self._has_trusted_issuer(identity, call, peer):
             problem = (
@@ -199,6 +207,12 @@ class AuthenticationInterceptor(Interceptor):
         ):
             return True
         return peer.is_signed_by_any(self._tls.ca_pem)
+
+
+def _require_right_clock(call: Call, identity: Identity) -> None:
+    """Refuse clients while the clock is wrong. Operators and the other nodes must still reach the gateway."""
+    if clock.verdict().offset_us and identity.kind in _CLIENTS and not call.method.startswith(_TIMELESS_SERVICES):
+        raise Unavailable("the gateway's clock is wrong; nothing was started, retry later", (), RETRY_AFTER_S)
 
 
 def _read_forwarded_host(call: Call) -> None:

@@ -38,6 +38,7 @@ from interbank.v1 import (
     bank_pb2_grpc,
     certificate_pb2_grpc,
     checkout_pb2_grpc,
+    clock_pb2_grpc,
     customer_pb2_grpc,
     feed_pb2_grpc,
     file_pb2_grpc,
@@ -87,6 +88,7 @@ from nodes.gateway.services.settlement import SettlementService
 from nodes.gateway.services.transactions import Submitter
 from nodes.gateway.services.webhooks import WebhookService
 from nodes.gateway.status import GatewayStatusReporter
+from nodes.rpc.clock_service import ClockService
 from nodes.rpc.context import Caller, Principal
 from nodes.rpc.health_service import HealthService
 from nodes.rpc.interceptors.access_control import AccessControlInterceptor, load_access_rules
@@ -138,6 +140,7 @@ ADMITTED = {"HDFC": Bank("HDFC", bic="HDFCINBB"), "ICICI": Bank("ICICI")}
 _COMMON_SERVICES = [
     "interbank.v1.AuditService",
     "interbank.v1.NodeService",
+    "interbank.v1.ClockService",
     "interbank.v1.CertificateService",
     "grpc.health.v1.Health",
 ]
@@ -637,6 +640,7 @@ def _add_node_services(services: Any, describe: Any) -> None:
     node: Any = NodeService(name="x", role="x", instance="", describe=describe, server=server)  # type: ignore[arg-type]
     operator_pb2_grpc.add_NodeServiceServicer_to_server(node, services)
     certificate_pb2_grpc.add_CertificateServiceServicer_to_server(stored_certificates().service, services)
+    clock_pb2_grpc.add_ClockServiceServicer_to_server(ClockService(), services)
     health = HealthService()
     health.set_ready(True)
     health_pb2_grpc.add_HealthServicer_to_server(health, services)

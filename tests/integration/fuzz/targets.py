@@ -33,6 +33,7 @@ from interbank.v1 import (
     audit_pb2,
     bank_pb2,
     certificate_pb2,
+    clock_pb2,
     customer_pb2,
     feed_pb2,
     file_pb2,
@@ -521,6 +522,10 @@ def all_targets() -> list[Target]:
         Reconciliations(),
         RpcTarget("BankService/GetTotals", GATEWAY, lambda _: bank_pb2.GetTotalsRequest(), node="bank"),
         *(RpcTarget(rpc, OPERATOR, valid, node=node) for node in SERVICES for rpc, valid in _AT_EVERY_NODE),
+        *(
+            RpcTarget("ClockService/GetTime", API, lambda _: clock_pb2.GetTimeRequest(), node=node)
+            for node in SERVICES
+        ),
         BankResponses(),
         TokenTarget(),
         TextTarget("an ID token's header", [logins.HEADER], logins.verify_header, IdTokenError),

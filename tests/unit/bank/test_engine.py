@@ -30,6 +30,7 @@ from nodes.wire.codec import (
 from tests.support.banks import open_bank
 from tests.support.logs import SILENT
 from tests.support.prepares import altered, make_prepare
+from tests.support.process_clock import unconfirmed_clock
 from tests.support.timing import run_ready_tasks
 
 CLUSTER = "payments.test"
@@ -81,6 +82,13 @@ async def test_only_prepares_with_their_own_payers_token_get_a_yes(engine):
     assert list(message.prepares.tokens) == [*TOKENS.values(), ""], "each token is sent once"
     assert await votes_on(engine, message) == [YES, YES, YES, NOT_AUTHORIZED, NOT_AUTHORIZED]
     assert len(await engine.holds()) == 3
+
+
+@pytest.mark.parametrize("error_s", [3600, -3600])
+async def test_a_prepare_with_a_distant_time_gets_no_vote_and_leaves_no_record(engine, error_s):
+    with unconfirmed_clock(error_s):
+        assert await votes_on(engine, request(prepare(1))) == []
+    assert await votes_on(engine, request(prepare(1))) == [YES]
 
 
 async def test_nothing_has_consent_before_the_gateway_has_sent_its_keys(engine):
@@ -171,7 +179,8 @@ READS = {
 
 
 @pytest.mark.parametrize("method", READS)
-async def test_a_read_during_a_commit_waits_and_then_shows_it(engine, commits, method):
+async def test_a_read_during_a_commit_waits_and_then_shows_it(engine, commits, method, monkeypatch):
+    monkeypatch.setattr("nodes.common.clock.clock.wall_us", lambda: NOW * 10**6)  # CompareHeads has the time.
     is_audit = method.startswith("Read")
     service = (
         BankAuditService(engine.query, engine.snapshots) if is_audit else BankService("HDFC", engine, None, None)

@@ -20,7 +20,8 @@ from nodes.http_api.webhook_sender import (
     signed_headers,
 )
 from nodes.storage.webhooks import Endpoint, WebhookStore
-from tests.support.timing import until
+from tests.support.process_clock import unconfirmed_clock
+from tests.support.timing import run_ready_tasks, until
 
 HOUR_S = 3600
 
@@ -92,6 +93,15 @@ async def backlog(tmp_path, monkeypatch):
         async with aclosing(webhook_sender.Sender(store, fake, fake, Mock())):
             await until(lambda: len(fake.sent) > REQUESTS_PER_USER)
             yield fake
+
+
+async def test_nothing_is_pruned_before_the_clock_has_been_compared_with_the_gateways():
+    store = AsyncMock(endpoints=AsyncMock(return_value=[]), notices=AsyncMock(return_value={}))
+    async with aclosing(webhook_sender.Sender(store, Mock(), Mock(), Mock())):
+        with unconfirmed_clock(error_s=40 * 24 * HOUR_S):
+            await run_ready_tasks()
+        await until(lambda: store.prune.called)
+    assert store.prune.call_args.args[0] < time.time()
 
 
 async def test_one_users_stalling_endpoints_leave_places_for_others(backlog):

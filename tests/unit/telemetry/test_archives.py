@@ -10,6 +10,7 @@ import pytest
 from nodes.telemetry import archives
 from nodes.telemetry.archives import Archiver, list_archives, read_lines, read_log
 from tests.support.archives import wait_until_compressed
+from tests.support.process_clock import unconfirmed_clock
 from tests.support.timing import wait_until
 
 DAY_NS = 86_400 * 10**9
@@ -90,6 +91,17 @@ def test_only_archives_older_than_the_retention_are_deleted(log, retention_days,
         wait_until_compressed(log)
     assert list(read_log(log)) == kept
     assert all(path.exists() for path in others)
+
+
+def test_no_archive_is_deleted_until_the_clock_is_trusted(log):
+    archive(log, b"new\n", age_days=29)
+    archive(log, b"old\n", age_days=31)
+    with unconfirmed_clock(error_s=40 * 86_400):
+        archiver = Archiver(log, 30)
+        wait_until_compressed(log)
+        assert list(read_log(log)) == [b"old\n", b"new\n"]
+    with closing(archiver):
+        wait_until(lambda: len(archives.list_archives(log)) == 1, "the deletion of the old archive")
 
 
 def test_a_search_finds_each_line_once_across_blocks(log, monkeypatch):

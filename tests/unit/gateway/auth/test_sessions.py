@@ -21,6 +21,7 @@ from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
 from nodes.storage.interface import GatewayChanges, SessionChanges
+from tests.support.process_clock import unconfirmed_clock
 from tests.support.timing import Clock, run_ready_tasks
 from tests.unit.gateway.administered import KEY, SHELL, Administered, caller, entry, hash_cheaply
 from tests.unit.gateway.support import settle
@@ -393,6 +394,19 @@ async def test_no_session_lasts_longer_because_a_clock_is_set_back(gateway: Admi
     steady.now_s += 6 * 3600
     gateway.clock.now_s += 6 * 3600
     assert token_error(sessions, token) == ENDED
+
+
+async def test_an_unconfirmed_clock_admits_new_logins_and_ends_no_earlier_session(gateway: Administered) -> None:
+    earlier = (await (await gateway.start()).log_in("alice", "alice123", caller())).token
+    gateway.clock.now_s += 40 * 86_400
+    with unconfirmed_clock():
+        sessions = await gateway.start()
+        new = (await sessions.log_in("alice", "alice123", caller())).token
+        assert sessions.authenticate(new, caller().binding).user == "alice"
+        with pytest.raises(Unavailable, match="until its banks confirm its clock"):
+            sessions.authenticate(earlier, caller().binding)
+    gateway.clock.now_s -= 40 * 86_400
+    assert sessions.authenticate(earlier, caller().binding).user == "alice"
 
 
 async def test_a_stolen_key_and_a_known_session_id_do_not_take_over_the_session(sessions: SessionManager) -> None:

@@ -60,6 +60,9 @@ class Peer:
     def query(self, function):
         return function(self._state)
 
+    def record_bank_time(self, bank, sample):
+        pass
+
     def bank_connected(self, *_):
         self.events.append("connected")
         self.connection.send(EMPTY)

@@ -10,6 +10,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from interbank.v1 import settlement_pb2 as pb
+from nodes.common.clock import Clock
 from nodes.common.tasks import cancel_all
 from nodes.core.models import Reason, Transaction
 from nodes.core.totals import Flow
@@ -78,12 +79,19 @@ async def test_the_schedule_continues_after_the_clock_was_corrected(gateway, mon
         if now_us >= 3 * DAY_US:
             raise TimeoutError
 
-    monkeypatch.setattr("nodes.gateway.window_schedule.time", SimpleNamespace(time_ns=lambda: now_us * 1000))
+    monkeypatch.setattr("nodes.gateway.window_schedule.clock", Clock(lambda: now_us))
     monkeypatch.setattr("nodes.gateway.window_schedule.asyncio", SimpleNamespace(sleep=sleep))
     await gateway.engine.query(lambda state: close_window(state, "priya", now_us + ahead_us))
     with pytest.raises(TimeoutError):
         await close_windows(gateway.engine, gateway.audit, [0])
     assert [each.closed_at_us for each in await gateway.store.windows()][1:] == [DAY_US, 2 * DAY_US]
+
+
+async def test_no_window_closes_while_the_clock_is_wrong(gateway, monkeypatch):
+    await gateway.engine.query(lambda state: close_window(state, "priya", time.time_ns() // 1000 - 3 * DAY_US))
+    monkeypatch.setattr(gateway.engine, "clock", Clock())
+    gateway.engine.clock.start(max_offset_s=30)
+    assert await closers_after_a_term(gateway) == ["priya"]
 
 
 async def test_the_first_window_is_due_from_its_first_decision_on(gateway):

@@ -4,13 +4,13 @@ import asyncio
 import time
 from contextlib import closing
 from dataclasses import replace
-from types import SimpleNamespace
 
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from interbank.names import PeerKind
 from interbank.tls import dial, load_tls
 from interbank.v1 import payment_pb2
+from nodes.common.clock import Clock
 from nodes.rpc.context import Caller
 from tests.support.credentials import Authority
 from tests.support.raw_http2 import (
@@ -58,7 +58,7 @@ async def test_a_call_needs_exactly_one_valid_bearer_token(gateway):
 async def test_a_certificate_that_expires_after_its_handshake_is_denied(gateway, monkeypatch):
     async with gateway.channel() as channel:
         await login(channel)
-        monkeypatch.setattr("nodes.rpc.interceptors.authentication.time", SimpleNamespace(time=lambda: 2**40))
+        monkeypatch.setattr("nodes.rpc.interceptors.authentication.clock", Clock(lambda: 2**60))
         error = await fails(login(channel))
     assert error.code() is CODE.PERMISSION_DENIED
     assert "has expired" in error.details()

@@ -1,0 +1,131 @@
+"""The clock of this process. Whatever has a lasting effect takes its time from `clock`, never from `time`.
+
+`nodes.core.clocks` has the rules, and `nodes.rpc.clock_service` exchanges the time with other processes.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from interbank.deadlines import deadlines
+from nodes.core.clocks import MAX_OFFSET_DEFAULT_S, ClockCheck, Reading, Verdict, describe_offset
+
+_TRUSTED = Verdict(is_confirmed=True)
+_COMPARISON_INTERVAL_S = 1.0
+_RETRY_INTERVAL_S = 0.25
+_WITNESSES_SHOWN = 5
+
+
+def _read_wall_us() -> int:
+    return time.time_ns() // 1000
+
+
+def _read_monotonic_us() -> int:
+    return time.monotonic_ns() // 1000
+
+
+class Clock:
+    """A wall clock that is checked against the monotonic clock and against other processes.
+
+    Until `start` is called, as in a command, the wall clock is trusted without any check.
+    """
+
+    def __init__(
+        self, wall_us: Callable[[], int] = _read_wall_us, monotonic_us: Callable[[], int] = _read_monotonic_us
+    ) -> None:
+        self.wall_us = wall_us
+        self.monotonic_us = monotonic_us
+        self.evidence = ClockCheck(MAX_OFFSET_DEFAULT_S * 1_000_000)
+        """Call `judge` after changing it."""
+        self._is_started = False
+        self._verdict = _TRUSTED
+
+    def start(self, max_offset_s: float, fault_file: Path | None = None) -> None:
+        """Distrust the wall clock until a peer confirms it.
+
+        In a test cluster, ``fault_file`` may contain a number of seconds, which is added to the wall clock.
+        """
+        self.evidence, self._is_started = ClockCheck(int(max_offset_s * 1_000_000)), True
+        if fault_file:
+            self.wall_us = _ShiftedClock(fault_file).read_us
+        self.judge()
+
+    def read(self) -> Reading:
+        """Return the wall clock as it is, even if it is wrong, together with the monotonic clock."""
+        return Reading(self.wall_us(), self.monotonic_us())
+
+    def now_us(self) -> int:
+        """Return the Unix time to act on, in microseconds. A wall clock that is known to be wrong is ignored."""
+        return self.evidence.time_us(self.wall_us(), self.monotonic_us())
+
+    def now_s(self) -> float:
+        """Like `now_us`, in seconds."""
+        return self.now_us() / 1_000_000
+
+    def judge(self) -> Verdict:
+        """Evaluate all the evidence again, and return the verdict."""
+        if self._is_started:
+            self._verdict = self.evidence.judge(self.read())
+        return self._verdict
+
+    def verdict(self) -> Verdict:
+        """Like `judge`, but cheap enough for each call and each batch. It notices a jump at once."""
+        if self._verdict.is_trusted and not self.evidence.jump_us(self.wall_us(), self.monotonic_us()):
+            return self._verdict
+        return self.judge()
+
+    @property
+    def is_trusted(self) -> bool:
+        """Whether the last verdict allows deletions. Any thread may read it."""
+        return self._verdict.is_trusted
+
+    def admit_prepare(self, accepted_at_us: int) -> bool:
+        """Return whether a bank may vote on a transaction that the gateway accepted at this time."""
+        transit_max_us = int(deadlines.attempt_s * 1_000_000)
+        return not self._is_started or self.evidence.admit_prepare(accepted_at_us, self.read(), transit_max_us)
+
+    def describe_problem(self) -> str:
+        """Return how this process's clock is wrong, as in ``40 days ahead of HDFC, SBI``; empty if it is not."""
+        verdict = self.verdict()
+        if not verdict.offset_us:
+            return ""
+        offset, witnesses = describe_offset(verdict.offset_us), verdict.witnesses
+        if not witnesses:
+            return f"{offset} after a jump"
+        names = ", ".join(witnesses) if len(witnesses) <= _WITNESSES_SHOWN else f"{len(witnesses)} banks"
+        return f"{offset} of {names}" if verdict.offset_us > 0 else f"{offset} {names}"
+
+    async def wait_until_known(self) -> None:
+        """Return once `now_us` no longer depends on a wall clock that no peer has been compared with."""
+        while not ((verdict := self.verdict()).is_confirmed or verdict.offset_us):  # noqa: ASYNC110 - at the start
+            await asyncio.sleep(_RETRY_INTERVAL_S)
+
+    async def wait_for_next_comparison(self) -> None:
+        """Return when a peer should be asked for its time again, which is sooner while this clock is in doubt."""
+        for _ in range(int(_COMPARISON_INTERVAL_S / _RETRY_INTERVAL_S)):
+            await asyncio.sleep(_RETRY_INTERVAL_S)
+            if not self.verdict().is_trusted:
+                return
+
+
+class _ShiftedClock:
+    """The wall clock plus the seconds in a file, which `cluster chaos clock` has the supervisor write."""
+
+    _CACHED_US = 20_000
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._shift_us = self._valid_until_us = 0
+
+    def read_us(self) -> int:
+        if (monotonic_us := _read_monotonic_us()) >= self._valid_until_us:
+            shift_s = 0.0
+            with suppress(FileNotFoundError):
+                shift_s = float(self._path.read_text())
+            self._shift_us, self._valid_until_us = int(shift_s * 1_000_000), monotonic_us + self._CACHED_US
+        return _read_wall_us() + self._shift_us
+
+
+clock = Clock()
