@@ -20,6 +20,7 @@ WHAT FAILS. Each schedule picks its own rate for each of these faults:
 - shells are killed during a call; users cancel payments, reuse ids and are suspended
 - the gateway sends a prepare that nobody authorized, or a follow-up that breaks a rule
 - limits and caps change at any time; the clock reaches midnight, or any deadline; a mandate's payer is disabled
+- in one schedule of 17, the clock of one node at a time jumps, and that node may restart with the wrong clock
 - a limit in the real code is tiny (`World.vary`)
 
 Half of the schedules run the *real streams*, from the gateway's `BankConnection` to the bank's `Transact`, over a
@@ -42,7 +43,7 @@ From seed 9,000,000 on, one or more banks have their *own ledger*, with these fa
 - the ledger is restored from a backup; the node loses its outbox; an operator reconciles at any time
 - after the schedule, the node starts from an old copy of its disk
 
-WHAT IS CHECKED. Invariants I1 to I14 and I17 to I32, listed in invariants.py. Each batch of a node is checked
+WHAT IS CHECKED. Invariants I1 to I14 and I17 to I33, listed in invariants.py. Each batch of a node is checked
 before its messages are sent, each reader against the disk, and the disks after each phase. At the end no client
 may be waiting, no money may be held, no request may be open, and the banks must know of every revocation.
 
@@ -79,6 +80,7 @@ WHERE TO READ. nodes/core/__init__.py explains the protocol. Then, in this order
     rules.py, rule_checks.py            the rules of each kind stated again, and each batch checked against them
     checkout_rules.py                   the rules of payment requests and mandates stated again
     stream_checks.py                    what the gateway's engine must send, and what it must withhold
+    clocks.py                           the nodes' clocks, and what the gateway may start while one is wrong
     snapshot_checks.py                  what a consistent snapshot must contain
     told_checks.py                      what a deposed leader or a follower may still say
     own_ledger_checks.py                each transfer, call and vote of a bank with its own ledger
@@ -141,6 +143,7 @@ HOW TO READ THE LOG. Each line of ``--log`` has the time in ms, the event and it
     call, answer, fail BANK ...    BANK calls its own ledger; the call ends with a result, or with an error
     transfer BANK ...              that ledger applies or refuses a transfer for the first time
     reconcile BANK CORRECT         an operator begins to reconcile, and CORRECT is whether to correct
+    set clock NODE US              the clock of NODE jumps; `correct clock` ends that, `compare clocks` shows it
     faults stop                    the liveness phase begins
 
 HOW TO EXTEND IT. A new invariant is a function in invariants.py, listed in `SAFETY` or `LIVENESS`, or a check of

@@ -64,6 +64,7 @@ class Bank(Process):
     def __init__(self, state: BankState, store: SqliteBankStore, world: "World") -> None:
         super().__init__(state.participant.bank, world)
         self.state, self.store = state, store
+        self.clock = world.clocks.start(self.name)
         self.keeps_stream = False
         """Whether it is deposed, and the gateway's stream still leads to it."""
         self.ledger = self.state.participant.ledger
@@ -200,7 +201,7 @@ class Bank(Process):
                 del unanswered[:count]
                 held, responses = dict(self.ledger.holds), []
 
-        await bank_batch.process_batch(self.state, events, now_us, send)
+        await bank_batch.process_batch(self.state, events, self.clock.now_us(), send)
         require(not unanswered, f"I10 {self.name} responds once to each message and barrier", unanswered)
 
     def _send(self, response: Response) -> None:

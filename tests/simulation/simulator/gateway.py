@@ -15,7 +15,7 @@ from interbank.errors import ClientError, NotFound, PermissionDenied
 from interbank.models import OutcomeName, PaymentView
 from interbank.v1 import bank_pb2 as pb
 from nodes.core import consent, mandates
-from nodes.core.coordinator import Answer, Reply, Request
+from nodes.core.coordinator import Answer, Reply, Request, WrongClock
 from nodes.core.models import (
     AttemptKey,
     Consent,
@@ -37,6 +37,7 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from nodes.wire.codec import head_from_proto
 from tests.simulation.simulator.bank import compare
+from tests.simulation.simulator.clocks import ClockChecks
 from tests.simulation.simulator.network import API_KEY_LIMITS_MINOR, BANKS, CALLERS, CUSTOMERS, GATEWAY, Message
 from tests.simulation.simulator.oracle import require
 from tests.simulation.simulator.process import Process
@@ -53,6 +54,7 @@ BOOTED_MS = 7_000_000
 STARTED = "started"
 """The label of a request whose payment was in flight or decided when it arrived."""
 _TIMER_SLACK_MS = 2
+_ATTEMPTED = SimpleNamespace(is_set=lambda: True)
 _SOME_TIME = datetime(2026, 1, 1, tzinfo=UTC)
 
 
@@ -86,12 +88,24 @@ class Engine(PaymentEngine):
     def __init__(self, gateway: "Gateway", world: "World") -> None:
         counters: Any = SimpleNamespace(committed=0, declined=0)
         super().__init__(gateway.state, counters, record=_record_nothing, report=lambda _: None)
+        self.clock = world.clocks.start(GATEWAY)
         self._queue = cast(Any, gateway)
         self._gateway, self._world = gateway, world
         self._timer: tuple[float, Callable[[], None]] | None = None
         """When the engine wants to be woken, in monotonic milliseconds, and how."""
         self.on_result: Callable[[gateway_batch.BatchResult], None]
         """Receives the result of a step, and passes it to `dispatch`."""
+
+    def bank_connected(self, bank: str, opening: pb.TransactResponse) -> None:
+        """Handle a new stream, whose handshake has brought the bank's time."""
+        if self._world.clocks.has_faults:
+            self._world.clocks.ask(self._gateway, bank)
+        super().bank_connected(bank, opening)
+
+    def bank_disconnected(self, bank: str) -> None:
+        """Handle the loss of a stream, with which the bank's time is forgotten."""
+        self._gateway.sampled_errors_us.pop(bank, None)
+        super().bank_disconnected(bank)
 
     def bank_responded(self, bank: str, response: pb.TransactResponse) -> None:
         """Handle a response on a real stream, and tell the observer of its chain head."""
@@ -167,7 +181,12 @@ class Gateway(Process):
             )
             # Only a deposed leader finds its database stale and disconnects, and then its fence fails anyway.
             port: Any = SimpleNamespace(name=bank, send=partial(self._send_batch, bank), disconnect=lambda _: None)
+            port.attempted = _ATTEMPTED
             engine.banks.add(port)
+        self.sampled_errors_us: dict[str, int] = {}
+        """How wrong the clock of each connected bank was when the gateway last asked for its time."""
+        self.has_heard_two_banks = False
+        """Whether two banks were connected at a batch since the gateway's own clock was last wrong."""
         self._output: _Output | None = None
         self._requests_received = self._requests_processed = 0
         self.is_snapshotting = False
@@ -179,9 +198,13 @@ class Gateway(Process):
     def pay(self, message: Message) -> None:
         """Receive a client's request, and reject it if the user is suspended."""
         call: Call = message.body
-        transaction, now_us = call.transaction, self._world.now_ms * 1000
+        transaction, now_us = call.transaction, self.engine.clock.now_us()
         if transaction.initiator in self._world.suspended:
             self._world.network.send(GATEWAY, message.sender, "answer", (call, PermissionDenied("suspended")))
+            return
+        # Authentication refuses most calls then. Those that it may have admitted must be refused by the engine.
+        if transaction.kind is not Kind.PAYMENT and not self.engine.clock.verdict().is_confirmed:
+            self._world.network.send(GATEWAY, message.sender, "answer", (call, WrongClock(GATEWAY)))
             return
         if transaction.duration_s:
             transaction = replace(transaction, expires_at_us=now_us + transaction.duration_s * 1_000_000)
@@ -298,12 +321,12 @@ class Gateway(Process):
                 assert transaction.reference is not None
                 if transaction.kind is not Kind.TERMINATION:
                     original = self._world.observer.decided[transaction.reference].transaction
-                    is_due = original.expires_at_us <= token.accepted_at_us
+                    is_due = original.expires_at_us <= token.accepted_at_us <= self._world.now_ms * 1000
                     require(is_due, "I19 the gateway requests no expiry before the deadline", transaction)
                 self._world.observer.requested[transaction] = None
                 self._begin(Call(CALLERS, 0, transaction), transaction, token)
 
-        self.query(partial(expiry.due_expiries, now_us=self._world.now_ms * 1000), begin)
+        self.query(lambda state: expiry.due_expiries(state, self.engine.clock.now_us()), begin)
 
     def reload_limits(self) -> None:
         """Apply the world's limits, between two batches so that the checks know which ones a batch had."""
@@ -383,7 +406,11 @@ class Gateway(Process):
         callers, may_lack_records = self.count_waiting() + requests, self.divergence.may_lack_records(BANKS)
         before = StateBefore({*coordinator.in_flight}, unavailable, callers, world.now_ms, may_lack_records)
 
+        clock_checks = ClockChecks(self, world.clocks) if world.clocks.has_faults else None
+
         def send(result: gateway_batch.BatchResult) -> None:
+            if clock_checks and not self.is_deposed:
+                clock_checks.check(result.effects)
             world.observer.gateway_processed(self, before, events, result)
             self._stream_checks.check_result(events, result, may_lack_records=may_lack_records)
             self._requests_processed += requests

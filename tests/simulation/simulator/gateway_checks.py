@@ -16,6 +16,7 @@ from nodes.core.coordinator import (
     IdempotencyConflict,
     Overloaded,
     Superseded,
+    WrongClock,
 )
 from nodes.core.models import (
     AttemptKey,
@@ -292,7 +293,7 @@ class GatewayBatchChecks(NamedTuple):
                 as_requested(used.transaction), asked
             )
             require(is_other, "I7 an idempotency conflict names a field that differs", evidence)
-        elif asked.kind in GATEWAY_ONLY or isinstance(answer, Superseded):
+        elif (asked.kind in GATEWAY_ONLY and not isinstance(answer, WrongClock)) or isinstance(answer, Superseded):
             self._check_superseded(asked, answer)
         else:
             # A later request of this batch may have been declined at once.

@@ -49,6 +49,11 @@ These are about a bank with its own ledger, and are checked in own_ledger_checks
          and votes no; one correction suffices; a reconciliation finds no difference without such a cause
     I32  in the end the outbox is empty, and every account of the ledger is exact, so no restore goes unnoticed
 
+This one is about wrong clocks, and is checked in clocks.py. All others then apply in the true time:
+
+    I33  nothing starts at a node whose clock is wrong; a bank's wrong clock affects only its own transactions;
+         clocks that jump together are trusted
+
 Approvals and charges are follow-ups, so the checks of I19 on each start and each vote apply I25 and I26 too.
 
 The checks in `SAFETY` hold at every moment, and those in `LIVENESS` once faults have stopped and everything is

@@ -22,6 +22,7 @@ from nodes.bank import service as bank_service
 from nodes.bank.engine import BankEngine
 from nodes.bank.service import BankService
 from nodes.bank.snapshot import AccountsSnapshot
+from nodes.common.clock import Clock
 from nodes.core import (
     consent,
     coordinator,
@@ -37,6 +38,7 @@ from nodes.core import (
     transfers,
 )
 from nodes.core import outbox as ledger_outbox
+from nodes.core.clocks import ClockCheck
 from nodes.core.coordinator import Coordinator
 from nodes.core.hash_chain import HashChain
 from nodes.core.lease import LeaseTimer
@@ -48,7 +50,7 @@ from nodes.core.participant import Participant
 from nodes.core.settlement import Debt, Window, Windows
 from nodes.core.totals import Totals
 from nodes.gateway import batch as gateway_batch
-from nodes.gateway import expiry
+from nodes.gateway import engine, expiry
 from nodes.gateway.banks import handshake, stream
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.banks.stream import BankStream
@@ -794,5 +796,19 @@ MUTANTS = [
     Mutant("pays a redirected credit again in a correction", reconciliation, "subtract_transfers", "customer if customer and name == UNAPPLIED else name", "name"),
     Mutant("pays out corrections before it refills suspense", reconciliation, "corrections", "each[1] > 0", "each[1] < 0"),
     Mutant("sends other rows while it refills suspense", ledger_outbox.Outbox, "unsent", " or (is_refilling and not refills_suspense(row.transfer))", ""),
+
+    # Wrong clocks
+    Mutant("starts transactions whatever the clocks say", Coordinator, "_check_admission", "if self.wrong_clocks and", "if False and"),
+    Mutant("starts a request with a wrong clock", Coordinator, "_find_wrong_clock", "in (Kind.CANCELLATION, Kind.REVOCATION)", "in GATEWAY_ONLY"),
+    Mutant("starts transactions with a bank whose clock is wrong", Coordinator, "_find_wrong_clock", "(GATEWAY, *transaction.banks)", "(GATEWAY,)"),
+    Mutant("stops everything for the clock of one bank", engine, "_list_wrong_clocks", "if verdict.is_trusted", "if verdict.is_trusted and not verdict.wrong_banks"),
+    Mutant("looks for expiries with an unconfirmed clock", Coordinator, "is_available", "(GATEWAY, bank)", "(bank,)"),
+    Mutant("notices a jump only at the next comparison", Clock, "verdict", " and not self.evidence.jump_us(self.wall_us(), self.monotonic_us())", ""),
+    Mutant("dates a batch by a clock that has jumped", PaymentEngine, "_step", "self.clock.now_us()", "self.clock.wall_us()"),
+    Mutant("believes a jump that no bank has made", ClockCheck, "judge", "if jump_us and not self._have_banks_jumped_too(now):", "if self._origin_us is not None and jump_us and not self._confirm(origin_us): return Verdict(True)\n    if False:"),
+    Mutant("never accepts a jump", ClockCheck, "judge", " and not self._have_banks_jumped_too(now)", ""),
+    Mutant("trusts its clock before it has heard a bank", ClockCheck, "judge", "Verdict(self._origin_us is not None, wrong_banks=wrong_banks)", "Verdict(True)"),
+    Mutant("lets any bank confirm its clock", ClockCheck, "_count_banks", "elif support and support >= len(against) + self.awaited_count:", "elif self.banks:"),
+    Mutant("dates a bank's records by a clock that the gateway contradicts", ClockCheck, "time_us", "if self._outvoted_by and", "if False and"),
 ]
 # fmt: on

@@ -8,6 +8,7 @@ from nodes.core import consent
 from nodes.core.models import AttemptKey, Consent, Kind, Prepare, Transaction
 from nodes.gateway.banks.stream import Batch
 from tests.simulation.simulator.bank import TOKEN_EXPIRES_US
+from tests.simulation.simulator.clocks import DAY_US, HOUR_US
 from tests.simulation.simulator.events import ALWAYS, SOMETIMES, BaseEvents, WeightedEvent
 from tests.simulation.simulator.gateway import TIMEOUT_MS
 from tests.simulation.simulator.network import BANKS, GATEWAY, NODES, USERS
@@ -68,7 +69,24 @@ class NodeFaults:
             (1, SOMETIMES, self._open_streams_among_votes),
         ]
 
+    def clock_events(self) -> list[WeightedEvent]:
+        """Return what may happen as well where clocks jump."""
+        clocks = self._world.clocks
+        return [
+            (8, ALWAYS, self._set_clock),
+            (4, ALWAYS, clocks.compare),
+            (3, ALWAYS, clocks.correct),
+            (2, SOMETIMES, lambda: self._base.restart(self._rng.choice([*clocks.errors_us, GATEWAY]))),
+        ]
+
     # -- single events ----------------------------------------------------------
+
+    def _set_clock(self) -> None:
+        """Set a clock forwards, or backwards if the world is old enough, because no clock is before 1970."""
+        error_us = self._rng.choice((40 * DAY_US, HOUR_US, -HOUR_US))
+        if error_us < 0 and self._world.now_ms * 1000 < -error_us:
+            self._world.advance_clock(-error_us // 1000)
+        self._world.clocks.set(self._rng.choice((GATEWAY, *NODES)), error_us)
 
     def _deliver_old(self) -> None:
         """Deliver a message again that arrived before, however long ago."""

@@ -37,7 +37,7 @@ def vary_constants(world: "World") -> None:
     world.vary(own_ledger, "CALLS_MAX", 1)
     world.vary(own_ledger, "BACKLOG_MAX", 3)
     world.vary(reconciliation, "RECORDS_PAGE", 2)
-    world.set_constant(reconciliation, "time", SimpleNamespace(time_ns=lambda: world.now_ms * 1_000_000))
+    world.set_constant(reconciliation, "clock", SimpleNamespace(now_us=lambda: world.now_ms * 1000))
     world.set_constant(
         reconciliation,
         "secrets",
@@ -82,7 +82,9 @@ class OwnLedgerBank(Bank):
 
         # A query may change the state, so the checks come first. Without any, the step must not get another fence.
         first = [Query(send, lambda: None)] * any(isinstance(each, Query) for each in events)
-        await bank_batch.process_batch(self.state, [*first, *events], now_us, responses.append, calls.append)
+        await bank_batch.process_batch(
+            self.state, [*first, *events], self.clock.now_us(), responses.append, calls.append
+        )
         if not first:
             await send(self.state)
 

@@ -27,7 +27,7 @@ from nodes.core.models import (
 from nodes.core.settlement import window_number
 from nodes.core.validation import validate_prepares
 from tests.simulation.simulator import checkout_rules, rules
-from tests.simulation.simulator.network import API_KEY_LIMITS_MINOR, BANKS, CUSTOMERS
+from tests.simulation.simulator.network import API_KEY_LIMITS_MINOR, BANKS, CUSTOMERS, GATEWAY
 from tests.simulation.simulator.oracle import fold, list_accounts, list_flows, read_journal, require
 
 if TYPE_CHECKING:
@@ -234,6 +234,8 @@ class GatewayRuleChecks:
         found.update({bank: limiter.net_debit_minor(bank) for bank in BANKS})
         used = self._sum_used(end)
         wrong = {name: (each, used[name]) for name, each in found.items() if each != used[name]}
+        if GATEWAY in self._coordinator.wrong_clocks:  # The next day may not have begun, and nothing starts.
+            wrong = {name: amounts for name, amounts in wrong.items() if name in BANKS}
         require(not wrong, "I21 the use of each limit follows from the log and from what is in flight", wrong)
         is_right = list_flows(totals.flows) == rules.sum_flows(self._list_committed(end))
         require(is_right and totals.sequence == end, "I22 the totals follow from the log", totals)

@@ -46,6 +46,8 @@ _OPENS_EVERY = 13
 """One mixed schedule in this many opens accounts."""
 _CHECKOUT_EVERY = 5
 """One mixed schedule in this many has payment requests and mandates."""
+_WRONG_CLOCKS_EVERY = 17
+"""In one schedule of this many, clocks jump."""
 _COPIED_EVERY = 8
 """One schedule in this many checks and copies the disks in the middle of the safety phase."""
 _REPLICATED_EVERY = 4
@@ -93,6 +95,7 @@ def run_schedule(seed: int, log: list[str] | None = None, *, is_observed: bool =
         has_opens=has_opens,
         has_checkout=has_checkout(seed),
         has_own_ledgers=has_own_ledgers,
+        has_wrong_clocks=seed % _WRONG_CLOCKS_EVERY == 16,
     )
     violation, noticed = "", 0
     world.is_copied = number % _COPIED_EVERY == 0 and not has_own_ledgers
@@ -204,6 +207,7 @@ class SafetyPhase:
             (1, kinds.weighted_events() if kinds else []),
             (world.has_streams, StreamFaults(world, base).weighted_events()),
             (1, OwnLedgerFaults(world, base).weighted_events() if world.institutions else []),
+            (world.clocks.has_faults, nodes.clock_events()),
         )
         weighted = [
             (event, share * weight * rngs[f"weights of table {number}"].choice(factors))
@@ -269,6 +273,7 @@ class LivenessPhase:
         world.faults_end_ms = world.now_ms
         world.trace("faults stop")
         world.network.heal()
+        world.clocks.correct()
         world.paused.clear()
         world.suspended.clear()
         for institution in world.institutions.values():

@@ -36,6 +36,7 @@ from nodes.core.coordinator import (
     BankUnknown,
     Decided,
     RecordConflict,
+    WrongClock,
 )
 from nodes.core.coordinator import IdempotencyConflict as GatewayConflict
 from nodes.core.coordinator import Overloaded as GatewayOverloaded
@@ -223,7 +224,7 @@ def _explain(answer: Answer) -> ClientError:
             return IdempotencyConflict(f"{field} differs")
         case BankUnknown(bank, _):
             return NotFound(f"there is no bank {bank}")
-        case BankUnavailable(bank):
+        case BankUnavailable(bank) | WrongClock(bank):
             return NotStarted(f"{bank} is unavailable")
         case GatewayOverloaded():
             return ResourceExhausted("too many payments are in flight")

@@ -28,6 +28,7 @@ from nodes.storage.sqlite import history_index, migrate
 from nodes.storage.sqlite.bank import SqliteBankStore
 from tests.simulation.simulator.bank import Bank
 from tests.simulation.simulator.callers import Callers
+from tests.simulation.simulator.clocks import Clocks
 from tests.simulation.simulator.coverage import Coverage
 from tests.simulation.simulator.disk import Disk, Killed, make_image
 from tests.simulation.simulator.gateway import BOOTED_MS, TIMEOUT_MS, Gateway
@@ -94,7 +95,7 @@ class Phase(Protocol):
 class World:
     """The cluster and its clients."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0915 - one for each part of the state
         self,
         rngs: Mapping[str, Random],
         log: list[str] | None = None,
@@ -105,6 +106,7 @@ class World:
         has_opens: bool = False,
         has_checkout: bool = False,
         has_own_ledgers: bool = False,
+        has_wrong_clocks: bool = False,
     ) -> None:
         self.rngs = rngs
         """The random stream of each source of faults and of each setting, by name (randomness.py)."""
@@ -121,6 +123,7 @@ class World:
         )
         self.institutions = {name: Institution(name, OPENING_MINOR, self) for name in own}
         """The ledgers of the banks that have their own."""
+        self.clocks = Clocks(self, has_faults=has_wrong_clocks)
         self.phase: Phase
         self.now_ms = 1 if has_checkout else 0  # A bank declines a charge that was accepted at the time 0.
         self.faults_end_ms: float = inf
@@ -212,7 +215,6 @@ class World:
 
     def _adapt_engine(self, *, has_grace: bool) -> None:
         clock = SimpleNamespace(
-            time_ns=lambda: self.now_ms * 1_000_000,
             monotonic_ns=lambda: (BOOTED_MS + self.now_ms) * 1_000_000,
             monotonic=lambda: (BOOTED_MS + self.now_ms) / 1000,
         )

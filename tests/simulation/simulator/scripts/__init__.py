@@ -6,6 +6,7 @@ contains the bugs that have really occurred. The other scripts reach what random
 """
 
 from tests.simulation.simulator.scripts import (
+    clocks,
     kinds,
     outboxes,
     own_ledgers,
@@ -18,7 +19,7 @@ from tests.simulation.simulator.scripts.cluster import Script
 
 ALL_SCRIPTS = [
     script
-    for module in (regressions, payments, streams, replicas, outboxes, kinds, own_ledgers)
+    for module in (regressions, payments, streams, replicas, outboxes, kinds, own_ledgers, clocks)
     for script in vars(module).values()
     if isinstance(script, Script)
 ]
