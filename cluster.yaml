@@ -11,6 +11,10 @@ name: payments.local
 # The time zone (IANA name, such as Asia/Kolkata) in which a calendar day begins and ends, as for daily limits.
 # time_zone: UTC
 
+# How far the clocks of two nodes may differ. Beyond that, a node with a wrong clock takes no part in payments until
+# its clock is corrected. See docs/clocks.md.
+# max_clock_offset: 30s
+
 # standard or test. Only a test cluster permits failpoints, and network faults between its nodes.
 # profile: standard
 

@@ -6,6 +6,7 @@ use exponential backoff with jitter, so that many banks do not call at the same 
 """
 
 import asyncio
+import time
 import math
 import random
 from collections.abc import Callable

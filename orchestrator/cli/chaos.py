@@ -6,6 +6,7 @@ heals the fault.
 
 import json
 import os
+import re
 import secrets
 import sys
 from collections.abc import Callable
@@ -32,7 +33,7 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
 from orchestrator.output.errors import FAILED, OK
 from orchestrator.output.formats import pluralize
-from orchestrator.proxy.faults import ANY, FaultKind
+from orchestrator.proxy.faults import ANY, SHIFT_UNITS_S, FaultKind
 from orchestrator.supervisor.control import (
     RESPONSE_TIMEOUT_S,
     SupervisorNotRunning,
@@ -45,6 +46,8 @@ from orchestrator.supervisor.control import (
 if TYPE_CHECKING:
     from orchestrator.chaos.nemesis import Schedule
     from orchestrator.chaos.run import RunResult
+
+_SHIFT_MAX_DAYS = 3650
 
 _node_argument = click.argument("node", type=fold_node, shell_complete=complete_node)
 
@@ -61,6 +64,7 @@ def chaos() -> None:
       cluster chaos resume SBI
       cluster chaos crash gateway --at gateway.decision.before-dispatch
       cluster chaos cut 'HDFC->gateway' --for 20s     network faults need `profile: test`
+      cluster chaos clock gateway --by 40d            so does a wrong clock
       cluster chaos run --for 60s --report report     all faults in a new cluster, with a verdict
     """
 
@@ -139,6 +143,51 @@ def resume(*, node: str, output: str, folder: ClusterFolder) -> None:
         print_result(output, f"{node} was not paused", node=node, done="nothing")
 
 
+def _parse_shift(text: str) -> float:
+    """Return the seconds in a duration that may have a sign, and may be in days."""
+    match = re.fullmatch(r"([+-]?[0-9]{1,6}(?:\.[0-9]{1,3})?)([smhd])", text)
+    shift_s = float(match[1]) * SHIFT_UNITS_S[match[2]] if match else 0.0
+    if not 0 < abs(shift_s) <= _SHIFT_MAX_DAYS * SHIFT_UNITS_S["d"]:
+        raise ValueError(f"{text!r} is not a shift of up to {_SHIFT_MAX_DAYS} days; write it like 40d, 90s or -1h")
+    return shift_s
+
+
+@chaos.command()
+@_node_argument
+@click.option(
+    "--by", "shift_s", type=_parse_shift, metavar="DURATION", required=True, help="Such as 40d; -1h is backwards."
+)
+@click.option("--for", "for_s", type=DURATION, default="30s", show_default=True, help="How long the fault lasts.")
+@output_option
+@folder_option
+def clock(*, node: str, shift_s: float, for_s: float, output: str, folder: ClusterFolder) -> None:
+    """Set the clock of NODE forwards or backwards. The cluster must have `profile: test` in cluster.yaml.
+
+    NODE is the gateway, a bank, api, console, or one replica. A node with replicas means its leader. The clock
+    stays wrong if the process restarts. It is corrected after the given time, with `cluster chaos heal`, or when
+    this command exits for any reason.
+
+    \b
+    Examples:
+      cluster chaos clock gateway --by 40d
+      cluster chaos clock HDFC --by -1h --for 10s
+    """
+    node = find_process(folder.control_socket, node)
+    _inject(folder, output, for_s, kind=FaultKind.CLOCK, source=node, target=node, shift_s=shift_s)
+
+
+def _inject(folder: ClusterFolder, output: str, for_s: float, **fields: object) -> None:
+    """Hold the lease of the `Fault` with these fields, and report its beginning and its end."""
+
+    def announce(fault: dict[str, Any]) -> None:
+        message = f"{fault['id']} {fault['text']}, for {for_s:g} s; Ctrl-C heals it"
+        print_result(output, message, fault=fault, done="injected")
+
+    fields["owner"] = f"chaos {fields['kind']}, process {os.getpid()}"
+    fault = _hold_lease(folder, {"do": "inject", "fault": fields, "for_s": for_s}, announce)
+    print_result(output, f"healed: {fault['text']}", fault=fault, done="healed")
+
+
 def _hold_lease(
     folder: ClusterFolder, request: dict[str, Any], on_granted: Callable[[dict[str, Any]], None]
 ) -> dict[str, Any]:
@@ -186,15 +235,8 @@ def _add_link_command(kind: FaultKind, summary: str, example: str, *options: cli
     def inject(
         *, direction: tuple[str, str], for_s: float, output: str, folder: ClusterFolder, **amounts: float
     ) -> None:
-        def announce(fault: dict[str, Any]) -> None:
-            message = f"{fault['id']} {fault['text']}, for {for_s:g} s; Ctrl-C heals it"
-            print_result(output, message, fault=fault, done="injected")
-
         source, target = direction
-        owner = f"chaos {kind}, process {os.getpid()}"
-        fields = {"kind": kind, "source": source, "target": target, "owner": owner, **amounts}
-        fault = _hold_lease(folder, {"do": "inject", "fault": fields, "for_s": for_s}, announce)
-        print_result(output, f"healed: {fault['text']}", fault=fault, done="healed")
+        _inject(folder, output, for_s, kind=kind, source=source, target=target, **amounts)
 
 
 _add_link_command(

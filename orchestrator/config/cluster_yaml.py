@@ -37,6 +37,7 @@ from interbank.names import (
 from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError
 from nodes.common.location import Location, LogLocation, PostgresLocation, parse_postgres_url
+from nodes.core.clocks import MAX_OFFSET_DEFAULT_S
 from nodes.core.providers import IDENTIFIER_RULE, ISSUER_RULE, is_identifier, is_issuer
 from orchestrator.config.ledger import ExampleLedgerConfig, LedgerConfig, parse_ledger
 from orchestrator.config.paths import (
@@ -69,6 +70,12 @@ def _parse_duration(value: object) -> float:
     seconds = parse_duration(value)
     if not 0 < seconds <= _DURATION_MAX_S:
         raise ValueError("must be more than 0 and at most 1h")
+    return seconds
+
+
+def _parse_clock_offset(value: object) -> float:
+    if (seconds := _parse_duration(value)) < 1:
+        raise ValueError("must be at least 1s")
     return seconds
 
 
@@ -449,6 +456,8 @@ class ClusterConfig(_Section):
     """Whether the cluster may be exported, or accept logins from other hosts, although it has demo passwords."""
     currency: Currency = _DEFAULT_CURRENCY
     time_zone: Annotated[str, AfterValidator(lambda name: parse_time_zone(name).key)] = "UTC"
+    max_clock_offset: Annotated[float, BeforeValidator(_parse_clock_offset)] = MAX_OFFSET_DEFAULT_S
+    """How far the clocks of two processes may differ before one of them counts as wrong."""
     gateway: GatewayConfig = GatewayConfig()
     banks: dict[BankName, BankConfig]
     postgres: PostgresConfig | None = None

@@ -278,6 +278,10 @@ class ClusterFolder:
         """The shell's input history, without passwords."""
         return self.state / "shell_history"
 
+    def clock_fault_file(self, process: str) -> Path:
+        """Return the file with the seconds that a process in a test cluster adds to its clock."""
+        return self.state / "failpoints" / f"{process}.clock"
+
     def failpoint_file(self, process: str) -> Path:
         """Return the file through which the failpoints of a process in a test cluster are armed."""
         return self.state / "failpoints" / f"{process}.json"

@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from interbank.names import PeerKind
+from nodes.common.clock import clock
 from nodes.common.process import FILE, exit_with_parent, run_node
 from nodes.common.startup import quick_imports
 from nodes.http_server.gateway import Gateway
@@ -48,6 +49,7 @@ class ConsoleOptions(WebOptions):
 def main(**values: Any) -> None:
     """Serve the console until SIGTERM or SIGINT."""
     options = ConsoleOptions(**values)
+    clock.start(options.max_clock_offset, options.clock_fault)
     exit_with_parent(options.lifeline_fd)
     serve = serve_customers if options.customers_only else _import_staff_console()
     sys.exit(run_node(lambda stop: _run(options, serve, stop)))

@@ -30,6 +30,16 @@ groups:
         expr: interbank_bank_in_doubt_seconds > 60
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.node }} holds money for an undecided payment. Run `cluster indoubt ls`."}
+      - alert: InterbankClockWrong
+        expr: interbank_node_clock_error_seconds != 0
+        for: 15s
+        labels: {severity: critical}
+        annotations: {summary: "The clock of {{ $labels.node }} ({{ $labels.instance }}) is wrong. Correct it."}
+      - alert: InterbankBankClockWrong
+        expr: interbank_gateway_bank_clock_error_seconds != 0
+        for: 15s
+        labels: {severity: critical}
+        annotations: {summary: "The clock of {{ $labels.bank }} is wrong, so the gateway rejects its payments."}
       - alert: InterbankBalanceCheckFailed
         expr: interbank_money_conserved == 0
         labels: {severity: critical}

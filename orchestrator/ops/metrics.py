@@ -47,6 +47,7 @@ def _samples(node: Node, nodes: Nodes) -> Iterator[Sample]:
     elif node["role"] in WEB:
         yield "node_ready", {}, node["is_ready"]
         yield "warnings", {}, len(node["warnings"])
+        yield "node_clock_error_seconds", {}, node.get("clock_error_s", 0)
         if ends_at := node["certificate_ends_at"]:
             yield "node_certificate_expiry_seconds", {}, datetime.fromisoformat(ends_at).timestamp()
     yield "node_restarts_total", {}, node["restarts"]
@@ -64,6 +65,7 @@ def _status_to_proto(node: Node, nodes: Nodes) -> GetStatusResponse:
             key: node[key]
             for key in ("is_ready", "replica", "disk_free_bytes", "disk_size_bytes", "last_backup_at")
         },
+        "clock_error_s": node.get("clock_error_s", 0),
         "certificate": {
             "not_after": node["certificate_ends_at"] or None,
             "authority_not_after": node["certificate"].get("authority_ends_at"),

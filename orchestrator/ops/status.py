@@ -308,7 +308,9 @@ def _status_row(node: Node, in_doubt: int, currency: str) -> dict[str, str]:
     days, has_process = _certificate_days(node), node["pid"] is not None
     validity = "-" if days is None else "expired" if days < 0 else f"{days}d"
     # Every route ends at the gateway, so its row would only repeat the banks' faults.
-    faults = [fault for fault in node["faults"] if node["role"] == "bank" or "client" in fault.values()]
+    faults = [
+        fault for fault in node["faults"] if node["role"] == "bank" or {"client", "clock"} & {*fault.values()}
+    ]
     role = "" if node["replica"] is None or node["reason"] else "leader" if is_leader(node) else "follower"
     info = [
         role,

@@ -32,6 +32,7 @@ from interbank.models import (
 )
 from interbank.v1 import feed_pb2
 from interbank.v1 import payment_pb2 as pb
+from nodes.common.clock import clock
 from nodes.http_server.problems import to_problem
 from orchestrator.portal.pages import live, page, receipt, redirect, render
 from orchestrator.portal.sessions import CurrentSession, Session
@@ -206,7 +207,7 @@ async def statement(
     request: Request, console: CurrentConsole, session: CurrentSession, period: Annotated[_Period, Query()]
 ) -> Response:
     """Show or download a statement for each account."""
-    today = datetime.now(ZoneInfo(console.config.time_zone)).date()
+    today = datetime.fromtimestamp(clock.now_s(), ZoneInfo(console.config.time_zone)).date()
     first, last = period.first or str(today.replace(day=1)), period.last or str(today)
     query = feed_pb2.GetStatementsRequest(
         first_date=first, last_date=last, user=period.user, include_own_ledgers=True

@@ -25,6 +25,7 @@ from interbank.deadlines import deadlines
 from interbank.models import describe_role
 from interbank.v1 import oidc_pb2
 from interbank.v1 import payment_pb2 as pb
+from nodes.common.clock import clock
 from nodes.core.providers import STAFF
 from nodes.http_server.gateway import Stubs
 from nodes.http_server.problems import Problem, to_problem
@@ -116,7 +117,7 @@ class Session:
                 (each.expires_at.seconds for each in listed.sessions if each.is_current), default=0
             )
         except (Unavailable, OutcomeUnknown):
-            if time.time() >= self.expires_at:
+            if clock.now_s() >= self.expires_at:
                 raise
         self.confirmed_s = time.monotonic()
 
@@ -256,7 +257,7 @@ async def end_session(request: Request, console: Console, session: Session, resp
 
 async def _end_at_gateway(console: Console, session: Session) -> None:
     with suppress(ClientError):
-        while time.time() < session.expires_at:
+        while clock.now_s() < session.expires_at:
             with suppress(Unavailable, OutcomeUnknown):
                 await session.call(console, lambda gateway: gateway.payments.Logout, pb.LogoutRequest())
                 return

@@ -12,6 +12,8 @@ arrive in order once the fault heals.
     cut            nothing passes, not even the start or the end of a connection
     partition      the same, in both directions
     reset          half of the next packet passes, then both ends see a connection reset
+    clock          no traffic is affected; the process ``target`` adds ``shift_s`` to its
+                   clock, and is also the ``source``
     =============  =====================================================================
 
 Source: tc-netem(8) for the kinds; RFC 6298 for the retransmission timeout.
@@ -23,6 +25,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 ANY = "*"
+SHIFT_UNITS_S = {"d": 86_400, "h": 3600, "m": 60, "s": 1}
 _RETRANSMIT_TIMEOUT_S = 0.2
 _MAX_RETRANSMITS = 6
 
@@ -36,6 +39,7 @@ class FaultKind(StrEnum):
     CUT = "cut"
     PARTITION = "partition"
     RESET = "reset"
+    CLOCK = "clock"
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +55,7 @@ class Fault:
     jitter_s: float = 0.0
     loss: float = 0.0
     bytes_per_s: float = 0.0
+    shift_s: float = 0.0
 
     def affects(self, source: str, target: str) -> bool:
         """Return whether the fault applies to what ``source`` sends to ``target``."""
@@ -59,6 +64,9 @@ class Fault:
         return is_forward or (self.kind == FaultKind.PARTITION and is_reverse)
 
     def __str__(self) -> str:
+        if self.kind == FaultKind.CLOCK:
+            unit = next((unit for unit, unit_s in SHIFT_UNITS_S.items() if self.shift_s % unit_s == 0), "s")
+            return f"clock {self.target} by {self.shift_s / SHIFT_UNITS_S[unit]:+g}{unit}"
         jitter = f" and up to {self.jitter_s * 1000:.0f} ms more" if self.jitter_s else ""
         amounts = {
             FaultKind.DELAY: f" by {self.delay_s * 1000:.0f} ms{jitter}",

@@ -270,7 +270,8 @@ class Supervisor:
         faults = self._faults.describe()
         nodes = [node.describe() for node in self._nodes.values()]
         for node in nodes:
-            node["faults"] = [each for each in faults if {each["source"], each["target"]} & {node["node"], ANY}]
+            names = {node["node"], node["name"], ANY}
+            node["faults"] = [fault for fault in faults if {fault["source"], fault["target"]} & names]
             if node["node"] in self._opening and node["is_ready"]:
                 node |= {"is_ready": False, "reason": "opening its new accounts"}
             if node["role"] == "gateway" and (error := self._applier.error):

@@ -1,4 +1,4 @@
-"""Network faults as leases: the daemon grants them to clients, and passes them to the fault proxy.
+"""Faults as leases: the daemon grants them to clients, and passes them to the fault proxy or to a process's clock.
 
 A fault ends when its lease expires, when it is healed, or when its client disconnects. So no fault outlives the
 command that injected it, and none is lost when the proxy or a node restarts.
@@ -11,7 +11,8 @@ from contextlib import suppress
 from dataclasses import asdict
 from typing import NamedTuple
 
-from orchestrator.proxy.faults import ANY, Fault
+from orchestrator.config.files import atomic_write
+from orchestrator.proxy.faults import ANY, Fault, FaultKind
 from orchestrator.supervisor.control import Message
 from orchestrator.supervisor.events import RecordEvent
 from orchestrator.supervisor.plan import Plan
@@ -36,9 +37,13 @@ class FaultLeases:
 
     def __init__(self, plan: Plan, record: RecordEvent) -> None:
         self._links = plan.links
+        self._folder = plan.folder
+        self._clocks = [node.name for node in plan.nodes if "--clock-fault" in node.command]
         self._record = record
         self._leases: dict[str, _Lease] = {}
         self._last_id = 0
+        for process in self._clocks:  # A supervisor that was killed has left its faults.
+            self._folder.clock_fault_file(process).unlink(missing_ok=True)
         self._proxy = HelperProcess("proxy", plan.proxy_command, plan.folder.logs, lambda: [self._proxy_message()])
 
     async def run(self) -> None:
@@ -53,9 +58,18 @@ class FaultLeases:
     async def inject(self, fields: Message, for_s: float) -> AsyncGenerator[Message, None]:
         """Inject the `Fault` with these fields, and yield it at every heartbeat. Closing the generator heals it.
 
-        Raises ValueError if there is no such link.
+        Raises ValueError if there is no such link or process.
         """
-        self._require_link(fields["source"], fields["target"])
+        if not self._links:
+            raise ValueError(
+                f"{'clock' if fields['kind'] == FaultKind.CLOCK else 'network'} faults need a test cluster: "
+                "write `profile: test` into cluster.yaml, then run `cluster down` and `cluster up`"
+            )
+        if fields["kind"] != FaultKind.CLOCK:
+            self._require_link(fields["source"], fields["target"])
+        elif fields["target"] not in self._clocks:
+            known = ", ".join(self._clocks)
+            raise ValueError(f"cannot set the clock of {fields['target'][:50]!r}; name one of: {known}")
         self._last_id += 1
         fault = Fault(f"f{self._last_id}", **fields)
         lease = self._leases[fault.id] = _Lease(fault, time.monotonic() + for_s, asyncio.Event())
@@ -85,14 +99,20 @@ class FaultLeases:
     def _publish(self, fault: Fault, event: str, text: str) -> None:
         node = fault.target if fault.source in (ANY, "client", "gateway") else fault.source
         self._record("" if node == ANY else node, event, f"{fault.id} {text}")
-        self._proxy.send(self._proxy_message())
+        if fault.kind == FaultKind.CLOCK:
+            self._shift_clock(fault.target)
+        else:
+            self._proxy.send(self._proxy_message())
+
+    def _shift_clock(self, process: str) -> None:
+        path = self._folder.clock_fault_file(process)
+        if shift_s := sum(lease.fault.shift_s for lease in self._leases.values() if lease.fault.target == process):
+            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            atomic_write(path, str(shift_s).encode())
+        else:
+            path.unlink(missing_ok=True)
 
     def _require_link(self, source: str, target: str) -> None:
-        if not self._links:
-            raise ValueError(
-                "network faults need a test cluster: write `profile: test` into cluster.yaml, "
-                "then run `cluster down` and `cluster up`"
-            )
         pairs = {(link.caller, link.server) for link in self._links}
         pairs |= {(server, client) for client, server in pairs}
         if not any(source in (ANY, one) and target in (ANY, other) for one, other in pairs):

@@ -15,6 +15,7 @@ A target with a ``url`` is checked over HTTP, any other over gRPC.
 
 import asyncio
 import json
+import math
 import re
 import ssl
 import sys
@@ -130,7 +131,7 @@ class _HttpProbe:
         """Return ``responder`` and ``health``, or ``error``."""
         timeout_s = max(_HTTP_TIMEOUT_MIN_S, deadlines.health_check_s)
         try:
-            body = await asyncio.wait_for(self._get(), timeout_s)
+            body = await asyncio.wait_for(self._get_despite_clock(), timeout_s)
             status = json_format.Parse(body, operator_pb2.GetStatusResponse())
             return _status_from_proto(status, self._target["role"])
         except OSError as error:
@@ -149,9 +150,20 @@ class _HttpProbe:
             self._loaded = tls, context
         return self._loaded[1]
 
-    async def _get(self) -> bytes:
-        is_secure = self._target["url"].startswith("https:")
-        context, name = (self._context(), "localhost") if is_secure else (None, None)
+    async def _get_despite_clock(self) -> bytes:
+        """Return the status, even if the server rejects the operator's certificate because of a wrong clock."""
+        if not self._target["url"].startswith("https:"):
+            return await self._get(None)
+        try:
+            return await self._get(self._context())
+        except (ConnectionError, ssl.SSLError):
+            body = await self._get(ssl.create_default_context(cadata=self._get_tls().ca_pem.decode()))
+            if b'"clockErrorS"' not in body:
+                raise
+            return body
+
+    async def _get(self, context: ssl.SSLContext | None) -> bytes:
+        name = "localhost" if context else None
         host, port = split_address(self._target["address"])
         reader, writer = await asyncio.open_connection(host, port, ssl=context, server_hostname=name)
         with closing(writer):
@@ -159,6 +171,8 @@ class _HttpProbe:
             try:
                 await reader.readexactly(_RESPONSE_MAX_BYTES)
             except asyncio.IncompleteReadError as end:
+                if context and not end.partial:  # In TLS 1.3, a rejected certificate shows only now.
+                    raise ConnectionResetError("the server closed the connection") from None
                 return end.partial.partition(b"\r\n\r\n")[2]
         raise ValueError("it is too large")
 
@@ -192,6 +206,7 @@ def _status_from_proto(status: operator_pb2.GetStatusResponse | None, role: str)
         "warnings": [_sanitize(warning) for warning in status.warnings[:_WARNINGS_MAX]],
         "disk_free_bytes": status.disk_free_bytes,
         "disk_size_bytes": status.disk_size_bytes,
+        "clock_error_s": _finite(status.clock_error_s),
         "checked_at": time.time(),
     }
     if role == "gateway" and status.HasField("last_backup_at"):
@@ -227,7 +242,9 @@ def _counters_from_proto(status: operator_pb2.GetStatusResponse, role: str) -> M
         }
     if role == "gateway":
         values["banks"] = [
-            {"name": _sanitize(each.name), "is_connected": each.is_connected} for each in status.gateway.banks
+            {"name": _sanitize(bank.name), "is_connected": bank.is_connected}
+            | ({"clock_error_s": _finite(bank.clock_error_s)} if bank.clock_error_s else {})
+            for bank in status.gateway.banks
         ]
         for name in ("net_debit_caps", "daily_limits"):
             values[name] = [
@@ -242,6 +259,12 @@ def _counters_from_proto(status: operator_pb2.GetStatusResponse, role: str) -> M
         name: list(value) if isinstance(value, Sequence) and not isinstance(value, str) else value
         for name, value in values.items()
     }
+
+
+def _finite(number: float) -> float:
+    if not math.isfinite(number):
+        raise ValueError("a number is not finite")
+    return number
 
 
 def _sanitize(text: str) -> str:

@@ -63,6 +63,7 @@ class Health:
     """The fields of ``ReplicaStatus``; None unless the node's database is PostgreSQL."""
     disk_free_bytes: int = 0
     disk_size_bytes: int = 0
+    clock_error_s: float = 0.0
     last_backup_at: str | None = None
     checked_at: float = 0.0
     """When the node reported this, as Unix time."""
@@ -85,6 +86,7 @@ class Health:
             "replica": self.replica,
             "disk_free_bytes": self.disk_free_bytes,
             "disk_size_bytes": self.disk_size_bytes,
+            "clock_error_s": self.clock_error_s,
             "last_backup_at": self.last_backup_at,
             "checked_at": self.checked_at,
             "connected_at": self.connected_at,

@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import Any
 
 from nodes.common.location import PostgresLocation
+from nodes.core.clocks import MAX_OFFSET_DEFAULT_S
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, Member
 from orchestrator.config.paths import API, CONSOLE, LEDGER, POSTGRES, WEB, ClusterFolder
 from orchestrator.proxy.addresses import CLIENT, GATEWAY, Link, split_address
@@ -125,6 +126,10 @@ def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -
         "certificate_store": folder.certificate_store(member.name),
         "log": folder.logs / f"{member.name}.log",
     }
+    if config.max_clock_offset != MAX_OFFSET_DEFAULT_S:
+        flags["max_clock_offset"] = f"{config.max_clock_offset:g}s"
+    if config.is_test:
+        flags["clock_fault"] = folder.clock_fault_file(member.name)
     if member.node != CONSOLE:  # The console reads cluster.yaml.
         flags["payment_timeout"] = f"{config.gateway.payment_timeout:g}s"
     if member.node in WEB:

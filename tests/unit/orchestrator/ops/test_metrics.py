@@ -128,7 +128,13 @@ def test_the_leader_reports_payments_durations_and_money(scrape):
 
 def test_a_follower_reports_neither_payments_nor_money():
     found = {name: value for name, _, value in status_samples(GetStatusResponse(is_ready=True, replica={}))}
-    assert found == {"node_ready": 1, "node_leader": 0, "node_leases_taken_total": 0, "warnings": 0}
+    assert found == {
+        "node_ready": 1,
+        "node_leader": 0,
+        "node_leases_taken_total": 0,
+        "warnings": 0,
+        "node_clock_error_seconds": 0,
+    }
 
 
 @pytest.mark.parametrize(("check", "expected"), [("FAILED", [0]), ("", [])])
@@ -140,6 +146,7 @@ def test_lost_money_is_reported_and_nothing_before_the_first_check(check, expect
 def test_each_node_has_its_own_samples(scrape):
     text = scrape(supervised("HDFC", BANK, faults=[{"id": 1}], restarts=3), node("SBI", is_ready=False))
     assert samples(text, node="HDFC") == {
+        "node_clock_error_seconds": 0,
         "node_ready": 1,
         "node_leader": 1,
         "node_restarts_total": 3,
@@ -225,6 +232,8 @@ CASES = {
     "LeaseFlapping": ("interbank_node_leases_taken_total", ["9x5 0 1x3", "0x5 1x4"], ["0x7 1+1x2", "0x7 1+1x2"]),
     "BankDisconnected": ("interbank_gateway_bank_connected", ["0x4 stale", "_x5 1x5"], ["0x10"]),
     "InDoubtTooLong": ("interbank_bank_in_doubt_seconds", ["2x10"], ["0x8 30 90"]),
+    "ClockWrong": ("interbank_node_clock_error_seconds", ["0x9 90"], ["0x8 -3600 -3600"]),
+    "BankClockWrong": ("interbank_gateway_bank_clock_error_seconds", ["0x9 90"], ["0x8 90 90"]),
     "BalanceCheckFailed": ("interbank_money_conserved", ["1x10"], ["1x9 0"]),
     "BalanceCheckOverdue": ("interbank_money_conserved_age_seconds", ["5x10"], ["5+60x10"]),
     "OwnLedgerStopped": ("interbank_own_ledger_stopped", ["0x10"], ["0x9 1"]),
