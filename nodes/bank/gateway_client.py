@@ -6,9 +6,9 @@ use exponential backoff with jitter, so that many banks do not call at the same 
 """
 
 import asyncio
-import time
 import math
 import random
+import time
 from collections.abc import Callable
 from itertools import takewhile
 

@@ -53,11 +53,13 @@ class LogLocation:
 
     folder: Path
     logs: Path
+    prefix: str = ""
+    """Distinguishes the head files of processes that share the folder ``logs``."""
 
     @property
     def head_files(self) -> tuple[Path, Path]:
         """The two files that record how far the log should reach."""
-        return self.folder / "head", self.logs / "commit-log.head"
+        return self.folder / "head", self.logs / f"{self.prefix}commit-log.head"
 
     def delete_heads(self) -> None:
         """Keep the log from passing for complete, because the gateway continues on another host."""

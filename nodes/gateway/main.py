@@ -137,6 +137,13 @@ class GatewayOptions(NodeOptions):
     rate_limit: int | None
 
     @property
+    def log_location(self) -> LogLocation:
+        """Where the commit log is. Replicas that are started by hand may keep their audit logs in one folder."""
+        prefix = "" if self.audit.name == "audit.log" else f"{self.audit.name}."
+        folder = self.commit_log or self.transactions.with_name(f"{prefix}commit-log")
+        return LogLocation(folder, self.audit.parent, prefix)
+
+    @property
     def closing_times_s(self) -> list[int]:
         """When settlement windows close, in seconds since midnight, ascending."""
         return sorted({*(self.close_at or ()), *(range(0, DAY_S, self.close_every) if self.close_every else ())})
@@ -218,8 +225,7 @@ class Gateway(Node[GatewayStore]):
         self._tracer = _create_tracer(tls.identity.cluster, log)
         self._transaction_log = TransactionLog(options.transactions, options.retention_days)
         self._audit = PaymentAuditLog(options.audit, options.retention_days)
-        folder = options.commit_log or options.transactions.with_name("commit-log")
-        self._commit_log = CommitLog(LogLocation(folder, options.audit.parent))
+        self._commit_log = CommitLog(options.log_location)
         server = NodeServer(
             options.listen,
             tls,

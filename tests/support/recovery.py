@@ -76,7 +76,7 @@ def logging_commits(store: GatewayStore, location: LogLocation) -> Iterator[Comm
 
 
 def rebuild_gateway(paths: Mapping[str, Path], *logs: LogLocation, **options: Any) -> GatewayRecoveryResult:
-    """Have eve recover the gateway from its ``logs`` and the other ``paths``. Without logs, she keeps all access."""
+    """Have eve recover the gateway from its ``logs`` and the other ``paths``. Without logs, all access stays."""
     banks = {node: database_at(path) for node, path in paths.items()}
     options = {"choice": None if logs else Choice.KEEP} | options
     with external_sort(paths["gateway"].parent) as sort:
