@@ -60,12 +60,13 @@ class FaultLeases:
 
         Raises ValueError if there is no such link or process.
         """
+        is_clock = fields.get("kind") == FaultKind.CLOCK
         if not self._links:
             raise ValueError(
-                f"{'clock' if fields['kind'] == FaultKind.CLOCK else 'network'} faults need a test cluster: "
+                f"{'clock' if is_clock else 'network'} faults need a test cluster: "
                 "write `profile: test` into cluster.yaml, then run `cluster down` and `cluster up`"
             )
-        if fields["kind"] != FaultKind.CLOCK:
+        if not is_clock:
             self._require_link(fields["source"], fields["target"])
         elif fields["target"] not in self._clocks:
             known = ", ".join(self._clocks)
