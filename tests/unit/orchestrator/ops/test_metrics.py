@@ -246,8 +246,8 @@ CASES = {
     "AuthorityExpiring": ("interbank_authority_expiry_seconds", *EXPIRIES),
     "ProxyCertificateExpiring": ("envoy_server_days_until_first_cert_expiring", ["31x10"], ["29x10"]),
     "DiskFillingUp": ("interbank_disk_free_bytes", ["150x8 10 10"], ["149x10"]),
-    "CommitLogBehind": ("interbank_commit_log_lag_seconds", ["0x10", "60x10"], ["61x10"]),
     "BackupOverdue": ("interbank_last_backup_seconds", ["-999999x10", "-86400x10"], ["-172800x10"]),
+    "CommitLogBehind": ("interbank_commit_log_lag_seconds", ["0x10", "60x10"], ["61x10"]),
     "NeedsAttention": ("interbank_warnings", ["0x8 1 1"], ["1x10"]),
 }
 
