@@ -130,7 +130,8 @@ class CommitLog:
         await store.write(changes)
         self._position = advance(position, commit)
         may_withdraw = bool(rows) or not WITHDRAWING.isdisjoint(map(_KIND, commit.decisions))
-        failpoint("gateway.commit-log.before-write")
+        if commit.decisions:
+            failpoint("gateway.commit-log.before-write")
         if may_withdraw:
             self._check_files()
         if self._behind_since_s is None:
@@ -141,7 +142,8 @@ class CommitLog:
                     self._writer.sync()
                 self._is_synced = may_withdraw
         self._write_heads(sync=may_withdraw and self._behind_since_s is not None)
-        failpoint("gateway.commit-log.after-write")
+        if commit.decisions:
+            failpoint("gateway.commit-log.after-write")
 
     # -- a follower -------------------------------------------------------------
 

@@ -143,12 +143,14 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
         declined = len(decisions) - committed
         if changes.sessions:
             failpoint("gateway.session.before-write")
-        failpoint("gateway.decline.before-write" if declined else "gateway.decision.before-write")
+        if changes.decisions:
+            failpoint("gateway.decline.before-write" if declined else "gateway.decision.before-write")
         if changes.resolutions:
             failpoint("gateway.heuristic.before-commit")
         if changes.contradictions:
             failpoint("gateway.conflict.before-commit")
-        failpoint("gateway.decision.before-commit")
+        if changes.decisions:
+            failpoint("gateway.decision.before-commit")
         await self._write(
             *self._add_to_chain(changes.chain),
             DECISION.insert(decisions),
@@ -162,7 +164,8 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
             self._newest_id = max(self._newest_id, *map(_PAYMENT_ID, decisions))
         if changes.resolutions:
             failpoint("gateway.heuristic.after-commit")
-        failpoint("gateway.decline.after-commit" if declined else "gateway.decision.after-commit")
+        if changes.decisions:
+            failpoint("gateway.decline.after-commit" if declined else "gateway.decision.after-commit")
 
     async def save_bank(self, name: str, address: str) -> None:
         failpoint("gateway.register.before-write")

@@ -136,7 +136,8 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
         has_declined = committed < len(changes.decisions)
         if changes.sessions:
             failpoint("gateway.session.before-write")
-        failpoint("gateway.decline.before-write" if has_declined else "gateway.decision.before-write")
+        if changes.decisions:
+            failpoint("gateway.decline.before-write" if has_declined else "gateway.decision.before-write")
         self._execute("BEGIN IMMEDIATE")
         self._add_to_chain(changes.chain)
         for change in row_changes(changes):
@@ -149,11 +150,13 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
             self._execute("UPDATE totals SET sums = ?, checksum = ?", gateway_rows.totals_to_row(changes.totals))
         if changes.contradictions:
             failpoint("gateway.conflict.before-commit")
-        failpoint("gateway.decision.before-commit")
+        if changes.decisions:
+            failpoint("gateway.decision.before-commit")
         self._execute("COMMIT")
         if changes.resolutions:
             failpoint("gateway.heuristic.after-commit")
-        failpoint("gateway.decline.after-commit" if has_declined else "gateway.decision.after-commit")
+        if changes.decisions:
+            failpoint("gateway.decline.after-commit" if has_declined else "gateway.decision.after-commit")
 
     def _change_rows(self, change: RowChange) -> None:
         delete = f"DELETE FROM {change.table}"  # noqa: S608
