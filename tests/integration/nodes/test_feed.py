@@ -188,6 +188,8 @@ def test_a_cursor_whose_event_a_restore_has_lost_is_refused(nodes, log_in, tmp_p
     nodes.kill("gateway")
     for file in [*nodes.folder.glob("gateway.db*"), nodes.folder / "transactions.json"]:
         file.unlink()
+    shutil.rmtree(nodes.folder / "commit-log")  # Otherwise the gateway would refuse the old copy.
+    (nodes.folder / "commit-log.head").unlink()
     shutil.copytree(tmp_path, nodes.folder, dirs_exist_ok=True)
     nodes.spawn("gateway")
     nodes.status("gateway")
