@@ -51,6 +51,17 @@ def test_a_rebuilt_cluster_behaves_like_the_original(history, tmp_path, lost):
     assert_checkout_behaves_like(history, tmp_path)
 
 
+def test_a_log_that_lacks_the_recovery_of_a_bank_is_refused_and_the_banks_alone_still_suffice(history, tmp_path):
+    paths = history.cluster.copy(tmp_path).paths
+    paths["HDFC"].unlink()
+    rebuild_bank(paths, "HDFC", dict.fromkeys(("alice", "bob"), OPENING_MINOR))
+    paths["gateway"].unlink()
+    with pytest.raises(RecoveryError, match=r"contradict each other|history is missing"):
+        rebuild_gateway(paths, log_location(history.cluster.paths["gateway"].parent))
+    assert not paths["gateway"].exists()
+    assert rebuild_gateway(paths).committed > 0
+
+
 def test_without_any_log_the_banks_still_know_what_was_paid_charged_and_terminated(history, tmp_path):
     cluster = history.cluster.copy(tmp_path)
     cluster.paths["gateway"].unlink()
