@@ -14,7 +14,7 @@ from nodes.common.location import LogLocation, PostgresLocation, parse_database
 from nodes.core.heuristic import JUSTIFICATION_MAX, is_valid_justification
 from nodes.core.records import GATEWAY
 from nodes.core.registry import DeclaredUser
-from nodes.recovery.access import Choice
+from nodes.recovery.access import AccessChoice
 from nodes.recovery.bank import BankRecoveryResult, LostBank, recover_bank
 from nodes.recovery.gateway import GatewayRecovery, GatewayRecoveryResult, external_sort, recover_gateway
 from nodes.recovery.replay import Heads
@@ -46,7 +46,10 @@ _PATH = click.Path(path_type=Path)
     help="For each replica of the gateway: the folder of its commit log, and the folder of its audit log.",
 )
 @click.option(
-    "--uncertain-access", "choice", type=click.Choice(list(map(str, Choice))), help="See `cluster recover --help`."
+    "--uncertain-access",
+    "choice",
+    type=click.Choice(list(map(str, AccessChoice))),
+    help="See `cluster recover --help`.",
 )
 @click.option("--declared-users", type=click.File("rb"), help="The users of users.json, as MessagePack.")
 @click.option("--by", "actor", required=True, help="The operator's name; recorded permanently.")
@@ -94,7 +97,7 @@ def main(  # noqa: PLR0913 - one for each option
                     reason=reason,
                     sort=sort,
                     heads=Heads([LogLocation(*folders) for folders in commit_logs]),
-                    choice=Choice(choice) if choice else None,
+                    choice=AccessChoice(choice) if choice else None,
                     declared=msgpack.decode(declared_users.read(), type=list[DeclaredUser])
                     if declared_users
                     else (),

@@ -3,8 +3,8 @@
 A restore goes back in time on purpose, but not for users, API keys, mandates and payment requests.
 `carry_over` repeats their later changes, from the database that the restore replaces and from the commit log.
 
-If part of the history is missing, nobody knows what was withdrawn in it. `settle_uncertain` then lists everything
-that is still in force, and makes the operator choose between revoking all of it and accepting the risk.
+If part of the history is missing, nobody knows what was withdrawn in it. `review_uncertain_access` then lists
+everything that is still in force, and makes the operator choose between revoking all of it and accepting the risk.
 """
 
 import time
@@ -236,7 +236,7 @@ async def prepare_new_timeline(store: GatewayStore) -> list[str]:
 # -- a missing part of the history ----------------------------------------------
 
 
-class Choice(StrEnum):
+class AccessChoice(StrEnum):
     """What the operator wants done with access that may have been withdrawn in a missing part of the history."""
 
     REVOKE = "revoke"
@@ -279,16 +279,16 @@ class ChoiceNeeded(RecoveryError):
         )
 
 
-async def settle_uncertain(
-    store: GatewayStore, cause: str, choice: Choice | None, actor: str, declared: Sequence[DeclaredUser] = ()
+async def review_uncertain_access(
+    store: GatewayStore, cause: str, choice: AccessChoice | None, actor: str, declared: Sequence[DeclaredUser] = ()
 ) -> UncertainAccess:
     """List the access that is in force in ``store``, and revoke it if that is the ``choice``.
 
     ``declared`` are the users of users.json, whom the next apply creates if ``store`` lacks them.
     Raises `ChoiceNeeded` if there is no choice.
     """
-    uncertain = UncertainAccess(cause, is_revoked=choice is Choice.REVOKE)
-    await _settle_users(store, uncertain, actor, {user.name: user for user in declared})
+    uncertain = UncertainAccess(cause, is_revoked=choice is AccessChoice.REVOKE)
+    await _review_users(store, uncertain, actor, {user.name: user for user in declared})
     now_us = _now_us()
     async for grants, requests in _read_in_force(store, now_us):
         uncertain.mandates += [
@@ -307,13 +307,13 @@ async def settle_uncertain(
     return uncertain
 
 
-async def _settle_users(
+async def _review_users(
     store: GatewayStore, uncertain: UncertainAccess, actor: str, declared: dict[str, DeclaredUser]
 ) -> None:
     """Securing a user removes the password, which also invalidates the user's API keys."""
     hash_chain, now_us = HashChain(await store.chain_head()), _now_us()
 
-    async def settle(users: Sequence[User]) -> None:
+    async def review(users: Sequence[User]) -> None:
         enabled = [user for user in users if user.is_enabled]
         uncertain.users += [user.name for user in enabled]
         uncertain.api_keys += [
@@ -327,11 +327,11 @@ async def _settle_users(
             await store_registry_change(store, hash_chain, RegistryChange(0, actor, _REASON, now_us), secured)
 
     async for users in _read_users(store):
-        await settle(users)
+        await review(users)
         for user in users:
             declared.pop(user.name, None)
     for page in pages(declared.values()):
-        await settle([import_user(user, StoredPassword(""), None, actor) for user in page])
+        await review([import_user(user, StoredPassword(""), None, actor) for user in page])
 
 
 async def _read_in_force(

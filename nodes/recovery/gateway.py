@@ -44,7 +44,7 @@ from nodes.core.settlement import Window, Windows
 from nodes.core.validation import ProtocolError, format_payment_id
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
 from nodes.gateway.batch import cancelled_debts
-from nodes.recovery.access import Choice, UncertainAccess, prepare_new_timeline, settle_uncertain
+from nodes.recovery.access import AccessChoice, UncertainAccess, prepare_new_timeline, review_uncertain_access
 from nodes.recovery.replay import (
     Heads,
     TrustedLog,
@@ -79,7 +79,7 @@ class GatewayRecovery(Struct, frozen=True, kw_only=True):
     reason: str
     sort: Sort
     heads: Heads
-    choice: Choice | None = None
+    choice: AccessChoice | None = None
     declared: Sequence[DeclaredUser] = ()
     """The users of users.json."""
     time_zone: tzinfo = UTC
@@ -206,8 +206,10 @@ async def _finish(
         await _add_tail(store, hash_chain, rebuilt, copied_epoch, order.time_zone)
         result.committed, result.declined = rebuilt.ended[Outcome.COMMITTED], rebuilt.ended[Outcome.DECLINED]
         result.windows = await _add_windows(store, rebuilt, order.actor, now_us)
-        choice = order.choice or (Choice.KEEP if order.dry_run else None)
-        result.uncertain = await settle_uncertain(store, start.explain(doubt), choice, order.actor, order.declared)
+        choice = order.choice or (AccessChoice.KEEP if order.dry_run else None)
+        result.uncertain = await review_uncertain_access(
+            store, start.explain(doubt), choice, order.actor, order.declared
+        )
         result.without_password = await prepare_new_timeline(store)
 
     # The gateway logs a decision before it tells anybody. So if even its unsynced commits have survived, an

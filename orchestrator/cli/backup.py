@@ -104,14 +104,14 @@ def restore(
     """
     from msgspec import to_builtins
 
-    from nodes.recovery.access import Choice
+    from nodes.recovery.access import AccessChoice
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.audit import describe_money
     from orchestrator.ops.restore import restore_backup
 
     require_here(ctx, folder, "`cluster init` creates one for a new cluster; to replace")
     report, previous_files, includes_configuration, previous_databases, access = restore_backup(
-        folder, source, actor, Choice(choice) if choice else None
+        folder, source, actor, AccessChoice(choice) if choice else None
     )
     what = "databases, configuration and certificates" if includes_configuration else "databases"
     payments = pluralize(report.decisions, "transaction")
@@ -202,7 +202,7 @@ def recover(
       cluster recover HDFC --reason "disk lost" --dry-run
       cluster recover gateway --reason "disk lost"
     """
-    from nodes.recovery.access import Choice
+    from nodes.recovery.access import AccessChoice
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.audit import refuse_stale_files
     from orchestrator.ops.restore import recover_node
@@ -210,7 +210,7 @@ def recover(
     config, files = load_config(folder.config), dict(bank_files)
     _require_node(node, config.nodes)
     refuse_stale_files(config, needs_logs=node == GATEWAY)
-    chosen = Choice(choice) if choice else None
+    chosen = AccessChoice(choice) if choice else None
     result = recover_node(
         config, node, files, actor=actor, reason=reason, dry_run=dry_run, own_ledger=own_ledger, choice=chosen
     )

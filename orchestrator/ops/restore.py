@@ -3,9 +3,9 @@
 Both need a stopped cluster, and keep the data that they replace.
 
 A restore keeps the current configuration and certificates, and repeats the later changes of users, so that it does
-not readmit a key that was revoked or a user who was disabled after the backup (`nodes.recovery.access`).
- It also keeps the payments that are
-waiting in the outbox. Only a folder that has never been started gets everything from the backup.
+not readmit a key that was revoked or a user who was disabled after the backup (`nodes.recovery.access`). It also
+keeps the payments that are waiting in the outbox. Only a folder that has never been started gets everything from
+the backup.
 """
 
 import asyncio
@@ -34,12 +34,12 @@ from nodes.core.outbox import detach
 from nodes.core.records import LogPosition
 from nodes.core.registry import DeclaredUser, check_users
 from nodes.recovery.access import (
-    Choice,
+    AccessChoice,
     LaterChanges,
     UncertainAccess,
     carry_over,
     prepare_new_timeline,
-    settle_uncertain,
+    review_uncertain_access,
 )
 from nodes.recovery.replay import Heads, describe_position, examine_logs, next_timeline
 from nodes.recovery.rules import RecoveryError
@@ -101,7 +101,9 @@ def stopped(folder: ClusterFolder) -> Iterator[None]:
         yield
 
 
-def restore_backup(folder: ClusterFolder, path: Path, actor: str, choice: Choice | None = None) -> RestoreResult:
+def restore_backup(
+    folder: ClusterFolder, path: Path, actor: str, choice: AccessChoice | None = None
+) -> RestoreResult:
     """Replace the databases in ``folder`` with those of the backup at ``path``.
 
     ``choice`` is needed if part of the history after the backup is unknown.
@@ -225,7 +227,7 @@ async def _restore_access(
     staging: ClusterFolder,
     replaced: Location | None,
     heads: Heads,
-    order: tuple[str, Choice | None, Sequence[DeclaredUser]],
+    order: tuple[str, AccessChoice | None, Sequence[DeclaredUser]],
     *,
     is_new: bool,
 ) -> RestoredAccess:
@@ -235,7 +237,7 @@ async def _restore_access(
         backup, later = await store.tables.position(), LaterChanges(store)
         position, cause = await _read_later_changes(store, later, replaced, heads)
         changed = await carry_over(store, later, actor, has_old_file=is_new)
-        uncertain = await settle_uncertain(store, cause, choice, actor, declared) if cause else None
+        uncertain = await review_uncertain_access(store, cause, choice, actor, declared) if cause else None
         without_password = await prepare_new_timeline(store)
         await store.commit(with_serial(GatewayChanges(), next_timeline(heads, backup, position), 0))
     reopened = sorted(account for account, kind in later.statuses.items() if kind is not Kind.UNFREEZE)
@@ -403,7 +405,7 @@ def recover_node(  # noqa: PLR0913 - one for each option
     reason: str,
     dry_run: bool,
     own_ledger: bool | None = None,
-    choice: Choice | None = None,
+    choice: AccessChoice | None = None,
 ) -> dict[str, Any]:
     """Rebuild the database of ``node``, and return the result that `nodes.recovery` prints for it.
 

@@ -13,7 +13,7 @@ from nodes.core.hash_chain import HashChain
 from nodes.core.heuristic import Resolution
 from nodes.core.registry import Bank
 from nodes.gateway.commit_log import CommitLog
-from nodes.recovery.access import Choice
+from nodes.recovery.access import AccessChoice
 from nodes.recovery.bank import BankRecoveryResult, LostBank, recover_bank
 from nodes.recovery.gateway import GatewayRecovery, GatewayRecoveryResult, external_sort, recover_gateway
 from nodes.recovery.replay import Heads
@@ -78,7 +78,7 @@ def logging_commits(store: GatewayStore, location: LogLocation) -> Iterator[Comm
 def rebuild_gateway(paths: Mapping[str, Path], *logs: LogLocation, **options: Any) -> GatewayRecoveryResult:
     """Have eve recover the gateway from its ``logs`` and the other ``paths``. Without logs, all access stays."""
     banks = {node: database_at(path) for node, path in paths.items()}
-    options = {"choice": None if logs else Choice.KEEP} | options
+    options = {"choice": None if logs else AccessChoice.KEEP} | options
     with external_sort(paths["gateway"].parent) as sort:
         order = GatewayRecovery(actor="eve", reason="disk lost", sort=sort, heads=Heads(logs), **options)
         return asyncio.run(recover_gateway(banks.pop("gateway"), banks, order))

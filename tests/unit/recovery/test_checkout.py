@@ -7,7 +7,7 @@ from nodes.core import mandates
 from nodes.core.coordinator import IdempotencyConflict
 from nodes.core.models import DecisionMessage, Kind, Prepare, Reason
 from nodes.core.payment_requests import cancellation_of
-from nodes.recovery.access import Choice, LaterChanges
+from nodes.recovery.access import AccessChoice, LaterChanges
 from nodes.recovery.rules import RecoveryError
 from nodes.storage import database_at
 from tests.support.checkout import (
@@ -110,7 +110,7 @@ def test_a_bank_cannot_forge_the_payment_of_a_request_before_a_recovery(tmp_path
     cluster.stop()
     cluster.paths["gateway"].unlink()
     with pytest.raises(RecoveryError, match="its request asks for something else"):
-        rebuild_gateway(cluster.paths, log_location(tmp_path), choice=Choice.KEEP)
+        rebuild_gateway(cluster.paths, log_location(tmp_path), choice=AccessChoice.KEEP)
 
 
 def test_a_restore_repeats_later_revocations_and_cancellations_once_and_adds_no_request(tmp_path):

@@ -22,7 +22,7 @@ from nodes.core.records import RegisteredFile
 from nodes.core.registry import RegistryChange, StoredPassword, new_user, stamp
 from nodes.core.roles import Scope
 from nodes.gateway.commit_log import CommitLog
-from nodes.recovery.access import Choice, ChoiceNeeded
+from nodes.recovery.access import AccessChoice, ChoiceNeeded
 from nodes.recovery.rules import RecoveryError
 from nodes.storage import commit_log
 from nodes.storage.gateway_tables import CHAINED, RECENT_COMMITS_KEPT, UNCHAINED
@@ -343,7 +343,7 @@ GAPS = {
 }
 
 
-@pytest.mark.parametrize("choice", list(Choice))
+@pytest.mark.parametrize("choice", list(AccessChoice))
 @pytest.mark.parametrize(("cause", "message"), GAPS.values(), ids=GAPS)
 def test_withdrawn_access_returns_only_if_the_operator_accepts_that(used, cause, message, choice):
     cause(used)
@@ -351,10 +351,10 @@ def test_withdrawn_access_returns_only_if_the_operator_accepts_that(used, cause,
     error = used.assert_refused(f"(?s){message}")
     assert all(name in error for name in (f"{KEY.id} (alice)", "(alice to bob)", "(bob)"))
     assert used.recover(dry_run=True).uncertain.users == ["alice"]
-    assert used.recover(choice=choice).uncertain.is_revoked is (choice is Choice.REVOKE)
+    assert used.recover(choice=choice).uncertain.is_revoked is (choice is AccessChoice.REVOKE)
     with open_store(used.database) as store:
         assert complete(store.sessions()) == []
-    assert used.what_still_works() == [choice is Choice.KEEP] * 3
+    assert used.what_still_works() == [choice is AccessChoice.KEEP] * 3
     used.assert_exact_recovery()
 
 
@@ -383,7 +383,7 @@ def test_the_log_of_another_cluster_contributes_nothing(used, tmp_path):
     shutil.copytree(other.location.folder, used.location.folder)
     used.database.unlink()
     used.assert_refused("can be trusted nowhere: .* another cluster")
-    result = used.recover(choice=Choice.KEEP)
+    result = used.recover(choice=AccessChoice.KEEP)
     assert (result.commit_log, result.uncertain.users, result.committed) == (None, [], 4)
 
 
@@ -397,7 +397,7 @@ def test_the_log_of_an_abandoned_timeline_is_not_replayed_as_payments(used, tmp_
     used.assert_refused("the log belongs to a timeline that a restore has abandoned", RecoveryError)
 
     shutil.rmtree(used.location.folder)
-    used.recover(choice=Choice.KEEP)
+    used.recover(choice=AccessChoice.KEEP)
     with used.running() as nodes:
         nodes.pay(1)
     assert used.location.head_files[1].read_bytes() != witness
@@ -405,7 +405,7 @@ def test_the_log_of_an_abandoned_timeline_is_not_replayed_as_payments(used, tmp_
     shutil.copytree(abandoned, used.folder / "commit-log")
     used.database.unlink()
     used.assert_refused("can be trusted up to transaction .* abandoned")
-    used.recover(choice=Choice.KEEP)
+    used.recover(choice=AccessChoice.KEEP)
     with open_store(used.database) as store:
         assert complete(store.load_decisions([undone.key])) == {}
 
@@ -413,7 +413,7 @@ def test_the_log_of_an_abandoned_timeline_is_not_replayed_as_payments(used, tmp_
 def test_revoking_also_covers_the_users_whom_only_the_file_declares(used):
     shutil.rmtree(used.location.folder)
     used.database.unlink()
-    assert used.recover(choice=Choice.REVOKE, declared=[entry("carol")]).uncertain.users == ["carol"]
+    assert used.recover(choice=AccessChoice.REVOKE, declared=[entry("carol")]).uncertain.users == ["carol"]
     with open_store(used.database) as store:
         assert complete(store.registry.load_users(["carol"]))["carol"].password_digest == ""
 
@@ -428,7 +428,7 @@ def test_a_window_that_the_banks_show_as_settled_is_not_settled_twice_after_a_ga
             for window in windows:
                 settle(nodes, window)
     cluster.database.unlink()
-    cluster.recover(choice=Choice.KEEP)
+    cluster.recover(choice=AccessChoice.KEEP)
     with cluster.running() as nodes:
         assert nodes.gateway.windows.next_to_settle().number == 4
 

@@ -19,7 +19,7 @@ from nodes.common.errors import ConfigError
 from nodes.core.mandates import revocation_of, termination_of
 from nodes.core.models import Contradiction, Reason
 from nodes.core.records import StoredPassword
-from nodes.recovery.access import Choice
+from nodes.recovery.access import AccessChoice
 from nodes.storage import database_at
 from nodes.storage.interface import GatewayChanges, SchemaVersionError, Session, SessionChanges
 from nodes.storage.registry import RegistryWrites
@@ -50,7 +50,7 @@ CONFIG = "banks:\n" + "".join(
 )
 
 
-restore_backup = partial(restore_module.restore_backup, actor="priya", choice=Choice.KEEP)
+restore_backup = partial(restore_module.restore_backup, actor="priya", choice=AccessChoice.KEEP)
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import pytest
 from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Transaction
 from nodes.core.roles import Role
 from nodes.gateway.audit_log import PaymentAuditLog
-from nodes.recovery.access import Choice, ChoiceNeeded
+from nodes.recovery.access import AccessChoice, ChoiceNeeded
 from nodes.rpc.errors import FailedPrecondition, Unauthenticated
 from nodes.storage import database_at
 from orchestrator.ops.restore import restore_backup
@@ -127,7 +127,7 @@ def test_a_restore_that_cannot_tell_whether_the_database_is_the_newest_asks_and_
     delete_logs(folder)
     with pytest.raises(CommandError, match="--uncertain-access"):
         bring_back(folder, backup, "restore", "intact")
-    bring_back(folder, backup, "restore", "intact", Choice.KEEP)
+    bring_back(folder, backup, "restore", "intact", AccessChoice.KEEP)
     assert asyncio.run(who_can_log_in(folder)) == AFTERWARDS
 
 
@@ -148,7 +148,7 @@ def test_without_any_record_the_operator_must_choose_and_can_lock_everybody_out(
     delete_logs(folder)
     with pytest.raises((CommandError, ChoiceNeeded), match=r"(?s)alice, bob, carol, dave.*--uncertain-access"):
         bring_back(folder, backup, command, disk)
-    assert bring_back(folder, backup, command, "intact", Choice.REVOKE).uncertain.is_revoked
+    assert bring_back(folder, backup, command, "intact", AccessChoice.REVOKE).uncertain.is_revoked
     assert asyncio.run(who_can_log_in(folder)) == {}
 
 
