@@ -29,6 +29,7 @@ from nodes.core.registry import (
     StoredPassword,
     User,
     UserRow,
+    declaration_of,
     declare_as,
     digest_password,
     import_user,
@@ -175,19 +176,21 @@ def _accounts(transaction: Transaction) -> tuple[str, str, str, str]:
     return transaction.payer, transaction.payer_bank, transaction.payee, transaction.payee_bank
 
 
-async def carry_over(store: GatewayStore, later: LaterChanges, actor: str, *, has_old_file: bool = False) -> int:
+async def carry_over(
+    store: GatewayStore, later: LaterChanges, actor: str, old_file: Sequence[DeclaredUser] | None = None
+) -> int:
     """Bring the users in ``store`` up to date, and return how many have changed.
 
-    ``has_old_file`` means that users.json is as old as ``store``, so that applying it must undo nothing.
+    ``old_file`` has the users of users.json, if that file is as old as ``store``. Applying it must undo nothing.
     """
+    declarations = {entry.name: declaration_of(entry) for entry in old_file or ()}
     hash_chain, changed = HashChain(await store.chain_head()), 0
     for names in pages(sorted(later.users)):
         known = await store.registry.load_users(names)
         merged = [later.merge_into(name, known.get(name)) for name in names]
-        if has_old_file:
-            merged = [
-                declare_as(user, known[user.name].declared) if user.name in known else user for user in merged
-            ]
+        for index, user in enumerate(merged if old_file is not None else ()):
+            if (before := known.get(user.name)) and before.declared != user.declared:  # A newer file was applied.
+                merged[index] = declare_as(user, declarations.get(user.name, before.declared))
         if users := [user for user in merged if user != known.get(user.name)]:
             found = {user.name: later.passwords.get((user.name, user.password_digest)) for user in users}
             passwords = {name: replace(stored, replaced_hash="") for name, stored in found.items() if stored}
@@ -323,7 +326,10 @@ async def _review_users(
             if user.status_of(key, now_us) is KeyStatus.ACTIVE
         ]
         if uncertain.is_revoked and users:
-            secured = [stamp(user, secure(user, now_us), actor, now_us) for user in users]
+            secured = [
+                stamp(user, secure(_ignore_new_password(user, declared.get(user.name)), now_us), actor, now_us)
+                for user in users
+            ]
             await store_registry_change(store, hash_chain, RegistryChange(0, actor, _REASON, now_us), secured)
 
     async for users in _read_users(store):
@@ -332,6 +338,13 @@ async def _review_users(
             declared.pop(user.name, None)
     for page in pages(declared.values()):
         await review([import_user(user, StoredPassword(""), None, actor) for user in page])
+
+
+def _ignore_new_password(user: User, entry: DeclaredUser | None) -> User:
+    """Keep the next apply from setting a password that users.json got in the missing part of the history."""
+    if entry is None or user.declared is None or user.is_removed:
+        return user
+    return replace(user, declared=replace(user.declared, password_digest=digest_password(entry.password_hash)))
 
 
 async def _read_in_force(

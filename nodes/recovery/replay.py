@@ -28,7 +28,15 @@ from nodes.core.models import Decision
 from nodes.core.records import GATEWAY, RECORDS_PAGE, BankRecords, LogPosition, Recovery
 from nodes.core.registry import RegistryChange, UserRow, check_users
 from nodes.core.settlement import Window
-from nodes.storage.commit_log import Commit, LogDamaged, advance, find_timeline, read_heads, read_log
+from nodes.storage.commit_log import (
+    Commit,
+    LogDamaged,
+    advance,
+    find_timeline,
+    list_timelines,
+    read_heads,
+    read_log,
+)
 from nodes.storage.gateway_tables import CHAINED
 from nodes.storage.interface import GatewayChanges, GatewayStore
 from nodes.storage.verify import Action
@@ -153,6 +161,15 @@ def examine_logs(
         if timeline
     ]
     return sorted(logs, key=attrgetter("end.timeline", "end.head.number", "end.serial"), reverse=True)
+
+
+def examine_earlier_logs(heads: Heads, asked: Iterable[ChainHead]) -> list[TrustedLog]:
+    """Like `examine_logs`, for all the other timelines. Nothing shows whether those logs are complete."""
+    return [
+        _verify(location.folder, timeline, set(asked), lambda _entry, _recovery: None)
+        for location in heads.locations
+        for timeline in list_timelines(location.folder)[:-1]
+    ]
 
 
 def _examine(

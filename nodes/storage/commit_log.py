@@ -99,10 +99,15 @@ def read_heads(location: LogLocation) -> dict[Path, Head]:
     return heads
 
 
+def list_timelines(folder: Path) -> list[int]:
+    """Return the timelines of which a folder has a segment, oldest first. Raises OSError."""
+    names = (_SEGMENT_NAME.fullmatch(path.name) for path in archives.list_logs(folder))
+    return sorted({int(name[1]) for name in names if name})
+
+
 def find_timeline(folder: Path) -> int:
     """Return the newest timeline of which a folder has a segment, or 0. Raises OSError."""
-    names = (_SEGMENT_NAME.fullmatch(path.name) for path in archives.list_logs(folder))
-    return max((int(name[1]) for name in names if name), default=0)
+    return max(list_timelines(folder), default=0)
 
 
 class HeadFile:

@@ -41,7 +41,7 @@ from nodes.recovery.access import (
     prepare_new_timeline,
     review_uncertain_access,
 )
-from nodes.recovery.replay import Heads, describe_position, examine_logs, next_timeline
+from nodes.recovery.replay import Heads, describe_position, examine_earlier_logs, examine_logs, next_timeline
 from nodes.recovery.rules import RecoveryError
 from nodes.storage import database_at
 from nodes.storage.commit_log import LogDamaged
@@ -57,6 +57,7 @@ from nodes.storage.interface import (
 )
 from nodes.storage.webhooks import copy_webhooks
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, load_config
+from orchestrator.config.files import atomic_write
 from orchestrator.config.lock import cluster_lock, is_held
 from orchestrator.config.paths import API, ClusterFolder
 from orchestrator.config.users import read_users
@@ -66,6 +67,9 @@ from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor import postgres
 from orchestrator.supervisor.process import module_command
+
+_WITH_CONFIGURATION = b"with the configuration\n"
+"""The content of `ClusterFolder.restoring`, so that a repeated restore still warns of the old certificates."""
 
 
 class RestoredAccess(Struct):
@@ -90,6 +94,15 @@ class RestoreResult(NamedTuple):
     previous_databases: dict[str, str]
     """Where the replaced contents of PostgreSQL databases are kept, by node."""
     access: RestoredAccess
+
+
+class _RestoreOrder(NamedTuple):
+    actor: str
+    choice: AccessChoice | None
+    declared: Sequence[DeclaredUser]
+    """The users of the users.json that the next start applies."""
+    is_file_old: bool
+    """Whether that file is the backup's."""
 
 
 @contextmanager
@@ -142,26 +155,28 @@ def restore_backup(
             asyncio.run(_prepare_databases(staging, config.banks))
             settings = config if is_new else current
             heads, declared = Heads(settings.commit_logs(folder)), _read_declared(settings)
+            # An interrupted restore, or the operator, may have copied the backup's file into a used folder.
+            is_file_old = is_new or bool(relative_users_path(config) and declared == _read_declared(config))
+            order = _RestoreOrder(actor, choice, declared, is_file_old)
             try:
-                access = asyncio.run(
-                    _restore_access(staging, gateway, heads, (actor, choice, declared), is_new=is_new)
-                )
+                access = asyncio.run(_restore_access(staging, gateway, heads, order))
             except (RecoveryError, LogDamaged) as error:
                 raise CommandError(str(error)) from error
             _merge_outbox(staging.outbox, folder.outbox)
             previous = folder.state / f"before-restore-{time.time_ns()}"
             previous.mkdir(mode=0o700)
             if is_new:
-                _block_start(folder)
+                atomic_write(folder.restoring, _WITH_CONFIGURATION)
                 _replace_configuration(config, folder, previous)
                 current = load_config(folder.config)
                 server.enter_context(postgres.running(current))
             previous_databases = _replace_postgres_databases(staging, current)
             _replace_databases(staging, folder, previous)
+            includes_configuration = folder.restoring.read_bytes() == _WITH_CONFIGURATION
             folder.restoring.unlink()
         finally:
             shutil.rmtree(staging.root, ignore_errors=True)
-    return RestoreResult(report, previous, is_new, previous_databases, access)
+    return RestoreResult(report, previous, includes_configuration, previous_databases, access)
 
 
 def _require_current_schema(folder: ClusterFolder, banks: Iterable[str]) -> None:
@@ -224,19 +239,14 @@ def _read_declared(config: ClusterConfig) -> tuple[DeclaredUser, ...]:
 
 
 async def _restore_access(
-    staging: ClusterFolder,
-    replaced: Location | None,
-    heads: Heads,
-    order: tuple[str, AccessChoice | None, Sequence[DeclaredUser]],
-    *,
-    is_new: bool,
+    staging: ClusterFolder, replaced: Location | None, heads: Heads, order: _RestoreOrder
 ) -> RestoredAccess:
     """Repeat what was withdrawn after the backup, and start a new timeline. Raises `RecoveryError`."""
-    actor, choice, declared = order
+    actor, choice, declared, is_file_old = order
     async with await database_at(staging.database(GATEWAY)).open_gateway() as store:
         backup, later = await store.tables.position(), LaterChanges(store)
         position, cause = await _read_later_changes(store, later, replaced, heads)
-        changed = await carry_over(store, later, actor, has_old_file=is_new)
+        changed = await carry_over(store, later, actor, declared if is_file_old else None)
         uncertain = await review_uncertain_access(store, cause, choice, actor, declared) if cause else None
         without_password = await prepare_new_timeline(store)
         await store.commit(with_serial(GatewayChanges(), next_timeline(heads, backup, position), 0))
@@ -250,17 +260,15 @@ async def _read_later_changes(
     """Read the replaced database and the commit logs into ``later``.
 
     Returns the position of that database, and why neither source is known to be complete, or an empty string.
-    A source belongs to this cluster if it shares the first or the last entry of the backup's hash chain.
+    A source belongs to this cluster if it shares the first or the last entry of the backup's hash chain. It can be
+    complete only if it has the last entry: an earlier restore may have dropped a mandate with its revocation.
     """
     backup = await store.chain_head()
     shared = {backup, await store.chain_entry(1) or backup}
-    newest = await store.read_decisions(backup.last_sequence - 1, backup.last_sequence)
 
-    async def explain_doubt(end: LogPosition, known: set[ChainHead]) -> str:
-        is_earlier = end.head.number < backup.number and await store.tables.has_entry(end.head)
-        # A timeline that has begun since is what the restore of an earlier backup leaves.
-        if is_earlier and any(end.timeline < decision.decided_at_us for decision in newest):
-            return "even the backup is newer"
+    def explain_doubt(end: LogPosition, known: set[ChainHead]) -> str:
+        if backup not in known:
+            return "the known history does not contain the backup, which is newer or from an abandoned timeline"
         return heads.explain_doubt(end, known)
 
     position, doubt, notes = LogPosition(), "", [f"The backup ends at {describe_position(backup)}."]
@@ -271,14 +279,14 @@ async def _read_later_changes(
                 known = (heads.entries | shared).intersection(records.chain.entries())
                 if not records.file_errors and known & shared:
                     position = records.position
-                    if not (doubt := await explain_doubt(position, known)):
+                    if not (doubt := explain_doubt(position, known)):
                         return position, ""
                     notes.append(f"The present database ends at {describe_position(position.head)}.")
     logs = examine_logs(heads, position.timeline, shared)
     for log in logs:
         if log.known & shared:
             await later.read_log(log)
-            if not (doubt := await explain_doubt(log.end, log.known)) and not position.is_after(log.end):
+            if not (doubt := explain_doubt(log.end, log.known)) and not position.is_after(log.end):
                 return position, ""
             notes.append(log.describe())
         elif log.problem:
@@ -286,6 +294,12 @@ async def _read_later_changes(
         else:
             notes.append(f"The commit log in {log.folder} is not used: it shares no history with the backup.")
     notes += [] if logs else ["There is no commit log."]
+    for log in examine_earlier_logs(heads, [backup]):
+        if log.known:
+            await later.read_log(log)
+            notes.append(
+                f"The changes in the abandoned timeline {log.end.timeline} are repeated. {log.describe()}"
+            )
     return position, "\n".join(
         [*notes, f"The history may go further, because {doubt or 'nothing shows where it ends'}."]
     )

@@ -4,10 +4,12 @@ import asyncio
 import shutil
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
-from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Transaction
+from nodes.core.mandates import revocation_of
+from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Reason, Transaction
 from nodes.core.roles import Role
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.recovery.access import AccessChoice, ChoiceNeeded
@@ -15,6 +17,7 @@ from nodes.rpc.errors import FailedPrecondition, Unauthenticated
 from nodes.storage import database_at
 from orchestrator.ops.restore import restore_backup
 from orchestrator.output.errors import CommandError
+from tests.support.checkout import charge, grant, reason_of
 from tests.support.in_process_cluster import InProcessCluster
 from tests.support.recovery import log_location, logging_commits, rebuild_gateway
 from tests.unit.gateway.administered import Administered, entry, hash_cheaply
@@ -27,8 +30,8 @@ NEW = "violet ladder tuesday"
 
 
 @asynccontextmanager
-async def running(folder):
-    """Start the gateway with its commit log, and apply `FILE` as `cluster up` does."""
+async def running(folder, file=FILE):
+    """Start the gateway with its commit log, and apply the users of ``file`` as `cluster up` does."""
     folder.logs.mkdir(exist_ok=True)
     async with await database_at(folder.database("gateway")).open_gateway() as store:
         gateway = Administered(store)
@@ -37,7 +40,7 @@ async def running(folder):
             logging_commits(store, log_location(folder.root)),
         ):
             await gateway.start()
-            await gateway.apply(FILE)
+            await gateway.apply(file)
             yield gateway
             await gateway.close()
 
@@ -56,10 +59,10 @@ async def withdraw_access(folder):
         await gateway.add("erin", password_hash=hash_cheaply(NEW))
 
 
-async def who_can_log_in(folder):
+async def who_can_log_in(folder, file=FILE):
     """Return the role for each user and password that works."""
     roles = {}
-    async with running(folder) as gateway:
+    async with running(folder, file) as gateway:
         for name, user in (await gateway.users()).items():
             for password in (f"{name}123", NEW):
                 try:
@@ -131,13 +134,43 @@ def test_a_restore_that_cannot_tell_whether_the_database_is_the_newest_asks_and_
     assert asyncio.run(who_can_log_in(folder)) == AFTERWARDS
 
 
-def test_restores_of_an_earlier_and_then_a_later_backup_need_no_choice(folder, backup):
-    pay(folder)
+def test_a_restore_of_a_later_backup_than_the_last_one_asks_and_repeats_what_the_abandoned_timeline_revoked(
+    folder, backup
+):
+    """The first restore drops the revocation, because its backup lacks the mandate."""
+    earlier = backup.rename(backup.with_name("earlier"))
+    granted = grant(cluster := InProcessCluster(folder.state))
+    cluster.stop()
+    later = save(folder)[0]
+    (cluster := InProcessCluster(folder.state)).submit(revocation_of(granted, "alice", 1))
+    cluster.stop()
     asyncio.run(start(folder))
-    later = backup.rename(backup.with_name("earlier")), save(folder)[0]
-    for each_backup in later:
-        assert restore_backup(folder, each_backup, "priya").access.uncertain is None
-        asyncio.run(start(folder))
+    assert restore_backup(folder, earlier, "priya").access.uncertain is None
+    asyncio.run(start(folder))
+    with pytest.raises(CommandError, match=r"(?s)does not contain the backup.*--uncertain-access"):
+        restore_backup(folder, later, "priya")
+    restore_backup(folder, later, "priya", AccessChoice.KEEP)
+    cluster = InProcessCluster(folder.state)
+    assert reason_of(cluster.submit(charge(cluster, granted, 1))) is Reason.MANDATE_REVOKED
+    cluster.stop()
+
+
+def test_the_same_backup_can_be_restored_twice_without_a_choice(folder, backup):
+    asyncio.run(withdraw_access(folder))
+    for _ in range(2):
+        assert restore_backup(folder, backup, "priya").access.uncertain is None
+        assert asyncio.run(who_can_log_in(folder)) == AFTERWARDS
+
+
+def test_revoking_uncertain_access_also_removes_a_password_that_only_the_file_still_has(folder, backup):
+    """`cluster user passwd` edits users.json, and the operator may have secured the user afterwards."""
+    edited = [replace(FILE[0], password_hash=hash_cheaply(NEW)), *FILE[1:]]
+    delete_logs(folder)
+    pay(folder)
+    shutil.copy(backup / "state" / "gateway.db", folder.state)
+    paths = {node: folder.database(node) for node in ("gateway", *BANKS)}
+    rebuild_gateway(paths, log_location(folder.root), choice=AccessChoice.REVOKE, declared=edited)
+    assert asyncio.run(who_can_log_in(folder, edited)) == {}
 
 
 @pytest.mark.parametrize("disk", ["lost", "an old copy", "started empty", "started empty and used"])
@@ -162,7 +195,8 @@ def test_a_restore_names_the_accounts_whose_freeze_it_undoes(folder, backup):
     assert bring_back(folder, backup, "restore", "intact").reopened_accounts == ["alice@ICICI"]
 
 
-def test_the_old_file_of_a_backup_does_not_undo_what_a_newer_one_withdrew(folder, backup):
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_the_old_file_of_a_backup_does_not_undo_what_a_newer_one_withdrew(folder, backup, is_interrupted):
     async def edit_file():
         async with running(folder) as gateway:
             alice, bob, _, dave = FILE
@@ -172,12 +206,19 @@ def test_the_old_file_of_a_backup_does_not_undo_what_a_newer_one_withdrew(folder
 
     asyncio.run(edit_file())
     shutil.rmtree(folder.certs)
-    access = bring_back(folder, backup, "restore", "lost")
+    folder.database("gateway").unlink()
+    if is_interrupted:  # just after the certificates were copied, so that the folder no longer looks new
+        with (
+            patch("orchestrator.ops.restore._replace_databases", side_effect=KeyboardInterrupt),
+            pytest.raises(KeyboardInterrupt),
+        ):
+            restore_backup(folder, backup, "priya")
+    result = restore_backup(folder, backup, "priya")
     assert asyncio.run(who_can_log_in(folder)) == {
         ("alice", NEW): Role.CUSTOMER,
         ("dave", "dave123"): Role.OPERATOR,
     }
-    assert access.uncertain is None
+    assert (result.access.uncertain, result.includes_configuration) == (None, True)
 
 
 def test_a_gateway_that_has_lost_its_database_refuses_to_create_the_users_again(folder, backup):
