@@ -296,6 +296,7 @@ def down(ctx: click.Context, *, wipe: bool, yes: bool, output: str, folder: Clus
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.config.lock import cluster_lock
     from orchestrator.supervisor.down import wipe_cluster
+    from orchestrator.supervisor.preflight import own_commit_logs
 
     if wipe and yes:
         require_here(ctx, folder, "to delete")
@@ -307,7 +308,8 @@ def down(ctx: click.Context, *, wipe: bool, yes: bool, output: str, folder: Clus
     with suppress(ConfigError):  # a cluster with an invalid configuration can still be stopped
         config = load_config(folder.config)
         remote_banks = list(config.remote_banks)
-        commit_logs = config.commit_logs()
+        own_folders = own_commit_logs(config)
+        commit_logs = [location for location in config.commit_logs() if location.folder in own_folders]
         outside = {name: config.database(name) for name, node in config.stores.items() if "://" in node.database}
         enable_failpoints(folder.failpoint_file("down") if config.is_test else None)
     # Held until the files are gone, so that a cluster that is started meanwhile is not wiped.

@@ -4,9 +4,11 @@ A new gateway opens the accounts of users.json with their opening balances. So a
 a renamed bank would create money, and must stop `cluster up`. `cluster doctor` runs the same checks.
 """
 
+import os
 import stat
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
+from itertools import chain
 from pathlib import Path
 
 from interbank.names import is_bank_name
@@ -18,6 +20,9 @@ from orchestrator.config.paths import API, has_content
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor import postgres
+
+_OWNER = "owner"
+"""The file in a commit log's folder that has the path of the cluster's folder."""
 
 
 def require_databases(config: ClusterConfig) -> None:
@@ -37,7 +42,7 @@ def explain_missing_databases(config: ClusterConfig) -> str:
             f"a restore was interrupted, so the databases in {folder.state} may be inconsistent:"
             " run `cluster restore` again"
         )
-    if misplaced := next(_check_stores(config), ""):
+    if misplaced := next(chain(_check_stores(config), _check_commit_logs(config)), ""):
         return misplaced
     has_any = any(path.stem == GATEWAY or is_bank_name(path.stem) for path in folder.state.glob("*.db"))
     transactions = next((path for path in folder.transaction_logs() if path.stat().st_size), None)
@@ -74,8 +79,45 @@ def _check_stores(config: ClusterConfig) -> Iterator[str]:
             )
 
 
+def _check_commit_logs(config: ClusterConfig) -> Iterator[str]:
+    """Yield an error for each commit log that belongs to another folder, such as the original of a backup."""
+    for log in _outside_commit_logs(config):
+        if (owner := _read_owner(log)) not in (None, config.folder.root.resolve()):
+            yield (
+                f"the commit log in {log} belongs to the cluster in {owner}: give this cluster another"
+                f" `gateway.commit_log` in {config.folder.config}; if this cluster has replaced that one, delete"
+                f" {log / _OWNER} instead"
+            )
+
+
+def own_commit_logs(config: ClusterConfig) -> list[Path]:
+    """Return the folders of the commit logs that are inside the cluster's folder, or that `up` has claimed."""
+    outside, root = _outside_commit_logs(config), config.folder.root.resolve()
+    logs = (location.folder for location in config.commit_logs())
+    return [log for log in logs if log not in outside or _read_owner(log) == root]
+
+
+def _outside_commit_logs(config: ClusterConfig) -> list[Path]:
+    """Return the commit logs that a copy of the cluster's folder would share with the original."""
+    root = config.folder.root.resolve()
+    return [log.folder for log in config.commit_logs() if not log.folder.resolve().is_relative_to(root)]
+
+
+def _read_owner(log: Path) -> Path | None:
+    with suppress(OSError):
+        return Path(os.fsdecode((log / _OWNER).read_bytes()).removesuffix("\n"))
+    return None
+
+
 def record_stores(config: ClusterConfig) -> None:
-    """Note which nodes start on PostgreSQL, so that none falls back to an empty SQLite file later."""
+    """Note which nodes start on PostgreSQL, so that none falls back to an empty SQLite file later.
+
+    This also claims the commit logs, so that no copy of the cluster's folder writes or deletes them.
+    """
+    for log in _outside_commit_logs(config):
+        with suppress(OSError):  # The gateway serves without its log, and reports why it cannot write it.
+            log.mkdir(mode=0o700, parents=True, exist_ok=True)
+            atomic_write(log / _OWNER, os.fsencode(config.folder.root.resolve()) + b"\n")
     for node in _local_stores(config):
         if config.stores[node].database:
             atomic_write(config.folder.database_marker(node), f"{config.database(node)}\n".encode())

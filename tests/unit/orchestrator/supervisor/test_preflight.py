@@ -1,12 +1,19 @@
 """No node starts if accounts would be opened a second time, and other users get no access to the files."""
 
 import pytest
+from click.testing import CliRunner
 
+from orchestrator.cli.lifecycle import down
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.lock import cluster_lock
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import CommandError
-from orchestrator.supervisor.preflight import nodes_with_lost_database, require_databases, restrict_access
+from orchestrator.supervisor.preflight import (
+    nodes_with_lost_database,
+    record_stores,
+    require_databases,
+    restrict_access,
+)
 from orchestrator.supervisor.up import prepare
 from tests.support.databases import run_inline
 from tests.support.in_process_cluster import InProcessCluster
@@ -125,3 +132,19 @@ def test_a_used_folder_that_others_can_enter_is_made_private_and_reported(folder
     (folder.logs / "gateway.log").touch()
     changes = list(restrict_access(configure(folder, "HDFC")))
     assert (changes, mode(folder.logs)) == ([f"{folder.logs}: was accessible to others; access removed"], 0o700)
+
+
+def test_a_copy_of_the_folder_neither_starts_with_nor_wipes_the_commit_log_of_the_original(tmp_path):
+    log = tmp_path / "second-disk" / "gateway"
+    original, copy = (ClusterFolder(tmp_path / name) for name in ("original", "copy"))
+    for folder in (original, copy):
+        folder.state.mkdir(parents=True)
+        configure(folder, "HDFC", extra=f"gateway: {{commit_log: '{log.parent}'}}")
+    record_stores(load_config(original.config))
+    (log / "1.log").touch()
+    require_databases(load_config(original.config))
+    with pytest.raises(CommandError, match=f"belongs to the cluster in {original.root}"):
+        require_databases(load_config(copy.config))
+    for folder in (copy, original):
+        assert CliRunner().invoke(down, ["--wipe", "--yes", "--file", str(folder.config)]).exit_code == 0
+        assert (log / "1.log").exists() is (folder is copy)
