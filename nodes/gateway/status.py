@@ -30,7 +30,13 @@ class GatewayStatusReporter:
         if verdict.offset_us:
             status.is_ready, status.not_ready_reason = False, "refuses clients until its clock is corrected"
         for bank, offset_us in sorted(verdict.wrong_banks.items()):
-            status.warnings.append(f"refuses payments with {bank}, whose clock is {describe_offset(offset_us)}")
+            offset = describe_offset(offset_us)
+            status.warnings.append(
+                f"refuses payments with {bank}, whose clock is {offset}"
+                if verdict.is_confirmed
+                else f"refuses payments, because the clock of {bank} is {offset} and no other bank confirms the"
+                " gateway's clock: check the clocks of both hosts"
+            )
         status.commits = statistics.commits
         status.certificate.has_stale_streams = any(each.has_stale_stream for each in connections)
         status.warnings.extend(self._warnings())

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from interbank.v1 import operator_pb2 as pb
+from nodes.core.clocks import Verdict
 from nodes.gateway.balance_monitor import BalanceCheck
 from nodes.gateway.status import GatewayStatusReporter
 from tests.unit.gateway.support import make_engine
@@ -35,6 +36,17 @@ def test_the_latest_balance_check_is_reported_with_the_reason_why_it_was_not_rep
     reporter.balance_monitor.error = "HDFC is unavailable"
     gateway = describe(reporter).gateway
     assert (gateway.balance_check, gateway.balance_check_error) == ("OK 1.00 INR", "HDFC is unavailable")
+
+
+@pytest.mark.parametrize("is_confirmed", [True, False])
+def test_a_bank_alone_is_blamed_for_a_different_time_only_if_the_gateways_clock_is_confirmed(
+    reporter, monkeypatch, is_confirmed
+):
+    monkeypatch.setattr(
+        reporter.engine.clock, "verdict", lambda: Verdict(is_confirmed, wrong_banks={"HDFC": 10**9})
+    )
+    [shown] = describe(reporter).warnings
+    assert ("HDFC" in shown, "gateway's clock" in shown) == (True, not is_confirmed)
 
 
 def test_a_stale_database_is_a_warning(reporter):
