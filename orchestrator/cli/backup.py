@@ -92,7 +92,8 @@ def restore(
     The current cluster.yaml, users.json and certificates stay, so whatever was revoked stays so. A folder that has
     never been started gets those of the backup. Later changes of users and API keys, revocations of mandates and
     cancellations of payment requests are repeated, from the gateway's present database or from its commit log.
-    If neither is complete, the command changes nothing until you pass --uncertain-access. All sessions end.
+    If neither is complete, the command changes nothing until you pass --uncertain-access. On a new machine,
+    therefore copy the folder commit-log of the stopped cluster first. All sessions end.
 
     Webhook endpoints and their secrets become those of the backup. A bank with its own ledger does not vote
     until `cluster reconcile BANK --correct` has undone the later payments there too.
@@ -100,7 +101,7 @@ def restore(
     \b
     Examples:
       cluster restore backups/2026-12-01T03-00-00Z
-      cluster init new && cd new && cluster restore /mnt/backup/monday
+      cluster init new && cd new && cp -a /mnt/old/commit-log . && cluster restore /mnt/backup/monday
     """
     from msgspec import to_builtins
 
@@ -195,7 +196,8 @@ def recover(
     all banks. With an intact log, the result is exact. If the log is damaged, incomplete or missing, the command
     says how far it can be trusted, and changes nothing until you pass --uncertain-access. It then takes the
     missing payments from the banks. A payment that all of its banks still hold stays in doubt until
-    `cluster indoubt resolve`.
+    `cluster indoubt resolve`. If you have deleted old segments of the log, first copy state/gateway.db from a
+    backup that covers them.
 
     \b
     Examples:

@@ -56,7 +56,7 @@ def status(*, watch: bool, output: str, folder: ClusterFolder) -> None:
 
     \b
     Exit code: 0 if there is no problem, otherwise the sum of
-      1  the gateway is down
+      1  the gateway is down, or refuses work
       2  a bank is down, or the gateway has no connection to it
       4  a transaction has been in doubt for more than 10 s
       8  the ledgers do not balance

@@ -266,10 +266,11 @@ scratch_option = click.option(
 by_option = click.option(
     "--by",
     "actor",
+    metavar="NAME",
     type=fold_user,
     default=default_actor,
     show_default="your user name",
-    help="Who decided this; recorded with the reason.",
+    help="The name that is recorded as the person who decided this.",
 )
 """``--by NAME``; the command receives it as ``actor``."""
 
