@@ -1,5 +1,6 @@
 """The screens In doubt and Audit log, in a browser, on a console that has only the files of an export."""
 
+import shutil
 import subprocess
 import sys
 from contextlib import suppress
@@ -24,7 +25,7 @@ DETAILS = f"/in-doubt/ICICI/{LOST}?of=alice&epoch=1"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    """Both banks hold a payment of ₹7, whose decision was lost with the gateway's database."""
+    """Both banks hold a payment of ₹7, whose decision was lost with the gateway's database and its commit log."""
     with RunningCluster(tmp_path_factory.mktemp("cluster"), is_web=True, has_sbi=False) as cluster:
         path, host = cluster.folder / "cluster.yaml", tmp_path_factory.mktemp("console")
         cluster.run("up")
@@ -35,7 +36,8 @@ def cluster(tmp_path_factory):
         insert_holds(cluster)
         for file in cluster.folder.glob("state/gateway.db*"):
             file.unlink()
-        cluster.run("recover", "gateway", "--reason", "the disk failed", "--by", "eve")
+        shutil.rmtree(cluster.folder / "commit-log")  # A complete log would prove that there was no decision.
+        cluster.run("recover", "gateway", "--reason", "the disk failed", "--by", "eve", "--uncertain-access=keep")
         cluster.run("up", expect=None)  # It fails if the start is so slow that the holds count as stuck.
 
         process = describe_process(config, replace(config.web_members[-1], is_local=False))
