@@ -69,6 +69,8 @@ _FIELD_LABELS = {
 }
 _FIELD = re.compile(rf"\b(?:{'|'.join(_FIELD_LABELS)})(?=:| differs)")
 _UNAVAILABLE = re.compile(rf"({GATEWAY}|\b[A-Z][A-Z0-9]+) is unavailable")
+_RETRY_ADVICE = "; the payment was not started, retry with the same id"
+"""The gateway's advice to a caller. The outbox follows it, so the user need not."""
 _NO_ACCOUNTS = "No accounts. An operator opens one with `cluster user set NAME --account BANK`."
 
 
@@ -253,7 +255,8 @@ def describe_conflict(key: str, known: OutboxItem) -> str:
 def _describe_wait(request: PaymentOrder, wait_reason: str) -> str:
     match = _UNAVAILABLE.search(wait_reason)
     if match is None:
-        return f"{relabel_fields(wait_reason) or 'other payments are ahead of it'}; it will be sent after that."
+        reason = relabel_fields(wait_reason).removesuffix(_RETRY_ADVICE)
+        return f"{reason or 'other payments are ahead of it'}; it will be sent after that."
     banks = (account.partition("@")[2] for account in (request.payer_account, request.payee_account))
     if match[1] in (GATEWAY, *banks):
         return f"{match[0]}; the payment will be sent when {match[1]} is back."
