@@ -37,6 +37,7 @@ from nodes.core.registry import (
     secure,
     stamp,
 )
+from nodes.gateway.codec import format_mandate_id
 from nodes.recovery.replay import TrustedLog
 from nodes.recovery.rules import RecoveryError
 from nodes.storage.copy import pages
@@ -295,7 +296,7 @@ async def review_uncertain_access(
     now_us = _now_us()
     async for grants, requests in _read_in_force(store, now_us):
         uncertain.mandates += [
-            f"{format_transaction_id(*grant.key)} ({grant.payer} to {grant.payee})" for grant in grants
+            f"{format_mandate_id(grant.key)} ({grant.payer} to {grant.payee})" for grant in grants
         ]
         uncertain.requests += [f"{format_transaction_id(*request.key)} ({request.payee})" for request in requests]
         if uncertain.is_revoked:

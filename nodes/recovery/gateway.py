@@ -117,9 +117,9 @@ class _Start(Struct):
     log: TrustedLog | None
     logs: Sequence[TrustedLog]
 
-    def explain(self, doubt: str) -> str:
+    def explain(self, heads: Heads, doubt: str) -> str:
         """Say how far the history is known, and why it may have gone further."""
-        lines = [log.describe() for log in self.logs] or ["There is no commit log."]
+        lines = [log.describe() for log in self.logs] or [heads.describe_missing_logs()]
         if self.copy and self.copy.position.head.number:
             lines.append(f"The existing database ends at {describe_position(self.copy.position.head)}.")
         if not self.log and any(log.start.head.number for log in self.logs):
@@ -208,7 +208,7 @@ async def _finish(
         result.windows = await _add_windows(store, rebuilt, order.actor, now_us)
         choice = order.choice or (AccessChoice.KEEP if order.dry_run else None)
         result.uncertain = await review_uncertain_access(
-            store, start.explain(doubt), choice, order.actor, order.declared
+            store, start.explain(heads, doubt), choice, order.actor, order.declared
         )
         result.without_password = await prepare_new_timeline(store)
 

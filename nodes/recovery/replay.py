@@ -76,6 +76,11 @@ class Heads:
         current = [head for head in self._heads.values() if head.position.timeline == self.timeline]
         return bool(boot_id()) and all(head.boot_id == boot_id() for head in current)
 
+    def describe_missing_logs(self) -> str:
+        """Say that no log was found, and where one is expected."""
+        folders = " or ".join(str(location.folder) for location in self.locations)
+        return f"There is no commit log in {folders}." if folders else "There is no commit log."
+
     def find_later(self, position: LogPosition, known: Iterable[ChainHead]) -> str:
         """Describe a commit that a history lacks, or return an empty string.
 

@@ -293,7 +293,7 @@ async def _read_later_changes(
             notes.append(f"The commit log in {log.folder} is not used: {log.problem}.")
         else:
             notes.append(f"The commit log in {log.folder} is not used: it shares no history with the backup.")
-    notes += [] if logs else ["There is no commit log."]
+    notes += [] if logs else [heads.describe_missing_logs()]
     for log in examine_earlier_logs(heads, [backup]):
         if log.known:
             await later.read_log(log)
