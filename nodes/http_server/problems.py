@@ -19,6 +19,7 @@ from starlette.responses import JSONResponse
 
 from interbank import errors
 from interbank.sanitize import escape_unprintable
+from nodes.common.clock import clock
 
 MEDIA_TYPE = "application/problem+json"
 Retry = Literal["no", "same_key", "new_key"]
@@ -101,13 +102,7 @@ def to_problem(error: Exception) -> Problem:
         case Problem():
             return error
         case errors.ClientError():
-            status, code = next(found for kind, found in _CLIENT_ERRORS.items() if isinstance(error, kind))
-            headers = {"WWW-Authenticate": "Bearer"} if status == HTTPStatus.UNAUTHORIZED else {}
-            if error.retry_after_s:
-                headers["Retry-After"] = str(math.ceil(error.retry_after_s))
-            elif status == HTTPStatus.TOO_MANY_REQUESTS:
-                status, code = 413, "too_large"
-            return Problem(status, code, error.message, getattr(error, "violations", ()), headers)
+            return _from_client_error(error)
         case RequestValidationError():
             # The first part of a location is body, query, path or header.
             return invalid_request(
@@ -122,6 +117,19 @@ def to_problem(error: Exception) -> Problem:
         case ClientDisconnect():
             return invalid_request(("body", "is incomplete"))
     return Problem(500, "internal", "the server failed; its log has the details")
+
+
+def _from_client_error(error: errors.ClientError) -> Problem:
+    if isinstance(error, errors.TlsError) and (offset := clock.describe_problem()):
+        # TLS uses the wrong clock, so this process rejects the gateway's certificate. The caller's is fine.
+        return Problem(503, "unavailable", f"the server cannot reach the gateway, because its clock is {offset}")
+    status, code = next(found for kind, found in _CLIENT_ERRORS.items() if isinstance(error, kind))
+    headers = {"WWW-Authenticate": "Bearer"} if status == HTTPStatus.UNAUTHORIZED else {}
+    if error.retry_after_s:
+        headers["Retry-After"] = str(math.ceil(error.retry_after_s))
+    elif status == HTTPStatus.TOO_MANY_REQUESTS:
+        status, code = 413, "too_large"
+    return Problem(status, code, error.message, getattr(error, "violations", ()), headers)
 
 
 def _describe(error: Mapping[str, Any]) -> str:
