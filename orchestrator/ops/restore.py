@@ -69,7 +69,7 @@ from orchestrator.supervisor import postgres
 from orchestrator.supervisor.process import module_command
 
 _WITH_CONFIGURATION = b"with the configuration\n"
-"""The content of `ClusterFolder.restoring`, so that a repeated restore still warns of the old certificates."""
+"""In `ClusterFolder.restoring`, it tells a repeated restore that the configuration is the backup's."""
 
 
 class RestoredAccess(Struct):
@@ -132,6 +132,9 @@ def restore_backup(
         for each in (backup, folder):
             _require_current_schema(each, config.banks)
         is_new = not folder.has_certificates
+        includes_configuration = is_new or (
+            folder.restoring.exists() and folder.restoring.read_bytes() == _WITH_CONFIGURATION
+        )
         gateway: Location | None = folder.database(GATEWAY)
         if not is_new:
             current = load_config(folder.config)
@@ -155,9 +158,7 @@ def restore_backup(
             asyncio.run(_prepare_databases(staging, config.banks))
             settings = config if is_new else current
             heads, declared = Heads(settings.commit_logs(folder)), _read_declared(settings)
-            # An interrupted restore, or the operator, may have copied the backup's file into a used folder.
-            is_file_old = is_new or bool(relative_users_path(config) and declared == _read_declared(config))
-            order = _RestoreOrder(actor, choice, declared, is_file_old)
+            order = _RestoreOrder(actor, choice, declared, includes_configuration)
             try:
                 access = asyncio.run(_restore_access(staging, gateway, heads, order))
             except (RecoveryError, LogDamaged) as error:
@@ -172,7 +173,6 @@ def restore_backup(
                 server.enter_context(postgres.running(current))
             previous_databases = _replace_postgres_databases(staging, current)
             _replace_databases(staging, folder, previous)
-            includes_configuration = folder.restoring.read_bytes() == _WITH_CONFIGURATION
             folder.restoring.unlink()
         finally:
             shutil.rmtree(staging.root, ignore_errors=True)

@@ -49,7 +49,9 @@ def wipe_cluster(folder: ClusterFolder, commit_logs: Iterable[Path] = ()) -> Non
 
     A folder stays if it has a README, or is a mount point or a symbolic link to another disk.
     """
-    for directory in (folder.certs, folder.logs, *commit_logs, folder.root / COMMIT_LOG, folder.state):
+    # A copy of the folder shares the target of a link, so there only the claimed ``commit_logs`` are deleted.
+    default_logs = [] if (folder.root / COMMIT_LOG).is_symlink() else [folder.root / COMMIT_LOG]
+    for directory in (folder.certs, folder.logs, *commit_logs, *default_logs, folder.state):
         for path in list(directory.glob("*")):
             if path.is_dir() and not path.is_symlink():
                 shutil.rmtree(path)

@@ -349,7 +349,7 @@ def test_withdrawn_access_returns_only_if_the_operator_accepts_that(used, cause,
     cause(used)
     used.database.unlink()
     error = used.assert_refused(f"(?s){message}")
-    assert all(name in error for name in (f"{KEY.id} (alice)", "(alice to bob)", "(bob)"))
+    assert all(name in error for name in (f"{KEY.id} (alice)", "mandates: mdt_", "(alice to bob)", "(bob)"))
     assert used.recover(dry_run=True).uncertain.users == ["alice"]
     assert used.recover(choice=choice).uncertain.is_revoked is (choice is AccessChoice.REVOKE)
     with open_store(used.database) as store:

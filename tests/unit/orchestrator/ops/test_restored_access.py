@@ -147,7 +147,7 @@ def test_a_restore_of_a_later_backup_than_the_last_one_asks_and_repeats_what_the
     asyncio.run(start(folder))
     assert restore_backup(folder, earlier, "priya").access.uncertain is None
     asyncio.run(start(folder))
-    with pytest.raises(CommandError, match=r"(?s)does not contain the backup.*mandates: mdt_.*--uncertain"):
+    with pytest.raises(CommandError, match=r"(?s)does not contain the backup.*--uncertain-access"):
         restore_backup(folder, later, "priya")
     restore_backup(folder, later, "priya", AccessChoice.KEEP)
     cluster = InProcessCluster(folder.state)
@@ -219,6 +219,16 @@ def test_the_old_file_of_a_backup_does_not_undo_what_a_newer_one_withdrew(folder
         ("dave", "dave123"): Role.OPERATOR,
     }
     assert (result.access.uncertain, result.includes_configuration) == (None, True)
+
+
+def test_a_file_that_the_operator_has_reverted_to_that_of_the_backup_still_withdraws_a_role(folder, backup):
+    async def promote():
+        async with running(folder, [*FILE[:2], entry("carol", Role.OPERATOR), FILE[3]]):
+            pass
+
+    asyncio.run(promote())
+    restore_backup(folder, backup, "priya")
+    assert asyncio.run(who_can_log_in(folder))["carol", "carol123"] == Role.CUSTOMER
 
 
 def test_a_gateway_that_has_lost_its_database_refuses_to_create_the_users_again(folder, backup):

@@ -134,12 +134,15 @@ def test_a_used_folder_that_others_can_enter_is_made_private_and_reported(folder
     assert (changes, mode(folder.logs)) == ([f"{folder.logs}: was accessible to others; access removed"], 0o700)
 
 
-def test_a_copy_of_the_folder_neither_starts_with_nor_wipes_the_commit_log_of_the_original(tmp_path):
-    log = tmp_path / "second-disk" / "gateway"
+@pytest.mark.parametrize("is_link", [False, True])
+def test_a_copy_of_the_folder_neither_starts_with_nor_wipes_the_commit_log_of_the_original(tmp_path, is_link):
+    (log := tmp_path / "second-disk" / "gateway").parent.mkdir()
     original, copy = (ClusterFolder(tmp_path / name) for name in ("original", "copy"))
     for folder in (original, copy):
         folder.state.mkdir(parents=True)
-        configure(folder, "HDFC", extra=f"gateway: {{commit_log: '{log.parent}'}}")
+        configure(folder, "HDFC", extra="" if is_link else f"gateway: {{commit_log: '{log.parent}'}}")
+        if is_link:
+            (folder.root / "commit-log").symlink_to(log.parent)
     record_stores(load_config(original.config))
     (log / "1.log").touch()
     require_databases(load_config(original.config))
