@@ -169,7 +169,7 @@ def test_process_1_of_a_container_runs_on_read_only_secrets_and_logs_json(uid):
         RunningCluster(folder)
         prepare(load_config(folder / "cluster.yaml"))
         mount_like_kubernetes(folder / "certs")
-        for volume in (folder / "state", folder / "logs"):
+        for volume in (folder / "state", folder / "logs", folder / "commit-log"):
             shutil.rmtree(volume, ignore_errors=True)
             volume.mkdir()
             volume.chmod(0o777)
