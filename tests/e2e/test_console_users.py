@@ -181,7 +181,7 @@ def test_a_user_is_added_once_and_the_password_is_neither_shown_nor_stored(clust
     assert_finished(page)
     files = [path for path in cluster.folder.rglob("*") if path.is_file()]
     assert not [path for path in files if PASSWORD.encode() in path.read_bytes()]
-    assert not [path for path in files if path.suffix == ".log" and b"$argon2" in path.read_bytes()]
+    assert not [path for path in files if "logs" in path.parts and b"$argon2" in path.read_bytes()]
 
 
 def test_each_change_of_access_ends_the_sessions_and_is_recorded(cluster, open_page):
