@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from nodes.common.clock import Clock
 from nodes.core.clocks import MAX_OFFSET_DEFAULT_S, Sample
 from nodes.core.coordinator import Effects, WrongClock
-from nodes.core.models import IdempotencyKey, Kind
+from nodes.core.models import Decision, IdempotencyKey, Kind, Reason
 from tests.simulation.simulator.network import BANKS, GATEWAY
 from tests.simulation.simulator.oracle import require
 
@@ -101,10 +101,10 @@ class ClockChecks:
         """Check what the batch has started, and what it has refused."""
         for record in (*effects.decisions.values(), *self._gateway.coordinator.in_flight.values()):
             transaction = record.transaction
-            if transaction.key not in self._in_flight and transaction.kind not in (
-                Kind.CANCELLATION,
-                Kind.REVOCATION,
-            ):
+            # A withdrawal depends on no clock. Neither does the decline of a revoked charge, which I26 requires.
+            is_withdrawal = transaction.kind in (Kind.CANCELLATION, Kind.REVOCATION)
+            is_revoked = isinstance(record, Decision) and record.reason is Reason.MANDATE_REVOKED
+            if transaction.key not in self._in_flight and not (is_withdrawal or is_revoked):
                 is_right = self._wrong.isdisjoint((GATEWAY, *transaction.banks))
                 require(is_right, "I33 nothing starts at a node whose clock is wrong", transaction)
         for answers in effects.answers.values():
