@@ -173,11 +173,10 @@ def test_no_file_contains_a_secret_except_the_one_where_it_belongs(scenario):
             continue
         content = path.read_bytes()
         for name, secret in scenario.secrets.items():
-            # Memos, orders and password hashes belong in the gateway's database, and a memo also in its outbox.
-            is_kept = name == "a memo" and path.name.partition(".db")[0] in ("gateway", "outbox")
-            is_kept |= (
-                name.startswith(("the hash of", "an order's")) and path.name.partition(".db")[0] == "gateway"
-            )
+            # Memos, orders and password hashes belong in the gateway's database and in its commit log.
+            owner = "gateway" if "commit-log" in path.parts else path.name.partition(".db")[0]
+            is_kept = name == "a memo" and owner in ("gateway", "outbox")
+            is_kept |= name.startswith(("the hash of", "an order's")) and owner == "gateway"
             if secret in content and not is_kept:
                 found.append(f"{name} in {path.relative_to(scenario.cluster.folder)}")
     assert not found

@@ -10,9 +10,9 @@ import pytest
 from nodes.bank.batch import load_state
 from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Reason
 from nodes.core.records import ClientReceipt
-from nodes.gateway import transaction_log
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.batch import Connected, begin_epoch
+from nodes.recovery.access import AccessChoice
 from nodes.recovery.rules import RecoveryError
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
@@ -26,7 +26,7 @@ from tests.simulation.simulator.randomness import RandomStreams
 from tests.simulation.simulator.schedule import Profile, SafetyPhase
 from tests.simulation.simulator.world import OPENING_MINOR, World
 from tests.support.in_process_cluster import InProcessCluster, complete
-from tests.support.recovery import rebuild_bank, rebuild_gateway
+from tests.support.recovery import log_location, logging_commits, open_store, rebuild_bank, rebuild_gateway
 
 pytestmark = pytest.mark.slow
 
@@ -58,15 +58,19 @@ def _run_and_crash(
     return world.observer, world.copies
 
 
-def _lose_and_recover(node: str, folder: Path, copy: bytes | None) -> bool:
+def _lose_and_recover(node: str, folder: Path, copy: bytes | None, *, has_log: bool = False) -> bool:
     """Return False if no node can detect the loss, since checkpoints are stored every five seconds."""
     files = {name: folder / f"{name}.db" for name in NODES}
+    logs = [log_location(folder)] if has_log and node == GATEWAY else []
+    for log in logs:
+        with open_store(files[GATEWAY]) as store, logging_commits(store, log):
+            pass  # The log catches up with the database.
     files[node].unlink()
     if copy:
         files[node].write_bytes(copy)
     try:
         if node == GATEWAY:
-            rebuild_gateway(files, log_folders=[folder])
+            rebuild_gateway(files, *logs, choice=AccessChoice.KEEP)
         else:
             rebuild_bank(files, node, dict.fromkeys(USERS, OPENING_MINOR))
     except RecoveryError as error:
@@ -154,15 +158,13 @@ def test_after_a_recovery_every_reported_outcome_holds_and_nothing_is_in_doubt(t
     ("node", "comes_back"), [(GATEWAY, "nothing"), (GATEWAY, "an old copy"), ("ICICI", "nothing")]
 )
 def test_a_recovery_keeps_every_request_charge_and_revocation(tmp_path, node, comes_back):
-    """No bank has a request or a revocation, so the gateway's transaction log has to survive."""
+    """No bank has a request or a revocation, so the gateway's commit log has to survive."""
     recovered = Counter[Kind]()
     for seed in range(_CHECKOUT_SCHEDULES):
         folder = tmp_path / str(seed)
         folder.mkdir()
         observer, copies = _run_and_crash(seed, folder, is_mixed=True, has_checkout=True)
-        lines = [transaction_log._to_line(each) for each in observer.decided.values()]
-        (folder / "transactions.json").write_bytes(transaction_log._encode_lines(lines))
-        if _lose_and_recover(node, folder, copies[node] if comes_back == "an old copy" else None):
+        if _lose_and_recover(node, folder, copies[node] if comes_back == "an old copy" else None, has_log=True):
             recovered.update(each.kind for each in observer.list_committed())
             _check_recovered(seed, folder, observer)
     assert {*recovered} >= {*checkout_rules.REQUEST_ENDINGS, *checkout_rules.MANDATE_USES}
