@@ -14,6 +14,7 @@ It then orders a *termination* until one commits, after which the banks decline 
 Source: Open Banking (UK), Variable Recurring Payments: control parameters with calendar periods.
 """
 
+from base64 import urlsafe_b64encode
 from datetime import date, datetime, time, timedelta
 from hashlib import sha256
 from typing import assert_never
@@ -36,6 +37,7 @@ from nodes.core.models import (
 
 ENDS_AT_MAX_US = 253_370_764_800_000_000
 """The start of the year 9999."""
+MANDATE_PREFIX = "mdt_"
 
 
 def are_valid_terms(terms: MandateTerms) -> bool:
@@ -130,3 +132,9 @@ def termination_of(revocation: Transaction, now_us: int) -> Transaction:
     payment_id = new_gateway_id(revocation.reference, now_us)
     termination = replace(revocation, payment_id=payment_id, kind=Kind.TERMINATION, other_initiator=BY_GATEWAY)
     return replace(termination, memo="", actor="")
+
+
+def format_mandate_id(mandate: IdempotencyKey) -> str:
+    """Return the public id of a mandate. It encodes the key of the grant, and so needs no index."""
+    payment_id, payer = mandate
+    return MANDATE_PREFIX + urlsafe_b64encode(payment_id + payer.encode()).decode().rstrip("=")

@@ -15,13 +15,13 @@ from msgspec import json, to_builtins
 from interbank.v1.operator_pb2 import SearchAuditLogRequest, SearchAuditLogResponse
 from nodes.common.clock import clock
 from nodes.common.failpoints import failpoint
+from nodes.core.mandates import format_mandate_id
 from nodes.core.models import Transaction
 from nodes.core.records import RegisteredFile
 from nodes.core.registry import User
 from nodes.core.settlement import Window
 from nodes.core.validation import format_payment_id
 from nodes.gateway.audit_search import AuditSearch
-from nodes.gateway.codec import format_mandate_id
 from nodes.rpc.context import Caller
 from nodes.rpc.interceptors.base import Call, require_decoded
 from nodes.telemetry.audit_log import Actor, AuditLog, Denial, encode_actor

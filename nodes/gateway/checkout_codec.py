@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from interbank.money import EXPONENTS, PAYMENT_MAX
 from interbank.names import USER_NAME_RULE, fold_user, format_transaction_id, is_user_name, split_account
 from interbank.v1 import checkout_pb2 as pb
-from nodes.core.mandates import ENDS_AT_MAX_US
+from nodes.core.mandates import ENDS_AT_MAX_US, MANDATE_PREFIX, format_mandate_id
 from nodes.core.models import (
     PAYMENT_ID_BYTES,
     Decision,
@@ -25,8 +25,6 @@ from nodes.core.payment_requests import REQUEST_DEFAULT_S, REQUEST_MAX_S, SECRET
 from nodes.core.registry import Merchant
 from nodes.core.validation import FieldViolation, ValidationError, annotate, format_payment_id, validate_followup
 from nodes.gateway.codec import (
-    MANDATE_PREFIX,
-    format_mandate_id,
     memo_of,
     metadata_of,
     payment_id_from_request,

@@ -1,7 +1,6 @@
 """Converts between protobuf messages and the records of `nodes.core`, for messages that only the gateway uses."""
 
 import math
-from base64 import urlsafe_b64encode
 from collections.abc import Iterable
 
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -21,6 +20,7 @@ from nodes.core.coordinator import (
     WrongClock,
 )
 from nodes.core.kinds import FUNDING, TRAITS
+from nodes.core.mandates import format_mandate_id
 from nodes.core.models import BY_OPERATOR, LOST_MEMO, AttemptKey, Decision, IdempotencyKey, Kind, Transaction
 from nodes.core.validation import ProtocolError, ValidationError, format_payment_id, parse_payment_id
 from nodes.rpc.errors import (
@@ -35,8 +35,6 @@ from nodes.rpc.errors import (
     invalid_fields,
 )
 from nodes.wire.codec import keys_from_proto
-
-MANDATE_PREFIX = "mdt_"
 
 
 def payment_id_from_request(text: str, field: str = "payment_id") -> bytes:
@@ -58,12 +56,6 @@ def keys_from_request(keys: Iterable[bank_pb2.TransactionKey]) -> list[AttemptKe
 def timestamp_to_proto(at_us: int) -> Timestamp:
     """Encode a Unix time in microseconds."""
     return Timestamp(seconds=at_us // 1_000_000, nanos=at_us % 1_000_000 * 1000)
-
-
-def format_mandate_id(mandate: IdempotencyKey) -> str:
-    """Return the public id of a mandate. It encodes the key of the grant, and so needs no index."""
-    payment_id, payer = mandate
-    return MANDATE_PREFIX + urlsafe_b64encode(payment_id + payer.encode()).decode().rstrip("=")
 
 
 def public_kind(transaction: Transaction) -> Kind:

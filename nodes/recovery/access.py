@@ -20,6 +20,7 @@ from nodes.core import mandates
 from nodes.core.api_keys import KeyStatus
 from nodes.core.hash_chain import HashChain
 from nodes.core.kinds import FOLLOWUPS, GATEWAY_ONLY, MANDATE_ENDINGS, STATUS_CHANGES
+from nodes.core.mandates import format_mandate_id
 from nodes.core.models import BY_OPERATOR, Decision, Kind, Outcome, Reason, Transaction
 from nodes.core.payment_requests import cancellation_of
 from nodes.core.records import RECORDS_PAGE, GatewayRecords
@@ -37,7 +38,6 @@ from nodes.core.registry import (
     secure,
     stamp,
 )
-from nodes.gateway.codec import format_mandate_id
 from nodes.recovery.replay import TrustedLog
 from nodes.recovery.rules import RecoveryError
 from nodes.storage.copy import pages

@@ -18,6 +18,7 @@ from interbank.v1 import checkout_pb2_grpc
 from nodes.common.clock import clock
 from nodes.core import mandates
 from nodes.core.coordinator import IdempotencyConflict
+from nodes.core.mandates import format_mandate_id
 from nodes.core.models import LOST_MEMO, UNKNOWN_USER, Decision, IdempotencyKey, Kind, Transaction
 from nodes.core.payment_requests import (
     approval_of,
@@ -33,7 +34,6 @@ from nodes.gateway.access import Access
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import (
-    format_mandate_id,
     payment_id_from_request,
     payment_to_proto,
     rejection_error,

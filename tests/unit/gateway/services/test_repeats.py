@@ -21,10 +21,9 @@ from interbank.payment_files import file_payment_id, read_payment_file
 from interbank.v1 import account_pb2, checkout_pb2, file_pb2, payment_pb2
 from nodes.core.followups import capture_of, refund_of, void_of
 from nodes.core.heuristic import as_inferred
-from nodes.core.mandates import charge_of
+from nodes.core.mandates import charge_of, format_mandate_id
 from nodes.core.models import BY_OPERATOR, Decision, Kind, MandateTerms, Outcome, Period, Reason, Transaction
 from nodes.core.payment_requests import approval_of
-from nodes.gateway.codec import format_mandate_id
 from nodes.gateway.services.accounts import AccountService
 from nodes.gateway.services.checkout import CheckoutService
 from nodes.gateway.services.files import FileService
