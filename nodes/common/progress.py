@@ -1,0 +1,76 @@
+"""Shows on stderr how far a long command has come, and estimates the time that remains.
+
+A terminal gets one line that is rewritten in place. A file or a pipe gets a new line every few seconds, so that
+the log of a nightly job stays readable. Work that ends quickly prints nothing.
+"""
+
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator, Sized
+from contextlib import suppress
+from typing import Self, TypeVar
+
+Page = TypeVar("Page", bound=Sized)
+
+_DELAY_S = 2.0
+_TERMINAL_INTERVAL_S = 0.25
+_LOG_INTERVAL_S = 10.0
+_ERASE_LINE = "\r\x1b[K"
+
+
+class Progress:
+    """One stage of a command, such as ``Progress("auditing", records)``. Use it as a context manager.
+
+    ``total`` is the amount of work in any unit, and may be an estimate. If it is 0, which means unknown, only the
+    elapsed time is shown.
+    """
+
+    def __init__(self, label: str, total: int = 0, now_s: Callable[[], float] = time.monotonic) -> None:
+        self._label, self._total, self._now_s = label, total, now_s
+        self._done = 0
+        self._started_s = now_s()
+        self._due_s = self._started_s + _DELAY_S
+        self._is_on_screen = False
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._is_on_screen:
+            _write(_ERASE_LINE)
+
+    def advance(self, amount: int = 0) -> None:
+        """Add finished work, in the unit of ``total``. Call it for each page rather than for each record."""
+        self._done += amount
+        if (now_s := self._now_s()) < self._due_s:
+            return
+        line = self._describe(now_s - self._started_s)
+        self._is_on_screen = sys.stderr.isatty()
+        self._due_s = now_s + (_TERMINAL_INTERVAL_S if self._is_on_screen else _LOG_INTERVAL_S)
+        _write(_ERASE_LINE + line if self._is_on_screen else f"{line}\n")
+
+    def track(self, pages: Iterable[Page]) -> Iterator[Page]:
+        """Yield ``pages``, and advance by the length of each page once the caller has processed it."""
+        for page in pages:
+            yield page
+            self.advance(len(page))
+
+    def _describe(self, elapsed_s: float) -> str:
+        if not 0 < self._done <= self._total:
+            return f"{self._label}: {_format_time(elapsed_s)} so far"
+        remaining_s = elapsed_s * (self._total - self._done) / self._done
+        return f"{self._label}: {100 * self._done // self._total} %, about {_format_time(remaining_s)} left"
+
+
+def _format_time(duration_s: float) -> str:
+    minutes, seconds = divmod(max(round(duration_s), 1), 60)
+    hours, minutes = divmod(minutes, 60)
+    if hours:
+        return f"{hours} h {minutes} min"
+    return f"{minutes} min {seconds} s" if minutes else f"{seconds} s"
+
+
+def _write(text: str) -> None:
+    with suppress(OSError):  # A closed terminal must not abort a backup.
+        sys.stderr.write(text)
+        sys.stderr.flush()
