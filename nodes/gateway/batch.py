@@ -11,6 +11,7 @@ This module has no networking, so `nodes.gateway.engine` and the simulator run t
 
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, tzinfo
+from typing import Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -33,6 +34,22 @@ CLOCK_SKEW_MAX_US = 300_000_000
 """How far a former leader's clock may have been ahead. A time further in the future came from a wrong clock."""
 
 
+class ReadState(Protocol):
+    """What a function of `nodes.gateway.engine.PaymentEngine.read` may use. `GatewayState` provides it too."""
+
+    @property
+    def store(self) -> GatewayStore:
+        """The database, which does not change while the function runs. Only its reading methods may be called."""
+
+    @property
+    def last_sequence(self) -> int:
+        """The sequence of the newest decision in `store`."""
+
+    @property
+    def may_lack_records(self) -> bool:
+        """Whether the banks have yet to confirm that the database is not stale."""
+
+
 class GatewayState(Struct):
     """The gateway in one epoch: its rules, the end of its hash chain, and its database."""
 
@@ -46,6 +63,16 @@ class GatewayState(Struct):
     def windows(self) -> Windows:
         """The closed settlement windows."""
         return self.coordinator.windows
+
+    @property
+    def last_sequence(self) -> int:
+        """The sequence of the newest decision."""
+        return self.coordinator.last_sequence
+
+    @property
+    def may_lack_records(self) -> bool:
+        """Whether the banks have yet to confirm that the database is not stale."""
+        return self.coordinator.may_lack_records
 
 
 class Begin(Struct):

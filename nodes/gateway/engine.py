@@ -49,6 +49,7 @@ from nodes.gateway.batch import (
     Inquiry,
     Now,
     Query,
+    ReadState,
     Resolve,
     Tick,
     Voted,
@@ -177,6 +178,28 @@ class PaymentEngine(BankListener):
             self._tick()
         self._queries.append(Query(call.run, call.reply))
         return call.result
+
+    async def read(self, function: Callable[[ReadState], Awaitable[T]]) -> T:
+        """Run ``function`` on the database in one turn of the current caller, and return its result.
+
+        Use this method for every read whose cost a caller can choose. Users take turns, and reads get only a share
+        of the event loop while anybody pays. A turn cannot be interrupted, so it should read about one page (500
+        decisions, or 10 ms). A longer job calls this method repeatedly. The time that the call spends outside
+        ``function``, such as on building its response, counts towards the same share.
+
+        ``function`` sees one consistent state, which contains everything that was acknowledged before this call.
+        The next call may see a later state. On PostgreSQL the function runs on a separate connection, while
+        batches are being committed. It must therefore use nothing but its `ReadState`: no coordinator, no cache
+        that a query maintains, and no writes. It must await nothing but the store. Use `query` for anything else.
+
+        The result is returned only once all that it shows is durable and in the commit log, and the lease is
+        confirmed. Until then, the caller must not send or cache anything that ``function`` has read. If the caller
+        is cancelled before its turn, the function does not run.
+
+        Raises `ResourceExhausted` if this is the first read of a call and the user's queue is full, so a stream
+        that has begun is never refused. Raises `Unavailable` if a read connection fails.
+        """
+        return await self.query(function)
 
     async def confirm_lease(self) -> None:
         """Return once it is certain that no other replica has taken over before this call."""

@@ -306,7 +306,7 @@ class Gateway(Node[GatewayStore]):
             OidcService(audit, access),
             SettlementService(engine, audit, submitter),
             OperatorService(engine, audit),
-            GatewayAuditService(engine.query, audit),
+            GatewayAuditService(engine.read, audit),
         )
         log.info("started", epoch=engine.epoch, decisions=state.coordinator.last_sequence)
         with ExitStack() as cleanup:

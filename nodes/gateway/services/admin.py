@@ -404,7 +404,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         name = codec.parse_name(request.user)
         query = checkout_pb2.ListMandatesRequest(page_size=request.page_size, page_token=request.page_token)
         await self._query(partial(_load_user, name))
-        page = await self._query(partial(list_mandates, query, name, BY_OPERATOR))
+        page = await self._engine.read(partial(list_mandates, query, name, BY_OPERATOR))
         return pb.ListUserMandatesResponse(mandates=page.mandates, next_page_token=page.next_page_token)
 
     async def RevokeUserMandate(

@@ -32,7 +32,7 @@ from nodes.core.validation import ValidationError, format_payment_id, validate_f
 from nodes.gateway import checkout_codec as codec
 from nodes.gateway.access import Access
 from nodes.gateway.audit_log import PaymentAuditLog
-from nodes.gateway.batch import GatewayState
+from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.codec import (
     payment_id_from_request,
     payment_to_proto,
@@ -332,7 +332,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
     async def ListMandates(self, request: pb.ListMandatesRequest, context: Context) -> pb.ListMandatesResponse:
         """Return a page of the user's mandates, newest first."""
         user = resolve_subject(self._audit, request.user)
-        return await self._engine.query(partial(list_mandates, request, user, user))
+        return await self._engine.read(partial(list_mandates, request, user, user))
 
     async def RevokeMandate(self, request: pb.RevokeMandateRequest, context: Context) -> pb.RevokeMandateResponse:
         """Revoke a mandate unless that has been done, and return it."""
@@ -414,7 +414,7 @@ async def find_grant(mandate: IdempotencyKey, user: str, state: GatewayState) ->
 
 
 async def list_mandates(
-    request: pb.ListMandatesRequest, user: str, viewer: str, state: GatewayState
+    request: pb.ListMandatesRequest, user: str, viewer: str, state: ReadState
 ) -> pb.ListMandatesResponse:
     """Return a page of the mandates of ``user`` as ``viewer`` sees them, who may be `BY_OPERATOR`."""
     size, before = page_size(request), await parse_page_token(state.store, request.page_token, user)

@@ -117,7 +117,7 @@ class CustomerService(customer_pb2_grpc.CustomerServiceServicer):
             min(request.page_size or USERS_PAGE, USERS_PAGE),
         )
         check_field("page_token", not request.page_token or is_user_name(request.page_token), "must be a token")
-        users = await self._engine.query(
+        users = await self._engine.read(
             lambda state: state.store.registry.read_customers(bank, request.page_token, size + 1)
         )
         return pb.ListCustomersResponse(

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from interbank.v1 import feed_pb2 as pb
 from interbank.v1 import payment_pb2
 from nodes.core.models import LOST_MEMO, PAYMENT_ID_BYTES, Decision, IdempotencyKey, Kind
-from nodes.gateway.batch import GatewayState
+from nodes.gateway.batch import ReadState
 from nodes.gateway.checkout_codec import mandate_to_proto, request_to_proto
 from nodes.gateway.codec import public_kind
 from nodes.gateway.services.history import FILTER_STEP, select
@@ -43,12 +43,12 @@ class _Position(NamedTuple):
 
 
 async def read_events(
-    user: str, after: str, size: int, state: GatewayState, *, types: Set[str] = frozenset(), base_url: str = ""
+    user: str, after: str, size: int, state: ReadState, *, types: Set[str] = frozenset(), base_url: str = ""
 ) -> pb.ListEventsResponse:
     """Return a page of events, as feed.proto describes. Links begin with ``base_url``. Raises `RpcError`."""
     store = state.store
     if after == "now":
-        newest = await store.history(user, state.coordinator.last_sequence + 1, 1)
+        newest = await store.history(user, state.last_sequence + 1, 1)
         return pb.ListEventsResponse(
             cursor=_cursor_of(_positions(newest[0], user)[-1], user) if newest else _BEGINNING
         )

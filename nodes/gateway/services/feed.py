@@ -67,7 +67,7 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         if not (types := frozenset(where.types)) <= EVENT_TYPES:
             raise invalid_fields(("types", EVENT_TYPE_RULE))
         after = without_filter(request.after)
-        page = await self._engine.query(partial(self._read_events, user, after, size, types=types))
+        page = await self._engine.read(partial(self._read_events, user, after, size, types=types))
         if types:
             page.cursor = remember_filter(page.cursor, where)
         return page
@@ -129,7 +129,7 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         cursor, is_first = without_filter(cursor), True  # A stream has every type of event.
         while True:
             wakeup.clear()  # before the read, so that a decision during it is not missed
-            page = await self._engine.query(partial(self._read_events, user, cursor, _PAGE_SIZE_DEFAULT))
+            page = await self._engine.read(partial(self._read_events, user, cursor, _PAGE_SIZE_DEFAULT))
             self._require_open()
             if page.events or is_first:
                 yield page

@@ -25,7 +25,7 @@ from interbank.v1 import payment_pb2 as pb
 from nodes.core.kinds import FILTERABLE, LISTED
 from nodes.core.models import Decision, IdempotencyKey, Kind, Transaction
 from nodes.core.validation import parse_payment_id
-from nodes.gateway.batch import GatewayState
+from nodes.gateway.batch import ReadState
 from nodes.gateway.checkout_codec import parse_mandate_id
 from nodes.gateway.codec import mandate_of, public_kind
 from nodes.gateway.engine import PaymentEngine
@@ -83,7 +83,7 @@ async def scan_history(
     """Pass up to a page of the decisions that ``choose`` selects to ``add``, and return the next page token."""
     missing, token = page_size(request), request.page_token
 
-    async def extend(limit: int, state: GatewayState) -> None:
+    async def extend(limit: int, state: ReadState) -> None:
         nonlocal missing, token
         before = await parse_page_token(state.store, token, user)
         read = await state.store.history(user, before, limit + 1)  # one more shows whether the history goes on
@@ -95,7 +95,7 @@ async def scan_history(
     # Without a filter, the first short read usually fills the page.
     for limit in (missing, *[FILTER_STEP] * (_STEPS_MAX - 1), FILTER_STEP - missing):
         if limit > 0:
-            await engine.query(partial(extend, limit))
+            await engine.read(partial(extend, limit))
         if not (missing and token):
             break
     return token
@@ -183,7 +183,7 @@ async def _parse_order_filter(
     except ValueError as error:
         raise invalid_fields(("end_to_end_id", "must be a short line of text")) from error
     mandate = parse_mandate_id(where.mandate_id) if where.mandate_id else None
-    request = await engine.query(partial(_find_request_key, where.request_id, user)) if where.request_id else None
+    request = await engine.read(partial(_find_request_key, where.request_id, user)) if where.request_id else None
     return lambda origin: (
         where.end_to_end_id in ("", origin.end_to_end_id)
         and request in (None, origin.request_key)
@@ -191,7 +191,7 @@ async def _parse_order_filter(
     )
 
 
-async def _find_request_key(request_id: str, user: str, state: GatewayState) -> IdempotencyKey:
+async def _find_request_key(request_id: str, user: str, state: ReadState) -> IdempotencyKey:
     """Return the key of a payment request. Another merchant may have a request with the same bare id."""
     selector = parse_id("request_id", request_id)
     key = selector.payment_id, selector.initiator or user

@@ -31,7 +31,7 @@ from nodes.core.coordinator import IdempotencyConflict, PendingAttempt, RecordCo
 from nodes.core.kinds import APPROVALS, LISTED
 from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind, Transaction
 from nodes.core.validation import parse_payment_id
-from nodes.gateway.batch import GatewayState
+from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.codec import public_kind, rejection_error
 from nodes.rpc.errors import RETRY_AFTER_S, NotFound, PermissionDenied, RpcError, Unavailable, invalid_fields
 from nodes.storage.interface import GatewayStore
@@ -96,9 +96,9 @@ def parse_request_id(text: str, merchant: str) -> IdempotencyKey:
     return selector.payment_id, merchant
 
 
-def not_found(state: GatewayState, field: str, message: str) -> RpcError:
+def not_found(state: ReadState, field: str, message: str) -> RpcError:
     """Return the error for a missing record. It is not final while the gateway may lack records."""
-    if state.coordinator.may_lack_records:
+    if state.may_lack_records:
         return Unavailable("the gateway's records may be incomplete", retry_after_s=RETRY_AFTER_S)
     return NotFound(message, [(field, message)])
 

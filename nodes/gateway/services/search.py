@@ -10,7 +10,8 @@ from interbank.names import is_bank_name, is_user_name
 from interbank.sanitize import validate_memo
 from interbank.v1 import operator_pb2 as pb
 from nodes.core.models import BY_OPERATOR, Decision
-from nodes.gateway.batch import GatewayState
+from nodes.core.settlement import Window
+from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.lookup import parse_id
 from nodes.gateway.services.settlement import find_window
@@ -36,18 +37,19 @@ async def search_payments(engine: PaymentEngine, request: pb.SearchPaymentsReque
     size = min(request.page_size or _PAGE_DEFAULT, _PAGE_MAX)
     found: list[Decision] = []
     before = request.before
+    window = await engine.query(lambda state: find_window(state, request.window)) if request.window else None
     for _ in range(_STEPS_MAX):
         # One more than a page shows whether there is another page.
-        more, before = await engine.query(partial(_step, request, before, size + 1 - len(found)))
+        more, before = await engine.read(partial(_step, request, window, before, size + 1 - len(found)))
         found += more
         if len(found) > size or not before:
             break
     response = pb.SearchPaymentsResponse(next_before=found[size - 1].sequence if len(found) > size else before)
-    response.payments.extend(await engine.query(partial(_describe, found[:size])))
+    response.payments.extend(await engine.read(partial(_describe, found[:size])))
     return response
 
 
-async def _describe(decisions: list[Decision], state: GatewayState) -> list[pb.FoundPayment]:
+async def _describe(decisions: list[Decision], state: ReadState) -> list[pb.FoundPayment]:
     requests, rows = await describe_request_states(state.store, decisions), []
     payments = await describe_payments(state.store, decisions, BY_OPERATOR)
     for decision, payment in zip(decisions, payments, strict=True):
@@ -64,13 +66,10 @@ async def _describe(decisions: list[Decision], state: GatewayState) -> list[pb.F
 
 
 async def _step(
-    request: pb.SearchPaymentsRequest, before: int, limit: int, state: GatewayState
+    request: pb.SearchPaymentsRequest, window: Window | None, before: int, limit: int, state: ReadState
 ) -> tuple[list[Decision], int]:
     """Return some matches below ``before``, and the cursor below which nothing was read, or 0 at the end."""
-    after, until = 0, state.coordinator.last_sequence
-    if request.window:
-        window = await find_window(state, request.window)
-        after, until = window.after, window.until
+    after, until = (window.after, window.until) if window else (0, state.last_sequence)
     until = min(until, before - 1) if before else until
     if request.payment_id:
         selector = parse_id("payment_id", request.payment_id)

@@ -20,7 +20,7 @@ from interbank.v1 import feed_pb2 as pb
 from nodes.common.clock import clock
 from nodes.core.kinds import TRANSFERS
 from nodes.core.models import Decision, IdempotencyKey, Transaction
-from nodes.gateway.batch import GatewayState
+from nodes.gateway.batch import ReadState
 from nodes.gateway.codec import payment_to_proto, timestamp_to_proto
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.views import load_origins
@@ -61,7 +61,7 @@ class Statements:
         currencies = {each.account: each.currency for bank in accounts for each in bank.balances}
         balances = Counter({each.account: bank.opening_minor for bank in accounts for each in bank.balances})
         external = {each.account for bank in accounts if bank.has_own_ledger for each in bank.balances}
-        for decision in await self._engine.query(lambda state: state.store.opens_of(user)):
+        for decision in await self._engine.read(lambda state: state.store.opens_of(user)):
             if decision.is_committed:
                 balances[f"{user}@{decision.transaction.payee_bank}"] += decision.transaction.amount_minor
 
@@ -110,7 +110,7 @@ class Statements:
 
     async def _summarize(self, user: str) -> list[_Block]:
         """Return the blocks of the user's history up to the newest decision."""
-        until, blocks = await self._engine.query(_last_sequence), [*self._full_blocks.get(user, ())]
+        until, blocks = await self._engine.read(_last_sequence), [*self._full_blocks.get(user, ())]
         blocks = [block for block in blocks if block.until <= until]  # a concurrent statement may be further
         while decisions := await self._read_block(user, after := blocks[-1].until if blocks else 0, until):
             times_us = [decision.decided_at_us for decision in decisions]
@@ -122,17 +122,17 @@ class Statements:
         return blocks
 
     async def _load_origins(self, decisions: list[Decision]) -> dict[IdempotencyKey, Transaction]:
-        return await self._engine.query(
+        return await self._engine.read(
             lambda state: load_origins(state.store, [it.transaction for it in decisions])
         )
 
     async def _read_block(self, user: str, after: int, until: int) -> list[Decision]:
-        decisions = await self._engine.query(lambda state: state.store.history_after(user, after, _BLOCK_SIZE))
+        decisions = await self._engine.read(lambda state: state.store.history_after(user, after, _BLOCK_SIZE))
         return [decision for decision in decisions if decision.sequence <= until]
 
 
-async def _last_sequence(state: GatewayState) -> int:
-    return state.coordinator.last_sequence
+async def _last_sequence(state: ReadState) -> int:
+    return state.last_sequence
 
 
 def _changes(user: str, decisions: Iterable[Decision]) -> Iterator[tuple[Decision, str, int]]:

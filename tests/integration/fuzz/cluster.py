@@ -573,7 +573,7 @@ class FuzzCluster:
         operator_pb2_grpc.add_OperatorServiceServicer_to_server(operator, services)
         settlement = SettlementService(self.gateway, audit_log, submitter)
         settlement_pb2_grpc.add_SettlementServiceServicer_to_server(settlement, services)
-        audit = GatewayAuditService(self.gateway.query, audit_log)
+        audit = GatewayAuditService(self.gateway.read, audit_log)
         audit_pb2_grpc.add_AuditServiceServicer_to_server(audit, services)
         status = GatewayStatusReporter(
             self.gateway, BalanceMonitor(self.gateway.snapshots, _LOG), self._access.describe
