@@ -266,6 +266,11 @@ class Ledger:
         self.last_sequence = entry.sequence
         self._entries.append(entry)
 
+    @property
+    def uncommitted_entries(self) -> Sequence[Entry]:
+        """The journal entries that `take_changes` will return, oldest first."""
+        return self._entries
+
     def take_changes(self) -> LedgerChanges:
         """End the batch and return its changes. Commit them before the next batch, and before any send."""
         accounts, holds = list(self._changed.values()), list(self._placed.values())

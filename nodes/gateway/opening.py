@@ -130,15 +130,14 @@ class AccountOpener:
         """Return the opening without an id, unless the bank has refused it."""
         if (account := user.account_at(bank)) is None or (user.name, bank) in self._refused:
             return None
-        amount = account.opening_minor, self._registry.currency
-        opening = Transaction(b"", THE_BANK, bank, user.name, bank, *amount, "opening balance", Kind.OPEN)
-        return replace(opening, other_initiator=BY_OPERATOR, actor=account.opened_by)
+        opening = opening_of(user.name, bank, account.opening_minor, self._registry.currency)
+        return replace(opening, actor=account.opened_by)
 
     async def _order(self, openings: Sequence[Transaction]) -> tuple[list[Transaction], bool]:
         """Return the openings whose accounts now exist, and whether all others were refused."""
         opened, is_complete, attempt = [], True, 0
         while openings:
-            answers, openings = await self._submit([_with_id(each, attempt) for each in openings]), []
+            answers, openings = await self._submit([with_opening_id(each, attempt) for each in openings]), []
             attempt += 1
             for request, answer in answers:
                 opening = request.transaction
@@ -192,8 +191,17 @@ async def _is_recorded(opening: Transaction, state: GatewayState) -> bool:
     )
 
 
-def _with_id(opening: Transaction, attempt: int) -> Transaction:
-    """Use a UUID of version 8 below those of version 7. A high one would cost every payment a lookup."""
+def opening_of(user: str, bank: str, opening_minor: int, currency: str) -> Transaction:
+    """Return the transaction that opens an account, without a payment id."""
+    opening = Transaction(b"", THE_BANK, bank, user, bank, opening_minor, currency, "opening balance", Kind.OPEN)
+    return replace(opening, other_initiator=BY_OPERATOR)
+
+
+def with_opening_id(opening: Transaction, attempt: int) -> Transaction:
+    """Return ``opening`` with the payment id of an attempt, counted from 0.
+
+    The id is a UUID of version 8 below those of version 7. A high one would cost every payment a lookup.
+    """
     terms = f"{opening.payee}@{opening.payee_bank} {opening.amount_minor} {opening.currency} {attempt}"
     number = int.from_bytes(sha256(terms.encode()).digest()[:15]) & ~(0xF << 76 | 0x3 << 62)
     return replace(opening, payment_id=(number | 0x8 << 76 | 0x2 << 62).to_bytes(16))

@@ -3,6 +3,7 @@
 run          `cluster chaos run`: the `nemesis` injects a seeded schedule of faults under load
 failpoints   `cluster chaos crash`: the registry of failpoints, and a crash at one of them
 bench        `cluster bench`: throughput, latency and cost
-preload      the program that writes a history of payments before a benchmark starts
+history      the transactions of a synthetic history
+preload      the program that writes that history into a stopped cluster, before a benchmark starts
 demo         `cluster demo`: one payment that survives the crash of a bank
 """

@@ -32,7 +32,6 @@ from orchestrator.chaos.harness.generator import SLOTS_PER_S, CallStyle, Generat
 from orchestrator.chaos.harness.report import percentile, render_page
 from orchestrator.chaos.harness.workload import COMMITTED
 from orchestrator.config.paths import LEDGER, POSTGRES, WEB, ClusterFolder
-from orchestrator.config.users import read_users
 from orchestrator.ops.admin_client import connect_member
 from orchestrator.ops.audit import audit_files, audit_running, bank_databases
 from orchestrator.output.errors import CommandError
@@ -150,7 +149,6 @@ def bench_cluster(
 
 
 def _preload(cluster: TempCluster, load: BenchLoad) -> None:
-    folder = cluster.folder
     if load.replicas:  # PostgreSQL is not running yet, so the gateway orders the payees' accounts opened
         users = json.loads(cluster.config.users.read_bytes())["users"]
         payee = users[0] | {"accounts": dict.fromkeys(cluster.config.banks, 0)}
@@ -159,16 +157,11 @@ def _preload(cluster: TempCluster, load: BenchLoad) -> None:
         return
     command = module_command(
         "orchestrator.chaos.preload",
+        config=cluster.folder.config,
         payees=load.payees,
         payments=load.history,
-        gateway=folder.database(GATEWAY),
-        transactions=folder.logs / "transactions.json",
         lifeline_fd=cluster.lifeline_fd,
     )
-    for bank in cluster.config.banks:
-        command += ("--bank", bank, str(folder.database(bank)))
-    for user in (each for each in read_users(cluster.config) if each.accounts):
-        command += ("--payer", user.name, str(max(user.accounts.values())))
     done = subprocess.run(command, stderr=subprocess.PIPE, pass_fds=(cluster.lifeline_fd,), text=True, check=False)
     if done.returncode:
         raise CommandError(f"cannot write the earlier payments: {done.stderr.strip()}")

@@ -1,138 +1,223 @@
-"""Fills the databases of a cluster that has not started yet with a synthetic history of payments.
+"""Writes a synthetic history (`orchestrator.chaos.history`) into a stopped cluster, or extends its history.
 
-`cluster bench` uses it to measure the cost of a long history. The payments go through the rules and stores of the
-gateway and the banks, as in a rebuild, so the files are as the nodes would have written them and pass an audit.
+`cluster bench` and ``make bench-growth`` use it to measure the cost of a long history. The transactions go through
+the banks' rules, as in a rebuild, and through the nodes' stores and logs. The files therefore pass an audit, and
+have the small chain entries, the peer checkpoints and the settlement windows of a real cluster. Only the database
+transactions are much larger, for speed.
+
+The first customer in users.json is the merchant. Each customer uses the first of their accounts.
 """
 
 import asyncio
 import random
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, closing
-from itertools import islice
+from hashlib import sha256
+from itertools import chain
 from pathlib import Path
 
 import click
+from msgspec.structs import replace
 
-from nodes.bank.batch import BankState, commit, load_state
+from interbank.names import parse_time_zone
+from nodes.bank.batch import BankState, load_state
 from nodes.common.errors import ConfigError
 from nodes.common.process import exit_with_parent
-from nodes.core.hash_chain import HashChain
-from nodes.core.models import Decision, Outcome, Reason, Transaction
+from nodes.common.progress import Progress
+from nodes.core.models import Decision, Kind, Outcome, Reason, Transaction
+from nodes.core.records import GATEWAY
+from nodes.core.registry import DeclaredUser
+from nodes.core.settlement import Window
+from nodes.gateway.batch import GatewayState, begin_epoch
+from nodes.gateway.commit_log import CommitLog
+from nodes.gateway.opening import opening_of, with_opening_id
 from nodes.gateway.transaction_log import TransactionLog
 from nodes.recovery.bank import OpeningAccounts, open_all_accounts
-from nodes.recovery.rules import replay
+from nodes.recovery.rules import RecoveryError, replay
 from nodes.storage import database_at
+from nodes.storage.copy import pages
 from nodes.storage.interface import GatewayChanges, GatewayStore
+from orchestrator.chaos.history import DAY_US, DURATION_US, NEEDLES_US, OLD_PAYMENTS_MAX, Batch, History
+from orchestrator.config.cluster_yaml import ClusterConfig, load_config
+from orchestrator.config.users import read_users
+from orchestrator.output.errors import CommandError
+from orchestrator.supervisor import postgres
 
-_BATCH_SIZE = 10_000
-_INTERVAL_US = 100
-_PATH = click.Path(path_type=Path)
-
-
-def _generate_payments(
-    times_us: range, payers: Sequence[str], payees: Sequence[str], banks: Sequence[str], currency: str
-) -> Iterator[tuple[Transaction, int]]:
-    """Yield (payment, time) for each time: one minor unit between random users at two random banks."""
-    choices = random.Random(0)
-    for number, at_us in enumerate(times_us):
-        payer_bank, payee_bank = choices.sample(banks, 2)
-        payer, payee = choices.choice(payers), choices.choice(payees)
-        yield Transaction(_uuid7(at_us, number), payer, payer_bank, payee, payee_bank, 1, currency, ""), at_us
+_COMMIT_SIZE = 20_000
+"""The decisions in a database transaction."""
+_WINDOW_SIZE_MIN = 1000
+"""A window lasts a day, and until it has this many decisions, so that settlements do not dominate a history."""
+_OPERATOR = "preload"
 
 
-def _uuid7(at_us: int, number: int) -> bytes:
-    """Return a UUID version 7 (RFC 9562), as a client would have created it at that time."""
-    return ((at_us // 1000) << 80 | 0x7 << 76 | 0x2 << 62 | number).to_bytes(16)
+class _Writer:
+    """Applies batches to the nodes' states, and commits many batches at once."""
 
+    def __init__(self, gateway: GatewayState, banks: Mapping[str, BankState], log: TransactionLog) -> None:
+        self._gateway, self._banks, self._log = gateway, banks, log
+        self._decisions: list[Decision] = []
+        self._windows: list[Window] = []
 
-async def _write_history(
-    gateway: GatewayStore, log: Path, banks: Sequence[BankState], payments: Iterator[tuple[Transaction, int]]
-) -> None:
-    """Commit all payments. The transaction log gets only the last one, as if it had been rotated."""
-    with closing(TransactionLog(log)) as transactions:
-        await transactions.open(gateway)
-        epoch, chain = await gateway.begin_epoch(), HashChain(await gateway.chain_head())
-        decisions: list[Decision] = []
-        while batch := list(islice(payments, _BATCH_SIZE)):
-            decisions = [
-                Decision(sequence, epoch, payment, Outcome.COMMITTED, Reason.NONE, at_us, at_us, at_us, at_us)
-                for sequence, (payment, at_us) in enumerate(batch, chain.head.last_sequence + 1)
-            ]
-            now_us = decisions[-1].decided_at_us
-            chain.append(decisions, now_us)
-            await gateway.commit(GatewayChanges(decisions, chain=chain.take_changes()))
-            for bank in banks:
-                participant = bank.participant
-                own = [decision for decision in decisions if participant.bank in decision.transaction.banks]
-                missing = participant.missing_accounts([decision.transaction for decision in own])
-                participant.ledger.cache(await bank.store.load_accounts(missing))
-                for decision in own:
-                    replay(participant, decision, None)
-                await commit(bank, now_us)
-        await transactions.append(decisions[-1:], gateway)
+    async def write(self, batches: Iterable[Batch], progress: Progress, first_us: int) -> None:
+        """Decide and commit ``batches``. ``progress`` counts the microseconds since ``first_us``."""
+        windows, totals = self._gateway.windows, self._gateway.coordinator.totals
+        window, reported_us = windows.current(totals), first_us
+        for batch in batches:
+            is_full = totals.sequence - window.after >= _WINDOW_SIZE_MIN
+            if is_full and batch.at_us - window.opened_at_us >= DAY_US:
+                await self._settle(batch.at_us)
+                window = windows.current(totals)
+            await self._decide(batch)
+            if len(self._decisions) >= _COMMIT_SIZE:
+                await self._commit()
+                progress.advance(batch.at_us - reported_us)
+                reported_us = batch.at_us
+        await self._commit()
 
-
-async def _preload(
-    gateway: Path,
-    transactions: Path,
-    banks: Sequence[tuple[str, Path]],
-    accounts: OpeningAccounts,
-    payees: int,
-    payments: int,
-) -> None:
-    now_us = time.time_ns() // 1000
-    times_us = range(now_us - payments * _INTERVAL_US, now_us, _INTERVAL_US)
-    # The accounts are opened before all payments, because an audit merges the nodes' records by time.
-    opened_us = times_us.start - _INTERVAL_US
-    empty = {f"payee-{number}": 0 for number in range(payees)}
-    async with AsyncExitStack() as stores:
-        states = {}
-        for name, database in banks:
-            store = await stores.enter_async_context(await database_at(database).open_bank(name))
-            states[name] = state = await load_state(name, store)
-            await open_all_accounts(state, accounts, opened_us)
-            await open_all_accounts(state, OpeningAccounts(accounts.currency, empty), opened_us)
-        if payments:
-            history = _generate_payments(
-                times_us, [*accounts.opening_minor], [*empty], [*states], accounts.currency
+    async def _decide(self, batch: Batch) -> None:
+        """Add one chain entry at the gateway, and one at each bank that takes part."""
+        gateway, at_us = self._gateway, batch.at_us
+        coordinator, decisions = gateway.coordinator, []
+        by_bank: dict[str, list[Decision]] = {}
+        for sequence, (transaction, reason) in enumerate(batch.transactions, gateway.chain.head.last_sequence + 1):
+            outcome, banks = Outcome.DECLINED if reason else Outcome.COMMITTED, transaction.banks
+            times_us = at_us, at_us, at_us if banks else 0, at_us if banks else 0
+            decisions.append(
+                decision := Decision(sequence, coordinator.epoch, transaction, outcome, reason, *times_us)
             )
-            async with await database_at(gateway).open_gateway() as decisions:
-                await _write_history(decisions, transactions, [*states.values()], history)
+            for name in banks:
+                by_bank.setdefault(name, []).append(decision)
+        for name in by_bank:
+            gateway.chain.add_checkpoint(name, self._banks[name].chain.head)
+        gateway.chain.append(decisions, at_us)
+        coordinator.totals.replay(decisions, coordinator.time_zone)
+        self._decisions += decisions
+        for name, own in by_bank.items():
+            bank = self._banks[name]
+            participant = bank.participant
+            if missing := participant.missing_accounts([decision.transaction for decision in own]):
+                participant.ledger.cache(await bank.store.load_accounts(missing))
+            for decision in own:
+                replay(participant, decision, None)
+            bank.chain.add_checkpoint(GATEWAY, gateway.chain.head)
+            bank.chain.append(participant.ledger.uncommitted_entries[-len(own) :], at_us)
+
+    async def _settle(self, at_us: int) -> None:
+        """Close the open window, and settle its debts."""
+        current = self._gateway.windows.current(self._gateway.coordinator.totals)
+        window = self._record(replace(current, closed_at_us=at_us, closed_by=_OPERATOR), at_us)
+        settlements = [
+            debt.settlement(sha256(repr(debt).encode()).digest()[:16], _OPERATOR, "") for debt in window.debts()
+        ]
+        if settlements:
+            await self._decide(Batch(at_us, [(settlement, Reason.NONE) for settlement in settlements]))
+        self._record(replace(window, settled_at_us=at_us, settled_by=_OPERATOR), at_us)
+
+    def _record(self, window: Window, at_us: int) -> Window:
+        self._gateway.chain.append([], at_us, [window.action])
+        window = replace(window, entry=self._gateway.chain.head.number)
+        self._gateway.windows.record(window)
+        self._windows.append(window)
+        return window
+
+    async def _commit(self) -> None:
+        gateway = self._gateway
+        changes = GatewayChanges(self._decisions, chain=gateway.chain.take_changes(), windows=self._windows)
+        await gateway.store.commit(replace(changes, totals=gateway.coordinator.totals))
+        await self._log.append(self._decisions, gateway.store)
+        for bank in self._banks.values():
+            await bank.store.commit(bank.participant.ledger.take_changes(), bank.chain.take_changes())
+        self._decisions, self._windows = [], []
+
+
+def _openings(customers: Sequence[DeclaredUser], currency: str, at_us: int) -> Iterator[Batch]:
+    """Yield the transactions that the gateway would order, so that it finds them decided at its first start."""
+    openings = (
+        (with_opening_id(opening_of(customer.name, bank, opening_minor, currency), 0), Reason.NONE)
+        for customer in customers
+        for bank, opening_minor in customer.accounts.items()
+    )
+    return (Batch(at_us, page) for page in pages(openings))
+
+
+async def _sample_refundable(
+    store: GatewayStore, merchant: str, last_sequence: int, size: int
+) -> list[Transaction]:
+    """Return up to ``size`` of the merchant's sales from all over the history that have no refund."""
+    sales = []
+    for after in random.Random(last_sequence).sample(range(last_sequence), min(size, last_sequence)):
+        [decision] = await store.read_decisions(after, after + 1)
+        sale = decision.transaction
+        if decision.is_committed and sale.kind is Kind.PAYMENT and sale.payee == merchant and sale.key_text:
+            sales.append(sale)
+    refunded = await store.load_followups([sale.key for sale in sales])
+    return [sale for sale in sales if sale.key not in refunded and not sale.key_text.startswith("needle")]
+
+
+async def _plan(
+    store: GatewayStore, customers: Sequence[DeclaredUser], currency: str, payments: int, now_us: int
+) -> tuple[int, Iterator[Batch]]:
+    """Return the time at which the new payments begin, and their batches."""
+    merchant, *others = [(customer.name, next(iter(customer.accounts))) for customer in customers]
+    if last_sequence := (await store.chain_head()).last_sequence:
+        [newest] = await store.read_decisions(last_sequence - 1, last_sequence)
+        size = min(OLD_PAYMENTS_MAX, payments // 20)
+        refundable = await _sample_refundable(store, customers[0].name, last_sequence, size)
+        history = History(merchant, others, currency, last_sequence, refundable)
+        return newest.decided_at_us, history.batches(payments, newest.decided_at_us, now_us)
+    history, first_us = History(merchant, others, currency), now_us - DURATION_US
+    return first_us, chain(
+        _openings(customers, currency, first_us),
+        history.needles(first_us + 1),
+        history.batches(payments, first_us + NEEDLES_US, now_us),
+    )
+
+
+async def _preload(config: ClusterConfig, payees: int, payments: int) -> None:
+    now_us = time.time_ns() // 1000
+    empty = OpeningAccounts(config.currency, {f"payee-{number}": 0 for number in range(payees)})
+    async with AsyncExitStack() as files:
+        banks = {}
+        for name in config.banks:
+            store = await files.enter_async_context(await database_at(config.database(name)).open_bank(name))
+            banks[name] = await load_state(name, store)
+            await open_all_accounts(banks[name], empty, now_us - DURATION_US)
+        if not payments:
+            return
+        customers = [user for user in read_users(config) if user.accounts]
+        if len(customers) < 3:
+            raise CommandError(f"{config.users} needs a merchant and two more customers with accounts")
+        gateway = await files.enter_async_context(await database_at(config.database(GATEWAY)).open_gateway())
+        commit_log = files.enter_context(closing(CommitLog(config.commit_logs()[0])))
+        await commit_log.require_current(gateway)
+        await commit_log.lead(gateway)
+        log_file = config.folder.transaction_log(config.members_of(GATEWAY)[0].name)
+        log = files.enter_context(closing(TransactionLog(log_file)))
+        await log.open(gateway)
+        writer = _Writer(await begin_epoch(gateway, parse_time_zone(config.time_zone), timeout_ms=0), banks, log)
+        first_us, batches = await _plan(gateway, customers, config.currency, payments, now_us)
+        with Progress(f"writing {payments:,} payments", now_us - first_us) as progress:
+            await writer.write(batches, progress, first_us)
 
 
 @click.command()
-@click.option("--gateway", type=_PATH, required=True, help="The gateway's database, which is created.")
-@click.option("--transactions", type=_PATH, required=True, help="The gateway's transaction log.")
 @click.option(
-    "--bank",
-    "banks",
-    type=(str, _PATH),
-    multiple=True,
-    metavar="NAME DATABASE",
-    help="A bank, and its database, which is created.",
+    "--config", "path", type=click.Path(path_type=Path), required=True, help="The cluster's cluster.yaml."
 )
-@click.option("--payer", "payers", type=(str, int), multiple=True, metavar="USER PAISE", help="At every bank.")
-@click.option("--payees", type=click.IntRange(1), required=True, help="Open empty accounts payee-0, payee-1, ...")
-@click.option("--payments", type=click.IntRange(0), default=0, help="The number of payments from users to payees.")
+@click.option("--payments", type=click.IntRange(0), default=0, help="The number of payments to add.")
+@click.option("--payees", type=click.IntRange(0), default=0, help="Open empty accounts payee-0, payee-1, ...")
 @click.option("--lifeline-fd", type=int, help="A pipe; this program exits when it closes.")
-def main(  # noqa: PLR0913 - one for each option
-    *,
-    gateway: Path,
-    transactions: Path,
-    banks: Sequence[tuple[str, Path]],
-    payers: Sequence[tuple[str, int]],
-    payees: int,
-    payments: int,
-    lifeline_fd: int | None,
-) -> None:
-    """Fill the databases of a cluster that has not started yet with past payments."""
-    if len(banks) < 2:
-        raise click.BadParameter("payments need two banks", param_hint="--bank")
+def main(path: Path, payments: int, payees: int, lifeline_fd: int | None) -> None:
+    """Add synthetic payments to a stopped cluster. Never use it on a cluster with real accounts."""
     exit_with_parent(lifeline_fd)
     try:
-        asyncio.run(_preload(gateway, transactions, banks, OpeningAccounts("INR", dict(payers)), payees, payments))
-    except ConfigError as error:
+        config = load_config(path)
+        for folder in (config.folder.state, config.folder.logs):
+            folder.mkdir(mode=0o700, exist_ok=True)
+        with postgres.running(config):
+            asyncio.run(_preload(config, payees, payments))
+    except (CommandError, ConfigError, RecoveryError) as error:
         raise click.ClickException(str(error)) from error
 
 

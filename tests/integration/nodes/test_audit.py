@@ -14,6 +14,7 @@ from interbank.names import PeerKind
 from interbank.v1 import operator_pb2, operator_pb2_grpc, registry_pb2, registry_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
 from tests.support.databases import alter
+from tests.support.history import write_declarations
 from tests.support.load import ROUTES
 from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes
 from tests.support.timing import wait_until
@@ -58,44 +59,35 @@ class Streams:
                     window.release()
 
 
-OPENING_MINOR = 1_000_000
-PRELOADED = 30_000
-"""Enough earlier payments that a node does not check the first chain entry at startup."""
+OPENING_MINOR = 10_000_000_000
+PRELOADED = 20_000
+"""Enough earlier payments that a node does not check the first chain entries at startup."""
 
 
 def preload(folder):
-    options = [f"--gateway={folder / 'gateway.db'}", f"--transactions={folder / 'transactions.json'}"]
-    for bank in BANKS:
-        options += ["--bank", bank, str(folder / f"{bank}.db")]
-    for payer in ("alice", "bob", "charlie"):
-        options += ["--payer", payer, str(OPENING_MINOR)]
-    command = [
-        sys.executable,
-        "-m",
-        "orchestrator.chaos.preload",
-        *options,
-        "--payees=3",
-        f"--payments={PRELOADED}",
-    ]
-    subprocess.run(command, check=True, timeout=60)
+    opening_minor = dict.fromkeys(BANKS, OPENING_MINOR)
+    write_declarations(folder, dict.fromkeys(("alice", "bob", "charlie"), opening_minor))
+    options = f"--config={folder / 'cluster.yaml'}", f"--payments={PRELOADED}"
+    subprocess.run([sys.executable, "-m", "orchestrator.chaos.preload", *options], check=True, timeout=120)
+    return folder / "state"
 
 
 def test_an_audit_under_load_finds_one_altered_record_and_nothing_else_while_payments_continue(tmp_path):
-    preload(tmp_path)
-    alter(tmp_path / "gateway.db", "UPDATE decision SET amount_minor = 7 WHERE sequence = 5")
-    with RunningNodes(tmp_path) as nodes:
+    state = preload(tmp_path)
+    earlier = (tmp_path / "logs" / "transactions.json").read_bytes().count(b"\n")
+    alter(state / "gateway.db", "UPDATE decision SET amount_minor = 7 WHERE sequence = 1")
+    with RunningNodes(state) as nodes:
         nodes.start()
         with closing(Streams(nodes)) as streams:
             wait_until(lambda: len(streams.outcomes) > 100, "payments")
             report = nodes.audit()
-            paid_meanwhile = PRELOADED + len(streams.outcomes) - report.decisions
-    *postings, chain = sorted(map(str, report.findings))
-    assert chain == "chain: gateway: records 1 to 10000 were altered (chain entry 1)"
-    assert len(postings) == 2
-    assert all("posted as ₹0.01" in finding and "the decision was ₹0.07" in finding for finding in postings)
+            paid_meanwhile = earlier + len(streams.outcomes) - report.decisions
+    posting, chain = sorted(map(str, report.findings))
+    assert chain == "chain: gateway: records 1 to 9 were altered (chain entry 1)"
+    assert "the decision was ₹0.07" in posting
     assert report.money["INR"].is_conserved
     assert report.money["INR"].paid_in == 9 * OPENING_MINOR
-    assert report.decisions > PRELOADED + 100
+    assert report.decisions > earlier + 100
     assert paid_meanwhile > 0
 
 

@@ -1,89 +1,120 @@
 """A preloaded history is in the databases as if the payments had been made, and passes the audit."""
 
+import shutil
 import time
-from contextlib import ExitStack, closing
-from itertools import pairwise
+from collections import Counter
+from contextlib import closing
 
 import pytest
 from click.testing import CliRunner
 
-from nodes.audit.checks import audit
+from nodes.core.models import Kind
 from nodes.gateway.transaction_log import TransactionLog
-from nodes.storage import database_at
-from nodes.storage.interface import Counters
+from orchestrator.chaos.history import DAY_US, NEEDLE_AMOUNT_MINOR, NEEDLE_DECLINE_KEY, NEEDLES_US
 from orchestrator.chaos.preload import main
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.ops.audit import audit_files, bank_databases
+from tests.support.history import write_declarations
 from tests.support.in_process_cluster import complete
 from tests.support.recovery import open_store
 
 pytestmark = pytest.mark.slow
 
-PAYMENTS = 12_000
-BANKS = ("HDFC", "ICICI", "SBI")
-OPENING = 1_000_000
+PAYMENTS = 3000
+OPENINGS = {"shop": {"HDFC": 10**9}, "alice": {"ICICI": 10**10}, "bob": {"SBI": 10**10}, "rare": {"SBI": 10**9}}
 
 
-def make_options(folder, *more):
-    """Return the options that preload a cluster."""
-    options = [f"--gateway={folder / 'gateway.db'}", f"--transactions={folder / 'transactions.json'}"]
-    for bank in BANKS:
-        options += ["--bank", bank, str(folder / f"{bank}.db")]
-    for payer in ("alice", "bob"):
-        options += ["--payer", payer, str(OPENING)]
-    return [*options, *more]
+def preload(folder, *options):
+    return CliRunner().invoke(main, [f"--config={folder / 'cluster.yaml'}", *options], catch_exceptions=False)
 
 
-def preload(folder, *more):
-    return CliRunner().invoke(main, make_options(folder, *more), catch_exceptions=False)
+def audit(folder):
+    config = load_config(folder / "cluster.yaml")
+    return audit_files(config.database("gateway"), bank_databases(config, {}))
+
+
+def read_decisions(folder):
+    with open_store(folder / "state" / "gateway.db") as gateway:
+        return complete(gateway.read_decisions(0, 10 * PAYMENTS))
 
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
     folder = tmp_path_factory.mktemp("history")
-    done = preload(folder, "--payees", "50", "--payments", str(PAYMENTS))
+    write_declarations(folder, OPENINGS)
+    done = preload(folder, "--payees=50", f"--payments={PAYMENTS}")
     assert done.exit_code == 0, done.output
     return folder
 
 
-def test_the_audit_finds_every_payment_and_nothing_wrong(folder):
-    with ExitStack() as stack:
-        gateway = stack.enter_context(database_at(folder / "gateway.db").read_gateway())
-        report = audit(
-            gateway, [stack.enter_context(database_at(folder / f"{bank}.db").read_bank(bank)) for bank in BANKS]
-        )
+def test_the_audit_finds_nothing_wrong(folder):
+    report = audit(folder)
     assert report.findings == []
-    assert report.decisions == PAYMENTS
-    assert report.entries == 2 * PAYMENTS + 2 * len(BANKS)  # and the openings
-    assert report.money["INR"].paid_in == report.money["INR"].customers == 2 * len(BANKS) * OPENING
+    assert report.decisions > PAYMENTS
+    assert report.money["INR"].paid_in == report.money["INR"].customers == 22 * 10**9
 
 
-def test_the_nodes_open_the_files_as_their_own(folder):
-    log = folder / "transactions.json"
-    size = log.stat().st_size
-    with open_store(folder / "gateway.db") as gateway, closing(TransactionLog(log)) as transactions:
-        assert complete(gateway.counters()) == Counters(PAYMENTS, 0)
-        assert complete(gateway.begin_epoch()) == 2
-        decisions = complete(gateway.read_decisions(0, 2 * PAYMENTS))
+def test_the_history_is_two_years_of_a_shop_with_checkout_refunds_and_text_keys(folder):
+    decisions = read_decisions(folder)
+    transactions = [decision.transaction for decision in decisions]
+    kinds = Counter(transaction.kind for transaction in transactions)
+    assert all(
+        kinds[kind] > 1 for kind in (Kind.REFUND, Kind.CAPTURE, Kind.CHARGE, Kind.REQUEST_EXPIRY, Kind.SETTLEMENT)
+    )
+    assert sum(bool(transaction.request_key) for transaction in transactions) > PAYMENTS / 4
+    assert all(transaction.key_text for transaction in transactions if not transaction.initiator.startswith("@"))
+    times_us = [decision.decided_at_us for decision in decisions]
+    assert times_us == sorted(times_us)
+    assert times_us[0] + 700 * DAY_US < times_us[-1] <= time.time_ns() // 1000
+
+
+def test_each_needle_is_the_only_match_in_the_merchants_history(folder):
+    decisions = [decision for decision in read_decisions(folder) if decision.is_visible_to("shop")]
+    needles = [
+        decision for decision in decisions if decision.decided_at_us < decisions[0].decided_at_us + NEEDLES_US // 2
+    ]
+    assert all(
+        ("rare" in (other.transaction.payer, other.transaction.payee)) <= (other in needles) for other in decisions
+    )
+    assert [needle.transaction.key_text for needle in decisions if not needle.is_committed] == [NEEDLE_DECLINE_KEY]
+    assert sum(decision.transaction.kind is Kind.VOID for decision in decisions) == 1
+    assert sum(decision.transaction.amount_minor == NEEDLE_AMOUNT_MINOR for decision in decisions) == 1
+
+
+def test_the_gateway_has_nothing_to_catch_up_at_its_first_start(folder):
+    log = folder / "logs" / "transactions.json"
+    lines = log.read_bytes()
+    with open_store(folder / "state" / "gateway.db") as gateway, closing(TransactionLog(log)) as transactions:
         complete(transactions.open(gateway))
-    assert log.stat().st_size == size < 1000  # nothing is written again
-    assert decisions[-1].sequence == PAYMENTS
-    assert all(early.transaction.payment_id < late.transaction.payment_id for early, late in pairwise(decisions))
-    assert {decision.transaction.payment_id[6] >> 4 for decision in decisions} == {7}
-    assert {decision.transaction.payment_id[8] >> 6 for decision in decisions} == {2}
-    assert decisions[-1].decided_at_us < time.time_ns() // 1000
-    for bank in BANKS:
-        with open_store(folder / f"{bank}.db") as store:
-            assert len(complete(store.load_accounts(["alice", "payee-49"]))) == 2
-            assert complete(store.count_customers()) == 52
+        assert (
+            complete(gateway.totals()).sequence
+            == complete(gateway.chain_head()).last_sequence
+            == lines.count(b"\n")
+        )
+    assert log.read_bytes() == lines
 
 
-@pytest.mark.parametrize("options", ["--payments 1", "--payments -1 --payees 1", "--payees x"])
-def test_an_invalid_option_writes_nothing(tmp_path, options):
-    assert preload(tmp_path, *options.split()).exit_code == 2
-    assert not list(tmp_path.glob("*.db"))
+def test_a_second_run_extends_the_history_and_refunds_payments_of_the_first(folder, tmp_path):
+    shutil.copytree(folder, tmp_path, dirs_exist_ok=True)
+    earlier = {decision.transaction.key for decision in read_decisions(tmp_path)}
+    assert preload(tmp_path, "--payments=1000").exit_code == 0
+    added = [decision.transaction for decision in read_decisions(tmp_path)[len(earlier) :]]
+    assert any(transaction.kind is Kind.REFUND and transaction.reference in earlier for transaction in added)
+    report = audit(tmp_path)
+    assert report.findings == []
+    assert report.decisions > len(earlier) + 1000
 
 
-def test_without_payments_only_accounts_are_opened(tmp_path):
-    assert preload(tmp_path, "--payees", "3").exit_code == 0
-    assert not (tmp_path / "gateway.db").exists()
-    with open_store(tmp_path / "SBI.db") as store:
-        assert complete(store.count_customers()) == 5
+def test_a_history_needs_three_customers(tmp_path):
+    write_declarations(tmp_path, {"shop": {"HDFC": 100}, "alice": {"SBI": 100}})
+    done = preload(tmp_path, "--payments=1")
+    assert done.exit_code == 1
+    assert "needs a merchant and two more customers" in done.output
+
+
+def test_without_payments_only_the_payees_accounts_are_opened(tmp_path):
+    write_declarations(tmp_path, OPENINGS)
+    assert preload(tmp_path, "--payees=3").exit_code == 0
+    assert not (tmp_path / "state" / "gateway.db").exists()
+    with open_store(tmp_path / "state" / "SBI.db") as store:
+        assert complete(store.count_customers()) == 3
