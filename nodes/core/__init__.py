@@ -24,6 +24,7 @@ The glossary in docs/architecture.md defines the terms. In reading order:
     settlement      settlement windows, and net positions between banks
     registry        users and admitted banks, and how users.json is merged into them
     merchants       which names and origins a merchant may have
+    read_schedule   which read runs next, and how much time reads may take from payments
     records         a node's records as audit and recovery read them
 
 Nothing here reads a clock, draws random numbers, or opens a socket or a file. Both sides process

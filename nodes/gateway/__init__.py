@@ -11,7 +11,8 @@ The path of a payment, after the interceptors of `nodes.rpc` have authenticated 
    `nodes.storage.interface.GatewayStore.commit` makes the decision durable. The payment is committed here.
 5. The engine replies to ``Pay``, and then sends the decision to the banks.
 
-Only the engine uses the store. Everything else reads and writes it through `engine.PaymentEngine.query`.
+Only the engine uses the store. Everything else reads and writes it through `engine.PaymentEngine.query`,
+or reads it through `engine.PaymentEngine.read`.
 
 Beside that path, `main` assembles the process, `registry` changes the users and the admitted banks, `access` puts
 them into force, `opening` opens their accounts, `auth` manages sessions, `snapshots` and `barrier` take

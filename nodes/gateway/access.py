@@ -24,7 +24,8 @@ class Access:
     ) -> None:
         self.registry = registry
         self.currency = currency
-        self.sessions = SessionManager(registry, issuer, engine.query)
+        # Authenticating a read can write, which must neither wait in the reader's queue nor be refused.
+        self.sessions = SessionManager(registry, issuer, engine.query_at_once)
         self.oidc = OidcLogins(registry, engine.query)
         self.opener = AccountOpener(engine, registry, issuer)
         self.in_force = asyncio.Event()

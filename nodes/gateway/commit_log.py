@@ -35,8 +35,11 @@ _SYNC_INTERVAL_S = 0.5
 _RETRY_INTERVAL_S = 1.0
 _START_CATCH_UP_S = 0.5
 """How long a new leader catches up before it serves. The rest happens in the background."""
-_STEP_S = 0.02
-"""How long one step of a catch-up may delay payments, apart from its last page."""
+_FOLLOWER_STEP_S = 0.02
+"""How long one step of a follower's catch-up may delay the calls that it forwards, apart from its last page."""
+_PAGE_RECORDS = 1000
+_GAIN_MIN = 100
+"""The decisions by which each step of a catch-up reduces the lag, at least."""
 _LAG_WARNING_S = 5.0
 _KIND = attrgetter("transaction.kind")
 
@@ -107,19 +110,26 @@ class CommitLog:
         await self._catch_up(store, _START_CATCH_UP_S)
 
     async def run(self, query: RunQuery) -> None:
-        """Sync the log, and catch up whenever it is behind, until cancelled."""
+        """Sync the log, and catch up whenever it is behind, until cancelled.
+
+        ``query`` limits the share of time for catching up. Each step covers what was decided since the previous
+        step, and more. The log therefore gains on any load of payments, however rare its turns are.
+        """
+        previous_sequence: int | None = None
 
         async def catch_up(state: GatewayState) -> None:
-            await self._catch_up(state.store, _STEP_S)
+            nonlocal previous_sequence
+            sequence = self._position.head.last_sequence
+            await self._catch_up(state.store, 0, 0 if previous_sequence is None else sequence - previous_sequence)
+            previous_sequence = sequence
 
         while True:
-            started_s = time.monotonic()
             await self._check_and_sync()
-            if self._behind_since_s is not None and started_s >= self._retry_at_s:
+            if self._behind_since_s is not None and time.monotonic() >= self._retry_at_s:
                 await query(catch_up)
-            is_busy = self._behind_since_s is not None and not self._error
-            # A catch-up leaves as much time for payments as it takes.
-            await asyncio.sleep(time.monotonic() - started_s if is_busy else _SYNC_INTERVAL_S)
+            if self._behind_since_s is None or self._error or time.monotonic() < self._retry_at_s:
+                previous_sequence = None
+                await asyncio.sleep(_SYNC_INTERVAL_S)
 
     async def _commit(self, store: GatewayStore, changes: GatewayChanges) -> None:
         rows, position = row_changes(changes), self._position
@@ -168,7 +178,7 @@ class CommitLog:
             self._verified_follower = follower
         self._position = position
         self._write_heads(sync=False)
-        await self._catch_up(follower, _STEP_S)
+        await self._catch_up(follower, _FOLLOWER_STEP_S)
 
     # -- catching up ------------------------------------------------------------
 
@@ -190,11 +200,15 @@ class CommitLog:
                     " if that path belongs to another cluster, move it away"
                 )
 
-    async def _catch_up(self, source: GatewayStore | Follower, budget_s: float) -> None:
-        """Append what the log lacks, until it has everything or ``budget_s`` have passed."""
+    async def _catch_up(self, source: GatewayStore | Follower, budget_s: float, arrived: int = 0) -> None:
+        """Append what the log lacks, a page at a time.
+
+        Stop early once ``budget_s`` have passed, and the log has gained on the ``arrived`` new decisions.
+        """
         deadline_s = time.monotonic() + budget_s
         with self._noting_errors():
             writer, target = self._open_writer(), self._position
+            least_sequence = min(writer.end.head.last_sequence + arrived + _GAIN_MIN, target.head.last_sequence)
             while (writer.end.serial, writer.end.head) != (target.serial, target.head):
                 commits = await self._read_missing(source.tables, writer.end)
                 if isinstance(source, GatewayStore):
@@ -202,6 +216,8 @@ class CommitLog:
                 for commit in commits:
                     writer.append(commit)
                 self._is_synced, self._error = False, ""
+                if writer.end.head.last_sequence < least_sequence:
+                    continue
                 # Payments extend the chain between two steps, so the other tables need a turn in the same step.
                 if time.monotonic() >= deadline_s and not (
                     writer.end.head == target.head and commits[0].chain.entries
@@ -214,7 +230,7 @@ class CommitLog:
     async def _read_missing(self, tables: TableReader, end: LogPosition) -> list[Commit]:
         """Return the next page of the hash chain, or else the next changes of the unchained tables."""
         if end.head.number < self._position.head.number:
-            page = await tables.read_chained(end.head, self._position.head.number)
+            page = await tables.read_chained(end.head, self._position.head.number, _PAGE_RECORDS)
             return [Commit(end.serial, page.decisions, page.chain, page.rows)]
         if end.serial != NO_SERIAL and (recent := await tables.read_recent(end.serial, self._position)):
             return [Commit(serial, rows=rows) for serial, rows in enumerate(recent, end.serial + 1)]

@@ -5,7 +5,8 @@ load, apply and commit (`nodes.gateway.batch.process_batch`), then send. All tra
 fsync (group commit), and `CommitDelay` enlarges the batches when many clients send one payment each.
 
 The store may suspend, and meanwhile the coordinator is ahead of the database. Nothing else therefore reads either
-of them except through `PaymentEngine.query`, which runs between two batches.
+of them except through `PaymentEngine.query`, which runs between two batches. `PaymentEngine.read` is for long
+reads of the database alone. In a call that only reads, both wait for a turn (`nodes.core.read_schedule`).
 
 A transaction does not depend on the call that brought it. It continues if the caller disconnects.
 """
@@ -15,13 +16,15 @@ import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.common.batch_queue import BatchQueue, PendingQuery
 from nodes.common.clock import Clock, clock
 from nodes.common.commit_delay import CommitDelay
+from nodes.common.errors import print_error
 from nodes.common.failpoints import failpoint
+from nodes.common.read_scheduler import LOOKUP, PAGE, Reader, ReadKind, ReadScheduler, current_reader, metered
 from nodes.core.clocks import Sample, Verdict
 from nodes.core.coordinator import Answer, Request
 from nodes.core.heuristic import AttemptState, Resolution, ResolutionError
@@ -34,6 +37,7 @@ from nodes.core.models import (
     Prepare,
     Transaction,
 )
+from nodes.core.read_schedule import Turn
 from nodes.core.records import GATEWAY
 from nodes.gateway.banks.connection import BankConnection, BankListener
 from nodes.gateway.banks.handshake import DivergenceCheck
@@ -57,8 +61,9 @@ from nodes.gateway.batch import (
 )
 from nodes.gateway.snapshots import SnapshotManager
 from nodes.gateway.statistics import Statistics
+from nodes.rpc.errors import RETRY_AFTER_S, Unavailable
 from nodes.storage import STORE_FAILURES
-from nodes.storage.interface import Counters, GatewayChanges, GatewayStore
+from nodes.storage.interface import Counters, DatabaseUnavailable, GatewayChanges, GatewayStore, ReadPool
 from nodes.wire.codec import head_from_proto, keys_from_proto, votes_from_proto
 
 T = TypeVar("T")
@@ -76,11 +81,20 @@ class RunQuery(Protocol):
         """Queue ``function``."""
 
 
+class _Snapshot(NamedTuple):
+    """The `ReadState` of a read on a separate connection."""
+
+    store: GatewayStore
+    last_sequence: int
+    may_lack_records: bool
+
+
 class PaymentEngine(BankListener):
     """Drives the coordinator, its store and the bank connections. ``counters`` are those of the store.
 
     ``record`` receives the decisions of each batch, and ``report`` each contradiction, once they are durable.
     ``observe`` receives the banks and the requests that are about to be queued, in the context of their call.
+    ``reads`` is the scheduler that the server's calls use.
     """
 
     def __init__(
@@ -88,10 +102,12 @@ class PaymentEngine(BankListener):
         state: GatewayState,
         counters: Counters,
         *,
-        record: Callable[[Collection[Decision], GatewayStore], Awaitable[None]],
+        record: Callable[[Collection[Decision]], None],
         report: Callable[[Contradiction], None],
         observe: Callable[[dict[str, BankConnection], list[Request]], None] | None = None,
+        reads: ReadScheduler | None = None,
     ) -> None:
+        self.reads = reads or ReadScheduler()
         self.clock: Clock = clock
         self.coordinator = state.coordinator
         self.epoch = state.coordinator.epoch
@@ -111,6 +127,11 @@ class PaymentEngine(BankListener):
         self._queue: BatchQueue[Event] = BatchQueue()
         self._queries: deque[Query] = deque()
         """While any is waiting, the queue has a `Tick` for them."""
+        self._pooled_reads: set[asyncio.Task[Any]] = set()
+        self._unfenced: list[asyncio.Future[None]] = []
+        """The pooled reads that have ended, and wait for a step that commits or fences."""
+        self._fence_started_s = 0.0
+        """When the current step began to keep payments waiting for the fence of its reads, or 0."""
         self._commit_delay = CommitDelay(self._queue, state.coordinator.count_awaited_banks)
         self._deferred_inquiries: dict[str, list[AttemptKey]] = {}
         """What each bank listed as in doubt while the gateway's database might have been stale."""
@@ -166,18 +187,31 @@ class PaymentEngine(BankListener):
         """Queue the transactions of one message. Their ``reply`` gets the answers once they are durable."""
         if self._observe:
             self._observe(self.banks.connections, requests)
+        self.reads.note_payment()
         self._queue.put(Begin(requests))
 
     def query(self, function: Callable[[GatewayState], Awaitable[T]]) -> "asyncio.Future[T]":
         """Queue ``function``, to run between two batches once all earlier requests are durable.
 
-        Queries run in order, and even if the future is cancelled. They must await nothing but the store.
+        It must await nothing but the store. In the context of a `Reader` it first waits for a turn, does not run
+        if it is cancelled meanwhile, and may raise `QueueFull`. In any other context this is `query_at_once`.
         """
+        if reader := current_reader.get():
+            return asyncio.ensure_future(self._query_in_turn(reader, LOOKUP, function))
+        return self.query_at_once(function)
+
+    def query_at_once(self, function: Callable[[GatewayState], Awaitable[T]]) -> "asyncio.Future[T]":
+        """Like `query`, but without a turn. Such queries run in order, and even if the future is cancelled."""
         call = PendingQuery(function, STORE_FAILURES)
         if not self._queries:
             self._tick()
         self._queries.append(Query(call.run, call.reply))
         return call.result
+
+    def query_as(self, job: str) -> RunQuery:
+        """Return a `query` for a background job, which takes turns with the readers and shares their budget."""
+        reader = Reader(self.reads, job)
+        return lambda function: asyncio.ensure_future(self._query_in_turn(reader, PAGE, function))
 
     async def read(self, function: Callable[[ReadState], Awaitable[T]]) -> T:
         """Run ``function`` on the database in one turn of the current caller, and return its result.
@@ -196,14 +230,31 @@ class PaymentEngine(BankListener):
         confirmed. Until then, the caller must not send or cache anything that ``function`` has read. If the caller
         is cancelled before its turn, the function does not run.
 
-        Raises `ResourceExhausted` if this is the first read of a call and the user's queue is full, so a stream
-        that has begun is never refused. Raises `Unavailable` if a read connection fails.
+        Raises `QueueFull`, which the server reports as RESOURCE_EXHAUSTED, only for the first read of a call, so a
+        stream that has begun is never refused. Raises `Unavailable` if a read connection fails.
         """
-        return await self.query(function)
+        reader, pool = current_reader.get() or Reader(self.reads, GATEWAY), self._state.store.read_pool
+        if pool is None:
+            return await self._query_in_turn(reader, PAGE, function)
+        # In a task that outlives a cancelled caller, because interrupting a statement would end its connection.
+        task = asyncio.create_task(self._read_pooled(pool, await reader.wait_for_turn(PAGE), function))
+        self._pooled_reads.add(task)
+        task.add_done_callback(self._forget_read)
+        await asyncio.wait([task])
+        # The next step follows every commit that the read may have seen, and an error can reveal as much.
+        self._unfenced.append(fenced := asyncio.get_running_loop().create_future())
+        if len(self._unfenced) == 1:
+            self._tick()
+        await fenced
+        try:
+            return task.result()
+        except DatabaseUnavailable as error:
+            print_error(f"warning: a read has failed: {error}")
+            raise Unavailable("the database did not complete a read; retry", retry_after_s=RETRY_AFTER_S) from None
 
     async def confirm_lease(self) -> None:
         """Return once it is certain that no other replica has taken over before this call."""
-        await self.query(lambda _: asyncio.sleep(0))
+        await self.query_at_once(lambda _: asyncio.sleep(0))
 
     async def inquire(self, bank: str, attempts: list[AttemptKey]) -> list[DecisionMessage]:
         """Return the decisions on a bank's in-doubt attempts, omitting the undecided ones."""
@@ -220,6 +271,58 @@ class PaymentEngine(BankListener):
         self._queue.put(Resolve(resolution, decision, banks, partial(_set_result, future)))
         if error := await future:
             raise error
+
+    # -- turns ------------------------------------------------------------------
+
+    async def _query_in_turn(
+        self, reader: Reader, kind: ReadKind, function: Callable[[GatewayState], Awaitable[T]]
+    ) -> T:
+        """Charge the whole duration of ``function``, because payments also wait while it awaits the store."""
+        turn = await reader.wait_for_turn(kind)
+        cost_s = turn.estimate_s  # It still runs if the caller is cancelled first.
+
+        async def timed(state: GatewayState) -> T:
+            nonlocal cost_s
+            started_s = time.perf_counter()
+            try:
+                return await function(state)
+            finally:
+                self._fence_started_s = time.perf_counter()
+                cost_s = self._fence_started_s - started_s
+
+        try:
+            return await self.query_at_once(timed)
+        finally:
+            self.reads.finish(turn, cost_s)
+
+    async def _read_pooled(self, pool: ReadPool, turn: Turn, function: Callable[[ReadState], Awaitable[T]]) -> T:
+        """Charge only the time on the loop, because payments continue while the server works."""
+        costs_s: list[float] = []
+
+        async def read() -> T:
+            async with pool.snapshot(self._durable_head.last_sequence) as (store, last_sequence):
+                return await function(_Snapshot(store, last_sequence, self.coordinator.may_lack_records))
+
+        try:
+            return await metered(read(), costs_s.append)
+        finally:
+            self.reads.finish(turn, sum(costs_s))
+
+    def _forget_read(self, task: "asyncio.Task[Any]") -> None:
+        self._pooled_reads.remove(task)
+        if not task.cancelled():
+            task.exception()  # Otherwise asyncio would print it if the caller has left.
+
+    async def _release_reads(self, unfenced: "list[asyncio.Future[None]]", *, is_fenced: bool) -> None:
+        """End a step for the pooled reads that ended before it. Under load, its commit is their fence."""
+        if unfenced and not is_fenced:
+            self._fence_started_s = time.perf_counter()
+            await self._state.store.fence()
+        for fenced in unfenced:
+            _set_result(fenced, None)
+        if self._fence_started_s:
+            self.reads.charge_wait(time.perf_counter() - self._fence_started_s)
+            self._fence_started_s = 0.0
 
     # -- banks ------------------------------------------------------------------
 
@@ -266,8 +369,8 @@ class PaymentEngine(BankListener):
     # -- one step ---------------------------------------------------------------
 
     async def _wait_for_more(self) -> None:
-        """Apply the commit delay, unless only queries are waiting: they have no commit to share."""
-        if not self._queries or len(self._queue) > 1:
+        """Apply the commit delay, unless only reads are waiting: they have no commit to share."""
+        if len(self._queue) > bool(self._queries) + bool(self._unfenced):
             await self._commit_delay.wait()
 
     async def _step(self, events: list[Event]) -> None:
@@ -280,10 +383,14 @@ class PaymentEngine(BankListener):
                 self._tick()
         self.coordinator.wrong_clocks = _list_wrong_clocks(self.clock.verdict())
         now = Now(time.monotonic_ns() // 1_000_000, self.clock.now_us())
+        unfenced, self._unfenced, commits = self._unfenced, [], self._state.store.commits
         await process_batch(self._state, events, now, partial(self._send, events))
+        if unfenced or self._fence_started_s:
+            has_committed = self._state.store.commits > commits
+            await self._release_reads(unfenced, is_fenced=has_committed or Query in map(type, events))
         self.statistics.commits = self._state.store.commits
         failpoint("gateway.transaction-log.before-write")
-        await self._record(self._decided, self._state.store)
+        self._record(self._decided)
         failpoint("gateway.transaction-log.after-write")
         self._schedule_deadline()
 

@@ -44,6 +44,7 @@ from nodes.common.process import (
     node_options,
     run_node,
 )
+from nodes.common.read_scheduler import ReadScheduler
 from nodes.common.tasks import cancel_all
 from nodes.core.records import GATEWAY
 from nodes.gateway.access import Access
@@ -226,6 +227,7 @@ class Gateway(Node[GatewayStore]):
         self._transaction_log = TransactionLog(options.transactions, options.retention_days)
         self._audit = PaymentAuditLog(options.audit, options.retention_days)
         self._commit_log = CommitLog(options.log_location)
+        self._reads = ReadScheduler()
         server = NodeServer(
             options.listen,
             tls,
@@ -236,6 +238,7 @@ class Gateway(Node[GatewayStore]):
             denied=self._audit.deny,
             on_console_call=lambda call, rule: self._audit.record_console_call(call, is_read=rule.is_read_only),
             limits=Limits(options.max_concurrent_calls, options.rate_limit, _EXEMPT_FROM_LIMITS),
+            reads=self._reads,
             max_message_bytes=REQUEST_BYTES_MAX,
         )
         server.watch.add(self._reload_token_keys, options.token_key, retired_keys_path(options.token_key))
@@ -276,6 +279,7 @@ class Gateway(Node[GatewayStore]):
             record=self._transaction_log.append,
             observe=self._tracer.observe if self._tracer else None,
             report=partial(log_contradiction, log),
+            reads=self._reads,
         )
         banks = BankRegistry(engine, self._server, log, self._issuer.public_keys, term, prober=self._prober)
         registry = Registry(
@@ -317,7 +321,8 @@ class Gateway(Node[GatewayStore]):
             await engine.query(access.put_into_force)
             background = [*map(term.spawn, (term.watch.run(), access.opener.run(), compare_clocks(engine)))]
             background += [term.spawn(balance_monitor.run(access.is_starting)), term.spawn(follow_up_due(engine))]
-            background.append(term.spawn(self._commit_log.run(engine.query)))
+            background.append(term.spawn(self._commit_log.run(engine.query_as("the commit log"))))
+            background.append(term.spawn(self._transaction_log.run(engine.query_as("the transaction log"))))
             background.append(term.spawn(close_windows(engine, audit, self._options.closing_times_s)))
             if self._router is not None:
                 # Calls are being held. A moment longer, and they are not rejected for lack of a bank.
@@ -341,7 +346,7 @@ class Gateway(Node[GatewayStore]):
             failpoint("gateway.stop.database-closed")
 
     async def _begin_epoch(self, store: GatewayStore) -> GatewayState:
-        """Begin a new epoch on a database that is not stale, and let the logs catch up with it."""
+        """Begin a new epoch on a database that is not stale, and open the logs, which finish catching up later."""
         await self._commit_log.require_current(store)
         failpoint("gateway.start.before-new-epoch")
         timeout_ms = int(self._options.payment_timeout * 1000)
@@ -386,7 +391,7 @@ class Gateway(Node[GatewayStore]):
         super()._describe(status)
         status.last_backup_at.FromSeconds(self._audit.last_backup_s)
         status.certificate.token_key = self._issuer.key_id
-        status.warnings.extend(filter(None, [self._transaction_log.error]))
+        self._transaction_log.describe(status)
         self._commit_log.describe(status)
 
     def _reload_token_keys(self) -> None:

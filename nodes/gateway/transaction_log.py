@@ -1,7 +1,8 @@
 """The transaction log, logs/transactions.json: one JSON line for every committed or declined payment.
 
 The file is a view of the database for people and their tools, not a second source of truth, so it is never synced
-and no payment waits for it. Missing lines are restored from the database, at start-up and after a failed write.
+and no payment waits for it. Missing lines are restored from the database, after a start and after a failed write.
+That happens in the background, and new payments get their lines when it has reached them, so the order is kept.
 A torn last line is truncated. A file that belongs to another database is renamed, never overwritten.
 
 A full file is archived (`nodes.telemetry.archives`), and the log continues where its newest file ends.
@@ -9,11 +10,12 @@ A full file is archived (`nodes.telemetry.archives`), and the log continues wher
 Each replica has a complete log. A follower reads the decisions from the database.
 """
 
+import asyncio
 import os
 import time
 from collections import deque
-from collections.abc import Collection
-from contextlib import suppress
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
 from io import FileIO
 from pathlib import Path
 from typing import cast
@@ -21,11 +23,13 @@ from typing import cast
 import msgspec
 
 from interbank.names import format_transaction_id
+from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.common.errors import ConfigError, print_error
 from nodes.core.kinds import GATEWAY_ONLY
 from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Reason, Transaction
 from nodes.core.settlement import window_number
 from nodes.core.validation import ValidationError, format_payment_id, parse_payment_id
+from nodes.gateway.engine import RunQuery
 from nodes.storage.interface import Follower, GatewayStore
 from nodes.telemetry import archives
 from nodes.telemetry.logs import format_time
@@ -35,17 +39,23 @@ _KINDS = {kind: kind.name.lower() for kind in Kind}
 _OUTCOMES = {outcome: outcome.name.lower() for outcome in Outcome}
 _REASONS = {reason: reason.name.lower() if reason else None for reason in Reason}
 _TAIL_BYTES = 64 * 1024
-_CHUNK_LINES = 10_000
+_CHUNK_LINES = 1000
+_FOLLOWER_CHUNK_LINES = 10_000
+"""A follower reads once for each poll of the lease, and must keep up with the leader."""
+_LAG_WARNING_S = 5.0
 _RETRY_INTERVAL_S = 1.0
 _encode_lines = msgspec.json.Encoder().encode_lines
 
 
 class TransactionLog:
-    """The file at ``path``. Call `open` before the engine runs, and then `append` from the engine's task."""
+    """The file at ``path``.
+
+    A leader calls `open` before the engine runs, keeps `run` running, and calls `append` from the engine's task.
+    A follower calls `follow` periodically. Only `open` raises an error of the file: `describe` reports the others.
+    """
 
     def __init__(self, path: Path, retention_days: int | None = None) -> None:
-        self.error = ""
-        """Why the file cannot be written at present; empty if it can."""
+        self._error = ""
         self._path = path
         self._archiver = archives.Archiver(path, retention_days)
         self._file: FileIO | None = None
@@ -53,41 +63,49 @@ class TransactionLog:
         self._last_sequence: int | None = None
         """That of the last line; None if the file must be examined first."""
         self._is_behind = True
+        self._behind_since_s: float | None = None
+        """When the present catch-up first left lines for a later chunk."""
         self._next_attempt_s = 0.0
-        """When to continue catching up."""
+
+    def describe(self, status: GetStatusResponse) -> None:
+        """Add a warning to a status if the file cannot be written, or is far behind."""
+        lag_s = 0.0 if self._behind_since_s is None else time.monotonic() - self._behind_since_s
+        if self._error:
+            status.warnings.append(self._error)
+        elif lag_s > _LAG_WARNING_S:
+            status.warnings.append(
+                f"{self._path} has been catching up for {lag_s:,.0f} s, and has reached transaction"
+                f" {self._last_sequence or 0:,}; it lacks the later ones until it has finished"
+            )
 
     async def open(self, store: GatewayStore) -> None:
-        """Open the file, and append the decisions that it lacks. Raises `ConfigError`."""
+        """Open the file, and append the first of the decisions that it lacks. Raises `ConfigError`."""
         self._last_sequence, self._is_behind = None, True
         try:
-            while self._is_behind:
-                await self._catch_up(store)
+            await self._catch_up(store, _CHUNK_LINES)
         except OSError as error:
             raise ConfigError(f"cannot write {self._path}: {error.strerror}") from error
 
+    async def run(self, query: RunQuery) -> None:
+        """Catch up whenever the file is behind, until cancelled. ``query`` limits the share of time for that."""
+        while True:
+            if self._is_behind:
+                await query(lambda state: self._try_catch_up(state.store, _CHUNK_LINES))
+            if self._error or not self._is_behind:
+                await asyncio.sleep(_RETRY_INTERVAL_S)
+
     async def follow(self, follower: Follower) -> None:
         """Append some of the decisions that a leader has made since."""
-        self._is_behind = True
-        await self.append((), follower)
+        if time.monotonic() >= self._next_attempt_s:
+            await self._try_catch_up(follower, _FOLLOWER_CHUNK_LINES)
 
-    async def append(self, decisions: Collection[Decision], store: GatewayStore | Follower) -> None:
-        """Write a line for each of these durable decisions, or continue to catch up if the file is behind.
-
-        An error of the file is not raised, but kept in ``error``.
-        """
-        try:
-            if not self._is_behind:
-                self._write(decisions)
-            elif (started_s := time.monotonic()) >= self._next_attempt_s:
-                await self._catch_up(store)
-                # Leave as much time for payments as this chunk took.
-                self._next_attempt_s = 2 * time.monotonic() - started_s
-        except OSError as error:
-            if not self.error:
-                self.error = f"cannot write {self._path} ({error.strerror}): it lacks payments until this is fixed"
-                print_error(f"warning: {self.error}")
-            self._last_sequence, self._is_behind = None, True
-            self._next_attempt_s = time.monotonic() + _RETRY_INTERVAL_S
+    def append(self, decisions: Collection[Decision]) -> None:
+        """Write a line for each of these durable decisions, unless earlier lines are missing."""
+        if decisions and not self._is_behind:
+            with self._noting_errors():
+                # A catch-up that has ended in the same step has already read them from the database.
+                written = self._last_sequence or 0
+                self._write([decision for decision in decisions if decision.sequence > written])
 
     def close(self) -> None:
         """Close the file."""
@@ -117,18 +135,36 @@ class TransactionLog:
         if lines:
             self._last_sequence = cast(int, lines[-1]["sequence"])
 
-    async def _catch_up(self, store: GatewayStore | Follower) -> None:
-        """Append one chunk of the decisions that the file lacks."""
+    @contextmanager
+    def _noting_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            if not self._error:
+                self._error = (
+                    f"cannot write {self._path} ({error.strerror}): it lacks payments until this is fixed"
+                )
+                print_error(f"warning: {self._error}")
+            self._last_sequence, self._is_behind = None, True
+            self._next_attempt_s = time.monotonic() + _RETRY_INTERVAL_S
+
+    async def _try_catch_up(self, store: GatewayStore | Follower, limit: int) -> None:
+        with self._noting_errors():
+            await self._catch_up(store, limit)
+
+    async def _catch_up(self, store: GatewayStore | Follower, limit: int) -> None:
+        """Append up to ``limit`` of the decisions that the file lacks."""
         if self._last_sequence is None:
             self._close_file()
             self._path.parent.mkdir(parents=True, exist_ok=True)
             self._last_sequence = await self._recover(store)
             self._open_file()
-        missing = await store.read_decisions(self._last_sequence, self._last_sequence + _CHUNK_LINES)
+        missing = await store.read_decisions(self._last_sequence, self._last_sequence + limit)
         if missing and isinstance(store, GatewayStore):
             await store.fence()  # a successor's decisions may not be durable yet
         self._write(missing)
-        self._is_behind, self.error = len(missing) == _CHUNK_LINES, ""
+        self._is_behind, self._error = len(missing) == limit, ""
+        self._behind_since_s = (self._behind_since_s or time.monotonic()) if self._is_behind else None
 
     async def _recover(self, store: GatewayStore | Follower) -> int:
         """Return the sequence number of the log's last line. Set aside the files of another database.

@@ -22,6 +22,7 @@ from interbank.tls import Tls, fast_ping_options
 from nodes.common.errors import ConfigError, TransientError
 from nodes.common.failpoints import failpoint
 from nodes.common.file_watch import POLL_INTERVAL_S, FileWatch
+from nodes.common.read_scheduler import ReadScheduler
 from nodes.rpc.clock_service import GET_TIME
 from nodes.rpc.context import Context
 from nodes.rpc.errors import Unimplemented
@@ -32,6 +33,7 @@ from nodes.rpc.interceptors.base import Call, Interceptor
 from nodes.rpc.interceptors.errors import ErrorInterceptor
 from nodes.rpc.interceptors.limits import Limits, LimitsInterceptor
 from nodes.rpc.interceptors.logging import LoggingInterceptor
+from nodes.rpc.interceptors.reads import ReadsInterceptor
 from nodes.rpc.reflection_service import reflection_service
 from nodes.rpc.transport import require_free_address, server_options
 from nodes.security.certificate_store import CertificateStore
@@ -59,8 +61,8 @@ class NodeServer:
 
     ``authenticate`` verifies bearer tokens, and is required if any method needs a session. ``admit_api_key``
     precedes it for an API key. ``denied`` is called for each call that fails authentication or access control, and
-    ``on_console_call`` as `AccessControlInterceptor` describes.
-    A request larger than ``max_message_bytes`` fails with
+    ``on_console_call`` as `AccessControlInterceptor` describes. With ``reads``, the calls that only read take
+    turns. A request larger than ``max_message_bytes`` fails with
     RESOURCE_EXHAUSTED. ``tls`` is reloaded from ``store``, by default from its own files. With
     ``ping_timeout_s``, the connection of a silent caller is closed as `fast_ping_options` describes.
     """
@@ -77,6 +79,7 @@ class NodeServer:
         denied: Callable[[Denial], None] = lambda _: None,
         on_console_call: Callable[[Call, AccessRule], None] = lambda _call, _rule: None,
         limits: Limits | None = None,
+        reads: ReadScheduler | None = None,
         max_message_bytes: int = _MESSAGE_BYTES_MAX,
         ping_timeout_s: float | None = None,
     ) -> None:
@@ -97,6 +100,7 @@ class NodeServer:
         self._denied = denied
         self._on_console_call = on_console_call
         self._logging = LoggingInterceptor(log, _MONITORING_METHODS)
+        self._reads = reads
         self.limits = LimitsInterceptor(limits or Limits())
         self._options = dict(server_options(max_message_bytes))
         self._options.update(fast_ping_options(ping_timeout_s) if ping_timeout_s else ())
@@ -132,6 +136,10 @@ class NodeServer:
             self._access_control,
             self.limits,
         ]
+        if self._reads is not None:
+            interceptors.append(
+                ReadsInterceptor(self._reads, self._authentication.reauthenticate, self.rejections)
+            )
         server = grpc.aio.server(
             handlers=self._services.handlers,
             interceptors=interceptors,

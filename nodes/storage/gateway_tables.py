@@ -43,7 +43,6 @@ LEFT JOIN (
 ) AS recent ON true
 LEFT JOIN (SELECT * FROM chain_entry ORDER BY number DESC LIMIT 1) AS head ON true
 """
-_ENTRIES_PAGE = 2000
 _RECENT_PAGE = 100
 
 
@@ -164,15 +163,18 @@ class TableReader:
         """Return whether the hash chain contains this entry."""
         return not head.number or await self._select("chain_entry", "WHERE number = $1", head.number) == [head]
 
-    async def read_chained(self, after: ChainHead, until: int) -> GatewayChanges:
-        """Return the chain entries that follow ``after``, up to the number ``until``, and all that they cover."""
-        many_users = f"SELECT entry FROM user_record WHERE entry > $1 ORDER BY entry LIMIT 1 OFFSET {RECORDS_PAGE}"  # noqa: S608
+    async def read_chained(self, after: ChainHead, until: int, size: int = RECORDS_PAGE) -> GatewayChanges:
+        """Return the chain entries that follow ``after``, up to the number ``until``, and all that they cover.
+
+        Unless a single entry covers more, that is at most ``size`` decisions, and about as many users.
+        """
+        many_users = f"SELECT entry FROM user_record WHERE entry > $1 ORDER BY entry LIMIT 1 OFFSET {size}"  # noqa: S608
         until = min([until, *(entry for (entry,) in await self._query(many_users, after.number))])
-        following = f"WHERE number > $1 AND number <= $2 ORDER BY number LIMIT {_ENTRIES_PAGE}"
+        following = f"WHERE number > $1 AND number <= $2 ORDER BY number LIMIT {size // 2}"
         first, *others = await self._select("chain_entry", following, after.number, until)
         entries = [
             first,
-            *takewhile(lambda entry: entry.last_sequence <= after.last_sequence + RECORDS_PAGE, others),
+            *takewhile(lambda entry: entry.last_sequence <= after.last_sequence + size, others),
         ]
         covered = "WHERE entry > $1 AND entry <= $2 ORDER BY entry"
         numbers, sequences = (after.number, entries[-1].number), (after.last_sequence, entries[-1].last_sequence)

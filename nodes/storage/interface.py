@@ -15,7 +15,7 @@ the holder reads first, writes or calls `Store.fence` second, and responds last.
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import TYPE_CHECKING, Any, Self
 
 from nodes.common.errors import ConfigError, TransientError
@@ -226,11 +226,27 @@ class Store(ABC):
         await self.close()
 
 
+class ReadPool(ABC):
+    """Connections on which any task may read the gateway's database while its store is in use."""
+
+    @abstractmethod
+    def snapshot(self, at_least: int) -> "AbstractAsyncContextManager[tuple[GatewayStore, int]]":
+        """Provide a store that can only read, and the sequence of its newest decision (``at_least`` or more).
+
+        The store shows every commit that has returned, and no change during the block. It may also show a commit
+        that has yet to return, so the caller must wait for that commit and for a fence before it responds.
+
+        A failed connection raises `DatabaseUnavailable`, here or in the block, and does not affect the lease.
+        """
+
+
 class GatewayStore(Store):
     """The gateway's database."""
 
     registry: RegistryReader
     tables: "TableReader"
+    read_pool: ReadPool | None = None
+    """None if the database runs in this process, where a second connection would block the loop all the same."""
     around_commit: "Callable[[GatewayStore, GatewayChanges], Awaitable[None]] | None" = None
     """If it is set, `commit` calls it instead of `write`. The commit log sets it, so that it misses no commit."""
 

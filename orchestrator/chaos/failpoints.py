@@ -98,7 +98,7 @@ FAILPOINTS = (
     Failpoint("gateway.start.before-parent-watch", "the flags are parsed, but the process does not watch its supervisor yet", _S.RESTART),
     Failpoint("gateway.start.before-new-epoch", "the database is open, but the epoch is still that of the last run", _S.RESTART),
     Failpoint("gateway.start.after-new-epoch", "the new epoch is durable, but nothing is served yet", _S.RESTART),
-    Failpoint("gateway.start.after-log-catch-up", "transactions.json is complete, but nothing is served yet", _S.RESTART),
+    Failpoint("gateway.start.after-log-catch-up", "the logs have begun to catch up, but nothing is served yet", _S.RESTART),
     Failpoint("gateway.start.listening", "it listens, but is not connected to any bank yet", _S.RESTART),
     Failpoint("gateway.start.banks-connected", "it is connected to the banks, but does not report readiness yet", _S.RESTART),
     Failpoint("gateway.stop.requested", "shutdown is requested while payments are in flight", _S.STOP),

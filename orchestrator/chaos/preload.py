@@ -125,7 +125,7 @@ class _Writer:
         gateway = self._gateway
         changes = GatewayChanges(self._decisions, chain=gateway.chain.take_changes(), windows=self._windows)
         await gateway.store.commit(replace(changes, totals=gateway.coordinator.totals))
-        await self._log.append(self._decisions, gateway.store)
+        self._log.append(self._decisions)
         for bank in self._banks.values():
             await bank.store.commit(bank.participant.ledger.take_changes(), bank.chain.take_changes())
         self._decisions, self._windows = [], []

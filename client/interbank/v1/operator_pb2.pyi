@@ -255,7 +255,7 @@ class Rejections(google.protobuf.message.Message):
     identity: builtins.str
     """The client, such as "client/shop"."""
     limit: builtins.str
-    """"max_concurrent_calls" or "rate_limit"."""
+    """"max_concurrent_calls", "rate_limit" or "queued_reads"."""
     count: builtins.int
     def __init__(
         self,

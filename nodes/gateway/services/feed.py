@@ -13,6 +13,7 @@ from functools import partial
 from interbank.models import EVENT_TYPE_RULE, EVENT_TYPES
 from interbank.v1 import feed_pb2 as pb
 from interbank.v1 import feed_pb2_grpc
+from nodes.common.read_scheduler import current_reader
 from nodes.common.tasks import cancel_all
 from nodes.core.models import Decision
 from nodes.core.registry import Bank
@@ -85,6 +86,9 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         self, request: pb.WatchUserEventsRequest, context: Context
     ) -> AsyncIterator[pb.WatchUserEventsResponse]:
         """Send the events of any user to the HTTP API, for as long as that user is enabled."""
+        # One queue for all merchants would be slow, and the user's own queue may be full.
+        if reader := current_reader.get():
+            reader.owner = f"the webhook sender of {request.user}"
         await self._require_enabled(request.user)
         with self._open_stream({request.user}) as wakeup:
             async for page in self._watch(request.user, request.after, wakeup, None):

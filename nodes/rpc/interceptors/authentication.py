@@ -94,6 +94,13 @@ class AuthenticationInterceptor(Interceptor):
         """Like `intercept`, for a unary call that needs a session. An API key must have been admitted before."""
         self._verify_token(call, self.verify_certificate(call), _bearer_token(call.metadata))
 
+    def reauthenticate(self, call: Call) -> None:
+        """Raise `RpcError` if the certificate, the session or the API key of an admitted call has ended since."""
+        self.verify_certificate(call)
+        if (caller := call.authenticated_caller).principal:
+            assert self._authenticate is not None
+            self._authenticate(caller.token, caller.binding)
+
     def update(self, tls: Tls) -> None:
         """Apply new revocations and CAs, and end the open streams whose certificates they invalidate."""
         self._has_ca_changed |= tls.ca_pem != self._tls.ca_pem

@@ -7,6 +7,7 @@ schema          checks the server and the database's owner, and migrates it
 tables          inserts and selects records
 lease           the follower, which takes the lease
 gateway, bank   the stores; `store` has the fence, and what else they share
+read_pool       the gateway's connections for long reads
 executor        runs the SQL of the API's store, with or without the lease
 reader          reads the database of a stopped node
 """

@@ -81,6 +81,7 @@ class Connection:
         """The parameters of libpq that select this server among those of the URL."""
         self.notifications: dict[str, str] = {}
         """The latest payload on each channel to which this session listens. They arrive during statements."""
+        self._schema = ""
         self._driver = driver
         self._cursor = psycopg.AsyncRawCursor(driver)
         self._lock = asyncio.Lock()
@@ -99,7 +100,12 @@ class Connection:
             await connection.close()
             raise
         await connection.execute(_SESSION.format(schema=schema), prepare=False)
+        connection._schema = schema
         return connection
+
+    async def open_sibling(self, name: str, timeout_s: float) -> Self:
+        """Open another connection to the same server and schema. Raises `DatabaseError`."""
+        return await self.open(self.location, self._schema, name, timeout_s, **self.server)
 
     @classmethod
     async def _connect(
@@ -143,7 +149,8 @@ class Connection:
         """Return the rows of a statement with the placeholders $1, $2 and so on. Raises `DatabaseError`.
 
         Without ``prepare`` and parameters, it may be several statements. They are sent as one message and run
-        as one database transaction, which needs nothing more from this process in order to end.
+        as one database transaction, which needs nothing more from this process in order to end. The rows are those
+        of the last statement.
         """
         timeout_s = self.timeout_s + sum([len(each) for each in parameters if type(each) is str]) / _BYTES_PER_S
         async with self._lock:
@@ -152,6 +159,8 @@ class Connection:
             timer = asyncio.get_running_loop().call_later(timeout_s, self.end, "it did not respond in time")
             try:
                 await self._cursor.execute(statement, parameters or None, prepare=prepare, binary=prepare)
+                while not prepare and self._cursor.nextset():
+                    pass
                 rows = await self._cursor.fetchall() if self._cursor.rownumber is not None else []
             except psycopg.Error as error:
                 # Only the first line: the details may quote a row, such as one with a password's hash.

@@ -1,6 +1,7 @@
 """The gateway's database in PostgreSQL. migrations/gateway has its tables."""
 
 from collections.abc import Collection, Sequence
+from copy import copy
 from itertools import chain
 from operator import attrgetter, countOf
 from typing import Any
@@ -10,7 +11,7 @@ from msgspec.structs import astuple, replace
 from nodes.common.failpoints import failpoint
 from nodes.core.followups import Followups
 from nodes.core.heuristic import Resolution
-from nodes.core.models import AttemptKey, Contradiction, Decision, IdempotencyKey, Kind, Outcome
+from nodes.core.models import PAYMENT_ID_BYTES, AttemptKey, Contradiction, Decision, IdempotencyKey, Kind, Outcome
 from nodes.core.records import Recovery, RegisteredFile
 from nodes.core.settlement import Window
 from nodes.core.totals import Totals
@@ -26,6 +27,7 @@ from nodes.storage.interface import (
 )
 from nodes.storage.kind_conditions import HAS_BANKS, IS_INHERITING, IS_NOT_REQUEST, IS_OPEN, IS_SHOWN
 from nodes.storage.postgres.connection import Connection
+from nodes.storage.postgres.read_pool import PostgresReadPool
 from nodes.storage.postgres.store import PostgresStore
 from nodes.storage.postgres.tables import (
     CONTRADICTION,
@@ -123,12 +125,34 @@ SELECT coalesce((
 class PostgresGatewayStore(PostgresStore, GatewayStore):
     """The gateway's database, for the holder of its lease."""
 
+    read_pool: PostgresReadPool
+
+    def __init__(self, connection: Connection, node: str, holder: str) -> None:
+        super().__init__(connection, node, holder)
+        self.read_pool = PostgresReadPool(connection, self._view)
+
     async def _load(self) -> list[str]:
-        self.registry = RegistryReader(self._connection.execute, _IS_IN)
-        self.tables = read_tables(self._connection)
+        self._use(self._connection)
         # Taking the lease was a commit, and the log is ordered, so all earlier commits are durable too.
         self._told = await self._load_newest("decision")
         return await check_decisions(self, self._told, *(await self._connection.execute(_EPOCHS))[0])
+
+    def _use(self, connection: Connection) -> None:
+        self._connection = connection
+        self.registry = RegistryReader(connection.execute, _IS_IN)
+        self.tables = read_tables(connection)
+
+    def _view(self, connection: Connection) -> GatewayStore:
+        view = copy(self)
+        view._use(connection)
+        view._newest_id = b"\xff" * PAYMENT_ID_BYTES  # Its snapshot may have a commit that has yet to return.
+        return view
+
+    async def close(self) -> None:
+        try:
+            await super().close()
+        finally:
+            await self.read_pool.close()
 
     # -- writes -----------------------------------------------------------------
 

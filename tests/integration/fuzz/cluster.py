@@ -612,7 +612,7 @@ class FuzzCluster:
         return {(node, _short_name(name)): await find_handler(SimpleNamespace(method=name)) for name in rules}
 
 
-async def _record_nothing(*_: Any) -> None: ...
+def _record_nothing(*_: Any) -> None: ...
 
 
 def _is_password(password: str, _: str) -> bool:

@@ -146,7 +146,7 @@ class Engine(PaymentEngine):
         """Queue nothing: the gateway takes a step whenever the world's clock advances."""
 
 
-async def _record_nothing(*_: object) -> None:
+def _record_nothing(*_: object) -> None:
     pass
 
 

@@ -1,7 +1,5 @@
 """What the gateway's tests share: a caller, and short ways to drive an engine and to fill a store."""
 
-import asyncio
-
 from interbank.names import Identity, PeerKind
 from nodes.core.hash_chain import HashChain
 from nodes.gateway.engine import PaymentEngine
@@ -14,7 +12,7 @@ ALICE = Caller(
 )
 
 
-async def make_engine(state, record=lambda *_: asyncio.sleep(0), report=print):
+async def make_engine(state, record=lambda _: None, report=print):
     return PaymentEngine(state, await state.store.counters(), record=record, report=report)
 
 

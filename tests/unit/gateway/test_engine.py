@@ -98,7 +98,7 @@ class Gateway:
             lambda state: self.engine.divergence.check(state, bank, Challenge(None, None), response)
         )
 
-    async def _record(self, decisions, _):
+    def _record(self, decisions):
         for decision in decisions:
             self.recorded.put_nowait(decision)
 

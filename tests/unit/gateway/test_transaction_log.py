@@ -1,21 +1,28 @@
 """transactions.json is a view of the decisions: whatever happens to it, the next start completes it."""
 
+import asyncio
 import json
 import resource
-from contextlib import closing
+from contextlib import closing, suppress
+from types import SimpleNamespace
+from unittest.mock import Mock, patch
 
 import pytest
 from msgspec.structs import replace
 
+from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.common.errors import ConfigError
+from nodes.common.tasks import cancel_all
 from nodes.core.models import Decision, Kind, Outcome, Reason, Transaction
 from nodes.gateway import transaction_log
+from nodes.gateway.batch import begin_epoch
 from nodes.gateway.transaction_log import TransactionLog
 from nodes.telemetry import archives
 from nodes.telemetry.archives import list_archives, list_logs, read_log
 from tests.support.archives import archive_now
 from tests.support.processes import file_size_limit
-from tests.unit.gateway.support import store_decisions
+from tests.support.timing import until
+from tests.unit.gateway.support import make_engine, store_decisions
 
 
 @pytest.fixture
@@ -38,14 +45,30 @@ def decisions(*sequences):
     ]
 
 
+async def catch_up(file, store):
+    """Run the background job until it has nothing more to do, or has met an error."""
+
+    async def query(function):
+        await function(SimpleNamespace(store=store))
+
+    stop_at_sleep = SimpleNamespace(sleep=Mock(side_effect=EOFError))
+    with patch.object(transaction_log, "asyncio", stop_at_sleep), suppress(EOFError):
+        await file.run(query)
+
+
+def logged_sequences(path):
+    return [json.loads(line)["sequence"] for line in read_log(path)]
+
+
 async def sequences_after_start(path, store, *new):
     file = TransactionLog(path)
     await file.open(store)
+    await catch_up(file, store)
     if new:
         await store_decisions(store, decisions(*new))
-        await file.append(decisions(*new), store)
+        file.append(decisions(*new))
     file.close()
-    return [json.loads(line)["sequence"] for line in read_log(path)]
+    return logged_sequences(path)
 
 
 async def test_the_line_of_a_payment_has_parties_amount_outcome_reason_and_times(path, store):
@@ -117,6 +140,42 @@ async def test_missing_lines_are_written_once_however_many_there_are(path, store
     assert await sequences_after_start(path, store) == [1, 2, 3, 4, 5]
 
 
+async def test_a_start_leaves_most_lines_for_later_and_new_payments_wait_behind_them(path, store, monkeypatch):
+    monkeypatch.setattr(transaction_log, "_CHUNK_LINES", 2)
+    monkeypatch.setattr(transaction_log, "_LAG_WARNING_S", -1)
+    await store_decisions(store, decisions(1, 2, 3, 4, 5))
+    with closing(TransactionLog(path)) as log:
+        await log.open(store)
+        await store_decisions(store, decisions(6))
+        log.append(decisions(6))
+        log.describe(status := GetStatusResponse())
+        assert logged_sequences(path) == [1, 2]
+        assert "has reached transaction 2" in status.warnings[0]
+    assert await sequences_after_start(path, store, 7) == list(range(1, 8))  # as after a crash
+
+
+async def test_the_payments_of_the_step_in_which_a_catch_up_ends_are_written_once(path, store, monkeypatch):
+    monkeypatch.setattr(transaction_log, "_CHUNK_LINES", 2)
+    await store_decisions(store, decisions(1, 2))
+    with closing(TransactionLog(path)) as log:
+        await log.open(store)
+        await store_decisions(store, decisions(3))
+        await catch_up(log, store)  # The engine runs queries after the commit, and appends after the queries.
+        log.append(decisions(3))
+    assert logged_sequences(path) == [1, 2, 3]
+
+
+async def test_an_idle_gateway_completes_the_file(path, store, monkeypatch):
+    monkeypatch.setattr(transaction_log, "_CHUNK_LINES", 2)
+    await store_decisions(store, decisions(*range(1, 10)))
+    with closing(TransactionLog(path)) as log:
+        await log.open(store)
+        engine = await make_engine(await begin_epoch(store, timeout_ms=1000), log.append)
+        tasks = [asyncio.create_task(job) for job in (engine.run(), log.run(engine.query_as("the log")))]
+        await until(lambda: logged_sequences(path) == list(range(1, 10)))
+        await cancel_all(*tasks)
+
+
 async def test_a_file_of_another_database_is_set_aside(path, store, open_store):
     await sequences_after_start(path, store, 1, 2, 3)
     other = await open_store("other")
@@ -150,15 +209,15 @@ async def test_a_file_without_a_valid_line_is_set_aside(path, store):
     assert len(list(path.parent.iterdir())) == 2
 
 
-async def test_a_failing_disk_fails_no_payment_and_its_lines_are_added_later(path, store, monkeypatch):
-    monkeypatch.setattr(transaction_log, "_RETRY_INTERVAL_S", 0.0)
+async def test_a_failing_disk_fails_no_payment_and_its_lines_are_added_later(path, store):
     file = TransactionLog(path)
     await file.open(store)
     for sequence in (1, 2, 3, 4):
         await store_decisions(store, decisions(sequence))
         limit = path.stat().st_size + 100 if sequence in (2, 3) else resource.RLIM_INFINITY
         with file_size_limit(limit):  # there is room for half a line
-            await file.append(decisions(sequence), store)
+            file.append(decisions(sequence))
+            await catch_up(file, store)
     file.close()
     assert [json.loads(line)["sequence"] for line in path.read_text().splitlines()] == [1, 2, 3, 4]
 
@@ -175,7 +234,7 @@ async def test_a_full_file_is_archived_and_the_log_continues_after_a_restart(pat
         await log.open(store)
         for sequence in range(1, 6):
             await store_decisions(store, decisions(sequence))
-            await log.append(decisions(sequence), store)
+            log.append(decisions(sequence))
     assert (len(list_archives(path)), json.loads(path.read_text())["sequence"]) == (2, 5)
     assert await sequences_after_start(path, store, 6) == [1, 2, 3, 4, 5, 6]
 

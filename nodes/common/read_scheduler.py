@@ -1,0 +1,154 @@
+"""Runs `nodes.core.read_schedule` on the event loop, and measures what each read costs.
+
+A cost is time on the wall clock during which the loop can do nothing else, so it includes waiting for a disk.
+"""
+
+import asyncio
+import time
+import types
+from collections.abc import Callable, Coroutine, Generator
+from contextvars import ContextVar
+from typing import Any, NamedTuple, TypeVar
+
+from nodes.core.read_schedule import Lane, ReadSchedule, Turn
+
+T = TypeVar("T")
+
+_TIMER_MIN_S = 0.001
+"""The event loop rounds a shorter delay down to none."""
+
+
+class ReadKind(NamedTuple):
+    """A reader has one queue of each kind. ``width`` turns run at once, and ``depth`` reads may wait."""
+
+    width: int
+    depth: int
+
+
+PAGE = ReadKind(width=2, depth=64)
+"""A page of a list. The width leaves half of the read connections to other users."""
+LOOKUP = ReadKind(width=16, depth=128)
+"""A single record, which should not wait behind its user's pages.
+
+Both depths together are below the default concurrency limit, which leaves room for the user's payments.
+"""
+
+
+class QueueFull(Exception):
+    """A reader's queue has no room for another call."""
+
+
+class ReadScheduler:
+    """The queues of all readers of one event loop."""
+
+    def __init__(self) -> None:
+        self._schedule = ReadSchedule["asyncio.Future[Turn]"]()
+        self._timer: asyncio.TimerHandle | None = None
+
+    def note_payment(self) -> None:
+        """Limit reads to their share of the loop for the next moment."""
+        self._schedule.note_payment(time.monotonic())
+
+    def count_waiting(self, lane: Lane) -> int:
+        """Return how many reads of a lane wait for their turn."""
+        return self._schedule.count_waiting(lane)
+
+    async def wait_for_turn(self, lane: Lane) -> Turn:
+        """Return a turn once it has started, and pass it to `finish` later. A cancelled wait leaves the queue."""
+        started: asyncio.Future[Turn] = asyncio.get_running_loop().create_future()
+        self._schedule.add(lane, started)
+        self._start_turns()
+        try:
+            # Shielded, so that no turn is ever started for a future that is already cancelled.
+            return await asyncio.shield(started)
+        except asyncio.CancelledError:
+            if started.done():
+                self.finish(started.result(), started.result().estimate_s)
+            self._schedule.remove(lane, started)
+            raise
+
+    def finish(self, turn: Turn, cost_s: float) -> None:
+        """End a turn."""
+        self._schedule.finish(turn, cost_s, time.monotonic())
+        self._start_turns()
+
+    def charge(self, lane: Lane, cost_s: float) -> None:
+        """Count time that a read has taken outside its turns."""
+        self._schedule.charge(lane, cost_s, time.monotonic())
+
+    def charge_wait(self, cost_s: float) -> None:
+        """Count time for which reads have held up the payments, if there are any, while the loop was free."""
+        if self._schedule.is_paying(now_s := time.monotonic()):
+            self._schedule.charge(None, cost_s, now_s)
+
+    def _start_turns(self) -> None:
+        now_s = time.monotonic()
+        while started := self._schedule.start(now_s):
+            future, turn = started
+            future.set_result(turn)
+        if self._timer is not None:
+            self._timer.cancel()
+        if (delay_s := self._schedule.delay_s(now_s)) is not None:
+            self._timer = asyncio.get_running_loop().call_later(max(delay_s, _TIMER_MIN_S), self._start_turns)
+
+
+class Reader:
+    """One call or background job, whose turns count for ``owner``."""
+
+    def __init__(self, scheduler: ReadScheduler, owner: str) -> None:
+        self.owner = owner
+        self._scheduler = scheduler
+        self._admitted: set[ReadKind] = set()
+        self._lane: Lane | None = None
+        self._uncharged_s = 0.0
+
+    @property
+    def has_had_turn(self) -> bool:
+        """Whether `wait_for_turn` has returned."""
+        return self._lane is not None
+
+    async def wait_for_turn(self, kind: ReadKind) -> Turn:
+        """Like `ReadScheduler.wait_for_turn`. Raises `QueueFull`, but only for its first turn of each kind."""
+        lane = Lane(self.owner, kind.width)
+        if kind not in self._admitted and self._scheduler.count_waiting(lane) >= kind.depth:
+            raise QueueFull(f"{self.owner} has {kind.depth} reads waiting; send fewer at once, and retry later")
+        self._admitted.add(kind)
+        turn = await self._scheduler.wait_for_turn(lane)
+        self._lane = lane
+        return turn
+
+    def spend(self, cost_s: float) -> None:
+        """Count time outside a turn.
+
+        Nothing is charged until the first turn. Otherwise a flood of refused calls, which never wait, could use
+        up the share of all other readers.
+        """
+        self._uncharged_s += cost_s
+        if self._lane is not None:
+            self._scheduler.charge(self._lane, self._uncharged_s)
+            self._uncharged_s = 0.0
+
+
+current_reader: ContextVar[Reader | None] = ContextVar("current_reader", default=None)
+"""Set during a call that only reads."""
+
+
+@types.coroutine
+def metered(coroutine: Coroutine[Any, Any, T], spend: Callable[[float], None]) -> Generator[Any, Any, T]:
+    """Await ``coroutine``, and pass ``spend`` the seconds for which it ran before each of its suspensions."""
+    resume: Callable[[Any], Any] = coroutine.send
+    value = None
+    while True:
+        started_s = time.perf_counter()
+        try:
+            awaited = resume(value)
+        except StopIteration as stop:
+            result: T = stop.value
+            return result
+        finally:
+            value = None  # An exception and its traceback would form a reference cycle with this frame.
+            spend(time.perf_counter() - started_s)
+        try:
+            resume, value = coroutine.send, (yield awaited)
+        except BaseException as error:
+            resume, value = coroutine.throw, error
