@@ -30,6 +30,7 @@ from nodes.core.records import BankRecords, GatewayRecords, LogPosition, Recover
 from nodes.core.settlement import Window
 from nodes.core.totals import Totals
 from nodes.storage.registry import RegistryReader, RegistryWrites
+from nodes.storage.turnover import Turnover
 
 if TYPE_CHECKING:
     from nodes.storage.gateway_tables import TableReader
@@ -303,6 +304,13 @@ class GatewayStore(Store):
     @abstractmethod
     async def history_after(self, user: str, after: int, limit: int) -> list[Decision]:
         """Like `history`, but the first ``limit`` decisions above sequence ``after``, oldest first."""
+
+    @abstractmethod
+    async def turnover(self, user: str, first_day: int, last_day: int) -> list[Turnover]:
+        """Return the turnover of a user's accounts up to ``last_day``, as of one decision, in any order.
+
+        All days before ``first_day`` are summed as if they were the day before it.
+        """
 
     @abstractmethod
     async def opens_of(self, user: str) -> list[Decision]:

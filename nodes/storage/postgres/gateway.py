@@ -12,7 +12,7 @@ from nodes.common.failpoints import failpoint
 from nodes.core.followups import Followups
 from nodes.core.heuristic import Resolution
 from nodes.core.models import PAYMENT_ID_BYTES, AttemptKey, Contradiction, Decision, IdempotencyKey, Kind, Outcome
-from nodes.core.records import Recovery, RegisteredFile
+from nodes.core.records import RECORDS_PAGE, Recovery, RegisteredFile
 from nodes.core.settlement import Window
 from nodes.core.totals import Totals
 from nodes.storage import gateway_rows
@@ -38,10 +38,20 @@ from nodes.storage.postgres.tables import (
     REGISTERED_FILE,
     RESOLUTION,
     SESSION,
+    TURNOVER,
     Write,
     array,
 )
 from nodes.storage.registry import RegistryReader
+from nodes.storage.turnover import (
+    ADD_TO_STORED,
+    READ_PROGRESS,
+    WRONG_TURNOVER,
+    Turnover,
+    TurnoverBuffer,
+    turnover_from_rows,
+    turnover_query,
+)
 from nodes.storage.verify import check_decisions, require_untampered
 
 _OUTCOME = attrgetter("outcome")
@@ -104,6 +114,8 @@ DELETE FROM open_authorization USING fence WHERE payment_id = ANY (?::bytea[])
 AND ((payment_id, payer) IN (SELECT * FROM unnest(?::bytea[], ?::text[]))) IS TRUE
 """
 """IS TRUE makes it a filter. As a join, planned for an empty table, it could walk the whole index."""
+_TURNOVER = turnover_query("= ANY (ARRAY({}))")
+_SAVE_TURNOVER_PROGRESS = "UPDATE turnover_progress SET sequence = ? FROM fence"
 _SAVE_TOTALS = "UPDATE totals SET sums = ?, checksum = ? FROM fence"
 _COMMITTED = f"""
 SELECT payment_id, coalesce(nullif(initiator, ''), payer), epoch
@@ -135,7 +147,19 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
         self._use(self._connection)
         # Taking the lease was a commit, and the log is ordered, so all earlier commits are durable too.
         self._told = await self._load_newest("decision")
-        return await check_decisions(self, self._told, *(await self._connection.execute(_EPOCHS))[0])
+        self._turnover = TurnoverBuffer(await self._connection.value(READ_PROGRESS))
+        errors = await check_decisions(self, self._told, *(await self._connection.execute(_EPOCHS))[0])
+        if self._turnover.until > self._told:
+            errors.append(WRONG_TURNOVER)
+        if not errors:
+            await self._catch_up_turnover()
+        return errors
+
+    async def _catch_up_turnover(self) -> None:
+        """Add the decisions that the table lacks. In a database of release 1.1 or earlier, it lacks them all."""
+        for after in range(self._turnover.until, self._told, RECORDS_PAGE):
+            if writes := self._add_turnover(await self.read_decisions(after, after + RECORDS_PAGE)):
+                await self._write(*writes)
 
     def _use(self, connection: Connection) -> None:
         self._connection = connection
@@ -180,6 +204,7 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
             DECISION.insert(decisions),
             (_COUNT, [committed, declined]) if decisions else None,
             *_change_due_rows(decisions),
+            *self._add_turnover(decisions),
             (_SAVE_TOTALS, gateway_rows.totals_to_row(changes.totals)) if changes.totals else None,
             *chain.from_iterable(map(_change_rows, row_changes(changes))),
         )
@@ -190,6 +215,11 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
             failpoint("gateway.heuristic.after-commit")
         if changes.decisions:
             failpoint("gateway.decline.after-commit" if declined else "gateway.decision.after-commit")
+
+    def _add_turnover(self, decisions: Sequence[Decision]) -> list[Write | None]:
+        if (rows := self._turnover.add(decisions)) is None:
+            return []
+        return [TURNOVER.insert(rows, ADD_TO_STORED), (_SAVE_TURNOVER_PROGRESS, [self._turnover.until])]
 
     async def save_bank(self, name: str, address: str) -> None:
         failpoint("gateway.register.before-write")
@@ -225,6 +255,9 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
 
     async def history_after(self, user: str, after: int, limit: int) -> list[Decision]:
         return [] if "\0" in user else await DECISION.select(self._connection, _HISTORY_AFTER, user, after, limit)
+
+    async def turnover(self, user: str, first_day: int, last_day: int) -> list[Turnover]:
+        return turnover_from_rows(await self._connection.execute(_TURNOVER, user, first_day, last_day))
 
     async def opens_of(self, user: str) -> list[Decision]:
         # Sorted here, because with ORDER BY the planner could walk the primary key.

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from nodes.core.records import GATEWAY, RECORDS_PAGE, BankRecords, Chain, GatewayRecords, RegistryRecords
 from nodes.core.registry import decode_changes
-from nodes.storage import gateway_rows
+from nodes.storage import gateway_rows, turnover
 from nodes.storage.columns import Stored
 from nodes.storage.gateway_tables import READ_POSITION, position_from_row
 from nodes.storage.interface import DatabaseError, SchemaVersionError
@@ -45,6 +45,8 @@ async def gateway_records(connection: Connection) -> GatewayRecords:
         errors.append("its table counters does not match the decisions")
     if await connection.value(gateway_rows.COUNT_WRONG_DUE_ROWS):
         errors.append(gateway_rows.WRONG_DUE_ROWS)
+    if await connection.value(turnover.COUNT_WRONG_TURNOVER):
+        errors.append(turnover.WRONG_TURNOVER)
     changes, change_errors = decode_changes(text for (text,) in await connection.execute(READ_CHANGES))
     passwords = {row.user: row.password for row in await tables.GATEWAY_TABLES["password"].select(connection, "")}
     return GatewayRecords(

@@ -20,6 +20,7 @@ from nodes.storage.gateway_rows import DueRow
 from nodes.storage.gateway_tables import TABLES
 from nodes.storage.interface import Session
 from nodes.storage.postgres.connection import Connection
+from nodes.storage.turnover import TurnoverRow
 
 Write = tuple[str, Sequence[Any]]
 """An INSERT, UPDATE or DELETE that is joined to ``fence``, and a parameter for each ``?`` in it."""
@@ -114,6 +115,7 @@ PEER_CHECKPOINT = Table("peer_checkpoint", CheckpointRow)
 
 DECISION = Table("decision", Decision)
 DUE = Table("open_authorization", DueRow)
+TURNOVER = Table("turnover", TurnoverRow)
 GATEWAY_TABLES: dict[str, Table[Any]] = {
     **{name: Table(name, spec.record, **spec.renamed) for name, spec in TABLES.items()},
     "decision": DECISION,

@@ -13,7 +13,7 @@ from nodes.common.failpoints import failpoint
 from nodes.core.followups import Followups
 from nodes.core.heuristic import Resolution
 from nodes.core.models import AttemptKey, Contradiction, Decision, IdempotencyKey, Outcome
-from nodes.core.records import GATEWAY, Recovery, RegisteredFile
+from nodes.core.records import GATEWAY, RECORDS_PAGE, Recovery, RegisteredFile
 from nodes.core.settlement import Window
 from nodes.core.totals import Totals
 from nodes.storage import gateway_rows
@@ -43,6 +43,16 @@ from nodes.storage.sqlite.tables import (
     REGISTERED_FILE,
     RESOLUTION,
     SESSION,
+    TURNOVER,
+)
+from nodes.storage.turnover import (
+    ADD_TO_STORED,
+    READ_PROGRESS,
+    WRONG_TURNOVER,
+    Turnover,
+    TurnoverBuffer,
+    turnover_from_rows,
+    turnover_query,
 )
 from nodes.storage.verify import check_decisions, require_untampered
 
@@ -88,6 +98,7 @@ WHERE sequence IN (
     )
 ) ORDER BY sequence DESC LIMIT ?3
 """  # noqa: S608
+_TURNOVER = turnover_query("IN ({})")
 
 
 class SqliteGatewayStore(SqliteStore, GatewayStore):
@@ -96,6 +107,7 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
     def __init__(self, connection: apsw.Connection, path: Path | None = None) -> None:
         super().__init__(connection, GATEWAY, path)
         self._history = HistoryIndex(connection)
+        self._turnover = TurnoverBuffer(self._execute(READ_PROGRESS).get)
         self._newest_id: bytes = self._execute("SELECT max(payment_id) FROM decision").get or b""
         self.registry = RegistryReader(self._query, "IN (SELECT value FROM json_each($1))")
         self.tables = TableReader(self._query, self._select)
@@ -115,7 +127,15 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
             require_untampered(path, damage or check_counters(connection))
             store = cls(connection, path)
             require_untampered(path, await store.check_tampering())
+            await store._catch_up_turnover()
         return store
+
+    async def _catch_up_turnover(self) -> None:
+        """Add the decisions that the table lacks. In a database of release 1.1 or earlier, it lacks them all."""
+        last_sequence: int = self._execute("SELECT coalesce(max(sequence), 0) FROM decision").get
+        for after in range(self._turnover.until, last_sequence, RECORDS_PAGE):
+            with self._connection:
+                self._add_turnover(await self.read_decisions(after, after + RECORDS_PAGE))
 
     async def check_tampering(self) -> list[str]:
         """Return the signs of tampering that a quick check of the newest records finds."""
@@ -124,6 +144,8 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
         errors = await check_decisions(self, last_sequence, *epochs)
         if not self._history.is_complete():
             errors.append("the payment history index is incomplete")
+        if self._turnover.until > last_sequence:
+            errors.append(WRONG_TURNOVER)
         return errors
 
     # -- writes -----------------------------------------------------------------
@@ -170,6 +192,7 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
     def _add_decisions(self, decisions: Sequence[Decision], committed: int) -> None:
         DECISION.insert(self._connection, decisions)
         self._history.add(decisions)
+        self._add_turnover(decisions)
         opened, ended = gateway_rows.due_changes(decisions)
         if ended:
             self._connection.executemany(
@@ -182,6 +205,11 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
             "UPDATE counters SET committed = committed + ?, declined = declined + ?",
             (committed, len(decisions) - committed),
         )
+
+    def _add_turnover(self, decisions: Sequence[Decision]) -> None:
+        if (rows := self._turnover.add(decisions)) is not None:
+            TURNOVER.insert(self._connection, rows, ADD_TO_STORED)
+            self._execute("UPDATE turnover_progress SET sequence = ?", (self._turnover.until,))
 
     async def save_bank(self, name: str, address: str) -> None:
         failpoint("gateway.register.before-write")
@@ -228,6 +256,9 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
     async def history_after(self, user: str, after: int, limit: int) -> list[Decision]:
         found = DECISION.select_in(self._connection, "sequence", self._history.sequences_after(user, after, limit))
         return sorted(found, key=attrgetter("sequence"))
+
+    async def turnover(self, user: str, first_day: int, last_day: int) -> list[Turnover]:
+        return turnover_from_rows(await self._query(_TURNOVER, user, first_day, last_day))
 
     async def opens_of(self, user: str) -> list[Decision]:
         return DECISION.select(self._connection, f"WHERE {IS_OPEN} AND payee = ? ORDER BY sequence", user)

@@ -10,6 +10,7 @@ import apsw
 from nodes.storage.gateway_rows import COUNT_WRONG_DUE_ROWS, WRONG_DUE_ROWS
 from nodes.storage.kind_conditions import IS_SHOWN
 from nodes.storage.sqlite.schema import Schema, check_schema
+from nodes.storage.turnover import COUNT_WRONG_TURNOVER, WRONG_TURNOVER
 
 _FULL_CHECK_PAGES_MAX = 3_000
 """A database of up to this many pages (12 MB, about 90,000 payments) is checked completely at startup."""
@@ -67,7 +68,7 @@ def check_integrity(connection: apsw.Connection) -> list[str]:
 def check_counters(connection: apsw.Connection) -> list[str]:
     """Check that the gateway's single-row tables have one row each, and that its epoch is plausible."""
     errors = []
-    for table in ("epoch", "counters", "history_progress"):
+    for table in ("epoch", "counters", "history_progress", "turnover_progress"):
         count = connection.execute(f"SELECT count(*) FROM {table}").get  # noqa: S608 - the names are constants
         if count != 1:
             errors.append(f"its table {table} has {count} rows, not one")
@@ -92,4 +93,6 @@ def check_derived_tables(connection: apsw.Connection) -> list[str]:
         errors.append(f"the payment history index lacks {missing} rows and has {wrong} wrong ones")
     if connection.execute(COUNT_WRONG_DUE_ROWS).get:
         errors.append(WRONG_DUE_ROWS)
+    if connection.execute(COUNT_WRONG_TURNOVER).get:
+        errors.append(WRONG_TURNOVER)
     return errors

@@ -17,6 +17,7 @@ from nodes.storage.columns import CheckpointRow, Columns, Row, Stored
 from nodes.storage.gateway_rows import DueRow
 from nodes.storage.gateway_tables import TABLES
 from nodes.storage.interface import Session
+from nodes.storage.turnover import TurnoverRow
 
 FOLLOWS = "reference_id = ? AND reference_payer = ? AND outcome = 2"
 
@@ -94,6 +95,7 @@ PEER_CHECKPOINT = Table("peer_checkpoint", CheckpointRow)
 
 DECISION = Table("decision", Decision)
 DUE = Table("open_authorization", DueRow)
+TURNOVER = Table("turnover", TurnoverRow)
 GATEWAY_TABLES: dict[str, Table[Any]] = {
     **{name: Table(name, spec.record, **spec.renamed) for name, spec in TABLES.items()},
     "decision": DECISION,

@@ -3,6 +3,8 @@
 To test another kind of store, add it to `KINDS`.
 """
 
+import random
+from collections import defaultdict
 from contextlib import AsyncExitStack, closing
 from functools import partial
 from zoneinfo import ZoneInfo
@@ -34,7 +36,7 @@ from nodes.core.registry import Bank, DeclaredUser, ProviderIdentity, RegistryCh
 from nodes.core.roles import Role
 from nodes.core.settlement import Window
 from nodes.core.totals import Flow, Totals
-from nodes.storage import database_at
+from nodes.storage import database_at, turnover
 from nodes.storage.copy import copy_bank, copy_gateway
 from nodes.storage.interface import (
     Counters,
@@ -51,6 +53,7 @@ from nodes.storage.postgres import schema as postgres_schema
 from nodes.storage.registry import RegistryWrites
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.sqlite import schema as sqlite_schema
+from nodes.storage.turnover import DAY_US
 from tests.support import checkout
 from tests.support.databases import alter
 from tests.support.stored_records import (
@@ -909,6 +912,72 @@ async def test_a_gateway_of_the_first_version_is_upgraded_with_its_records(gatew
     with pytest.raises(Exception, match=r"(?i)constraint"):
         await commit_gateway(node.store, [replace(written[0], sequence=4)])
     assert await (await node.restart()).counters() == Counters(2, 1)
+
+
+def spread_over_days(count):
+    """Return random decisions between two users on five days, with amounts whose sums exceed 64 bits."""
+    rng, decisions = random.Random(count), []
+    for sequence in range(1, count + 1):
+        payer, payee = rng.choices(["alice", "bob"], k=2)
+        outcome = rng.choice([Outcome.COMMITTED] * 4 + [Outcome.DECLINED])
+        made = decision(sequence, outcome, payer=payer, payee=payee, amount_minor=rng.randrange(1, 2**63))
+        decisions.append(replace(made, decided_at_us=rng.choice([3, 4, 6, 7, 9]) * DAY_US - rng.randrange(2)))
+    return decisions
+
+
+async def assert_turnover(store, decisions):
+    for first_day, last_day in (0, 99), (4, 6), (5, 5), (8, 8), (50, 60), (0, 1):
+        expected = defaultdict(list)
+        for made in decisions:
+            order, day = made.transaction, made.decided_at_us // DAY_US
+            for is_credit, user, bank in (False, order.payer, "HDFC"), (True, order.payee, "ICICI"):
+                if made.is_committed and user == "alice" and day <= last_day:
+                    expected[max(day, first_day - 1), bank, is_credit].append(made)
+        found = await store.turnover("alice", first_day, last_day)
+        assert sorted(row[:3] for row in found) == sorted(expected)
+        for row in found:
+            summed = expected[row[:3]]
+            assert row[3:5] == (len(summed), sum(made.transaction.amount_minor for made in summed))
+            assert row.first_sequence <= summed[0].sequence <= summed[-1].sequence <= row.last_sequence
+            assert row.last_sequence <= len(decisions)
+
+
+async def test_turnover_is_the_sum_of_the_decisions_after_every_commit_and_restart(gateway, monkeypatch, tamper):
+    monkeypatch.setattr(turnover, "BUFFERED_MAX", 10)
+    decisions = spread_over_days(96)
+    await gateway.store.begin_epoch()
+    for count in range(4, 97, 4):
+        await commit_gateway(gateway.store, decisions[count - 4 : count])
+        if count % 20 == 0:
+            await gateway.restart()
+        await assert_turnover(gateway.store, decisions[:count])
+    await gateway.stop()
+    with gateway.database.read_gateway() as records:
+        assert not records.file_errors
+    tamper(gateway.database, "UPDATE turnover SET rest = rest + 1 WHERE day = 3")
+    with gateway.database.read_gateway() as records:
+        assert turnover.WRONG_TURNOVER in records.file_errors
+
+
+@pytest.mark.parametrize("origin", ["upgrade", "copy"])
+async def test_an_upgraded_or_copied_gateway_has_its_turnover(
+    gateway, new_database, start, tamper, monkeypatch, origin
+):
+    monkeypatch.setattr(turnover, "BUFFERED_MAX", 10)
+    await commit_gateway(gateway.store, decisions := spread_over_days(40))
+    if origin == "upgrade":
+        tables = "epoch", "decision", "counters", "chain_entry"
+        node = await start(GATEWAY, await create_first_version(gateway, new_database, tamper, tables))
+    else:
+        await gateway.stop()
+        node = await start(GATEWAY, new_database("copy"))
+        with gateway.database.read_gateway() as records:
+            await copy_gateway(records, node.store)
+    await assert_turnover(node.store, decisions)
+    await node.stop()
+    tamper(node.database, "DELETE FROM turnover")
+    with node.database.read_gateway() as records:
+        assert turnover.WRONG_TURNOVER in records.file_errors
 
 
 async def test_a_ledger_of_the_first_version_is_upgraded_with_its_records(bank, new_database, start, tamper):

@@ -1,0 +1,176 @@
+"""The daily turnover of each account, from which a statement gets its balances without reading earlier decisions.
+
+The table ``turnover`` derives from the decisions up to the sequence in ``turnover_progress``. A store sums newer
+decisions in a `TurnoverBuffer`, and adds the sums to the table in the commit that fills the buffer. A read adds up
+the few decisions that the table lacks, so its result never depends on the buffer.
+
+The table's key begins with the day, so that a commit changes only the few pages of the current day. A read
+therefore makes one index lookup for each earlier day on which there were payments.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from nodes.core.kinds import HIDDEN, TRANSFERS
+from nodes.core.models import Decision, Outcome
+from nodes.storage.columns import Row
+from nodes.storage.kind_conditions import sql_list
+
+DAY_US = 86_400_000_000
+MOVEMENT_KINDS = TRANSFERS - HIDDEN
+"""The kinds that appear on a statement. An OPEN is part of the opening balance instead."""
+BUFFERED_MAX = 10_000
+"""The number of decisions that fills a buffer. Summing as many again at startup takes about 50 ms."""
+
+_BILLION = 10**9
+"""A sum can exceed 64 bits, so it is stored as its billions and its rest."""
+_PROGRESS = "(SELECT coalesce(max(sequence), 0) FROM turnover_progress)"
+_STORED = 'day, "user", bank, is_credit, count, billions, rest, first_sequence, last_sequence'
+
+READ_PROGRESS = f"SELECT {_PROGRESS}"
+ADD_TO_STORED = """
+ON CONFLICT (day, "user", bank, is_credit) DO UPDATE SET count = turnover.count + excluded.count,
+billions = turnover.billions + excluded.billions, rest = turnover.rest + excluded.rest,
+last_sequence = excluded.last_sequence
+"""
+WRONG_TURNOVER = "its table turnover does not match the decisions"
+
+
+class Turnover(NamedTuple):
+    """The credits or the debits of one account on one UTC day, which is counted from 1970.
+
+    Their sequences are between ``first_sequence`` and ``last_sequence``, inclusive. ``sum_minor`` is not negative.
+    """
+
+    day: int
+    bank: str
+    is_credit: bool
+    movement_count: int
+    sum_minor: int
+    first_sequence: int
+    last_sequence: int
+
+
+class TurnoverRow(Struct):
+    """A row of the table. ``billions`` and ``rest`` are the parts of a sum in minor units."""
+
+    day: int
+    user: str
+    bank: str
+    is_credit: int
+    count: int
+    billions: int
+    rest: int
+    first_sequence: int
+    last_sequence: int
+
+
+class _Day:
+    """The buffered amounts of one day, by user and bank."""
+
+    def __init__(self, first_sequence: int) -> None:
+        self.first_sequence = self.last_sequence = first_sequence
+        self.debits = defaultdict[tuple[str, str], list[int]](list)
+        self.credits = defaultdict[tuple[str, str], list[int]](list)
+
+
+class TurnoverBuffer:
+    """The movements that follow the sequence ``stored_until``, which is where the table ends."""
+
+    def __init__(self, stored_until: int) -> None:
+        self.until = self._stored_until = stored_until
+        """The sequence of the last decision that was added."""
+        self._days: dict[int, _Day] = {}
+
+    def add(self, decisions: Sequence[Decision]) -> list[TurnoverRow] | None:
+        """Add consecutive decisions. If that fills the buffer, empty it, and return the rows to store.
+
+        The same commit must set the table's progress to `until`. Decisions that do not follow `until` are ignored.
+        """
+        if not decisions or decisions[0].sequence != self.until + 1:
+            return None
+        committed, start_us, end_us = Outcome.COMMITTED, 0, 0
+        for decision in decisions:
+            transaction = decision.transaction
+            if decision.outcome is not committed or transaction.kind not in MOVEMENT_KINDS:
+                continue
+            if not start_us <= decision.decided_at_us < end_us:
+                number = decision.decided_at_us // DAY_US
+                start_us, end_us = number * DAY_US, (number + 1) * DAY_US
+                day = self._days.get(number) or self._days.setdefault(number, _Day(decision.sequence))
+            day.last_sequence = decision.sequence
+            day.debits[transaction.payer, transaction.payer_bank].append(transaction.amount_minor)
+            day.credits[transaction.payee, transaction.payee_bank].append(transaction.amount_minor)
+        self.until = decisions[-1].sequence
+        return self._take_rows() if self.until - self._stored_until >= BUFFERED_MAX else None
+
+    def _take_rows(self) -> list[TurnoverRow]:
+        days, self._days, self._stored_until = self._days, {}, self.until
+        rows = []
+        for number, day in days.items():
+            first, last = day.first_sequence, day.last_sequence
+            for is_credit, accounts in enumerate((day.debits, day.credits)):
+                for (user, bank), amounts in accounts.items():
+                    billions, rest = divmod(sum(amounts), _BILLION)
+                    rows.append(
+                        TurnoverRow(number, user, bank, is_credit, len(amounts), billions, rest, first, last)
+                    )
+        return rows
+
+
+def _select_movements(condition: str) -> str:
+    """Return a query with a row like those of the table for each movement. ``{party}`` is its account's owner."""
+    # "outcome = 2" would allow PostgreSQL to walk all of the index decision_by_payee.
+    return " UNION ALL ".join(
+        f"""
+        SELECT decided_at_us / {DAY_US}, {party}, {party}_bank, {is_credit}, 1,
+            amount_minor / {_BILLION}, amount_minor % {_BILLION}, sequence, sequence
+        FROM decision WHERE {condition.format(party=party)} AND outcome <> 3 AND kind IN {sql_list(MOVEMENT_KINDS)}
+        """  # noqa: S608
+        for is_credit, party in enumerate(("payer", "payee"))
+    )
+
+
+def turnover_query(is_in: str) -> str:
+    """Return the query for `GatewayStore.turnover`. ``is_in`` compares a column with the subquery ``{}``.
+
+    It is one statement, so that the table and the newer decisions are from one snapshot.
+    """
+    return f"""
+    WITH RECURSIVE days (day) AS (
+        SELECT min(day) FROM turnover
+        UNION ALL SELECT (SELECT min(day) FROM turnover WHERE turnover.day > days.day) FROM days WHERE day < $3
+    )
+    SELECT CASE WHEN day < $2 THEN $2 - 1 ELSE day END, bank, is_credit, sum(count), sum(billions), sum(rest),
+        min(first_sequence), max(last_sequence)
+    FROM (
+        SELECT {_STORED} FROM turnover WHERE day {is_in.format("SELECT day FROM days")} AND "user" = $1
+        UNION ALL {_select_movements(f"sequence > {_PROGRESS} AND {{party}} = $1")}
+    ) AS movements WHERE day <= $3 GROUP BY 1, 2, 3
+    """  # noqa: S608
+
+
+def turnover_from_rows(rows: Iterable[Row]) -> list[Turnover]:
+    """Convert the result of `turnover_query`."""
+    return [
+        Turnover(day, bank, bool(is_credit), int(count), int(billions) * _BILLION + int(rest), first, last)
+        for day, bank, is_credit, count, billions, rest, first, last in rows
+    ]
+
+
+COUNT_WRONG_TURNOVER = f"""
+SELECT count(*) FROM (
+    SELECT 1 FROM (
+        SELECT {_STORED}, -1 AS sign FROM turnover
+        UNION ALL SELECT *, 1 FROM ({_select_movements(f"sequence <= {_PROGRESS}")}) AS movements
+    ) AS either GROUP BY day, "user", bank, is_credit
+    HAVING sum(sign * count) <> 0 OR sum(sign * billions) * {_BILLION} + sum(sign * rest) <> 0
+        OR min(first_sequence) < min(first_sequence) FILTER (WHERE sign < 0)
+        OR max(last_sequence) > max(last_sequence) FILTER (WHERE sign < 0)
+    UNION ALL SELECT 1 WHERE {_PROGRESS} > (SELECT coalesce(max(sequence), 0) FROM decision)
+) AS wrong
+"""  # noqa: S608
+"""The number of rows that the table lacks, or that differ from the decisions. It reads all decisions."""
