@@ -83,7 +83,15 @@ if TYPE_CHECKING:
         Unauthenticated,
         Unavailable,
     )
-    from interbank.feed import Event, EventPage, Movement, Statement, statements_to_csv
+    from interbank.feed import (
+        Event,
+        EventPage,
+        Movement,
+        Statement,
+        StatementPart,
+        StatementSummary,
+        statements_to_csv,
+    )
     from interbank.models import (
         ActiveSession,
         Balance,
@@ -167,6 +175,8 @@ __all__ = [
     "ResourceExhausted",
     "SessionInfo",
     "Statement",
+    "StatementPart",
+    "StatementSummary",
     "TlsError",
     "TransactionResult",
     "Unauthenticated",

@@ -6,13 +6,13 @@ The document is joined from text, because a tree of its elements would take many
 import hashlib
 import html
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from datetime import UTC, date, datetime, timedelta
 from typing import Literal, get_args
 from uuid import UUID, uuid4
 
 from interbank.errors import NotFound, invalid_field
-from interbank.feed import Movement, Statement
+from interbank.feed import Movement, Statement, StatementEncoder, StatementSummary
 from interbank.models import PaymentView
 from interbank.money import format_amount
 
@@ -38,36 +38,60 @@ def statements_to_camt053(statements: Iterable[Statement], version: Version = "0
     them. Raises `InvalidArgument` if there are only such accounts, or for another version, and `NotFound` if there
     is no statement.
     """
-    if version not in get_args(Version):
-        raise invalid_field("version", 'must be "02" or "08"')
-    now = datetime.now(UTC).replace(microsecond=0)
-    statements = list(statements)
-    body = [_statement(each, now, version) for each in statements if each.opening_minor is not None]
-    banks = ", ".join(each.account.partition("@")[2] for each in statements if each.opening_minor is None)
-    omission = f"{banks} keeps its own ledger, and only it knows the balances that camt.053 requires"
-    if banks and not body:
-        raise invalid_field("bank", f"must be another: {omission}; ask it for a statement, or use CSV")
-    if not body:
-        raise NotFound("there is no such account, and a camt.053 statement needs one; check the user and the bank")
-    header = _group("GrpHdr", _text("MsgId", uuid4().hex), _text("CreDtTm", now.isoformat()))
-    return (
-        '<?xml version="1.0" encoding="UTF-8"?>\n'
-        f"{f'<!-- Left out: {omission}. -->' if banks else ''}"
-        f'<Document xmlns="urn:iso:std:iso:20022:tech:xsd:camt.053.001.{version}">'
-        f"{_group('BkToCstmrStmt', header, *body)}</Document>\n"
-    ).encode()
+    return Camt053Encoder(version).encode_whole(statements).encode()
 
 
-def _statement(statement: Statement, now: datetime, version: Version) -> str:
+class Camt053Encoder(StatementEncoder):
+    """Writes the document that `statements_to_camt053` describes. Its errors come before any text."""
+
+    def __init__(self, version: Version = "02") -> None:
+        if version not in get_args(Version):
+            raise invalid_field("version", 'must be "02" or "08"')
+        self._version: Version = version
+        self._now = datetime.now(UTC).replace(microsecond=0)
+
+    def _begin(self, summaries: Sequence[StatementSummary]) -> str:
+        if not summaries:
+            raise NotFound(
+                "there is no such account, and a camt.053 statement needs one; check the user and the bank"
+            )
+        banks = [summary.account.partition("@")[2] for summary in summaries if summary.opening_minor is None]
+        omission = (
+            f"{', '.join(banks)} keeps its own ledger, and only it knows the balances that camt.053 requires"
+        )
+        if len(banks) == len(summaries):
+            raise invalid_field("bank", f"must be another: {omission}; ask it for a statement, or use CSV")
+        header = _group("GrpHdr", _text("MsgId", uuid4().hex), _text("CreDtTm", self._now.isoformat()))
+        return (
+            '<?xml version="1.0" encoding="UTF-8"?>\n'
+            f"{f'<!-- Left out: {omission}. -->' if banks else ''}"
+            f'<Document xmlns="urn:iso:std:iso:20022:tech:xsd:camt.053.001.{self._version}">'
+            f"<BkToCstmrStmt>{header}"
+        )
+
+    def _begin_account(self, summary: StatementSummary) -> str:
+        return "" if summary.opening_minor is None else f"<Stmt>{_heading(summary, self._now, self._version)}"
+
+    def _movement(self, summary: StatementSummary, movement: Movement) -> str:
+        return "" if summary.opening_minor is None else _entry(movement, summary, self._version) + "\n"
+
+    def _end_account(self, summary: StatementSummary) -> str:
+        return "" if summary.opening_minor is None else "</Stmt>"
+
+    def _end(self) -> str:
+        return "</BkToCstmrStmt></Document>\n"
+
+
+def _heading(statement: StatementSummary, now: datetime, version: Version) -> str:
+    """Return the elements of a ``Stmt`` that precede its entries."""
     assert statement.opening_minor is not None
     assert statement.closing_minor is not None
     user, _, bank = statement.account.partition("@")
     start, end, now = map(statement.local_time, (statement.start, statement.end - timedelta(seconds=1), now))
     # A period that is not over gets a new id with each movement, or a reader would skip it as imported.
-    identity = f"{statement.account} {start} {end} {len(statement.movements)}"
+    identity = f"{statement.account} {start} {end} {statement.movement_count}"
     bic = _text("BIC" if version == "02" else "BICFI", statement.bic)
-    return _group(
-        "Stmt",
+    elements = (
         _text("Id", _digest(identity).hex()),
         _text("CreDtTm", now.isoformat()),
         _group("FrToDt", _text("FrDtTm", start.isoformat()), _text("ToDtTm", end.isoformat())),
@@ -81,8 +105,8 @@ def _statement(statement: Statement, now: datetime, version: Version) -> str:
         _balance("OPBD", statement.opening_minor, statement.currency, start.date()),
         _balance("CLBD", statement.closing_minor, statement.currency, max(start, min(end, now)).date()),
         _summary(statement, version),
-        *(_entry(each, statement, version) + "\n" for each in statement.movements),
     )
+    return "".join(elements)
 
 
 def _balance(code: str, minor: int, currency: str, day: date) -> str:
@@ -90,23 +114,23 @@ def _balance(code: str, minor: int, currency: str, day: date) -> str:
     return _group("Bal", kind, _amount(minor, currency), _sign(minor), _text("Dt/Dt", str(day)))
 
 
-def _summary(statement: Statement, version: Version) -> str:
-    def total(minors: list[int]) -> str:
-        number = _number(sum(map(abs, minors)), statement.currency)
-        return _text("NbOfNtries", str(len(minors))) + _text("Sum", number)
+def _summary(statement: StatementSummary, version: Version) -> str:
+    def total(count: int, sum_minor: int) -> str:
+        return _text("NbOfNtries", str(count)) + _text("Sum", _number(sum_minor, statement.currency))
 
-    changes = [each.change_minor for each in statement.movements]
-    net = _text("TtlNetNtryAmt" if version == "02" else "Amt", _number(sum(changes), statement.currency))
-    net += _sign(sum(changes))
+    both = total(statement.movement_count, statement.credit_minor + statement.debit_minor)
+    net_minor = statement.credit_minor - statement.debit_minor
+    net = _text("TtlNetNtryAmt" if version == "02" else "Amt", _number(net_minor, statement.currency))
+    net += _sign(net_minor)
     return _group(
         "TxsSummry",
-        _group("TtlNtries", total(changes), net if version == "02" else _group("TtlNetNtry", net)),
-        _group("TtlCdtNtries", total([each for each in changes if each > 0])),
-        _group("TtlDbtNtries", total([each for each in changes if each < 0])),
+        _group("TtlNtries", both, net if version == "02" else _group("TtlNetNtry", net)),
+        _group("TtlCdtNtries", total(statement.credit_count, statement.credit_minor)),
+        _group("TtlDbtNtries", total(statement.debit_count, statement.debit_minor)),
     )
 
 
-def _entry(movement: Movement, statement: Statement, version: Version) -> str:
+def _entry(movement: Movement, statement: StatementSummary, version: Version) -> str:
     payment, is_credit = movement.payment, movement.change_minor > 0
     amount, sign = _amount(movement.change_minor, statement.currency), _sign(movement.change_minor)
     day, uetr = str(statement.local_time(payment.decided_at).date()), _uetr(payment)
@@ -160,7 +184,7 @@ def _creditor_reference(reference: str) -> str:
     return _group("Strd/CdtrRefInf", _text("Tp/CdOrPrtry/Cd", kind), _text("Ref", reference))
 
 
-def _parties(payment: PaymentView, statement: Statement, version: Version) -> str:
+def _parties(payment: PaymentView, statement: StatementSummary, version: Version) -> str:
     parties = agents = ""
     for role, account in (("Dbtr", payment.payer_account), ("Cdtr", payment.payee_account)):
         user, _, bank = account.partition("@")
@@ -170,7 +194,7 @@ def _parties(payment: PaymentView, statement: Statement, version: Version) -> st
     return _group("RltdPties", parties) + _group("RltdAgts", agents)
 
 
-def _account_id(account: str, statement: Statement) -> str:
+def _account_id(account: str, statement: StatementSummary) -> str:
     if account == statement.account and statement.iban:
         return _text("Id/IBAN", statement.iban)
     user = account.partition("@")[0]

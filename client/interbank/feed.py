@@ -1,12 +1,14 @@
 """Events and statements as callers see them, and the JSON and CSV forms of statements."""
 
 import csv
-import io
+import json
 import random
 import time
-from collections.abc import Iterable
-from dataclasses import asdict, dataclass
-from datetime import UTC, datetime
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, fields
+from datetime import UTC, date, datetime
+from types import SimpleNamespace
 from typing import Any, Self
 from zoneinfo import ZoneInfo
 
@@ -19,6 +21,8 @@ from interbank.sanitize import escape_formula
 from interbank.v1 import feed_pb2 as pb
 
 STATEMENT_TIMEOUT_S = 300.0
+STATEMENT_STREAM_TIMEOUT_S = 3600.0
+"""A stream advances at the pace of its reader, so it gets more time than statements that are read whole."""
 _STREAM_S_MAX = 86_400.0
 """gRPC takes no infinite deadline. A stream ends earlier anyway, with its session."""
 _CSV_HEADER = ("account", "time", "kind", "payment_id", "counterparty", "amount", "balance", "currency", "memo")
@@ -120,14 +124,13 @@ class Movement:
         """The other account. For a deposit or a withdrawal it is the bank itself, such as ``@HDFC``."""
         return self.payment.payee_account if self.change_minor < 0 else self.payment.payer_account
 
+    def to_dict(self) -> dict[str, Any]:
+        """Return it as a JSON object, which also has the fields of its payment."""
+        return _to_json(self.payment) | {"change_minor": self.change_minor, "balance_minor": self.balance_minor}
+
 
 @dataclass(frozen=True, slots=True)
-class Statement:
-    """One account from ``start``, inclusive, to ``end``, exclusive. Movements are oldest first.
-
-    If the bank has its own ledger, only the movements through the gateway are known, and all balances are None.
-    """
-
+class _StatementHeading:
     account: str
     currency: str
     time_zone: str
@@ -135,21 +138,113 @@ class Statement:
     end: datetime
     opening_minor: int | None
     closing_minor: int | None
-    movements: tuple[Movement, ...]
-    iban: str = ""
-    """The account's IBAN, if it has one."""
-    bic: str = ""
-    """The bank's BIC, if it has one."""
 
     def local_time(self, at: datetime | None) -> datetime:
         """Convert a time, such as a movement's ``payment.decided_at``, to the statement's time zone."""
         assert at is not None
         return at.astimezone(ZoneInfo(self.time_zone))
 
+
+@dataclass(frozen=True, slots=True)
+class Statement(_StatementHeading):
+    """One account from ``start``, inclusive, to ``end``, exclusive. Movements are oldest first.
+
+    If the bank has its own ledger, only the movements through the gateway are known, and all balances are None.
+    """
+
+    movements: tuple[Movement, ...]
+    iban: str = ""
+    """The account's IBAN, if it has one."""
+    bic: str = ""
+    """The bank's BIC, if it has one."""
+
     def to_dict(self) -> dict[str, Any]:
         """Return it as a JSON object, with amounts in minor units and times in UTC."""
-        fields: dict[str, Any] = asdict(self, dict_factory=lambda items: {k: _to_json(v) for k, v in items})
-        return fields | {"movements": [each.pop("payment") | each for each in fields["movements"]]}
+        return _to_json(self) | {"movements": [movement.to_dict() for movement in self.movements]}
+
+
+@dataclass(frozen=True, slots=True)
+class StatementSummary(_StatementHeading):
+    """The fields of a `Statement`, with the totals of its credits and debits in place of its movements.
+
+    The sums are in minor units, and are not negative.
+    """
+
+    iban: str
+    bic: str
+    credit_count: int
+    credit_minor: int
+    debit_count: int
+    debit_minor: int
+
+    @property
+    def movement_count(self) -> int:
+        """The number of movements in the whole statement."""
+        return self.credit_count + self.debit_count
+
+
+@dataclass(frozen=True, slots=True)
+class StatementPart:
+    """Consecutive movements of the account that ``summary`` describes, oldest first. There may be none.
+
+    Every account has at least one part, and its parts are consecutive.
+    """
+
+    summary: StatementSummary
+    movements: tuple[Movement, ...]
+    summaries: tuple[StatementSummary, ...]
+    """The summaries of all accounts, in the order of their parts."""
+
+
+class StatementReader:
+    """Converts the responses to one `GetStatements` ``request`` into parts, as they arrive.
+
+    A gateway of release 1.1 or earlier sends no summaries, so its responses are kept in memory until the end.
+    """
+
+    def __init__(self, request: pb.GetStatementsRequest) -> None:
+        self._own_ledgers_last = request.own_ledgers_last
+        self._summaries: tuple[StatementSummary, ...] = ()
+        self._begun_count = 0
+        self._unsummarized: list[pb.GetStatementsResponse] = []
+
+    def add(self, response: pb.GetStatementsResponse) -> list[StatementPart]:
+        """Return the parts that follow from the next response."""
+        if response.HasField("summary"):
+            self._summaries += (_summary_from_proto(response),)
+            return self._begin_accounts(1) if len(self._summaries) == response.summary.account_count else []
+        if not self._summaries:
+            self._unsummarized.append(response)
+            return []
+        index = [summary.account for summary in self._summaries].index(response.account)
+        part = StatementPart(self._summaries[index], tuple(_movements_from_proto(response)), self._summaries)
+        return [*self._begin_accounts(index + 1), part]
+
+    def finish(self) -> list[StatementPart]:
+        """Return the remaining parts. Call it only if the stream has ended with OK."""
+        statements = statements_from_proto(self._unsummarized)
+        if self._own_ledgers_last:
+            statements.sort(key=lambda statement: statement.opening_minor is None)
+        return self._begin_accounts(len(self._summaries)) + statements_to_parts(statements)
+
+    def _begin_accounts(self, count: int) -> list[StatementPart]:
+        """Return an empty part for each of the first ``count`` accounts that has had no part yet."""
+        new, self._begun_count = self._summaries[self._begun_count : count], max(count, self._begun_count)
+        return [StatementPart(summary, (), self._summaries) for summary in new]
+
+
+def statements_request(
+    first: date | str, last: date | str, time_zone: str = "", bank: str = "", user: str = ""
+) -> pb.GetStatementsRequest:
+    """Return the request for the days ``first`` to ``last``. It includes the accounts without balances."""
+    return pb.GetStatementsRequest(
+        first_date=str(first),
+        last_date=str(last),
+        time_zone=time_zone,
+        bank=bank,
+        user=user,
+        include_own_ledgers=True,
+    )
 
 
 def statements_from_proto(responses: Iterable[pb.GetStatementsResponse]) -> list[Statement]:
@@ -161,21 +256,163 @@ def statements_from_proto(responses: Iterable[pb.GetStatementsResponse]) -> list
 
 
 def _join_parts(parts: list[pb.GetStatementsResponse]) -> Statement:
-    first = parts[0]
+    movements = tuple(movement for part in parts for movement in _movements_from_proto(part))
+    return Statement(**_heading_from_proto(parts[0], parts[-1].closing_minor), movements=movements)
 
-    def known(balance_minor: int) -> int | None:
-        return None if first.has_own_ledger else balance_minor
 
-    movements = tuple(
-        Movement(PaymentView.from_proto(each.payment), each.change_minor, known(each.balance_minor))
-        for part in parts
-        for each in part.movements
+def _summary_from_proto(response: pb.GetStatementsResponse) -> StatementSummary:
+    summary = response.summary
+    return StatementSummary(
+        **_heading_from_proto(response, summary.closing_minor),
+        credit_count=summary.credit_count,
+        credit_minor=int(summary.credit_minor),
+        debit_count=summary.debit_count,
+        debit_minor=int(summary.debit_minor),
     )
-    period = first.start.ToDatetime(UTC), first.end.ToDatetime(UTC)
-    balances = known(first.opening_minor), known(parts[-1].closing_minor)
-    return Statement(
-        first.account, first.currency, first.time_zone, *period, *balances, movements, first.iban, first.bic
+
+
+def _heading_from_proto(first: pb.GetStatementsResponse, closing_minor: int) -> dict[str, Any]:
+    """Return the fields that a `Statement` and a `StatementSummary` have in common."""
+    return {
+        "account": first.account,
+        "currency": first.currency,
+        "time_zone": first.time_zone,
+        "start": first.start.ToDatetime(UTC),
+        "end": first.end.ToDatetime(UTC),
+        "opening_minor": None if first.has_own_ledger else first.opening_minor,
+        "closing_minor": None if first.has_own_ledger else closing_minor,
+        "iban": first.iban,
+        "bic": first.bic,
+    }
+
+
+def _movements_from_proto(response: pb.GetStatementsResponse) -> Iterator[Movement]:
+    for movement in response.movements:
+        balance_minor = None if response.has_own_ledger else movement.balance_minor
+        yield Movement(PaymentView.from_proto(movement.payment), movement.change_minor, balance_minor)
+
+
+def statements_to_parts(statements: Iterable[Statement]) -> list[StatementPart]:
+    """Return one part for each statement, with all of its movements."""
+    statements = list(statements)
+    summaries = tuple(map(_summarize, statements))
+    return [
+        StatementPart(summary, statement.movements, summaries)
+        for summary, statement in zip(summaries, statements, strict=True)
+    ]
+
+
+def _summarize(statement: Statement) -> StatementSummary:
+    received = [movement.change_minor for movement in statement.movements if movement.change_minor > 0]
+    paid = [-movement.change_minor for movement in statement.movements if movement.change_minor < 0]
+    heading = {
+        field.name: getattr(statement, field.name) for field in fields(Statement) if field.name != "movements"
+    }
+    return StatementSummary(
+        **heading,
+        credit_count=len(received),
+        credit_minor=sum(received),
+        debit_count=len(paid),
+        debit_minor=sum(paid),
     )
+
+
+class StatementEncoder(ABC):
+    """Writes one document from the parts of statements, a movement at a time."""
+
+    _summary: StatementSummary | None = None
+
+    def encode(self, part: StatementPart) -> Iterator[str]:
+        """Yield the text of the next part."""
+        if part.summary is not self._summary:
+            yield self._end_account(self._summary) if self._summary else self._begin(part.summaries)
+            self._summary = part.summary
+            yield self._begin_account(part.summary)
+        for movement in part.movements:
+            yield self._movement(part.summary, movement)
+
+    def finish(self) -> str:
+        """Return the end of the document. Call it only if all parts have arrived."""
+        return (self._end_account(self._summary) if self._summary else self._begin(())) + self._end()
+
+    def encode_whole(self, statements: Iterable[Statement]) -> str:
+        """Return the whole document for statements that are in memory."""
+        pieces = [text for part in statements_to_parts(statements) for text in self.encode(part)]
+        return "".join([*pieces, self.finish()])
+
+    def abandon(self, reason: str) -> str:  # noqa: ARG002
+        """Return the text that marks the document as incomplete. JSON and XML are invalid without their end."""
+        return ""
+
+    @abstractmethod
+    def _begin(self, summaries: Sequence[StatementSummary]) -> str: ...
+
+    @abstractmethod
+    def _begin_account(self, summary: StatementSummary) -> str: ...
+
+    @abstractmethod
+    def _movement(self, summary: StatementSummary, movement: Movement) -> str: ...
+
+    @abstractmethod
+    def _end_account(self, summary: StatementSummary) -> str: ...
+
+    @abstractmethod
+    def _end(self) -> str: ...
+
+
+class JsonEncoder(StatementEncoder):
+    """Writes a line of JSON, whose member ``statements`` has the `Statement.to_dict` of each account."""
+
+    _account_separator = _movement_separator = _account_end = ""
+
+    def _begin(self, summaries: Sequence[StatementSummary]) -> str:  # noqa: ARG002
+        return '{"statements": ['
+
+    def _begin_account(self, summary: StatementSummary) -> str:
+        members = _to_json(summary)
+        empty = _dump_json({field.name: members.get(field.name, []) for field in fields(Statement)})
+        start, name, self._account_end = empty.partition('"movements": [')
+        separator, self._account_separator, self._movement_separator = self._account_separator, ", ", ""
+        return separator + start + name
+
+    def _movement(self, summary: StatementSummary, movement: Movement) -> str:  # noqa: ARG002
+        separator, self._movement_separator = self._movement_separator, ", "
+        return separator + _dump_json(movement.to_dict())
+
+    def _end_account(self, summary: StatementSummary) -> str:  # noqa: ARG002
+        return self._account_end
+
+    def _end(self) -> str:
+        return "]}\n"
+
+
+class CsvEncoder(StatementEncoder):
+    """Writes the document that `statements_to_csv` describes."""
+
+    def __init__(self) -> None:
+        self._format_row = csv.writer(SimpleNamespace(write=str)).writerow  # returns the result of `write`
+
+    def abandon(self, reason: str) -> str:
+        """Return a last row that says why the rest is missing."""
+        return str(self._format_row([f"Incomplete: {reason}"]))
+
+    def _begin(self, summaries: Sequence[StatementSummary]) -> str:  # noqa: ARG002
+        return str(self._format_row(_CSV_HEADER + _CSV_REFERENCES))
+
+    def _begin_account(self, summary: StatementSummary) -> str:
+        return str(self._format_row(_csv_row(summary, summary.start, "opening", summary.opening_minor)))
+
+    def _movement(self, summary: StatementSummary, movement: Movement) -> str:
+        payment = movement.payment
+        return str(
+            self._format_row(_csv_row(summary, payment.decided_at, payment.kind, movement.balance_minor, movement))
+        )
+
+    def _end_account(self, summary: StatementSummary) -> str:
+        return str(self._format_row(_csv_row(summary, summary.end, "closing", summary.closing_minor)))
+
+    def _end(self) -> str:
+        return ""
 
 
 def statements_to_csv(statements: Iterable[Statement]) -> str:
@@ -184,21 +421,11 @@ def statements_to_csv(statements: Iterable[Statement]) -> str:
     An account's first and last rows have the kinds ``opening`` and ``closing``. Text that a spreadsheet would run
     as a formula gets an apostrophe in front. A balance that is not known is empty.
     """
-    text = io.StringIO()
-    writer = csv.writer(text)
-    writer.writerow(_CSV_HEADER + _CSV_REFERENCES)
-    for each in statements:
-        writer.writerow(_csv_row(each, each.start, "opening", each.opening_minor))
-        writer.writerows(
-            _csv_row(each, move.payment.decided_at, move.payment.kind, move.balance_minor, move)
-            for move in each.movements
-        )
-        writer.writerow(_csv_row(each, each.end, "closing", each.closing_minor))
-    return text.getvalue()
+    return CsvEncoder().encode_whole(statements)
 
 
 def _csv_row(
-    statement: Statement,
+    statement: StatementSummary,
     at: datetime | None,
     kind: str,
     balance_minor: int | None,
@@ -216,5 +443,10 @@ def _csv_row(
     return *row, *(escape_formula(getattr(movement.payment, name)) if movement else "" for name in _CSV_REFERENCES)
 
 
-def _to_json(value: object) -> object:
-    return f"{value:%Y-%m-%dT%H:%M:%S.%fZ}" if isinstance(value, datetime) else value
+def _to_json(record: PaymentView | _StatementHeading) -> dict[str, Any]:
+    members = {field.name: getattr(record, field.name) for field in fields(record)}
+    times = {name: value for name, value in members.items() if isinstance(value, datetime)}
+    return members | {name: f"{at:%Y-%m-%dT%H:%M:%S.%fZ}" for name, at in times.items()}
+
+
+_dump_json = json.JSONEncoder(ensure_ascii=False).encode

@@ -1,7 +1,8 @@
 """The routes for a user's sessions, balances, statements and events."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import asdict
 from typing import Annotated
 
 import grpc
@@ -15,9 +16,10 @@ from interbank.models import describe_role, parse_event_types
 from interbank.v1 import feed_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.http_api import schemas
-from nodes.http_api.caller import CurrentCaller
+from nodes.http_api.caller import Caller, CurrentCaller
 from nodes.http_api.openapi import SESSION_ONLY
 from nodes.http_server.problems import to_problem
+from nodes.http_server.statements import Parts, download, read_parts
 
 router = APIRouter(prefix="/v1", route_class=schemas.JsonRoute)
 
@@ -77,32 +79,60 @@ async def list_balances(
     return schemas.BalanceList.whole(balances, unavailable_banks=[*found.unavailable_banks])
 
 
-async def _read_statements(
-    caller: CurrentCaller, query: Annotated[schemas.StatementsQuery, Query()]
-) -> list[feed.Statement]:
-    message = feed_pb2.GetStatementsRequest(**query.model_dump(exclude={"version"}), include_own_ledgers=True)
-    with caller.connect() as gateway:
-        call = gateway.feed.GetStatements(message, metadata=caller.metadata, timeout=feed.STATEMENT_TIMEOUT_S)
-        parts = [part async for part in call]
-    return await asyncio.to_thread(feed.statements_from_proto, parts)
+class _JsonEncoder(feed.StatementEncoder):
+    """Writes a `schemas.StatementList`. The accounts without balances must come last."""
+
+    _account_separator = _movement_separator = ""
+    _is_in_data = True
+
+    def _begin(self, summaries: Sequence[feed.StatementSummary]) -> str:  # noqa: ARG002
+        return '{"data":['
+
+    def _begin_account(self, summary: feed.StatementSummary) -> str:
+        has_balances = summary.opening_minor is not None
+        schema = schemas.Statement if has_balances else schemas.StatementWithoutBalances
+        empty = schema.model_validate(asdict(summary) | {"movements": []}).model_dump_json()
+        before = self._account_separator if has_balances or not self._is_in_data else self._end_data()
+        self._account_separator, self._movement_separator = ",", ""
+        return before + empty.removesuffix("]}")
+
+    def _movement(self, summary: feed.StatementSummary, movement: feed.Movement) -> str:
+        schema = schemas.MovementWithoutBalance if summary.opening_minor is None else schemas.Movement
+        separator, self._movement_separator = self._movement_separator, ","
+        return separator + schema.model_validate(movement).model_dump_json()
+
+    def _end_account(self, summary: feed.StatementSummary) -> str:  # noqa: ARG002
+        return "]}"
+
+    def _end_data(self) -> str:
+        self._is_in_data = False
+        return '],"has_more":false,"next_cursor":null,"without_balances":['
+
+    def _end(self) -> str:
+        return (self._end_data() if self._is_in_data else "") + "]}"
 
 
-_Statements = Annotated[list[feed.Statement], Depends(_read_statements)]
+def _read_statements(caller: Caller, query: schemas.StatementsQuery, *, own_ledgers_last: bool = False) -> Parts:
+    request = feed.statements_request(query.first_date, query.last_date, query.time_zone, query.bank, query.user)
+    request.own_ledgers_last = own_ledgers_last
+    return read_parts(caller.connect, request, caller.metadata)
 
 
-# These two are not coroutines, so that a long statement is converted in a thread while payments go on.
-@router.get("/statements", tags=["Accounts"])
-def list_statements(statements: _Statements) -> schemas.StatementList:
-    """Return a statement for each account, all as of one moment. Their banks must be available."""
-    complete = [each for each in statements if each.opening_minor is not None]
-    others = [each for each in statements if each.opening_minor is None]
-    return schemas.StatementList.whole(complete, without_balances=others)
+@router.get("/statements", tags=["Accounts"], response_model=schemas.StatementList)
+async def list_statements(caller: CurrentCaller, query: Annotated[schemas.StatementsQuery, Query()]) -> Response:
+    """Return a statement for each account, all as of one moment. Their banks must be available.
+
+    In every format, a long response is streamed. If it fails midway, the connection closes before the last chunk.
+    """
+    return await download(
+        _read_statements(caller, query, own_ledgers_last=True), _JsonEncoder(), "application/json"
+    )
 
 
-@router.get("/statements.csv", tags=["Accounts"], response_class=_CsvResponse)
-def export_statements(statements: _Statements) -> str:
+@router.get("/statements.csv", tags=["Accounts"], response_class=_CsvResponse, response_model=str)
+async def export_statements(caller: CurrentCaller, query: Annotated[schemas.StatementsQuery, Query()]) -> Response:
     """Return the statements as CSV, with amounts in major units and times in the statement's time zone."""
-    return feed.statements_to_csv(statements)
+    return await download(_read_statements(caller, query), feed.CsvEncoder(), _CsvResponse.media_type)
 
 
 @router.get("/statements.xml", tags=["Accounts"], response_class=_XmlResponse)
@@ -111,8 +141,8 @@ async def export_camt053(caller: CurrentCaller, query: Annotated[schemas.Camt053
 
     Accounts at banks with their own ledgers are left out. If there are no others, the status is 400.
     """
-    statements = await _read_statements(caller, query)
-    return _XmlResponse(await asyncio.to_thread(camt053.statements_to_camt053, statements, query.version))
+    encoder = camt053.Camt053Encoder(query.version)
+    return await download(_read_statements(caller, query), encoder, _XmlResponse.media_type)
 
 
 @router.get("/events", tags=["Events"])

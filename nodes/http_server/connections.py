@@ -53,6 +53,7 @@ class Connection(HttpToolsProtocol):
         if (tls := transport.get_extra_info("ssl_object")) and (der := tls.getpeercert(binary_form=True)):
             identity = certificate_identity(x509.load_der_x509_certificate(der))
             self.app_state |= {"client_certificate": der, "client_identity": identity.uri if identity else ""}
+        self.app_state["cut_off"] = self._cut_off
         self._set_current(None)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -62,6 +63,7 @@ class Connection(HttpToolsProtocol):
             self.current.message_event.set()
         if self._head_timer:
             self._head_timer.cancel()
+        self.app_state.pop("cut_off", None)  # It refers to this object.
         self.pipeline.clear()
         self._unparsed.clear()
         super().connection_lost(exc)
@@ -106,7 +108,7 @@ class Connection(HttpToolsProtocol):
         self.data_received(b"")
 
     def shutdown(self) -> None:
-        """Close after the current response, unless that is a stream of events, which would never end."""
+        """Close after the current response, unless that is a stream, which might never end."""
         super().shutdown()
         if self.current and self.current.response_started:
             self.transport.abort()
@@ -114,6 +116,12 @@ class Connection(HttpToolsProtocol):
     def send_400_response(self, msg: str) -> None:  # noqa: ARG002
         """Refuse what the parser has rejected."""
         self._refuse(Problem(400, "invalid_request", "the request is not valid HTTP/1.1"))
+
+    def _cut_off(self) -> None:
+        """Close the connection after what has been written, without ending the current response."""
+        if self.current:
+            self.current.disconnected = True  # Otherwise uvicorn would report a bug in the application.
+        self.transport.close()
 
     def _set_current(self, cycle: RequestResponseCycle | None) -> None:
         if self._head_timer:

@@ -91,6 +91,10 @@ class Problem(Exception):
         return JSONResponse(self.to_json(), self.status, self.headers, MEDIA_TYPE)
 
 
+class ResponseAborted(Exception):
+    """An error after the status was sent. The server closes the connection, so that the body is seen to be cut."""
+
+
 def invalid_request(*violations: tuple[str, str]) -> Problem:
     """Return the problem for invalid fields, each given as (field, description)."""
     return Problem(400, "invalid_request", "; ".join(map(": ".join, violations)), violations)

@@ -35,7 +35,7 @@ from nodes.common.process import ProcessOptions, combine_options, process_option
 from nodes.common.tasks import cancel_all, first_to_end
 from nodes.http_server import certificates
 from nodes.http_server.connections import Acceptor, Connection
-from nodes.http_server.problems import Problem
+from nodes.http_server.problems import Problem, ResponseAborted
 from nodes.rpc.certificate_service import CertificateService
 from nodes.rpc.clock_service import GatewayClockClient
 from nodes.rpc.node_service import process_status
@@ -216,6 +216,9 @@ class WebServer:
             await app(scope, _limited(scope, receive), send_and_note)
         except* anyio.BrokenResourceError:
             pass  # FastAPI raises it if the reader of server-sent events leaves while some are unsent
+        except* ResponseAborted as errors:
+            self.log.warning("response_aborted", error=truncate(str(errors.exceptions[0])))
+            scope["state"]["cut_off"]()
         finally:
             # Without the query, the headers and the body, any of which may contain a secret.
             duration_ms = round((time.perf_counter() - started_s) * 1000, 3)

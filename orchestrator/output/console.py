@@ -7,9 +7,11 @@ import json
 import re
 import shutil
 import sys
+import tempfile
 import textwrap
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Self
 
 import click
@@ -50,11 +52,38 @@ def render_table(rows: Sequence[Sequence[str]]) -> list[str]:
         remaining = shutil.get_terminal_size().columns - sum(width + _GAP for width in widths[:-1]) - _GAP
         if remaining >= min(widths[-1], _LAST_COLUMN_MIN):
             return fit_terminal(_render_with_rich(rows, numeric))
-    aligned = [
-        [cell.rjust(width) if is_numeric else cell.ljust(width) for cell in column]
-        for column, width, is_numeric in zip(columns, widths, numeric, strict=True)
-    ]
-    return fit_terminal((" " * _GAP).join(row).rstrip() for row in zip(*aligned, strict=True))
+    return fit_terminal(_align(row, widths, numeric) for row in rows)
+
+
+def render_long_table(rows: Iterable[Sequence[str]]) -> Iterator[str]:
+    """Like `render_table`, but many rows wait in a temporary file until the widths of the columns are known."""
+    remaining = iter(rows)
+    first_rows = list(islice(remaining, _RICH_ROWS_MAX + 1))
+    if len(first_rows) <= _RICH_ROWS_MAX:
+        yield from render_table(first_rows)
+        return
+    widths = [0] * len(first_rows[0])
+    samples = [""] * len(widths)  # For each column, its first value that is not a number, or else any number.
+    with tempfile.TemporaryFile("w+", encoding="ascii") as file:
+        for number, row in enumerate(chain(first_rows, remaining)):
+            cells = [escape_unprintable(cell) for cell in row]
+            file.write(json.dumps(cells) + "\n")
+            widths = [*map(max, widths, map(len, cells))]
+            for column, cell in enumerate(cells if number else ()):
+                if cell not in ("", "-") and (not samples[column] or _NUMBER.fullmatch(samples[column])):
+                    samples[column] = cell
+        numeric = [bool(_NUMBER.fullmatch(sample)) for sample in samples]
+        file.seek(0)
+        for line in file:
+            yield from fit_terminal([_align(json.loads(line), widths, numeric)])
+
+
+def _align(row: Sequence[str], widths: Sequence[int], numeric: Sequence[bool]) -> str:
+    cells = (
+        cell.rjust(width) if is_numeric else cell.ljust(width)
+        for cell, width, is_numeric in zip(row, widths, numeric, strict=True)
+    )
+    return (" " * _GAP).join(cells).rstrip()
 
 
 def _is_numeric(column: Sequence[str]) -> bool:

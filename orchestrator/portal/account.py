@@ -4,7 +4,6 @@ Each form that moves money contains the id of its transaction, which is replaced
 Sending a form again therefore never pays twice.
 """
 
-import asyncio
 import shlex
 from datetime import date, datetime, time, timedelta
 from typing import Annotated, Any, Literal
@@ -14,10 +13,17 @@ from zoneinfo import ZoneInfo
 from fastapi import APIRouter, Form, Query, Request, Response
 from pydantic import BaseModel, BeforeValidator, Field
 
-from interbank import ClientError, InvalidArgument, PermissionDenied, Unauthenticated, Unavailable
-from interbank.camt053 import Version, statements_to_camt053
+from interbank import (
+    ClientError,
+    InvalidArgument,
+    PermissionDenied,
+    ResourceExhausted,
+    Unauthenticated,
+    Unavailable,
+)
+from interbank.camt053 import Camt053Encoder, Version
 from interbank.deadlines import deadlines
-from interbank.feed import STATEMENT_TIMEOUT_S, statements_from_proto, statements_to_csv
+from interbank.feed import CsvEncoder, Movement, StatementSummary, statements_request
 from interbank.models import (
     Balances,
     Page,
@@ -30,10 +36,10 @@ from interbank.models import (
     lookup_request,
     new_payment_id,
 )
-from interbank.v1 import feed_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.clock import clock
 from nodes.http_server.problems import to_problem
+from nodes.http_server.statements import download, read_parts
 from orchestrator.portal.pages import live, page, receipt, redirect, render
 from orchestrator.portal.sessions import CurrentSession, Session
 from orchestrator.portal.state import Console, CurrentConsole
@@ -43,6 +49,9 @@ Day = Annotated[
     BeforeValidator(lambda text: text or None),
 ]
 """A date field of a search form, which may be empty."""
+
+_STATEMENT_ROWS_MAX = 200
+"""The movements that the page shows for each account."""
 
 router = APIRouter(prefix="/account")
 
@@ -209,21 +218,19 @@ async def statement(
     """Show or download a statement for each account."""
     today = datetime.fromtimestamp(clock.now_s(), ZoneInfo(console.config.time_zone)).date()
     first, last = period.first or str(today.replace(day=1)), period.last or str(today)
-    query = feed_pb2.GetStatementsRequest(
-        first_date=first, last_date=last, user=period.user, include_own_ledgers=True
-    )
+    query = statements_request(first, last, user=period.user)
+    query.movement_limit = _STATEMENT_ROWS_MAX if period.output == "html" else 0
+    parts = read_parts(console.gateway.connect, query, session.metadata)
+    headers = {"Content-Disposition": f'attachment; filename="statement-{first}-{last}.{period.output}"'}
     context: dict[str, Any] = {"first": first, "last": last, "user": period.user}
     try:
-        with console.gateway.connect() as gateway:
-            stream = gateway.feed.GetStatements(query, metadata=session.metadata, timeout=STATEMENT_TIMEOUT_S)
-            statements = await asyncio.to_thread(statements_from_proto, [part async for part in stream])
+        if period.output == "csv":
+            return await download(parts, CsvEncoder(), "text/csv", headers)
         if period.output == "xml":
-            document = await asyncio.to_thread(statements_to_camt053, statements, period.version)
-    except (InvalidArgument, Unavailable) as error:
+            return await download(parts, Camt053Encoder(period.version), "application/xml", headers)
+        shown: dict[StatementSummary, tuple[Movement, ...]] = {}
+        async for part in parts:  # An older gateway ignores the limit.
+            shown[part.summary] = (shown.get(part.summary, ()) + part.movements)[:_STATEMENT_ROWS_MAX]
+    except (InvalidArgument, ResourceExhausted, Unavailable) as error:
         return page(request, "account_statement.html.j2", to_problem(error).status, error=error.message, **context)
-    if period.output == "html":
-        return page(request, "account_statement.html.j2", statements=statements, **context)
-    headers = {"Content-Disposition": f'attachment; filename="statement-{first}-{last}.{period.output}"'}
-    if period.output == "xml":
-        return Response(document, headers=headers, media_type="application/xml")
-    return Response(await asyncio.to_thread(statements_to_csv, statements), headers=headers, media_type="text/csv")
+    return page(request, "account_statement.html.j2", statements=shown.items(), **context)

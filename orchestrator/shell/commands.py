@@ -26,10 +26,7 @@ from interbank import (
     OutboxItem,
     OutboxState,
     new_payment_id,
-    statements_to_camt053,
-    statements_to_csv,
 )
-from interbank.camt053 import Version
 from interbank.models import errors_naming
 from interbank.names import id_from_name, payment_id_from_key
 from interbank.retry import is_transient
@@ -60,6 +57,7 @@ from orchestrator.shell.parser import Command, ParseError, Simple
 from orchestrator.shell.pay_file import pay_file
 from orchestrator.shell.rendering import Output, describe_item, relabel_fields
 from orchestrator.shell.session import NEVER_STARTED, ShellSession
+from orchestrator.shell.statements import print_statements
 
 _NOTICE_DELAY_S = 1.0
 _SAVED_NOTICE = (
@@ -103,11 +101,6 @@ def execute(session: ShellSession, command: Command) -> Output:  # noqa: PLR0911
             with _errors_with_key(key):
                 view = session.query(lambda client: client.payment(key, user))
             return rendering.render_lookup(user or session.user, view)
-        case parser.ShowStatement(first, last, zone, bank, user, file_format):
-            return rendering.render_statements(
-                session.query(lambda client: client.statements(first, last, time_zone=zone, bank=bank, user=user)),
-                file_format,
-            )
         case parser.CancelPayment(key):
             with _errors_with_key(key):
                 return rendering.render_payment(session.cancel(key))
@@ -284,6 +277,8 @@ class Interpreter:
                 click.echo(parser.HELP if command is Simple.HELP else parser.MENU)
             case parser.Watch(seconds):
                 self._watch(seconds or math.inf)
+            case parser.ShowStatement():
+                self._show_statements(command)
             case parser.Pay():
                 return self._pay(command)
             case parser.PayFile() | parser.Approve():
@@ -314,6 +309,11 @@ class Interpreter:
                 self._print(render_event(self._session.user, event))
         except KeyboardInterrupt:
             click.echo("", err=True)
+
+    def _show_statements(self, command: parser.ShowStatement) -> None:
+        output_format = command.file_format or self._file_format or ("json" if self._is_json else "table")
+        if not print_statements(self._session, command, output_format):
+            self._print(rendering.render_no_statements())
 
     def _send_outbox(self) -> int:
         output = execute(self._session, Simple.SEND_OUTBOX)
@@ -505,14 +505,8 @@ class Interpreter:
 
     def _print(self, output: Output, *, is_outcome: bool = False) -> int:
         """Print a result, and return its exit code."""
-        file_format = output.statements and (output.file_format or self._file_format)
         try:
-            if file_format == "csv":
-                click.echo(statements_to_csv(output.statements).encode(), nl=False)
-            elif file_format:
-                version: Version = "08" if file_format == "camt053.08" else "02"
-                click.echo(statements_to_camt053(output.statements, version), nl=False)
-            elif self._is_json:
+            if self._is_json:
                 click.echo(json.dumps(output.fields, ensure_ascii=False))
             else:
                 click.echo("\n".join(fit_terminal(output.lines)), err=bool(self._file_format))

@@ -22,7 +22,6 @@ from interbank import (
     PaymentRequestView,
     PaymentView,
     SessionInfo,
-    Statement,
     describe_reason,
 )
 from interbank.errors import GATEWAY
@@ -80,8 +79,6 @@ class Output(NamedTuple):
     lines: list[str]
     fields: dict[str, Any]
     payments: Sequence[OutboxItem] = ()
-    statements: Sequence[Statement] = ()
-    file_format: str = ""
 
 
 def relabel_fields(message: str) -> str:
@@ -190,11 +187,9 @@ def _describe_repeat(kind: str, requested_at: datetime) -> str:
     )
 
 
-def render_statements(statements: Sequence[Statement], file_format: str = "") -> Output:
-    """Render `statement`."""
-    lines = [line for statement in statements for line in _statement_lines(statement)]
-    fields = {"statements": [statement.to_dict() for statement in statements]}
-    return Output(lines or [_NO_ACCOUNTS], fields, statements=statements, file_format=file_format)
+def render_no_statements() -> Output:
+    """Render `statement` for a user without accounts."""
+    return Output([_NO_ACCOUNTS], {"statements": []})
 
 
 def render_payment(item: OutboxItem, wait_reason: str = "", *, is_repeat: bool = False) -> Output:
@@ -314,36 +309,6 @@ def _history_row(view: PaymentView, user: str) -> tuple[str, ...]:
         _describe_outcome(view),
         view.remittance,
     )
-
-
-def _statement_lines(statement: Statement) -> list[str]:
-    currency, local = statement.currency, statement.local_time
-    movements = [
-        (
-            f"{local(each.payment.decided_at):%Y-%m-%d %H:%M:%S}",
-            each.payment.transaction_id,
-            each.payment.kind,
-            each.counterparty,
-            ("+" if each.change_minor > 0 else "") + format_money(each.change_minor, currency),
-            "-" if each.balance_minor is None else format_money(each.balance_minor, currency),
-            each.payment.remittance,
-        )
-        for each in statement.movements
-    ]
-    period = f"from {local(statement.start):%Y-%m-%d %H:%M %z} to {local(statement.end):%Y-%m-%d %H:%M %z}"
-    title = f"{statement.account}, {period} ({statement.time_zone})"
-    header = "TIME", "ID", "KIND", "COUNTERPARTY", "AMOUNT", "BALANCE", "MEMO"
-    if statement.opening_minor is None or statement.closing_minor is None:
-        note = "This bank has its own ledger. Ask it for the balances, and for what did not pass this gateway."
-        return [title, *render_table([header, *movements]), note]
-    closing = "so far" if statement.end > datetime.now(UTC) else "closing"
-    rows = [
-        header,
-        ("opening", "", "", "", "", format_money(statement.opening_minor, currency), ""),
-        *movements,
-        (closing, "", "", "", "", format_money(statement.closing_minor, currency), ""),
-    ]
-    return [title, *render_table(rows)]
 
 
 def _outbox_table(items: Sequence[OutboxItem]) -> list[str]:

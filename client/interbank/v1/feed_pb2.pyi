@@ -223,6 +223,8 @@ class GetStatementsRequest(google.protobuf.message.Message):
     BANK_FIELD_NUMBER: builtins.int
     USER_FIELD_NUMBER: builtins.int
     INCLUDE_OWN_LEDGERS_FIELD_NUMBER: builtins.int
+    OWN_LEDGERS_LAST_FIELD_NUMBER: builtins.int
+    MOVEMENT_LIMIT_FIELD_NUMBER: builtins.int
     first_date: builtins.str
     """The first and the last day, inclusive, as 2026-04-01. Both empty: the current month."""
     last_date: builtins.str
@@ -235,6 +237,14 @@ class GetStatementsRequest(google.protobuf.message.Message):
     """Whether the caller understands `has_own_ledger`. If not, such accounts are left out, and a
     request that has no others fails with INVALID_ARGUMENT.
     """
+    own_ledgers_last: builtins.bool
+    """Whether the accounts with `has_own_ledger` follow all others. By default, accounts are
+    ordered by bank.
+    """
+    movement_limit: builtins.int
+    """The number of movements after which each account's parts end, or 0 for all movements.
+    Its summary still covers the whole period.
+    """
     def __init__(
         self,
         *,
@@ -244,15 +254,21 @@ class GetStatementsRequest(google.protobuf.message.Message):
         bank: builtins.str = ...,
         user: builtins.str = ...,
         include_own_ledgers: builtins.bool = ...,
+        own_ledgers_last: builtins.bool = ...,
+        movement_limit: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "first_date", b"first_date", "include_own_ledgers", b"include_own_ledgers", "last_date", b"last_date", "time_zone", b"time_zone", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "first_date", b"first_date", "include_own_ledgers", b"include_own_ledgers", "last_date", b"last_date", "movement_limit", b"movement_limit", "own_ledgers_last", b"own_ledgers_last", "time_zone", b"time_zone", "user", b"user"]) -> None: ...
 
 Global___GetStatementsRequest: typing_extensions.TypeAlias = GetStatementsRequest
 
 @typing.final
 class GetStatementsResponse(google.protobuf.message.Message):
     """A part of one account's statement. Each part opens with the balance with which the account's
-    previous part closed. The parts of different accounts alternate.
+    previous part closed.
+
+    The stream begins with one part for each account, which has a summary and no movements. The
+    movements follow, account by account, in the same order. A gateway of release 1.1 or earlier
+    sends no summaries, and its parts of different accounts alternate.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -268,6 +284,7 @@ class GetStatementsResponse(google.protobuf.message.Message):
     IBAN_FIELD_NUMBER: builtins.int
     BIC_FIELD_NUMBER: builtins.int
     HAS_OWN_LEDGER_FIELD_NUMBER: builtins.int
+    SUMMARY_FIELD_NUMBER: builtins.int
     account: builtins.str
     currency: builtins.str
     time_zone: builtins.str
@@ -290,6 +307,10 @@ class GetStatementsResponse(google.protobuf.message.Message):
     def movements(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Movement]:
         """Oldest first."""
 
+    @property
+    def summary(self) -> Global___StatementSummary:
+        """Set only in the first part of each account."""
+
     def __init__(
         self,
         *,
@@ -304,11 +325,47 @@ class GetStatementsResponse(google.protobuf.message.Message):
         iban: builtins.str = ...,
         bic: builtins.str = ...,
         has_own_ledger: builtins.bool = ...,
+        summary: Global___StatementSummary | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["end", b"end", "start", b"start"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "bic", b"bic", "closing_minor", b"closing_minor", "currency", b"currency", "end", b"end", "has_own_ledger", b"has_own_ledger", "iban", b"iban", "movements", b"movements", "opening_minor", b"opening_minor", "start", b"start", "time_zone", b"time_zone"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["end", b"end", "start", b"start", "summary", b"summary"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "bic", b"bic", "closing_minor", b"closing_minor", "currency", b"currency", "end", b"end", "has_own_ledger", b"has_own_ledger", "iban", b"iban", "movements", b"movements", "opening_minor", b"opening_minor", "start", b"start", "summary", b"summary", "time_zone", b"time_zone"]) -> None: ...
 
 Global___GetStatementsResponse: typing_extensions.TypeAlias = GetStatementsResponse
+
+@typing.final
+class StatementSummary(google.protobuf.message.Message):
+    """The totals of one account's whole statement, which are sent before its movements."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ACCOUNT_COUNT_FIELD_NUMBER: builtins.int
+    CLOSING_MINOR_FIELD_NUMBER: builtins.int
+    CREDIT_COUNT_FIELD_NUMBER: builtins.int
+    CREDIT_MINOR_FIELD_NUMBER: builtins.int
+    DEBIT_COUNT_FIELD_NUMBER: builtins.int
+    DEBIT_MINOR_FIELD_NUMBER: builtins.int
+    account_count: builtins.int
+    """The number of accounts in the stream, and therefore the number of summaries."""
+    closing_minor: builtins.int
+    """The balance at the end of the period. It is not set if the bank has its own ledger."""
+    credit_count: builtins.int
+    credit_minor: builtins.str
+    """The sums are decimal strings without a sign, because they can exceed 64 bits."""
+    debit_count: builtins.int
+    debit_minor: builtins.str
+    def __init__(
+        self,
+        *,
+        account_count: builtins.int = ...,
+        closing_minor: builtins.int = ...,
+        credit_count: builtins.int = ...,
+        credit_minor: builtins.str = ...,
+        debit_count: builtins.int = ...,
+        debit_minor: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account_count", b"account_count", "closing_minor", b"closing_minor", "credit_count", b"credit_count", "credit_minor", b"credit_minor", "debit_count", b"debit_count", "debit_minor", b"debit_minor"]) -> None: ...
+
+Global___StatementSummary: typing_extensions.TypeAlias = StatementSummary
 
 @typing.final
 class Movement(google.protobuf.message.Message):

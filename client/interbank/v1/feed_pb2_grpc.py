@@ -87,6 +87,7 @@ class FeedServiceServicer(object):
     def GetStatements(self, request, context):
         """Sends a statement for each account, in parts, all as of one point in the user's feed.
         They are complete only if the stream ends with OK. The accounts' banks must be available.
+        A user or an API key that already has 8 of these streams open gets RESOURCE_EXHAUSTED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -154,6 +154,7 @@ class FeedServiceStub(typing.Generic[_FeedServiceListEventsType, _FeedServiceWat
     GetStatements: _FeedServiceGetStatementsType
     """Sends a statement for each account, in parts, all as of one point in the user's feed.
     They are complete only if the stream ends with OK. The accounts' banks must be available.
+    A user or an API key that already has 8 of these streams open gets RESOURCE_EXHAUSTED.
     """
 
 FeedServiceAsyncStub: typing_extensions.TypeAlias = FeedServiceStub[
@@ -214,6 +215,7 @@ class FeedServiceServicer(metaclass=abc.ABCMeta):
     ) -> typing.Union[collections.abc.Iterator[interbank.v1.feed_pb2.GetStatementsResponse], collections.abc.AsyncIterator[interbank.v1.feed_pb2.GetStatementsResponse]]:
         """Sends a statement for each account, in parts, all as of one point in the user's feed.
         They are complete only if the stream ends with OK. The accounts' banks must be available.
+        A user or an API key that already has 8 of these streams open gets RESOURCE_EXHAUSTED.
         """
 
 def add_FeedServiceServicer_to_server(servicer: FeedServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

@@ -28,11 +28,14 @@ from nodes.gateway.services.statements import Statements, parse_period
 from nodes.gateway.services.subject import resolve_subject
 from nodes.rpc.context import Context, current_caller, current_principal
 from nodes.rpc.errors import RETRY_AFTER_S, NotFound, Unavailable, invalid_fields
+from nodes.rpc.interceptors.limits import ConcurrencyLimit
 
 _WITHOUT_BALANCES = "must be set, because the bank has its own ledger, and its statements have no balances"
 _PAGE_SIZE_DEFAULT = 100
 _PAGE_SIZE_MAX = 500
 _DRAIN_S = 0.2
+_STATEMENTS_PER_CALLER = 8
+"""A stream whose reader has stalled keeps buffers in each process on its way."""
 
 
 class FeedService(feed_pb2_grpc.FeedServiceServicer):
@@ -53,7 +56,7 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         self._audit = audit
         self._time_zone = time_zone
         self._registry = registry
-        self._statements = Statements(engine)
+        self._statement_limit = ConcurrencyLimit("statements", per_identity=_STATEMENTS_PER_CALLER)
         self._wakeups: dict[str, set[asyncio.Event]] = {}
         """Those of the open streams, each under the watched user and under its session's token id."""
         self._streams: set[asyncio.Task[object]] = set()
@@ -100,7 +103,9 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
     ) -> AsyncIterator[pb.GetStatementsResponse]:
         """Send the statements of the user's accounts in parts."""
         user, period = resolve_subject(self._audit, request.user), parse_period(request, self._time_zone)
-        with self._open_stream():
+        principal = current_principal()
+        slot = self._statement_limit.hold(f"{principal.user}/{principal.api_key_id}", "this user or API key")
+        with slot, self._open_stream():
             accounts, unavailable = await read_accounts(self._engine, user, request.bank)
             if unavailable:
                 message = f"{unavailable[0]} is unavailable; retry later, or name one of the other banks"
@@ -110,9 +115,11 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
                 accounts = [each for each in accounts if not each.has_own_ledger]
                 if not accounts:
                     raise invalid_fields(("include_own_ledgers", _WITHOUT_BALANCES))
+            if request.own_ledgers_last:
+                accounts.sort(key=lambda bank: bank.has_own_ledger)
             owner = (await self._engine.query(lambda state: state.store.registry.load_users([user]))).get(user)
             ibans = {each.bank: each.iban for each in owner.accounts} if owner else {}
-            async for part in self._statements.read(user, accounts, period):
+            async for part in Statements(self._engine, user, period, request.movement_limit).read(accounts):
                 self._require_open()
                 bank = part.account.partition("@")[2]
                 part.iban, part.bic = ibans.get(bank, ""), self._registry.banks.get(bank, Bank(bank)).bic

@@ -1,32 +1,33 @@
 """Account statements: the balance with which an account was opened, carried forward through the user's history.
 
 A movement belongs to the period that has its time of decision, so consecutive statements join even if the clock
-was set back. The history is read in blocks, between which payments continue. A full block never changes, so its
-sum is cached: only a user's first statement in an epoch reads the whole history.
+was set back. The balances and totals come from the daily turnover (`nodes.storage.turnover`), so a statement reads
+only the decisions of the UTC days that its period touches, a page at a time.
 
 A bank with its own ledger has other business too, so its statements have no balances.
 """
 
 from calendar import monthrange
-from collections import Counter
-from collections.abc import AsyncIterator, Collection, Iterable, Iterator
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta, tzinfo
+from functools import partial
 from typing import NamedTuple
 
 from interbank.names import parse_time_zone
 from interbank.v1 import bank_pb2
 from interbank.v1 import feed_pb2 as pb
 from nodes.common.clock import clock
-from nodes.core.kinds import TRANSFERS
-from nodes.core.models import Decision, IdempotencyKey, Transaction
+from nodes.core.models import Decision
 from nodes.gateway.batch import ReadState
-from nodes.gateway.codec import payment_to_proto, timestamp_to_proto
+from nodes.gateway.codec import timestamp_to_proto
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.services.views import load_origins
-from nodes.rpc.errors import invalid_fields
+from nodes.gateway.services.views import encode_payments
+from nodes.rpc.errors import DataLoss, invalid_fields
+from nodes.storage.turnover import DAY_US, MOVEMENT_KINDS, Turnover
 
-_BLOCK_SIZE = 500
+_PAGE_SIZE = 250
 
 
 class Period(NamedTuple):
@@ -36,121 +37,187 @@ class Period(NamedTuple):
     end_us: int
     time_zone: str
 
+    def contains(self, at_us: int) -> bool:
+        """Return whether a time is within the period."""
+        return self.start_us <= at_us < self.end_us
 
-class _Block(NamedTuple):
-    """A user's decisions with sequences in (after, until], and their net effect on each account."""
 
-    after: int
-    until: int
-    earliest_us: int
-    latest_us: int
-    net_minor: Counter[str]
+@dataclass
+class _Account:
+    """The figures of one account's statement. All of its movements are within ``sequences``."""
+
+    name: str
+    currency: str
+    has_own_ledger: bool
+    opening_minor: int
+    credit_count: int = 0
+    credit_minor: int = 0
+    debit_count: int = 0
+    debit_minor: int = 0
+    sequences: range = range(0)
+
+    @property
+    def closing_minor(self) -> int:
+        return self.opening_minor + self.credit_minor - self.debit_minor
+
+    def add_earlier(self, turnover: Turnover) -> None:
+        self.opening_minor += turnover.sum_minor if turnover.is_credit else -turnover.sum_minor
+
+    def add(self, turnover: Turnover) -> None:
+        if turnover.is_credit:
+            self.credit_count += turnover.movement_count
+            self.credit_minor += turnover.sum_minor
+        else:
+            self.debit_count += turnover.movement_count
+            self.debit_minor += turnover.sum_minor
+        self.sequences = _extend(self.sequences, turnover)
+
+    def shown(self, balance_minor: int) -> int:
+        return 0 if self.has_own_ledger else balance_minor
 
 
 class Statements:
-    """Makes statements during one epoch."""
+    """The statements of one call. ``movement_limit`` is that of the request."""
 
-    def __init__(self, engine: PaymentEngine) -> None:
+    def __init__(self, engine: PaymentEngine, user: str, period: Period, movement_limit: int = 0) -> None:
         self._engine = engine
-        self._full_blocks: dict[str, list[_Block]] = {}
+        self._user = user
+        self._period = period
+        self._movement_limit = movement_limit
 
     async def read(
-        self, user: str, accounts: Collection[bank_pb2.GetBalancesResponse], period: Period
+        self, banks: Collection[bank_pb2.GetBalancesResponse]
     ) -> AsyncIterator[pb.GetStatementsResponse]:
-        """Yield a part with the opening balance of each account, and then parts with its movements."""
-        currencies = {each.account: each.currency for bank in accounts for each in bank.balances}
-        balances = Counter({each.account: bank.opening_minor for bank in accounts for each in bank.balances})
-        external = {each.account for bank in accounts if bank.has_own_ledger for each in bank.balances}
-        for decision in await self._engine.read(lambda state: state.store.opens_of(user)):
-            if decision.is_committed:
-                balances[f"{user}@{decision.transaction.payee_bank}"] += decision.transaction.amount_minor
+        """Yield a part with the summary of each account, and then the movements of one account after another.
 
-        def balance_of(account: str) -> int:
-            return 0 if account in external else balances[account]
+        Raises `DataLoss` if the movements do not add up to the summary.
+        """
+        accounts = {
+            balance.account: _Account(balance.account, balance.currency, bank.has_own_ledger, bank.opening_minor)
+            for bank in banks
+            for balance in bank.balances
+        }
+        await self._summarize(accounts)
+        for account in accounts.values():
+            part = self._begin_part(account, account.opening_minor)
+            summary = part.summary
+            summary.account_count, summary.closing_minor = len(accounts), account.shown(account.closing_minor)
+            summary.credit_count, summary.credit_minor = account.credit_count, str(account.credit_minor)
+            summary.debit_count, summary.debit_minor = account.debit_count, str(account.debit_minor)
+            yield part
+        for account in accounts.values():
+            async for part in self._read_movements(account):
+                yield part
 
-        def begin_part(account: str) -> pb.GetStatementsResponse:
-            return pb.GetStatementsResponse(
-                account=account,
-                currency=currencies[account],
-                time_zone=period.time_zone,
-                start=timestamp_to_proto(period.start_us),
-                end=timestamp_to_proto(period.end_us),
-                opening_minor=balance_of(account),
-                closing_minor=balance_of(account),
-                has_own_ledger=account in external,
-            )
+    async def _summarize(self, accounts: dict[str, _Account]) -> None:
+        """Compute the figures of the accounts. Reading the turnover fixes the point in the user's feed."""
+        user, period = self._user, self._period
+        days = period.start_us // DAY_US, (period.end_us - 1) // DAY_US
 
-        blocks = await self._summarize(user)
-        for block in blocks:
-            if block.latest_us < period.start_us:
-                balances.update(block.net_minor)
-            elif block.earliest_us < period.start_us:
-                decisions = await self._read_block(user, block.after, block.until)
-                balances.update(_net(user, [each for each in decisions if each.decided_at_us < period.start_us]))
-        for account in currencies:
-            yield begin_part(account)
-        for block in blocks:
-            if block.latest_us < period.start_us or block.earliest_us >= period.end_us:
+        async def load(state: ReadState) -> tuple[list[Decision], list[Turnover]]:
+            return await state.store.opens_of(user), await state.store.turnover(user, *days)
+
+        opens, turnovers = await self._engine.read(load)
+        for decision in opens:
+            if decision.is_committed and (account := accounts.get(f"{user}@{decision.transaction.payee_bank}")):
+                account.opening_minor += decision.transaction.amount_minor
+        divided_days: dict[int, range] = {}
+        for turnover in turnovers:
+            start_us, last_us = turnover.day * DAY_US, (turnover.day + 1) * DAY_US - 1
+            if (account := accounts.get(f"{user}@{turnover.bank}")) is None:
                 continue
-            parts = {account: begin_part(account) for account in currencies}
-            decisions = await self._read_block(user, block.after, block.until)
-            origins = await self._load_origins(decisions)
-            for decision, account, change in _changes(user, decisions):
-                if account in parts and period.start_us <= decision.decided_at_us < period.end_us:
-                    balances[account] += change
-                    parts[account].closing_minor = balance_of(account)
-                    parts[account].movements.add(
-                        payment=payment_to_proto(decision, user, origins.get(decision.transaction.key)),
-                        change_minor=change,
-                        balance_minor=balance_of(account),
-                    )
-            for part in parts.values():
-                if part.movements:
-                    yield part
+            if last_us < period.start_us:
+                account.add_earlier(turnover)
+            elif period.contains(start_us) and period.contains(last_us):
+                account.add(turnover)
+            else:
+                divided_days[turnover.day] = _extend(divided_days.get(turnover.day, range(0)), turnover)
+        for day, sequences in divided_days.items():
+            await self._add_divided_day(accounts, day, sequences)
 
-    async def _summarize(self, user: str) -> list[_Block]:
-        """Return the blocks of the user's history up to the newest decision."""
-        until, blocks = await self._engine.read(_last_sequence), [*self._full_blocks.get(user, ())]
-        blocks = [block for block in blocks if block.until <= until]  # a concurrent statement may be further
-        while decisions := await self._read_block(user, after := blocks[-1].until if blocks else 0, until):
-            times_us = [decision.decided_at_us for decision in decisions]
-            blocks.append(
-                _Block(after, decisions[-1].sequence, min(times_us), max(times_us), _net(user, decisions))
+    async def _add_divided_day(self, accounts: dict[str, _Account], day: int, sequences: range) -> None:
+        """Add the movements of a UTC day in which the period starts or ends."""
+        while sequences:
+            decisions, sequences = await self._engine.read(partial(self._read_page, sequences))
+            for decision, bank, change_minor in _changes(self._user, decisions):
+                at_us, sequence = decision.decided_at_us, decision.sequence
+                if at_us // DAY_US == day and (account := accounts.get(f"{self._user}@{bank}")):
+                    turnover = Turnover(day, bank, change_minor > 0, 1, abs(change_minor), sequence, sequence)
+                    if at_us < self._period.start_us:
+                        account.add_earlier(turnover)
+                    elif at_us < self._period.end_us:
+                        account.add(turnover)
+
+    async def _read_movements(self, account: _Account) -> AsyncIterator[pb.GetStatementsResponse]:
+        sequences, balance_minor, count = account.sequences, account.opening_minor, 0
+        while sequences:
+            movements, sequences = await self._engine.read(partial(self._encode_page, account, sequences))
+            part = self._begin_part(account, balance_minor)
+            for movement in movements[: self._movement_limit - count if self._movement_limit else None]:
+                balance_minor += movement.change_minor
+                movement.balance_minor = part.closing_minor = account.shown(balance_minor)
+                part.movements.append(movement)
+            count += len(part.movements)
+            if part.movements:
+                yield part
+            if 0 < self._movement_limit == count:
+                return
+        if (count, balance_minor) != (account.credit_count + account.debit_count, account.closing_minor):
+            raise DataLoss(
+                f"the movements of {account.name} do not add up to its stored turnover;"
+                " the operator must run `cluster audit --files`"
             )
-            if len(decisions) == _BLOCK_SIZE:
-                self._full_blocks[user] = blocks.copy()
-        return blocks
 
-    async def _load_origins(self, decisions: list[Decision]) -> dict[IdempotencyKey, Transaction]:
-        return await self._engine.read(
-            lambda state: load_origins(state.store, [it.transaction for it in decisions])
+    async def _encode_page(
+        self, account: _Account, sequences: range, state: ReadState
+    ) -> tuple[list[pb.Movement], range]:
+        decisions, remaining = await self._read_page(sequences, state)
+        changes = [
+            (decision, change_minor)
+            for decision, bank, change_minor in _changes(self._user, decisions)
+            if f"{self._user}@{bank}" == account.name and self._period.contains(decision.decided_at_us)
+        ]
+        payments = await encode_payments(state.store, [decision for decision, _ in changes], self._user)
+        movements = [
+            pb.Movement(payment=payment, change_minor=change_minor)
+            for payment, (_, change_minor) in zip(payments, changes, strict=True)
+        ]
+        return movements, remaining
+
+    async def _read_page(self, sequences: range, state: ReadState) -> tuple[Sequence[Decision], range]:
+        """Return the user's first decisions within ``sequences``, and the sequences that remain to be read."""
+        found = await state.store.history_after(self._user, sequences.start - 1, min(_PAGE_SIZE, len(sequences)))
+        remaining = range(found[-1].sequence + 1, sequences.stop) if len(found) == _PAGE_SIZE else range(0)
+        return [decision for decision in found if decision.sequence < sequences.stop], remaining
+
+    def _begin_part(self, account: _Account, balance_minor: int) -> pb.GetStatementsResponse:
+        return pb.GetStatementsResponse(
+            account=account.name,
+            currency=account.currency,
+            time_zone=self._period.time_zone,
+            start=timestamp_to_proto(self._period.start_us),
+            end=timestamp_to_proto(self._period.end_us),
+            opening_minor=account.shown(balance_minor),
+            closing_minor=account.shown(balance_minor),
+            has_own_ledger=account.has_own_ledger,
         )
 
-    async def _read_block(self, user: str, after: int, until: int) -> list[Decision]:
-        decisions = await self._engine.read(lambda state: state.store.history_after(user, after, _BLOCK_SIZE))
-        return [decision for decision in decisions if decision.sequence <= until]
 
-
-async def _last_sequence(state: ReadState) -> int:
-    return state.last_sequence
+def _extend(sequences: range, turnover: Turnover) -> range:
+    """Return the smallest range that contains ``sequences`` and the sequences of ``turnover``."""
+    start, stop = turnover.first_sequence, turnover.last_sequence + 1
+    return range(min(start, sequences.start), max(stop, sequences.stop)) if sequences else range(start, stop)
 
 
 def _changes(user: str, decisions: Iterable[Decision]) -> Iterator[tuple[Decision, str, int]]:
-    """Yield each change to the posted balance of one of the user's accounts."""
+    """Yield each change to the posted balance of one of the user's accounts, with the account's bank."""
     for decision in decisions:
         transaction = decision.transaction
-        if decision.is_committed and transaction.kind in TRANSFERS:
+        if decision.is_committed and transaction.kind in MOVEMENT_KINDS:
             if transaction.payer == user:
-                yield decision, f"{user}@{transaction.payer_bank}", -transaction.amount_minor
+                yield decision, transaction.payer_bank, -transaction.amount_minor
             if transaction.payee == user:
-                yield decision, f"{user}@{transaction.payee_bank}", transaction.amount_minor
-
-
-def _net(user: str, decisions: Iterable[Decision]) -> Counter[str]:
-    net_minor = Counter[str]()
-    for _, account, change in _changes(user, decisions):
-        net_minor[account] += change
-    return net_minor
+                yield decision, transaction.payee_bank, transaction.amount_minor
 
 
 def parse_period(request: pb.GetStatementsRequest, default_zone: tzinfo) -> Period:

@@ -150,9 +150,9 @@ class ConcurrencyLimit:
             del self._in_flight[identity]
 
     @contextmanager
-    def hold(self, identity: str) -> Iterator[None]:
+    def hold(self, identity: str, holder: str = _CERTIFICATE) -> Iterator[None]:
         """Hold a slot until the context exits. Raises like `acquire`."""
-        self.acquire(identity)
+        self.acquire(identity, holder)
         try:
             yield
         finally:

@@ -38,7 +38,7 @@ async def post(port, headers):
         "proxy_pass http://backend; proxy_set_header Host $http_host; proxy_http_version 1.1",
     ],
 )
-async def test_forms_and_live_streams_work_behind_nginx(serve, authority, tmp_path, location):
+async def test_forms_live_streams_and_failed_downloads_work_behind_nginx(serve, authority, tmp_path, location):
     require_programs("nginx")
     port, files = reserve_port(), authority.leaf(authority.identity(PeerKind.PROXY))
     public = f"{PUBLIC}:{port}"
@@ -58,6 +58,9 @@ async def test_forms_and_live_streams_work_behind_nginx(serve, authority, tmp_pa
                 assert response.json() == {"client": "127.0.0.9", "url": f"{public}/echo", "body": ""}
             async with browser.stream("GET", "/live") as stream:
                 assert await anext(stream.aiter_lines()) == "data: first"
+            assert (await browser.get("/statement?count=10")).text.splitlines()[-1].split(",")[2] == "closing"
+            with pytest.raises((httpx.RemoteProtocolError, httpx.ReadError)):
+                await browser.get("/statement?count=10&fails=1")
         finally:
             await browser.aclose()
             nginx.kill()

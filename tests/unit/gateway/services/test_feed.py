@@ -2,14 +2,24 @@
 
 import asyncio
 import csv
+import json
+import random
 from datetime import UTC, date, datetime, timedelta
-from itertools import pairwise
+from itertools import accumulate, combinations_with_replacement, pairwise
 from unittest.mock import Mock
 from uuid import UUID
 
 import pytest
 
-from interbank.feed import statements_from_proto, statements_to_csv
+from interbank.feed import (
+    CsvEncoder,
+    JsonEncoder,
+    StatementReader,
+    statements_from_proto,
+    statements_request,
+    statements_to_csv,
+    statements_to_parts,
+)
 from interbank.v1 import feed_pb2 as pb
 from interbank.v1.payment_pb2 import Balance
 from nodes.core.models import BY_OPERATOR, Decision, Kind, Outcome, Reason, Transaction
@@ -17,7 +27,8 @@ from nodes.gateway.registry import Registry
 from nodes.gateway.services import statements
 from nodes.gateway.services.feed import FeedService
 from nodes.rpc.context import set_caller
-from nodes.rpc.errors import InvalidArgument, Unauthenticated, Unavailable
+from nodes.rpc.errors import DataLoss, InvalidArgument, ResourceExhausted, Unauthenticated, Unavailable
+from nodes.storage import turnover
 from tests.support.timing import run_ready_tasks
 from tests.unit.gateway.support import ALICE, settle, store_decisions
 
@@ -29,7 +40,8 @@ def sessions():
 
 @pytest.fixture
 async def service(gateway, sessions, monkeypatch):
-    monkeypatch.setattr(statements, "_BLOCK_SIZE", 2)
+    monkeypatch.setattr(statements, "_PAGE_SIZE", 2)
+    monkeypatch.setattr(turnover, "BUFFERED_MAX", 3)
     await gateway.register("alice", "HDFC", "ICICI", "SBI")
     for bank in ("HDFC", "ICICI"):
         gateway.banks[bank].balances = [Balance(account=f"alice@{bank}", currency="INR")]
@@ -44,12 +56,13 @@ def payment(number, payer="bob@HDFC", payee="alice@ICICI", memo="", **fields):
 
 
 async def record(gateway, day, payment, reason=Reason.NONE):
-    """Store a decision at the first microsecond of a day in April 2026."""
+    """Store a decision at the first microsecond of a day in April 2026, or at a fraction of that day."""
     gateway.coordinator.last_sequence += 1
-    at_us = int(datetime(2026, 4, day, tzinfo=UTC).timestamp()) * 1_000_000
+    at_us = int(datetime(2026, 4, 1, tzinfo=UTC).timestamp() + (day - 1) * 86_400) * 1_000_000
     outcome = Outcome.DECLINED if reason else Outcome.COMMITTED
     decision = Decision(gateway.coordinator.last_sequence, 2, payment, outcome, reason, at_us, at_us)
     await store_decisions(gateway.store, [decision], gateway.state.chain)
+    return decision
 
 
 def parts_of(service, first, last):
@@ -121,16 +134,111 @@ async def test_consecutive_statements_join_even_if_the_clock_was_set_back(gatewa
     assert [(day.opening_minor, day.closing_minor) for day in days] == [(0, 73), (73, 93), (93, 127)]
 
 
-async def test_a_statement_ignores_later_decisions_and_the_next_does_not_read_old_ones(gateway, service):
+async def test_a_statement_ignores_later_decisions_and_does_not_read_other_days(gateway, service):
     for number in range(1, 22):
         await record(gateway, 1 if number < 21 else 2, payment(number))
     stream = parts_of(service, 2, 2)
     first = await anext(stream)
     await record(gateway, 2, payment(100))
     assert figures(statements_from_proto([first, *[part async for part in stream]])[1]) == (210, [(21, 231)], 231)
-    gateway.store.history_after.reset_mock()
+    for number in range(200, 220):
+        await record(gateway, 3, payment(number))
     assert (await statements_of(service, 2, 2))[1].closing_minor == 331
-    assert gateway.store.history_after.call_count <= 3
+    assert (await statements_of(service, 9, 9))[1].opening_minor == 331 + sum(range(200, 220))
+    assert gateway.store.history_after.call_count == 2
+
+
+def streamed(responses, request):
+    reader = StatementReader(request)
+    return [*(part for response in responses for part in reader.add(response)), *reader.finish()]
+
+
+@pytest.mark.parametrize("zone", ["UTC", "Asia/Kolkata", "America/St_Johns"])
+async def test_every_period_of_a_random_history_has_the_figures_that_summing_it_gives(gateway, service, zone):
+    rng, decisions = random.Random(zone), []
+    accounts = ["alice@HDFC", "alice@ICICI", "alice@SBI", "bob@HDFC"]
+    for number in range(1, 81):
+        day = 1 + (rng.randrange(20) if rng.random() < 0.2 else number // 4) / 4  # Sometimes the clock is wrong.
+        terms = {"kind": Kind.AUTHORIZATION, "expires_at_us": 1} if rng.random() < 0.1 else {}
+        reason = Reason.INSUFFICIENT_FUNDS if rng.random() < 0.1 else Reason.NONE
+        decisions.append(await record(gateway, day, payment(number, *rng.choices(accounts, k=2), **terms), reason))
+    paid = [
+        decision for decision in decisions if decision.is_committed and decision.transaction.kind is Kind.PAYMENT
+    ]
+    for first, last in combinations_with_replacement(range(1, 8), 2):
+        request = statements_request(f"2026-04-0{first}", f"2026-04-0{last}", zone)
+        responses = [response async for response in service.GetStatements(request, None)]
+        found = statements_from_proto(responses)
+        for statement in found:
+            changes = [
+                (decision.decided_at_us / 1e6, sign * order.amount_minor)
+                for decision in paid
+                for order in [decision.transaction]
+                for sign, owner in ((-1, (order.payer, order.payer_bank)), (1, (order.payee, order.payee_bank)))
+                if "@".join(owner) == statement.account
+            ]
+            start_s, end_s = statement.start.timestamp(), statement.end.timestamp()
+            within = [change for at_s, change in changes if start_s <= at_s < end_s]
+            balances = [*accumulate(within, initial=sum(change for at_s, change in changes if at_s < start_s))]
+            assert figures(statement) == (balances[0], [*zip(within, balances[1:], strict=True)], balances[-1])
+        assert streamed(responses, request)[0].summaries == statements_to_parts(found)[0].summaries
+
+
+@pytest.mark.parametrize("is_old_gateway", [False, True])
+@pytest.mark.parametrize("own_ledgers_last", [False, True])
+async def test_parts_give_the_same_documents_as_whole_statements(
+    gateway, service, is_old_gateway, own_ledgers_last
+):
+    gateway.banks["HDFC"].has_own_ledger = True
+    gateway.banks["SBI"].balances = [Balance(account="alice@SBI", currency="INR")]  # without movements
+    for number in range(1, 8):
+        await record(gateway, 1, payment(number, "alice@HDFC", memo='"movements": [é'))
+    request = statements_request("2026-04-01", "2026-04-01")
+    request.own_ledgers_last = own_ledgers_last
+    responses = [response async for response in service.GetStatements(request, None)]
+    whole = statements_from_proto(responses)
+    assert [statement.opening_minor for statement in whole].index(None) == (2 if own_ledgers_last else 0)
+    if is_old_gateway:
+        responses.sort(key=lambda response: (bool(response.movements), response.account))
+        for response in responses:
+            response.ClearField("summary")
+    as_json = json.dumps({"statements": [statement.to_dict() for statement in whole]}, ensure_ascii=False) + "\n"
+    for encoder, expected in (CsvEncoder(), statements_to_csv(whole)), (JsonEncoder(), as_json):
+        pieces = [text for part in streamed(responses, request) for text in encoder.encode(part)]
+        assert "".join(pieces) + encoder.finish() == expected
+
+
+async def test_a_limit_on_movements_leaves_the_summary_complete(gateway, service):
+    for number in range(1, 8):
+        await record(gateway, 1, payment(number))
+    request = statements_request("2026-04-01", "2026-04-01", bank="ICICI")
+    request.movement_limit = 3
+    parts = streamed([response async for response in service.GetStatements(request, None)], request)
+    assert [movement.balance_minor for part in parts for movement in part.movements] == [1, 3, 6]
+    assert (parts[0].summary.movement_count, parts[0].summary.closing_minor) == (7, 28)
+
+
+async def test_a_statement_fails_if_its_movements_contradict_the_turnover(gateway, service):
+    for number in range(1, 4):
+        await record(gateway, 1, payment(number))
+    gateway.store._execute("UPDATE turnover SET rest = rest + 1")
+    with pytest.raises(DataLoss, match="alice@ICICI do not add up"):
+        await statements_of(service, 1, 1)
+
+
+async def test_a_user_can_have_only_eight_statements_open(service):
+    streams = [parts_of(service, 1, 1) for _ in range(8)]
+    for stream in streams:
+        await asyncio.create_task(anext(stream))
+    with pytest.raises(ResourceExhausted, match="too many statements"):
+        await statements_of(service, 1, 1)
+    set_caller(ALICE._replace(principal=ALICE.principal._replace(token_id="key", scopes=(1,))))
+    assert await statements_of(service, 1, 1)
+    set_caller(ALICE)
+    await streams.pop().aclose()
+    assert await statements_of(service, 1, 1)
+    for stream in streams:
+        await stream.aclose()
 
 
 async def test_a_statement_of_all_accounts_needs_all_banks(gateway, service):

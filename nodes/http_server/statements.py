@@ -1,0 +1,121 @@
+"""Streams statements from the gateway to an HTTP client, for the API and the console.
+
+The response starts once the first part of the document is ready, so most errors still get their status, and a
+short document is sent whole. A later error closes the connection without the last chunk, which every HTTP/1.1
+client and proxy reports as a failure. The gateway is read only as fast as the client reads.
+"""
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, aclosing
+from functools import lru_cache
+
+from starlette.responses import Response, StreamingResponse
+from starlette.types import Receive, Scope, Send
+
+from interbank.errors import ClientError, DeadlineExceeded
+from interbank.feed import (
+    STATEMENT_STREAM_TIMEOUT_S,
+    STATEMENT_TIMEOUT_S,
+    StatementEncoder,
+    StatementPart,
+    StatementReader,
+)
+from interbank.v1.feed_pb2 import GetStatementsRequest
+from nodes.http_server.gateway import Stubs
+from nodes.http_server.problems import ResponseAborted
+
+_CHUNK_CHARACTERS = 128 * 1024
+_TURN_S = 0.002
+_PAUSE_S = 0.001
+"""All downloads take turns at encoding, with a pause after each turn in which other requests are served."""
+
+Parts = AsyncGenerator[StatementPart, None]
+
+
+async def read_parts(
+    connect: Callable[[], AbstractContextManager[Stubs]],
+    request: GetStatementsRequest,
+    metadata: Sequence[tuple[str, str]],
+) -> Parts:
+    """Yield the parts of statements. Raises `ClientError`."""
+    reader = StatementReader(request)
+    with connect() as gateway:
+        call = gateway.feed.GetStatements(request, metadata=tuple(metadata), timeout=STATEMENT_STREAM_TIMEOUT_S)
+        try:
+            responses = aiter(call)
+            while response := await asyncio.wait_for(anext(responses, None), STATEMENT_TIMEOUT_S):
+                for part in reader.add(response):
+                    yield part
+        except TimeoutError:
+            raise DeadlineExceeded("the gateway did not respond in time") from None
+        finally:
+            call.cancel()
+    for part in await asyncio.to_thread(reader.finish):  # All that an older gateway has sent is converted here.
+        yield part
+
+
+async def download(
+    parts: Parts, encoder: StatementEncoder, media_type: str, headers: Mapping[str, str] | None = None
+) -> Response:
+    """Return a response with the document. Raises `ClientError` for an error before its first chunk."""
+    chunks = _encode(parts, encoder)
+    first = await anext(chunks)
+    if len(first) < _CHUNK_CHARACTERS:
+        await chunks.aclose()
+        return Response(first, headers=headers, media_type=media_type)
+
+    async def body() -> AsyncGenerator[str, None]:
+        yield first
+        try:
+            async for chunk in chunks:
+                yield chunk
+        except ClientError as error:
+            yield encoder.abandon(error.message)
+            raise ResponseAborted(error.message) from None
+
+    return _Download(body(), chunks, media_type, headers)
+
+
+class _Download(StreamingResponse):
+    """Closes ``source`` when the client leaves, which ends the gateway's stream at once."""
+
+    def __init__(
+        self,
+        body: AsyncGenerator[str, None],
+        source: AsyncGenerator[str, None],
+        media_type: str,
+        headers: Mapping[str, str] | None,
+    ) -> None:
+        super().__init__(body, headers=headers, media_type=media_type)
+        self._source = source
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async with aclosing(self._source):
+            await super().__call__(scope, receive, send)
+
+
+async def _encode(parts: Parts, encoder: StatementEncoder) -> AsyncGenerator[str, None]:
+    """Yield the document. Only its last chunk can have fewer than `_CHUNK_CHARACTERS`."""
+    chunk = ""
+    async with aclosing(parts):
+        async for part in parts:
+            texts, has_more = encoder.encode(part), True
+            while has_more:
+                async with _turn(asyncio.get_running_loop()):
+                    ends_at_s, has_more = time.monotonic() + _TURN_S, False
+                    for text in texts:
+                        chunk += text
+                        if has_more := time.monotonic() > ends_at_s:
+                            break
+                    await asyncio.sleep(_PAUSE_S)
+                if len(chunk) >= _CHUNK_CHARACTERS:
+                    yield chunk
+                    chunk = ""
+    yield chunk + encoder.finish()
+
+
+@lru_cache(maxsize=1)
+def _turn(_loop: asyncio.AbstractEventLoop) -> asyncio.Lock:
+    return asyncio.Lock()
