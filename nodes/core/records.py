@@ -6,7 +6,7 @@ when called, and yields pages. A tampered record can hold any value, such as a p
 
 import json
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Self, TypeVar
 
 from msgspec import Struct
@@ -129,6 +129,11 @@ class Chain(Struct, frozen=True):
     actions: Sequence[tuple[int, str]] = ()
     jumps: Mapping[int, int] = {}
     """For the chain entry of each recovery, the number of the entry that it follows."""
+    start: ChainHead | None = None
+    """If only the end of the history was read, the entry after which the streams and the node's records begin.
+
+    ``actions`` are complete even then.
+    """
 
     def newest(self) -> ChainHead | None:
         """Return the chain head, or None if the chain is empty. This reads the whole chain."""
@@ -183,6 +188,11 @@ class GatewayRecords(Struct, frozen=True):
     files: Sequence[RegisteredFile] = ()
     position: LogPosition = LogPosition()
     """It is known only if the records were read from the database of a stopped node."""
+    count: int = 0
+    """The number of ``decisions`` that the node claims, for showing progress."""
+    find_earlier: Callable[[Collection[bytes]], Iterable[Decision]] = lambda _: ()
+    """Takes up to `RECORDS_PAGE` payment ids. Returns the decisions up to ``chain.start`` that have one of the
+    ids, and the committed decisions up to there that refer to one of them."""
 
 
 class BankRecords(Struct, frozen=True):
@@ -197,6 +207,8 @@ class BankRecords(Struct, frozen=True):
     """Damage found in the file that the records were read from."""
     has_outbox: bool = False
     """Whether the node has ever run with a connector (`nodes.core.outbox`)."""
+    count: int = 0
+    """The number of ``entries`` that the node claims, for showing progress."""
 
     @property
     def has_own_ledger(self) -> bool:

@@ -10,7 +10,8 @@ commit_log    the files of the gateway's commit log
 kind_conditions
               the SQL conditions that select kinds of transaction
 registry      the tables of users and admitted banks, on either database; `registry_change` chains a change
-copy          writes a node's records into an empty store of any kind
+copy          writes a node's records into a store of any kind
+increment     the file in which an incremental backup keeps a node's new records
 verify        checks a store of any kind at startup
 provisioning  creates roles and databases on a PostgreSQL server that the supervisor runs
 webhooks      the store of the HTTP API, on either database
@@ -25,8 +26,9 @@ from nodes.storage.interface import Database, LeaseLost
 from nodes.storage.sqlite import SqliteDatabase
 from nodes.storage.sqlite.database import DISK_FAILURES
 from nodes.storage.sqlite.failpoint_vfs import enable_storage_failpoints
+from nodes.storage.sqlite.grouping import Grouping
 
-__all__ = ["STORE_FAILURES", "database_at", "enable_storage_failpoints"]
+__all__ = ["STORE_FAILURES", "Grouping", "database_at", "enable_storage_failpoints"]
 
 STORE_FAILURES = (*DISK_FAILURES, LeaseLost)
 """After one of these a node cannot know what is durable. Its epoch must end, whichever request failed."""

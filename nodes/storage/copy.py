@@ -1,4 +1,7 @@
-"""Writes a node's records into an empty store of any kind, for backup, restore, migration and recovery.
+"""Writes a node's records into a store of any kind, for backup, restore, migration and recovery.
+
+The store is empty, or it holds an earlier copy that ends where the records start (`Chain.start`). Either way, the
+result is the same as that of copying the whole history.
 
 The hash chain is copied, not recomputed, so the copy passes an audit only if the original does.
 It is complete only when the function returns. Sessions and the banks' addresses are not copied: users log in
@@ -6,23 +9,26 @@ again, and banks register again. Nor is the outbox of a bank with its own ledger
 the copy does not vote until it has been reconciled.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from datetime import UTC, tzinfo
 from itertools import chain, islice
 from typing import TypeVar
 
-from nodes.core.hash_chain import ChainPage
+from nodes.common.progress import Progress
+from nodes.core.hash_chain import ChainHead, ChainPage
+from nodes.core.heuristic import Resolution
 from nodes.core.ledger import LedgerChanges
 from nodes.core.outbox import detach
-from nodes.core.records import GATEWAY, RECORDS_PAGE, BankRecords, Chain, GatewayRecords, RegistryRecords
-from nodes.core.registry import current_users
-from nodes.core.totals import Totals
-from nodes.storage.gateway_tables import with_serial
-from nodes.storage.interface import BankStore, Database, GatewayChanges, GatewayStore
+from nodes.core.records import GATEWAY, RECORDS_PAGE, BankRecords, Chain, GatewayRecords, Recovery, RegistryRecords
+from nodes.core.registry import RegistryChange, UserRow, current_users
+from nodes.core.settlement import Window
+from nodes.storage.gateway_tables import RECENT_COMMIT, UNCHAINED, with_serial
+from nodes.storage.interface import BankStore, Database, GatewayChanges, GatewayStore, RowChange
 from nodes.storage.registry import RegistryWrites
 
 Item = TypeVar("Item")
+Chained = TypeVar("Chained", Recovery, RegistryChange, Resolution, UserRow, Window)
 
 
 def read_node(database: Database, node: str) -> AbstractContextManager[GatewayRecords | BankRecords]:
@@ -31,7 +37,7 @@ def read_node(database: Database, node: str) -> AbstractContextManager[GatewayRe
 
 
 async def copy_node(records: GatewayRecords | BankRecords, database: Database, time_zone: tzinfo = UTC) -> None:
-    """Create ``database`` with the records of any node. ``time_zone`` is the cluster's."""
+    """Write the records of any node into ``database``. ``time_zone`` is the cluster's."""
     if isinstance(records, GatewayRecords):
         async with await database.open_gateway() as gateway:
             await copy_gateway(records, gateway, time_zone)
@@ -42,47 +48,72 @@ async def copy_node(records: GatewayRecords | BankRecords, database: Database, t
 
 async def copy_gateway(records: GatewayRecords, store: GatewayStore, time_zone: tzinfo = UTC) -> None:
     """Write the gateway's records, and their totals, so that it need not read them all again when it starts."""
-    if records.epoch:
+    start = records.chain.start
+    if start:  # The records have the present contents of these tables. A removed password must not survive.
+        await store.commit(
+            GatewayChanges(rows=[RowChange(table, is_cleared=True) for table in (*UNCHAINED, RECENT_COMMIT)])
+        )
+    if records.epoch > (await store.tables.position()).epoch:
         await store.begin_epoch(at_least=records.epoch)
-    totals = Totals()
-    for decisions in records.decisions():
-        await store.commit(GatewayChanges(decisions))
-        totals.replay(decisions, time_zone)
-    for page in _chain_pages(records.chain):
-        await store.commit(GatewayChanges(chain=page))
+    totals = await store.totals()
+    are_totals_current = totals.sequence == (start.last_sequence if start else 0)
+    with Progress("copying the gateway's records", records.count) as progress:
+        for decisions in progress.track(records.decisions()):
+            await store.commit(GatewayChanges(decisions))
+            totals.replay(decisions, time_zone)
+        for page in chain_pages(records.chain, progress):
+            await store.commit(GatewayChanges(chain=page))
     for files in pages(records.files):
         await store.commit(GatewayChanges(files=files))
-    others = records.contradictions, records.resolutions, records.recoveries
-    await store.commit(GatewayChanges((), *others, windows=records.windows, totals=totals))
-    await _copy_registry(records.registry, store)
+    others = records.contradictions, _after(start, records.resolutions), _after(start, records.recoveries)
+    await store.commit(GatewayChanges((), *others, windows=_after(start, records.windows)))
+    if are_totals_current:  # Otherwise the gateway adds up the decisions when it starts.
+        await store.commit(GatewayChanges(totals=totals))
+    await _copy_registry(records.registry, store, start)
     if records.position.timeline:  # The serial is 0, because the copy lacks some of the unchained tables.
         await store.commit(with_serial(GatewayChanges(), records.position.timeline, 0))
 
 
-async def _copy_registry(records: RegistryRecords, store: GatewayStore) -> None:
+async def _copy_registry(records: RegistryRecords, store: GatewayStore, start: ChainHead | None) -> None:
     """Every account becomes pending. The gateway orders its opening again, and finds the recorded outcome."""
     for writes in chain(
-        (RegistryWrites(changes=page) for page in pages(records.changes)),
-        (RegistryWrites(users=page) for page in pages(records.users)),
+        (RegistryWrites(changes=page) for page in pages(_after(start, records.changes))),
+        (RegistryWrites(users=page) for page in pages(_after(start, records.users))),
         (RegistryWrites(accounts_of=page) for page in pages(current_users(records.users))),
         (RegistryWrites(passwords=dict(page)) for page in pages(records.passwords.items())),
     ):
         await store.commit(GatewayChanges(registry=writes))
 
 
+def _after(start: ChainHead | None, rows: Sequence[Chained]) -> list[Chained]:
+    return [row for row in rows if start is None or row.entry > start.number]
+
+
 async def copy_bank(records: BankRecords, store: BankStore) -> None:
     """Write a bank's records."""
-    for entries in records.entries():
-        await store.commit(LedgerChanges(entries=entries), ChainPage())
-    for page in _chain_pages(records.chain):
-        await store.commit(LedgerChanges(), page)
-    outbox = detach() if records.has_own_ledger else {}
-    await store.commit(LedgerChanges(records.accounts, records.holds, outbox=outbox), ChainPage())
+    with Progress(f"copying the records of {records.name}", records.count) as progress:
+        for entries in progress.track(records.entries()):
+            await store.commit(LedgerChanges(entries=entries), ChainPage())
+        for page in chain_pages(records.chain, progress):
+            await store.commit(LedgerChanges(), page)
+    stored = await store.outbox()
+    changes = LedgerChanges(
+        records.accounts,
+        records.holds,
+        released=[hold.key for hold in await store.holds()],
+        outbox=detach(stored) if records.has_own_ledger else dict.fromkeys(stored),
+    )
+    await store.commit(changes, ChainPage())
 
 
-def _chain_pages(records: Chain) -> Iterator[ChainPage]:
-    yield from (ChainPage(entries=entries) for entries in pages(records.entries()))
-    yield from (ChainPage(checkpoints=checkpoints) for checkpoints in pages(records.checkpoints()))
+def chain_pages(records: Chain, progress: Progress) -> Iterator[ChainPage]:
+    """Yield the entries of a hash chain, and then its peer checkpoints, in pages for one commit each."""
+    for page in chain(
+        (ChainPage(entries=entries) for entries in pages(records.entries())),
+        (ChainPage(checkpoints=checkpoints) for checkpoints in pages(records.checkpoints())),
+    ):
+        yield page
+        progress.advance()
 
 
 def pages(items: Iterable[Item]) -> Iterator[list[Item]]:

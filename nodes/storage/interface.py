@@ -74,6 +74,13 @@ class TamperDetected(CorruptDatabase):
         )
 
 
+class NotInChain(DatabaseError):
+    """Records were requested after a chain entry that the node's hash chain does not contain."""
+
+    def __init__(self, node: str, after: ChainHead) -> None:
+        super().__init__(f"the hash chain of {node} does not contain the entry {after.number:,} that was verified")
+
+
 class DatabaseUnavailable(DatabaseError, TransientError):
     """A database server cannot be reached, or does not accept writes at present."""
 
@@ -286,6 +293,13 @@ class GatewayStore(Store):
     @abstractmethod
     async def read_decisions(self, after: int, until: int) -> list[Decision]:
         """Return the decisions with sequences in (after, until], oldest first."""
+
+    @abstractmethod
+    async def read_related(self, payment_ids: Collection[bytes], after: int, until: int) -> list[Decision]:
+        """Return the first `RECORDS_PAGE` decisions in (after, until] that concern one of the payment ids.
+
+        These are the decisions with such an id, and the committed decisions that refer to one.
+        """
 
     @abstractmethod
     async def search_decisions(self, after: int, until: int, where: DecisionFilter, limit: int) -> list[Decision]:
@@ -592,11 +606,15 @@ class Database(ABC):
         """Return what `nodes.storage.webhooks.WebhookStore` runs on. Its first use creates or migrates tables."""
 
     @abstractmethod
-    def read_gateway(self) -> AbstractContextManager[GatewayRecords]:
-        """Read it without changing it. Damage is reported with the records, which last until the block ends."""
+    def read_gateway(self, after: ChainHead | None = None) -> AbstractContextManager[GatewayRecords]:
+        """Read it without changing it. Damage is reported with the records, which last until the block ends.
+
+        With ``after``, the decisions and the hash chain start after that chain entry, and the checks for damage
+        that would read the whole database are skipped. Raises `NotInChain` if there is no such entry.
+        """
 
     @abstractmethod
-    def read_bank(self, bank: str) -> AbstractContextManager[BankRecords]:
+    def read_bank(self, bank: str, after: ChainHead | None = None) -> AbstractContextManager[BankRecords]:
         """Like `read_gateway`, for the ledger of ``bank``."""
 
     @abstractmethod

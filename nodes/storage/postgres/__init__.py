@@ -18,6 +18,7 @@ from contextlib import contextmanager, suppress
 from typing import Self, cast
 
 from nodes.common.location import PostgresLocation
+from nodes.core.hash_chain import ChainHead
 from nodes.core.records import GATEWAY, BankRecords, GatewayRecords
 from nodes.storage.interface import BankStore, Database, DatabaseError, DatabaseInUse, GatewayStore, Store
 from nodes.storage.kind_conditions import IS_NOT_OPEN
@@ -109,14 +110,14 @@ class PostgresDatabase(Database):
             return block_on(unknown_banks(connection, known, paid=True)) if owner else []
 
     @contextmanager
-    def read_gateway(self) -> Iterator[GatewayRecords]:
+    def read_gateway(self, after: ChainHead | None = None) -> Iterator[GatewayRecords]:
         with self._connect() as connection:
-            yield block_on(gateway_records(connection))
+            yield block_on(gateway_records(connection, after))
 
     @contextmanager
-    def read_bank(self, bank: str) -> Iterator[BankRecords]:
+    def read_bank(self, bank: str, after: ChainHead | None = None) -> Iterator[BankRecords]:
         with self._connect() as connection:
-            yield block_on(bank_records(connection, bank))
+            yield block_on(bank_records(connection, bank, after))
 
     @contextmanager
     def staging(self) -> Iterator[Self]:

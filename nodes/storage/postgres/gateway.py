@@ -41,6 +41,7 @@ from nodes.storage.postgres.tables import (
     TURNOVER,
     Write,
     array,
+    select_related,
 )
 from nodes.storage.registry import RegistryReader
 from nodes.storage.turnover import (
@@ -244,6 +245,9 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
 
     async def read_decisions(self, after: int, until: int) -> list[Decision]:
         return await DECISION.select_range(self._connection, after, until)
+
+    async def read_related(self, payment_ids: Collection[bytes], after: int, until: int) -> list[Decision]:
+        return await select_related(self._connection, payment_ids, after, until)
 
     async def search_decisions(self, after: int, until: int, where: DecisionFilter, limit: int) -> list[Decision]:
         return await DECISION.select(self._connection, _SEARCH, after, until, *astuple(where), limit)

@@ -4,16 +4,18 @@ Unlike the stores, it accepts a database that was tampered with, and reports the
 """
 
 import asyncio
-from collections.abc import Coroutine, Iterator
+from collections.abc import Collection, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
+from nodes.core.hash_chain import ChainHead, genesis_head
+from nodes.core.models import Decision
 from nodes.core.records import GATEWAY, RECORDS_PAGE, BankRecords, Chain, GatewayRecords, RegistryRecords
 from nodes.core.registry import decode_changes
 from nodes.storage import gateway_rows, turnover
 from nodes.storage.columns import Stored
 from nodes.storage.gateway_tables import READ_POSITION, position_from_row
-from nodes.storage.interface import DatabaseError, SchemaVersionError
+from nodes.storage.interface import DatabaseError, NotInChain, SchemaVersionError
 from nodes.storage.postgres import schema, tables
 from nodes.storage.postgres.bank import oldest_first, read_holds
 from nodes.storage.postgres.connection import Connection
@@ -35,26 +37,34 @@ def block_on(coroutine: Coroutine[Any, Any, Result]) -> Result:
         return thread.submit(asyncio.run, coroutine).result()
 
 
-async def gateway_records(connection: Connection) -> GatewayRecords:
+async def gateway_records(connection: Connection, after: ChainHead | None) -> GatewayRecords:
     """Return the records of the gateway's database, which last until the connection is closed."""
     await _begin_snapshot(connection, GATEWAY)
+    chain = await _chain(connection, GATEWAY, after)
     resolutions = await tables.RESOLUTION.select(connection, "ORDER BY entry")
     recoveries = await tables.RECOVERY.select(connection, "ORDER BY entry")
     windows, errors = gateway_rows.windows_from_rows(await connection.execute(gateway_rows.READ_WINDOWS))
-    if not await connection.value(_COUNTERS_ARE_RIGHT):
+    if not after and not await connection.value(_COUNTERS_ARE_RIGHT):
         errors.append("its table counters does not match the decisions")
-    if await connection.value(gateway_rows.COUNT_WRONG_DUE_ROWS):
+    if not after and await connection.value(gateway_rows.COUNT_WRONG_DUE_ROWS):
         errors.append(gateway_rows.WRONG_DUE_ROWS)
     if await connection.value(turnover.COUNT_WRONG_TURNOVER):
         errors.append(turnover.WRONG_TURNOVER)
     changes, change_errors = decode_changes(text for (text,) in await connection.execute(READ_CHANGES))
     passwords = {row.user: row.password for row in await tables.GATEWAY_TABLES["password"].select(connection, "")}
+
+    def find_earlier(payment_ids: Collection[bytes]) -> Iterator[Decision]:
+        sequence, until = 0, after.last_sequence if after else 0
+        while page := block_on(tables.select_related(connection, payment_ids, sequence, until)):
+            yield from page
+            sequence = page[-1].sequence
+
     return GatewayRecords(
         epoch=await connection.value("SELECT max(number) FROM epoch") or 0,
-        decisions=lambda: _pages(connection, tables.DECISION, "sequence"),
+        decisions=lambda: _pages(connection, tables.DECISION, after, "sequence"),
         contradictions=await tables.CONTRADICTION.select(connection, "ORDER BY sequence"),
         resolutions=resolutions,
-        chain=_chain(connection).with_actions(recoveries, resolutions, windows, changes),
+        chain=chain.with_actions(recoveries, resolutions, windows, changes),
         recoveries=recoveries,
         registry=RegistryRecords(
             changes, await tables.GATEWAY_TABLES["user_record"].select(connection, ""), passwords
@@ -63,10 +73,12 @@ async def gateway_records(connection: Connection) -> GatewayRecords:
         windows=windows,
         files=await tables.REGISTERED_FILE.select(connection, ""),
         position=position_from_row((await connection.execute(READ_POSITION))[0]),
+        count=await _count(connection, "decision", after),
+        find_earlier=find_earlier,
     )
 
 
-async def bank_records(connection: Connection, bank: str) -> BankRecords:
+async def bank_records(connection: Connection, bank: str, after: ChainHead | None) -> BankRecords:
     """Like `gateway_records`, for the ledger of ``bank``."""
     owner = await _begin_snapshot(connection, bank)
     holds, errors = await read_holds(connection)
@@ -74,10 +86,11 @@ async def bank_records(connection: Connection, bank: str) -> BankRecords:
         name=bank,
         accounts=await tables.ACCOUNT.select(connection, "ORDER BY name"),
         holds=oldest_first(holds),
-        entries=lambda: _pages(connection, tables.JOURNAL, "sequence"),
-        chain=_chain(connection),
+        entries=lambda: _pages(connection, tables.JOURNAL, after, "sequence"),
+        chain=await _chain(connection, bank, after),
         file_errors=errors if owner == bank else [*errors, f"it belongs to {owner}"],
         has_outbox=bool(await connection.value("SELECT EXISTS (SELECT FROM outbox)")),
+        count=await _count(connection, "journal", after),
     )
 
 
@@ -97,22 +110,38 @@ async def _begin_snapshot(connection: Connection, node: str) -> str:
     return owner
 
 
-def _chain(connection: Connection) -> Chain:
+async def _count(connection: Connection, table: str, after: ChainHead | None) -> int:
+    newest: int = await connection.value(f"SELECT coalesce(max(sequence), 0) FROM {table}")
+    return newest - (after.last_sequence if after else 0)
+
+
+async def _chain(connection: Connection, node: str, after: ChainHead | None) -> Chain:
+    if after and after not in (
+        genesis_head(node),
+        *await tables.CHAIN_ENTRY.select(connection, "WHERE number = $1", after.number),
+    ):
+        raise NotInChain(node, after)
     return Chain(
-        entries=lambda: (each for page in _pages(connection, tables.CHAIN_ENTRY, "number") for each in page),
+        entries=lambda: (
+            entry for page in _pages(connection, tables.CHAIN_ENTRY, after, "number") for entry in page
+        ),
         checkpoints=lambda: (
             (row.entry, row.checkpoint)
-            for page in _pages(connection, tables.PEER_CHECKPOINT, "entry", "node")
+            for page in _pages(connection, tables.PEER_CHECKPOINT, after, "entry", "node")
             for row in page
         ),
+        start=after,
     )
 
 
-def _pages(connection: Connection, table: tables.Table[Stored], *key: str) -> Iterator[list[Stored]]:
-    """Yield all records in the order of the columns of their unique ``key``."""
+def _pages(
+    connection: Connection, table: tables.Table[Stored], after: ChainHead | None, *key: str
+) -> Iterator[list[Stored]]:
+    """Yield the records in the order of their unique ``key``, which begins with a sequence or a chain entry."""
     columns, marks = ", ".join(key), ", ".join(f"${number + 1}" for number in range(len(key)))
     order = f"ORDER BY {columns} LIMIT {RECORDS_PAGE}"
-    page = block_on(table.select(connection, order))
+    where = f"WHERE {key[0]} > {after.last_sequence if key[0] == 'sequence' else after.number:d}" if after else ""
+    page = block_on(table.select(connection, f"{where} {order}"))
     while page:
         yield page
         page = block_on(

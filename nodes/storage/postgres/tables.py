@@ -14,7 +14,7 @@ from nodes.core.hash_chain import ChainHead
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Entry
 from nodes.core.models import Contradiction, Decision, IdempotencyKey, Kind
-from nodes.core.records import Recovery, RegisteredFile
+from nodes.core.records import RECORDS_PAGE, Recovery, RegisteredFile
 from nodes.storage.columns import CheckpointRow, Columns, Stored
 from nodes.storage.gateway_rows import DueRow
 from nodes.storage.gateway_tables import TABLES
@@ -26,6 +26,15 @@ Write = tuple[str, Sequence[Any]]
 """An INSERT, UPDATE or DELETE that is joined to ``fence``, and a parameter for each ``?`` in it."""
 
 _TYPES = {bool: "boolean", int: "bigint", float: "float8", str: "text", bytes: "bytea"}
+_RELATED = f"""
+WHERE sequence = ANY (ARRAY(
+    SELECT sequence FROM decision WHERE payment_id = ANY ($1::bytea[])
+    UNION ALL
+    SELECT sequence FROM decision
+    WHERE reference_id = ANY ($1::bytea[]) AND reference_id IS NOT NULL AND outcome <> 3
+)) AND sequence + 0 > $2 AND sequence + 0 <= $3 ORDER BY sequence + 0 LIMIT {RECORDS_PAGE}
+"""
+"""Adding 0 keeps the planner from scanning the range of sequences."""
 _encode = json.Encoder().encode
 
 
@@ -91,6 +100,13 @@ class Table(Columns[Stored]):
         )
         found = {(id_, initiator): Followups(Kind(kind), int(total)) for id_, initiator, kind, total in rows}
         return {key: found[key] for key in references if key in found}
+
+
+async def select_related(
+    connection: Connection, payment_ids: Collection[bytes], after: int, until: int
+) -> list[Decision]:
+    """See `nodes.storage.interface.GatewayStore.read_related`."""
+    return await DECISION.select(connection, _RELATED, array(payment_ids, "bytea"), after, until)
 
 
 def _quote(columns: Sequence[str]) -> str:

@@ -5,13 +5,16 @@ tables             inserts and selects records
 gateway, bank      the stores; `store` has what they share
 executor           runs the SQL of the API's store
 reader             reads the file of a stopped node
+grouping           sorts rows in a temporary file, for an audit
 """
 
 from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Self
 
+from nodes.core.hash_chain import ChainHead
 from nodes.core.records import BankRecords, GatewayRecords
 from nodes.storage.interface import Database
 from nodes.storage.sqlite import reader
@@ -54,11 +57,11 @@ class SqliteDatabase(Database):
     def open_api(self) -> SqliteExecutor:
         return SqliteExecutor(self.path)
 
-    def read_gateway(self) -> AbstractContextManager[GatewayRecords]:
-        return reader.read(self.path, "gateway", reader.gateway_records)
+    def read_gateway(self, after: ChainHead | None = None) -> AbstractContextManager[GatewayRecords]:
+        return reader.read(self.path, "gateway", partial(reader.gateway_records, after=after))
 
-    def read_bank(self, bank: str) -> AbstractContextManager[BankRecords]:
-        return reader.read(self.path, "bank", lambda connection, path: reader.bank_records(connection, path, bank))
+    def read_bank(self, bank: str, after: ChainHead | None = None) -> AbstractContextManager[BankRecords]:
+        return reader.read(self.path, "bank", partial(reader.bank_records, bank=bank, after=after))
 
     @contextmanager
     def staging(self) -> Iterator[Self]:

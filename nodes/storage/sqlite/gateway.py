@@ -44,6 +44,7 @@ from nodes.storage.sqlite.tables import (
     RESOLUTION,
     SESSION,
     TURNOVER,
+    select_related,
 )
 from nodes.storage.turnover import (
     ADD_TO_STORED,
@@ -245,6 +246,9 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
         return DECISION.select(
             self._connection, "WHERE sequence > ? AND sequence <= ? ORDER BY sequence", after, until
         )
+
+    async def read_related(self, payment_ids: Collection[bytes], after: int, until: int) -> list[Decision]:
+        return select_related(self._connection, payment_ids, after, until)
 
     async def search_decisions(self, after: int, until: int, where: DecisionFilter, limit: int) -> list[Decision]:
         return DECISION.select(self._connection, _SEARCH, after, until, *astuple(where), limit)

@@ -7,7 +7,7 @@ Unlike the stores, it accepts a database that was tampered with, and reports the
 import fcntl
 import os
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -15,23 +15,27 @@ from typing import TypeVar
 
 import apsw
 
-from nodes.core.records import RECORDS_PAGE, BankRecords, Chain, GatewayRecords, RegistryRecords
+from nodes.common.progress import Progress
+from nodes.core.hash_chain import ChainHead, genesis_head
+from nodes.core.models import Decision
+from nodes.core.records import GATEWAY, BankRecords, Chain, GatewayRecords, RegistryRecords
 from nodes.core.registry import decode_changes
 from nodes.storage.columns import Stored
 from nodes.storage.gateway_rows import READ_WINDOWS, windows_from_rows
 from nodes.storage.gateway_tables import READ_POSITION, position_from_row
-from nodes.storage.interface import DatabaseError, DatabaseInUse
+from nodes.storage.interface import DatabaseError, DatabaseInUse, NotInChain
 from nodes.storage.registry import READ_CHANGES
 from nodes.storage.sqlite import tables
 from nodes.storage.sqlite.database import connect_unmodified, copy_database, wal_path
 from nodes.storage.sqlite.holds import read_holds
-from nodes.storage.sqlite.integrity import check_derived_tables, check_integrity
+from nodes.storage.sqlite.integrity import check_counters, check_derived_tables, check_integrity
 from nodes.storage.sqlite.schema import Schema, check_schema, migrate, pending_migrations
 from nodes.storage.sqlite.tables import Table
 
 Result = TypeVar("Result")
 Records = TypeVar("Records", GatewayRecords, BankRecords)
 
+_STEPS_PER_PROGRESS = 200_000
 _ORPHAN_EXIT_MS = 1500
 """The nodes of a killed supervisor exit, and release their locks, within this time."""
 
@@ -63,68 +67,114 @@ def read(path: Path, schema: Schema, load: Callable[[apsw.Connection, Path], Rec
             raise DatabaseError(message) from error
 
 
-def gateway_records(connection: apsw.Connection, path: Path) -> GatewayRecords:
-    """Return the records of the gateway's database, after checking the whole file."""
+def gateway_records(connection: apsw.Connection, path: Path, after: ChainHead | None = None) -> GatewayRecords:
+    """Return the records of the gateway's database. See `nodes.storage.interface.Database.read_gateway`."""
+    chain = _chain(connection, path, GATEWAY, after)
+    damage = check_counters(connection) if after else _check_file(connection, path, check_derived_tables)
     resolutions = tables.RESOLUTION.select(connection, "ORDER BY entry")
     recoveries = tables.RECOVERY.select(connection, "ORDER BY entry")
     windows, window_errors = windows_from_rows(connection.execute(READ_WINDOWS))
     changes, change_errors = decode_changes(text for (text,) in connection.execute(READ_CHANGES))
     passwords = {row.user: row.password for row in tables.GATEWAY_TABLES["password"].select(connection, "")}
+
+    def find_earlier(payment_ids: Collection[bytes]) -> Iterator[Decision]:
+        sequence = 0
+        with _explain_errors(path):
+            while after and (
+                page := tables.select_related(connection, payment_ids, sequence, after.last_sequence)
+            ):
+                yield from page
+                sequence = page[-1].sequence
+
     return GatewayRecords(
         epoch=connection.execute("SELECT coalesce(max(number), 0) FROM epoch").get,
-        decisions=lambda: _pages(connection, path, tables.DECISION, "sequence"),
+        decisions=lambda: _pages(connection, path, tables.DECISION, "sequence", after),
         contradictions=tables.CONTRADICTION.select(connection, "ORDER BY sequence"),
         resolutions=resolutions,
-        chain=_chain(connection, path).with_actions(recoveries, resolutions, windows, changes),
+        chain=chain.with_actions(recoveries, resolutions, windows, changes),
         recoveries=recoveries,
         registry=RegistryRecords(changes, tables.GATEWAY_TABLES["user_record"].select(connection, ""), passwords),
-        file_errors=[
-            *check_integrity(connection),
-            *check_schema(connection, "gateway"),
-            *check_derived_tables(connection),
-            *window_errors,
-            *change_errors,
-        ],
+        file_errors=[*damage, *check_schema(connection, "gateway"), *window_errors, *change_errors],
         windows=windows,
         files=tables.REGISTERED_FILE.select(connection, ""),
         position=position_from_row(connection.execute(READ_POSITION).get),
+        count=_count(connection, "decision", after),
+        find_earlier=find_earlier,
     )
 
 
-def bank_records(connection: apsw.Connection, path: Path, bank: str) -> BankRecords:
-    """Return the records of the ledger of ``bank``, after checking the whole file."""
+def bank_records(
+    connection: apsw.Connection, path: Path, bank: str, after: ChainHead | None = None
+) -> BankRecords:
+    """Like `gateway_records`, for the ledger of ``bank``."""
     owners = connection.execute("SELECT name FROM bank WHERE name <> ?", (bank,)).fetchall()
     holds, hold_errors = read_holds(connection)
     return BankRecords(
         name=bank,
         accounts=tables.ACCOUNT.select(connection, ""),
         holds=holds,
-        entries=lambda: _pages(connection, path, tables.JOURNAL, "sequence"),
-        chain=_chain(connection, path),
+        entries=lambda: _pages(connection, path, tables.JOURNAL, "sequence", after),
+        chain=_chain(connection, path, bank, after),
         file_errors=[
-            *check_integrity(connection),
+            *(() if after else _check_file(connection, path)),
             *check_schema(connection, "bank"),
             *hold_errors,
             *(f"it belongs to {owner!s}" for (owner,) in owners),
         ],
         has_outbox=bool(connection.execute("SELECT EXISTS (SELECT 1 FROM outbox)").get),
+        count=_count(connection, "journal", after),
     )
 
 
-def _chain(connection: apsw.Connection, path: Path) -> Chain:
+def _check_file(
+    connection: apsw.Connection, path: Path, *others: Callable[[apsw.Connection], list[str]]
+) -> list[str]:
+    """Run SQLite's integrity check, and ``others`` that also read the whole file."""
+    with Progress(f"checking {path.name}") as progress:
+
+        def show_progress() -> bool:
+            progress.advance()
+            return False  # True would abort the statement.
+
+        connection.set_progress_handler(show_progress, _STEPS_PER_PROGRESS)
+        try:
+            return [error for check in (check_integrity, *others) for error in check(connection)]
+        finally:
+            connection.set_progress_handler(None)
+
+
+def _count(connection: apsw.Connection, table: str, after: ChainHead | None) -> int:
+    newest: int = connection.execute(f"SELECT coalesce(max(sequence), 0) FROM {table}").get  # noqa: S608
+    return newest - (after.last_sequence if after else 0)
+
+
+def _chain(connection: apsw.Connection, path: Path, node: str, after: ChainHead | None) -> Chain:
+    if after and after not in (
+        genesis_head(node),
+        *tables.CHAIN_ENTRY.select(connection, "WHERE number = ?", after.number),
+    ):
+        raise NotInChain(node, after)
     return Chain(
-        entries=lambda: (each for page in _pages(connection, path, tables.CHAIN_ENTRY, "number") for each in page),
+        entries=lambda: (
+            entry for page in _pages(connection, path, tables.CHAIN_ENTRY, "number", after) for entry in page
+        ),
         checkpoints=lambda: (
             (row.entry, row.checkpoint)
-            for page in _pages(connection, path, tables.PEER_CHECKPOINT, "entry, node")
+            for page in _pages(connection, path, tables.PEER_CHECKPOINT, "entry, node", after)
             for row in page
         ),
+        start=after,
     )
 
 
-def _pages(connection: apsw.Connection, path: Path, table: Table[Stored], order: str) -> Iterator[list[Stored]]:
+def _pages(
+    connection: apsw.Connection, path: Path, table: Table[Stored], order: str, after: ChainHead | None
+) -> Iterator[list[Stored]]:
+    """Yield the records in the ``order`` of some columns. The first is a sequence or a chain entry's number."""
+    first = order.partition(",")[0]
+    where = f"WHERE {first} > {after.last_sequence if first == 'sequence' else after.number:d}" if after else ""
     with _explain_errors(path):
-        yield from table.pages(connection, order, RECORDS_PAGE)
+        yield from table.pages(connection, f"{where} ORDER BY {order}")
 
 
 def _connect(stack: ExitStack, path: Path, schema: Schema | None, *, busy_ms: int = 0) -> apsw.Connection:

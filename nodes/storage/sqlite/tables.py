@@ -6,13 +6,14 @@ from itertools import chain, islice
 from typing import Any
 
 import apsw
+from msgspec import json
 
 from nodes.core.followups import Followups
 from nodes.core.hash_chain import ChainHead
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Entry
 from nodes.core.models import Contradiction, Decision, IdempotencyKey, Kind
-from nodes.core.records import Recovery, RegisteredFile
+from nodes.core.records import RECORDS_PAGE, Recovery, RegisteredFile
 from nodes.storage.columns import CheckpointRow, Columns, Row, Stored
 from nodes.storage.gateway_rows import DueRow
 from nodes.storage.gateway_tables import TABLES
@@ -20,6 +21,14 @@ from nodes.storage.interface import Session
 from nodes.storage.turnover import TurnoverRow
 
 FOLLOWS = "reference_id = ? AND reference_payer = ? AND outcome = 2"
+_RELATED = f"""
+WHERE sequence IN (
+    SELECT sequence FROM decision WHERE payment_id IN (SELECT unhex(value) FROM json_each(?1))
+    UNION ALL
+    SELECT sequence FROM decision WHERE reference_id IN (SELECT unhex(value) FROM json_each(?1))
+        AND reference_id IS NOT NULL AND outcome = 2
+) AND +sequence > ?2 AND +sequence <= ?3 ORDER BY sequence LIMIT {RECORDS_PAGE}
+"""  # noqa: S608
 
 _KEYS_PER_SELECT = (512, 64, 8, 1)
 _ROWS_PER_INSERT = (128, 16, 4, 2, 1)
@@ -58,10 +67,10 @@ class Table(Columns[Stored]):
         sums = {key: connection.execute(query, key).get for key in references}
         return {key: Followups(Kind(kind), amount_minor) for key, (kind, amount_minor) in sums.items() if kind}
 
-    def pages(self, connection: apsw.Connection, order: str, size: int) -> Iterator[list[Stored]]:
-        """Yield all records, ordered by the column ``order``, up to ``size`` at a time."""
-        rows = connection.execute(f"{self._select} ORDER BY {order}")
-        while page := list(islice(rows, size)):
+    def pages(self, connection: apsw.Connection, clauses: str, *bindings: Any) -> Iterator[list[Stored]]:
+        """Like `select`, but yield the records `RECORDS_PAGE` at a time."""
+        rows = connection.execute(f"{self._select} {clauses}", bindings)
+        while page := list(islice(rows, RECORDS_PAGE)):
             yield self._records(page)
 
 
@@ -73,6 +82,14 @@ def insert_rows(connection: apsw.Connection, insert: str, rows: Sequence[Row], o
     for start, size in _chunks(len(rows), _ROWS_PER_INSERT):
         values = tuple(chain.from_iterable(rows[start : start + size]))
         connection.execute(_insert_statement(insert, len(rows[0]), size, on_conflict), values)
+
+
+def select_related(
+    connection: apsw.Connection, payment_ids: Collection[bytes], after: int, until: int
+) -> list[Decision]:
+    """See `nodes.storage.interface.GatewayStore.read_related`."""
+    ids = json.encode([payment_id.hex() for payment_id in payment_ids]).decode()
+    return DECISION.select(connection, _RELATED, ids, after, until)
 
 
 def _chunks(count: int, sizes: Sequence[int]) -> Iterator[tuple[int, int]]:

@@ -133,7 +133,7 @@ TAMPERINGS = [
 @pytest.fixture(params=[1, RECORDS_PAGE])
 def page_size(request, monkeypatch):
     """Run the test with one record per page, and with all records in one page."""
-    monkeypatch.setattr("nodes.storage.sqlite.reader.RECORDS_PAGE", request.param)
+    monkeypatch.setattr("nodes.storage.sqlite.tables.RECORDS_PAGE", request.param)
 
 
 @pytest.mark.usefixtures("page_size")

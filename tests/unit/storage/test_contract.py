@@ -44,6 +44,7 @@ from nodes.storage.interface import (
     DatabaseInUse,
     DecisionFilter,
     GatewayChanges,
+    NotInChain,
     Session,
     SessionChanges,
     TamperDetected,
@@ -1022,6 +1023,26 @@ async def test_a_copy_of_the_gateway_has_the_same_records_and_serves(gateway, ne
     assert await copy.store.read_files(0, 5) == [FILE]
     totals = await copy.store.totals()
     assert (totals.sequence, totals.spent, totals.day_ends_at_us) == (2, {"alice": 100}, 66_600_000_000)
+
+
+async def test_reading_after_a_chain_entry_skips_older_records_but_finds_those_that_are_asked_for(gateway):
+    def refund(sequence, outcome=Outcome.COMMITTED):
+        made = decision(sequence)
+        refers = replace(made.transaction, kind=Kind.REFUND, reference=decision(1).transaction.key)
+        return replace(made, transaction=refers, outcome=outcome)
+
+    older, newer = [decision(1), decision(2), refund(3), refund(4, Outcome.DECLINED)], [refund(5)]
+    await commit_gateway(gateway.store, older, checkpoints={"HDFC": PEER})
+    start = await gateway.store.chain_head()
+    await commit_gateway(gateway.store, newer)
+    head, wanted = await gateway.store.chain_head(), [decision(1).transaction.payment_id]
+    assert await gateway.store.read_related(wanted, 1, 5) == [refund(3), refund(5)]
+    await gateway.stop()
+    with gateway.database.read_gateway(start) as records:
+        assert (flat(records.decisions), records.count, chain_of(records)) == (newer, 1, ([head], [], []))
+        assert list(records.find_earlier(wanted)) == [decision(1), refund(3)]
+    with pytest.raises(NotInChain), gateway.database.read_gateway(replace(start, hash=bytes(32))):
+        pass
 
 
 async def test_a_copy_of_a_ledger_has_the_same_records_and_serves(bank, new_database, start):

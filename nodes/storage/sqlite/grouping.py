@@ -1,0 +1,59 @@
+"""Groups more rows than fit into memory, with SQLite's external sort."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from itertools import groupby
+from operator import itemgetter
+
+import apsw
+
+from nodes.storage.interface import DatabaseError
+from nodes.storage.sqlite.tables import insert_rows
+
+_CACHE_KIB = 16 * 1024
+_GROUPS = """
+SELECT DISTINCT key, position, value FROM item
+WHERE key IN (SELECT key FROM item GROUP BY key HAVING count(*) >= ?) ORDER BY key, position, value
+"""
+
+
+class Grouping:
+    """Collects rows of (key, position, value), and returns the values of each key. Call `close` in the end.
+
+    The rows are in memory while they are few, and otherwise in an anonymous temporary file, which disappears even
+    if the process is killed. The methods raise `DatabaseError` if that file cannot be written.
+    """
+
+    def __init__(self) -> None:
+        self._connection = apsw.Connection("")
+        self._connection.pragma("journal_mode", "OFF")
+        self._connection.pragma("cache_size", -_CACHE_KIB)
+        self._connection.execute("CREATE TABLE item (key, position, value); BEGIN")
+
+    def add(self, rows: Sequence[tuple[bytes, int, bytes]]) -> None:
+        """Add rows in any order."""
+        with _explain_errors():
+            insert_rows(self._connection, "INSERT OR FAIL INTO item", rows)
+
+    def groups(self, at_least: int = 1) -> Iterator[tuple[bytes, Iterator[bytes]]]:
+        """Yield each key that has ``at_least`` rows, with its values in the order of their positions.
+
+        A row that was added several times counts each time, but is yielded once.
+        """
+        with _explain_errors():
+            for key, rows in groupby(self._connection.execute(_GROUPS, (at_least,)), itemgetter(0)):
+                yield key, map(itemgetter(2), rows)
+
+    def close(self) -> None:
+        """Discard the rows."""
+        self._connection.close()
+
+
+@contextmanager
+def _explain_errors() -> Iterator[None]:
+    try:
+        yield
+    except (apsw.FullError, apsw.IOError, apsw.CantOpenError) as error:
+        raise DatabaseError(
+            f"a temporary file cannot be written ({error}): set TMPDIR to a folder with more free space"
+        ) from error
