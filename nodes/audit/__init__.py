@@ -20,6 +20,11 @@ snapshot of running ones, which `service` serves. It trusts no record. Each find
 The audit computes money with its own arithmetic, and imports none of the rules that it checks. Otherwise a bug in
 a rule would make the audit accept the records that the same bug has written (docs/decisions/0025).
 
+A full audit reads every record. An incremental audit continues from the `checkpoint` of a clean audit, and reads
+only the newer records and the older ones that those refer to. It therefore cannot notice that an older record has
+been altered since. In both, memory depends on the number of accounts: whatever must be remembered about each
+transaction goes into a temporary file.
+
 A transaction in flight is not a finding, because a bank that has not received the decision still has the hold. A
 contradiction that a bank once reported is only a warning. If it is real, the ledgers show it as a finding;
 otherwise one faulty bank could make every later audit fail.

@@ -4,6 +4,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 
 from interbank.money import format_amount, format_money
+from nodes.audit.checkpoint import LedgerCheckpoint
 from nodes.audit.effects import TRANSFERS, is_customer, reserved_by
 from nodes.audit.record_types import Account, AccountStatus, Entry, Hold
 from nodes.core.models import Kind, Outcome
@@ -18,11 +19,15 @@ _STATUS_AFTER = {
 class Balances:
     """Pass the pages of one journal to `add` in order, and then call `compare`."""
 
-    def __init__(self) -> None:
-        self._posted = defaultdict[str, int](int)
+    def __init__(self, since: LedgerCheckpoint) -> None:
+        self._posted = defaultdict[str, int](int, since.posted)
         """Credits minus debits, for every account that a committed entry names."""
-        self._reserved = Counter[str]()
-        self._statuses: dict[str, AccountStatus] = {}
+        self._reserved = Counter(since.reserved)
+        self._statuses = dict(since.statuses)
+
+    def checkpoint(self) -> LedgerCheckpoint:
+        """Return the sums so far."""
+        return LedgerCheckpoint(self._posted, +self._reserved, self._statuses)
 
     def add(self, page: Iterable[Entry]) -> None:
         """Apply the committed entries of the next page."""

@@ -6,20 +6,26 @@ Only the transactions that do not match, are held, or have a client receipt are 
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
 from heapq import merge
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from interbank.money import format_money
 from nodes.audit.balances import Balances
+from nodes.audit.checkpoint import AuditCheckpoint, LedgerCheckpoint
 from nodes.audit.decision_log import DecisionLogChecker
 from nodes.audit.effects import is_customer, paid_in_account
 from nodes.audit.matching import Matcher
 from nodes.audit.reconcile import Finding, Reconciliation
 from nodes.audit.record_types import Entry, Resolution
-from nodes.audit.verify_chain import ChainVerifier, check_peer_checkpoints
+from nodes.audit.verify_chain import ChainVerifier, check_peer_checkpoints, digest_actions
+from nodes.common.progress import Progress
 from nodes.core.models import Kind, Outcome
 from nodes.core.records import GATEWAY, BankRecords, ClientReceipt, GatewayRecords, Recovery
 from nodes.core.registry import check_users
+from nodes.storage import Grouping
 
 
 class MoneyTotals(NamedTuple):
@@ -52,6 +58,12 @@ class AuditReport(NamedTuple):
     """Unresolved contradictions that nodes reported, and receipts that a heuristic decision overruled."""
     own_ledgers: Sequence[str] = ()
     """The banks that have their own ledgers, about which these records say nothing."""
+    is_incremental: bool = False
+    """Whether the audit continued from a checkpoint. ``decisions`` and ``entries`` count all records even then."""
+    checked: tuple[int, int] = (0, 0)
+    """The numbers of the decisions and of the journal entries that this audit has checked."""
+    checkpoint: AuditCheckpoint | None = None
+    """Where the next audit can continue. It is None unless the audit has passed."""
 
     @property
     def findings_and_warnings(self) -> list[Finding]:
@@ -60,37 +72,96 @@ class AuditReport(NamedTuple):
 
 
 def audit(
-    gateway: GatewayRecords, banks: Sequence[BankRecords], receipts: Iterable[ClientReceipt] = ()
+    gateway: GatewayRecords,
+    banks: Sequence[BankRecords],
+    receipts: Iterable[ClientReceipt] = (),
+    since: AuditCheckpoint | None = None,
 ) -> AuditReport:
-    """Check the records of each node against themselves, against the other nodes', and against the receipts."""
+    """Check the records of each node against themselves, against the other nodes', and against the receipts.
+
+    For an incremental audit, pass the records that follow the heads of the checkpoint ``since``.
+    Raises `nodes.storage.interface.DatabaseError` if there is no space for the temporary files.
+    """
+    is_incremental, since = since is not None, since or AuditCheckpoint()
+    chains = {GATEWAY: gateway.chain, **{bank.name: bank.chain for bank in banks}}
+    assert {node: chain.start for node, chain in chains.items() if chain.start} == since.heads
     findings = [Finding("file", GATEWAY, error) for error in gateway.file_errors]
     chain = ChainVerifier(GATEWAY, gateway.chain)
-    journals = {bank.name: _JournalChecker(bank) for bank in banks}
-    matcher, log = Matcher(), DecisionLogChecker(gateway)
-    for _, node, page in _pages_by_time(gateway, banks):
-        if node == GATEWAY:
-            findings += chain.feed(page)
-            findings += log.feed(page)
-            matcher.add_decisions(page)
-        else:
-            findings += journals[node].feed(page)
-            matcher.add_entries(node, page)
-    findings += [*chain.finish(), *log.finish()]
+    journals = {bank.name: _JournalChecker(bank, since.ledger(bank.name)) for bank in banks}
+    count = gateway.count + sum(bank.count for bank in banks)
+    with closing(Grouping()) as overflow, closing(Grouping()) as families:
+        matcher, log = Matcher(journals, overflow), DecisionLogChecker(gateway, since, families)
+        with Progress("auditing", count) as progress:
+            for _, node, page in _pages_by_time(gateway, banks):
+                if node == GATEWAY:
+                    findings += chain.feed(page)
+                    findings += log.feed(page)
+                    matcher.add_decisions(page)
+                else:
+                    findings += journals[node].feed(page)
+                    matcher.add_entries(node, page)
+                progress.advance(len(page))
+        findings += [*chain.finish(), *log.finish()]
+        keys = matcher.unmatched() | log.followups.duplicates
     for journal in journals.values():
         findings += journal.finish()
     findings += check_peer_checkpoints(gateway, banks)
-    registry = gateway.registry
-    findings += [Finding("chain", GATEWAY, error) for error in check_users(registry.changes, registry.users)]
+    findings += _check_actions(gateway, since)
 
-    keys = matcher.unmatched() | matcher.duplicates(gateway.decisions)
     receipt_of = {receipt.key: receipt for receipt in receipts}
     keys.update(receipt_of, (hold.key for bank in banks for hold in bank.holds))
-    reconciliation = Reconciliation(gateway, keys)
-    for bank in banks:
-        if keys:
-            reconciliation.check_bank(bank)
-        findings += log.check_reservations(bank, reconciliation)
+    for ledger in since.ledgers.values():
+        keys.update(ledger.unposted, (entry.key for entry in ledger.undecided))
+    with Progress("reconciling the open transactions", count) as progress:
+        reconciliation = Reconciliation(gateway, keys, progress)
+        for bank in banks:
+            if keys:
+                reconciliation.check_bank(bank, since.ledger(bank.name))
+            findings += log.check_reservations(bank, reconciliation)
     reconciliation.check_receipts(receipt_of)
+    errors, warnings = _separate_warnings(gateway, reconciliation.findings)
+    money = _sum_money(banks, reconciliation.in_transit)
+    findings += [*errors, *_check_money(money)]
+
+    heads = {GATEWAY: chain.head, **{name: journal.chain.head for name, journal in journals.items()}}
+    checked = chain.records, sum(journal.chain.records for journal in journals.values())
+    earlier = {node: head.last_sequence for node, head in since.heads.items()}
+    return AuditReport(
+        findings=findings,
+        money=money,
+        decisions=earlier.pop(GATEWAY, 0) + checked[0],
+        entries=sum(earlier.values()) + checked[1],
+        in_doubt=sum(len(bank.holds) for bank in banks),
+        resolutions=gateway.resolutions,
+        recoveries=gateway.recoveries,
+        warnings=warnings,
+        own_ledgers=[bank.name for bank in banks if bank.has_own_ledger],
+        is_incremental=is_incremental,
+        checked=checked,
+        checkpoint=None
+        if findings
+        else AuditCheckpoint(
+            heads,
+            digest_actions(gateway.chain, chain.head),
+            {name: journal.checkpoint(reconciliation) for name, journal in journals.items()},
+            log.windows.checkpoint(),
+            log.authorized,
+            sorted(log.followups.misfiled),
+        ),
+    )
+
+
+def _check_actions(gateway: GatewayRecords, since: AuditCheckpoint) -> Iterator[Finding]:
+    """Check the records of the users, and the operator actions that precede the checkpoint."""
+    for error in check_users(gateway.registry.changes, gateway.registry.users):
+        yield Finding("chain", GATEWAY, error)
+    if (start := gateway.chain.start) and digest_actions(gateway.chain, start) != since.actions_sha256:
+        yield Finding("chain", GATEWAY, f"the operator actions up to chain entry {start.number} were altered")
+
+
+def _separate_warnings(gateway: GatewayRecords, found: Iterable[Finding]) -> tuple[list[Finding], list[Finding]]:
+    """Return the findings of a reconciliation that fail the audit, and all warnings."""
+    findings: list[Finding] = []
     resolved = {each.attempt for each in gateway.resolutions}
     resolved_keys = {each.key for each in gateway.resolutions}
     warnings = [
@@ -98,23 +169,11 @@ def audit(
         for each in gateway.contradictions
         if each.attempt not in resolved
     ]
-    for finding in reconciliation.findings:
+    for finding in found:
         # A heuristic decision is irreversible. As a finding, the overruled receipt would block all later backups.
         is_overruled = finding.check == "receipt" and finding.key in resolved_keys
         (warnings if is_overruled else findings).append(finding)
-
-    money = _sum_money(banks, reconciliation.in_transit)
-    return AuditReport(
-        findings=[*findings, *_check_money(money)],
-        money=money,
-        decisions=chain.records,
-        entries=sum(journal.chain.records for journal in journals.values()),
-        in_doubt=sum(len(bank.holds) for bank in banks),
-        resolutions=gateway.resolutions,
-        recoveries=gateway.recoveries,
-        warnings=warnings,
-        own_ledgers=[bank.name for bank in banks if bank.has_own_ledger],
-    )
+    return findings, warnings
 
 
 def _pages_by_time(
@@ -134,20 +193,30 @@ def _pages_by_time(
 
 def check_journal(bank: BankRecords) -> Iterator[Finding]:
     """Check one bank's file, hash chain and balances, without the other nodes' records."""
-    journal = _JournalChecker(bank)
-    for page in bank.entries():
-        yield from journal.feed(page)
+    journal = _JournalChecker(bank, LedgerCheckpoint())
+    with Progress(f"checking the journal of {bank.name}", bank.count) as progress:
+        for page in progress.track(bank.entries()):
+            yield from journal.feed(page)
     yield from journal.finish()
 
 
 class _JournalChecker:
     """Verifies a journal's hash chain page by page, and sums its entries into balances."""
 
-    def __init__(self, bank: BankRecords) -> None:
+    def __init__(self, bank: BankRecords, since: LedgerCheckpoint) -> None:
         self.chain = ChainVerifier(bank.name, bank.chain)
         self._bank = bank
-        self._balances = Balances()
-        self._opened: set[str] = set()
+        self._balances = Balances(since)
+        self._opened = set(since.opened)
+
+    def checkpoint(self, reconciliation: Reconciliation) -> LedgerCheckpoint:
+        """Return the state after `finish`."""
+        return replace(
+            self._balances.checkpoint(),
+            opened=sorted(self._opened),
+            unposted=sorted(transaction.key for transaction in reconciliation.unposted[self._bank.name]),
+            undecided=reconciliation.undecided[self._bank.name],
+        )
 
     def feed(self, page: Sequence[Entry]) -> Iterator[Finding]:
         """Check the next page."""

@@ -4,42 +4,46 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from interbank.money import format_money
+from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.effects import is_customer, reserved_by
-from nodes.audit.followups import NEED_REFERENCE, check_followups
+from nodes.audit.followups import NEED_REFERENCE, FollowupChecker
 from nodes.audit.reconcile import Finding, Reconciliation
 from nodes.audit.windows import WindowChecker
-from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome
+from nodes.core.models import Decision, Kind, Outcome
 from nodes.core.records import GATEWAY, BankRecords, GatewayRecords
+from nodes.storage import Grouping
 
 
 class DecisionLogChecker:
     """Pass the gateway's pages to `feed` in order, then call `finish`, and `check_reservations` for each bank."""
 
-    def __init__(self, gateway: GatewayRecords) -> None:
-        self._gateway = gateway
-        self._windows = WindowChecker(gateway.windows)
-        self._references: set[IdempotencyKey] = set()
-        self._reserved = Counter[tuple[str, str]]()
+    def __init__(self, gateway: GatewayRecords, since: AuditCheckpoint, families: Grouping) -> None:
+        self.windows = WindowChecker(gateway.windows, gateway.chain.start, since.windows)
+        self.followups = FollowupChecker(gateway, since, families)
+        self._reserved = Counter({(bank, user): amount_minor for bank, user, amount_minor in since.authorized})
         """The open authorizations, by (bank, user)."""
+
+    @property
+    def authorized(self) -> list[tuple[str, str, int]]:
+        """The open authorizations, for `AuditCheckpoint`."""
+        return sorted((*account, amount_minor) for account, amount_minor in self._reserved.items() if amount_minor)
 
     def feed(self, page: Sequence[Decision]) -> Iterator[Finding]:
         """Check the next page, and the windows that end before its last decision."""
-        yield from self._windows.feed(page)
+        yield from self.windows.feed(page)
+        self.followups.feed(page)
         committed, plain = Outcome.COMMITTED, Kind.PAYMENT
         for decision in page:
             transaction = decision.transaction
             if (transaction.kind is not plain or transaction.reference) and decision.outcome == committed:
                 self._reserved[transaction.payer_bank, transaction.payer] += reserved_by(transaction)
-                if transaction.reference:
-                    self._references.add(transaction.mandate or transaction.reference)
-                elif transaction.kind in NEED_REFERENCE:
+                if not transaction.reference and transaction.kind in NEED_REFERENCE:
                     yield Finding("follow-up", GATEWAY, "committed, although it has no original", transaction.key)
 
     def finish(self) -> Iterator[Finding]:
         """Check the remaining windows, the settlements and the follow-ups."""
-        yield from self._windows.finish()
-        if self._references:
-            yield from check_followups(self._gateway.decisions, self._references)
+        yield from self.windows.finish()
+        yield from self.followups.finish()
 
     def check_reservations(self, bank: BankRecords, reconciliation: Reconciliation) -> Iterator[Finding]:
         """Compare a bank's reservations with the open authorizations, as far as their decisions have arrived."""

@@ -14,15 +14,21 @@ place among the records that only the gateway had. The rules that depend on thos
 """
 
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from datetime import date, datetime
 from hashlib import sha256
+from operator import itemgetter
 from typing import assert_never
+
+from msgspec import ValidationError, msgpack
 
 from interbank.money import format_money
 from interbank.names import parse_time_zone
+from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.effects import AUTHORIZATION_ENDINGS, GATEWAY_ONLY
 from nodes.audit.reconcile import Finding
+from nodes.common.progress import Progress
 from nodes.core.models import (
     BY_GATEWAY,
     LOST_MEMO,
@@ -34,7 +40,9 @@ from nodes.core.models import (
     Period,
     Transaction,
 )
-from nodes.core.records import GATEWAY, Pages
+from nodes.core.records import GATEWAY, GatewayRecords
+from nodes.storage import Grouping
+from nodes.storage.copy import pages
 
 _APPROVALS = frozenset({Kind.PAYMENT, Kind.AUTHORIZATION, Kind.MANDATE})
 _REQUEST_ENDINGS = _APPROVALS | {Kind.CANCELLATION, Kind.REQUEST_EXPIRY}
@@ -55,30 +63,133 @@ _ENDED_AS = {
 _BOUNDARY_TOLERANCE_US = 300 * 1_000_000
 """The gateway chooses a charge's period when the call arrives, but records the time of the batch that follows."""
 
+_encode = msgpack.Encoder().encode
+_decode = msgpack.Decoder(Decision).decode
+_decode_key = msgpack.Decoder(IdempotencyKey).decode
 
-def check_followups(decisions: Pages[Decision], referenced: Collection[IdempotencyKey]) -> Iterator[Finding]:
-    """Read the decisions once. Only the transactions whose keys are ``referenced`` stay in memory."""
-    history = _History()
-    for page in decisions():
+
+class FollowupChecker:
+    """Pass the gateway's pages to `feed`, and then call `finish`. That also fills ``duplicates``.
+
+    Every rule concerns one *family*: an original with its follow-ups, or a mandate with its uses. The decisions
+    are therefore grouped by family in ``families``, and only one family is in memory at a time.
+    """
+
+    def __init__(self, gateway: GatewayRecords, since: AuditCheckpoint, families: Grouping) -> None:
+        self.duplicates: set[IdempotencyKey] = set()
+        """The keys that were decided twice."""
+        self.misfiled = set(since.misfiled)
+        """See `AuditCheckpoint.misfiled`."""
+        self._gateway = gateway
+        self._families = families
+        self._followups = 0
+        self._add_earlier(self.misfiled)
+
+    def feed(self, page: Sequence[Decision]) -> None:
+        """Add the next page. An incremental audit also adds the earlier decisions that the page depends on."""
+        self._add(page)
+        if not self._gateway.chain.start:
+            return
+        related = {payment_id for decision in page for payment_id in _related_ids(decision)}
+        terms_of = self._add_earlier(related)
+        # The gateway may have chosen the wrong period for a charge, so also look up the one that it is in.
+        allowances = set()
         for decision in page:
-            if decision.outcome != Outcome.COMMITTED:
+            reference, mandate = decision.transaction.reference, decision.transaction.mandate
+            if reference and mandate and (terms := terms_of.get(mandate)):
+                with suppress(ValueError, OverflowError, OSError):  # `_History` reports these.
+                    allowances.add(_allowance_of(decision, reference, mandate, terms)[0])
+        self._add_earlier(allowances - related)
+
+    def _add_earlier(self, payment_ids: Iterable[bytes]) -> dict[IdempotencyKey, MandateTerms]:
+        """Add the decisions before the checkpoint that concern the ids, and return the terms of their mandates."""
+        terms_of = {}
+        for some_ids in pages(payment_ids):
+            for earlier in pages(self._gateway.find_earlier(some_ids)):
+                self._add(earlier)
+                transactions = (decision.transaction for decision in earlier)
+                terms_of |= {grant.key: grant.mandate_terms for grant in transactions if grant.mandate_terms}
+        return terms_of
+
+    def _add(self, decisions: Sequence[Decision]) -> None:
+        rows = []
+        for decision in decisions:
+            sequence, encoded = decision.sequence, _encode(decision)
+            rows.append((_encode(decision.transaction.key), sequence, encoded))
+            if family := _family_of(decision):
+                # Twice, so that a follow-up is checked even if its family has no other decision.
+                rows += [(_encode(family), sequence, encoded)] * 2
+                self._followups += 1
+        self._families.add(rows)
+
+    def finish(self) -> list[Finding]:
+        """Check each family, and return the findings in the order of their decisions."""
+        start, found = self._gateway.chain.start, list[tuple[int, Finding]]()
+        with Progress("auditing the follow-ups", self._followups) as progress:
+            for family, members in self._families.groups(at_least=2):
+                try:
+                    found += self._check_family(_decode_key(family), map(_decode, members), progress)
+                except ValidationError as error:  # A tampered record can hold any value.
+                    found.append((0, Finding("follow-up", GATEWAY, f"a decision cannot be checked: {error}")))
+        # The earlier decisions were checked with their whole families, of which only a part was looked up now.
+        return [
+            finding
+            for sequence, finding in sorted(found, key=itemgetter(0))
+            if not (start and 0 < sequence <= start.last_sequence)
+        ]
+
+    def _check_family(
+        self, family: IdempotencyKey, members: Iterable[Decision], progress: Progress
+    ) -> Iterator[tuple[int, Finding]]:
+        history, is_decided = _History(), False
+        for decision in members:
+            transaction, key = decision.transaction, decision.transaction.key
+            if transaction.reference and _family_of(decision) == family:
+                progress.advance(1)
+                if error := history.add(decision, transaction.reference):
+                    yield decision.sequence, Finding("follow-up", GATEWAY, f"committed, although {error}", key)
+            if key != family:
                 continue
-            transaction = decision.transaction
-            if transaction.reference and (error := history.add(decision, transaction.reference)):
-                yield Finding("follow-up", GATEWAY, f"committed, although {error}", transaction.key)
-            if transaction.kind is Kind.AUTHORIZATION and transaction.key in history.ended:
-                yield Finding("follow-up", GATEWAY, "an earlier transaction refers to it", transaction.key)
-            if transaction.key in referenced:
-                history.originals[transaction.key] = transaction
+            if is_decided:
+                self.duplicates.add(key)
+            is_decided = True
+            if decision.outcome == Outcome.COMMITTED:
+                if transaction.kind is Kind.AUTHORIZATION and key in history.ended:
+                    message = "an earlier transaction refers to it"
+                    yield decision.sequence, Finding("follow-up", GATEWAY, message, key)
+                history.originals[key] = transaction
+        self.misfiled |= history.misfiled
+
+
+def _family_of(decision: Decision) -> IdempotencyKey | None:
+    """Return the key of the original or the mandate of a committed follow-up, and None for any other decision."""
+    transaction = decision.transaction
+    if not transaction.reference or decision.outcome != Outcome.COMMITTED:
+        return None
+    return (
+        transaction.mandate if transaction.mandate and transaction.kind in _MANDATE_USES else transaction.reference
+    )
+
+
+def _related_ids(decision: Decision) -> list[bytes]:
+    """Return the payment ids under which the earlier decisions that limit a follow-up are found."""
+    transaction = decision.transaction
+    if not (transaction.reference and (family := _family_of(decision))):
+        return []
+    keys = [transaction.reference, family]
+    if transaction.kind in _MANDATE_USES:
+        keys.append(_derive_key(family, "end"))  # A revocation has this reference.
+    return [payment_id for payment_id, _ in keys if isinstance(payment_id, bytes)]
 
 
 class _History:
-    """The committed transactions so far. Each method records a follow-up, and returns the rule that it breaks."""
+    """One family so far. Each method records a follow-up, and returns the rule that it breaks."""
 
     def __init__(self) -> None:
         self.originals: dict[IdempotencyKey, Transaction] = {}
         self.ended: dict[IdempotencyKey, Kind] = {}
         """What has ended each authorization, payment request and debt."""
+        self.misfiled: set[bytes] = set()
         self._revoked: set[IdempotencyKey] = set()
         self._spent_minor = Counter[IdempotencyKey]()
         """The sum of the refunds of each original, and of the charges under each `_allowance_key`."""
@@ -156,6 +267,8 @@ class _History:
         is_revoked = grant.key in self._revoked
         if transaction.kind is not Kind.CHARGE:
             self._revoked.add(grant.key)
+            if reference != _derive_key(grant.key, "end"):
+                self.misfiled.add(transaction.payment_id)
             is_repeated = is_revoked and transaction.kind is Kind.REVOCATION
             return "its mandate was already revoked" if is_repeated else _compare_accounts(transaction, grant)
         _, merchant = grant.reference
@@ -173,6 +286,8 @@ class _History:
             allowance = _allowance_of(decision, reference, grant.key, terms)
         except (ValueError, OverflowError, OSError) as error:  # A tampered record can hold any value.
             return f"its period cannot be determined: {error}"
+        if reference != allowance:
+            self.misfiled.add(charge.payment_id)
         self._spent_minor[allowance] += charge.amount_minor
         if terms.ends_at_us and _is_after(decision, terms.ends_at_us):
             return "its mandate had expired"
@@ -230,8 +345,12 @@ def _allowance_key(mandate: IdempotencyKey, terms: MandateTerms, at_us: int) -> 
             first_day = date(local.year, local.month, 1)
         case _:
             assert_never(period)
+    return _derive_key(mandate, str(first_day))
+
+
+def _derive_key(mandate: IdempotencyKey, purpose: str) -> IdempotencyKey:
     payment_id, payer = mandate
-    return sha256(payment_id + f"{payer} {first_day}".encode()).digest()[:16], BY_GATEWAY
+    return sha256(payment_id + f"{payer} {purpose}".encode()).digest()[:16], BY_GATEWAY
 
 
 # -- contents -------------------------------------------------------------------

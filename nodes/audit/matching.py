@@ -1,24 +1,23 @@
 """Bulk matching: finds the few transactions whose decision and journal entries do not cancel each other out.
 
 A committed decision implies one posting at each of its banks, and a declined one an abort. Whatever remains after
-all records, and anything that was decided twice, goes to `nodes.audit.reconcile`.
+all records goes to `nodes.audit.reconcile`.
 """
 
-from array import array
-from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Collection, Hashable, Sequence
 from operator import attrgetter
 from typing import TypeVar
+
+from msgspec import msgpack
 
 from nodes.audit.effects import banks_of, clearing_account, paid_in_account
 from nodes.audit.record_types import Entry, Hold
 from nodes.core.models import Decision, IdempotencyKey, Kind, MandateTerms, Outcome, Transaction
-from nodes.core.records import Pages
+from nodes.storage import Grouping
 
 _Item = TypeVar("_Item", bound=Hashable)
 
-_PARTITIONS = 64
-"""Bounds the memory of the search for duplicate decisions."""
+_ITEMS_IN_MEMORY_MAX = 100_000
 
 Posting = tuple[
     str, str, int, str, Kind, IdempotencyKey | None, int, int, IdempotencyKey | None, MandateTerms | None
@@ -64,29 +63,32 @@ def expected_posting(bank: str, transaction: Transaction) -> Posting:
 
 
 class Matcher:
-    """Add pages of decisions and journal entries in any order, then call `unmatched` and `duplicates`.
+    """Add pages of decisions and of the journals of ``banks`` in any order, and then call `unmatched`.
 
-    Items stay in memory until they are matched, so pages of the same period should be added close together.
+    Items stay in memory until they are matched, so pages of the same period should be added close together. If too
+    many are waiting, as the aborts that an unavailable bank never saw do forever, they move to ``overflow``.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, banks: Collection[str], overflow: Grouping) -> None:
+        self._banks = banks
         # How often each (payment id, initiator, epoch, bank, posting) is recorded, minus how often it is expected.
         # The posting of an abort is None.
         self._counts: dict[tuple[bytes, str, int, str, Posting | None], int] = {}
-        # Eight bytes for each decision's key, because a set takes ten times the memory.
-        self._hashes = [array("q") for _ in range(_PARTITIONS)]
+        self._overflow = overflow
+        self._spills = 0
 
     def add_decisions(self, page: Sequence[Decision]) -> None:
         """Expect the postings or aborts that these decisions imply."""
-        counts, committed = self._counts, Outcome.COMMITTED
+        counts, banks, committed = self._counts, self._banks, Outcome.COMMITTED
         for decision in page:
             transaction = decision.transaction
-            payment_id, initiator = key = transaction.key
-            hashed = hash(key)
-            self._hashes[hashed % _PARTITIONS].append(hashed)
+            payment_id, initiator = transaction.key
             for bank in banks_of(transaction):
-                posting = expected_posting(bank, transaction) if decision.outcome == committed else None
-                _add(counts, (payment_id, initiator, decision.epoch, bank, posting), -1)
+                if bank in banks:
+                    posting = expected_posting(bank, transaction) if decision.outcome == committed else None
+                    _add(counts, (payment_id, initiator, decision.epoch, bank, posting), -1)
+        if len(counts) > _ITEMS_IN_MEMORY_MAX:
+            self._spill()
 
     def add_entries(self, bank: str, page: Sequence[Entry]) -> None:
         """Record the postings and aborts in a page of a bank's journal."""
@@ -95,29 +97,29 @@ class Matcher:
             if entry.payment_id:
                 posting = actual_posting(entry) if entry.outcome == committed else None
                 _add(counts, (entry.payment_id, entry.initiator, entry.epoch, bank, posting), 1)
+        if len(counts) > _ITEMS_IN_MEMORY_MAX:
+            self._spill()
 
     def unmatched(self) -> set[IdempotencyKey]:
         """Return the transactions that have an unmatched item."""
-        # An expected abort may be missing: a bank that was unavailable never saw the declined transaction.
-        return {
-            (payment_id, initiator)
-            for (payment_id, initiator, _, _, posting), count in self._counts.items()
-            if posting or count > 0
-        }
+        self._spill()
+        keys = set()
+        for item, counts in self._overflow.groups():
+            if count := sum(map(int, counts)):
+                payment_id, initiator, _, _, posting = msgpack.decode(item)
+                # An expected abort may be missing: a bank that was unavailable never saw the declined transaction.
+                if posting or count > 0:
+                    keys.add((payment_id, initiator))
+        return keys
 
-    def duplicates(self, decisions: Pages[Decision]) -> set[IdempotencyKey]:
-        """Return the keys that were decided twice. ``decisions`` are read again only if two hashes collide."""
-        collisions = {each for part in self._hashes if len(set(part)) < len(part) for each in _duplicates(part)}
-        if not collisions:
-            return set()
-        keys = (decision.transaction.key for page in decisions() for decision in page)
-        return _duplicates(key for key in keys if hash(key) in collisions)
+    def _spill(self) -> None:
+        self._spills += 1
+        self._overflow.add(
+            [(msgpack.encode(item), self._spills, b"%d" % count) for item, count in self._counts.items()]
+        )
+        self._counts.clear()
 
 
 def _add(counts: dict[_Item, int], item: _Item, change: int) -> None:
     if count := counts.pop(item, 0) + change:
         counts[item] = count
-
-
-def _duplicates(items: Iterable[_Item]) -> set[_Item]:
-    return {item for item, count in Counter(items).items() if count > 1}

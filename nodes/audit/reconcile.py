@@ -3,16 +3,20 @@
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from enum import IntEnum
+from itertools import chain
 from typing import NamedTuple
 
 from interbank.money import format_money
 from interbank.sanitize import escape_unprintable
+from nodes.audit.checkpoint import LedgerCheckpoint
 from nodes.audit.effects import TRANSFERS, banks_of, is_clearing
 from nodes.audit.matching import Posting, actual_posting, expected_posting
 from nodes.audit.record_types import Entry, Hold
+from nodes.common.progress import Progress
 from nodes.core.models import UNKNOWN_USER, AttemptKey, Decision, IdempotencyKey, Kind, Outcome, Transaction
 from nodes.core.records import GATEWAY, BankRecords, ClientReceipt, GatewayRecords, last_gateway_recovery
 from nodes.core.validation import format_payment_id
+from nodes.storage.copy import pages
 
 _FINDINGS_SHOWN = 5
 
@@ -46,7 +50,7 @@ class Reconciliation:
     commits that it still holds, and ``undecided`` the heuristic commits that it posted without a decision.
     """
 
-    def __init__(self, gateway: GatewayRecords, keys: Collection[IdempotencyKey]) -> None:
+    def __init__(self, gateway: GatewayRecords, keys: Collection[IdempotencyKey], progress: Progress) -> None:
         self.findings: list[Finding] = []
         self.in_transit = Counter[str]()
         self.unposted = defaultdict[str, list[Transaction]](list)
@@ -56,7 +60,13 @@ class Reconciliation:
         self._was_recovered = last_gateway_recovery(gateway.recoveries) is not None
         self._heuristic_commit = {each.attempt: each.commit for each in gateway.resolutions}
         self._decisions: dict[IdempotencyKey, Decision] = {}
-        for page in gateway.decisions() if keys else ():
+        self._progress = progress
+        self._audited_sequence = gateway.chain.start.last_sequence if gateway.chain.start else 0
+        payment_ids = {payment_id for payment_id, _ in keys if isinstance(payment_id, bytes)}
+        for some_ids in pages(payment_ids if gateway.chain.start else ()):
+            earlier = (decision for decision in gateway.find_earlier(some_ids) if decision.transaction.key in keys)
+            self._decisions |= {decision.transaction.key: decision for decision in earlier}
+        for page in progress.track(gateway.decisions() if keys else ()):
             for decision in [each for each in page if each.transaction.key in keys]:
                 key = decision.transaction.key
                 if key in self._decisions:
@@ -65,11 +75,18 @@ class Reconciliation:
                     )
                 self._decisions[key] = decision
 
-    def check_bank(self, bank: BankRecords) -> None:
+    def check_bank(self, bank: BankRecords, since: LedgerCheckpoint) -> None:
         """Compare a bank's journal and holds with the decisions."""
-        posted: set[IdempotencyKey] = set()
+        posted = {
+            key
+            for key, decision in self._decisions.items()
+            if 0 < decision.sequence <= self._audited_sequence
+            and decision.outcome == Outcome.COMMITTED
+            and bank.name in banks_of(decision.transaction)
+        }.difference(since.unposted)
         ended: set[AttemptKey] = set()
-        for entry in (each for page in bank.entries() for each in page if each.key in self._keys):
+        journal = chain([since.undecided], self._progress.track(bank.entries()))
+        for entry in (each for page in journal for each in page if each.key in self._keys):
             key = entry.key
             ended.add(entry.attempt)
             if entry.outcome == Outcome.COMMITTED:

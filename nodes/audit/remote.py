@@ -5,7 +5,7 @@ written after the snapshot are not requested. The audit has one request in fligh
 payment waits for one page at most. Pages are spooled, because the audit iterates over them several times.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from tempfile import TemporaryFile
 from typing import IO, Protocol, TypeVar
@@ -18,7 +18,8 @@ from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import bank_pb2, operator_pb2
 from nodes.audit.record_types import Entry
 from nodes.audit.service import StatePage
-from nodes.core.hash_chain import ChainPage
+from nodes.common.progress import Progress
+from nodes.core.hash_chain import ChainHead, ChainPage, genesis_head
 from nodes.core.models import Decision
 from nodes.core.records import (
     CHAIN_PAGE,
@@ -30,6 +31,7 @@ from nodes.core.records import (
     Recovery,
     RegistryRecords,
 )
+from nodes.storage.interface import NotInChain
 
 Page = TypeVar("Page")
 
@@ -51,13 +53,21 @@ class NodeClient(Protocol):
     def read_chain(self, after: int, until: int) -> pb.ReadChainResponse:
         """Return the first page of the chain entries with numbers in (after, until]."""
 
+    def find_records(self, request: pb.FindRecordsRequest) -> pb.FindRecordsResponse:
+        """Return the first page of the decisions that concern some payment ids; called on the gateway only."""
+
 
 @contextmanager
 def read_snapshot(
-    gateway: NodeClient, banks: Mapping[str, NodeClient], *, include_passwords: bool = False
+    gateway: NodeClient,
+    banks: Mapping[str, NodeClient],
+    after: Mapping[str, ChainHead] | None = None,
+    *,
+    include_passwords: bool = False,
 ) -> Iterator[tuple[GatewayRecords, list[BankRecords]]]:
     """Take a snapshot and yield the records of all nodes as of it. They are readable until the block ends.
 
+    The records of each node in ``after`` start after that chain entry. Raises `NotInChain` if the node lacks it.
     Raises `interbank.ClientError`: `NotFound` if the gateway has a bank that is not in ``banks``, and
     `Internal`, also within the block, if a node sends unreadable records.
     """
@@ -74,10 +84,17 @@ def read_snapshot(
         except SnapshotExpired:
             if attempt == _SNAPSHOT_ATTEMPTS:
                 raise
+    for node in nodes:
+        if start := after and after.get(node.name):
+            node.start_after(start)
     with TemporaryFile() as spool:
-        records = nodes[0].gateway_records(spool, snapshot.epoch)
-        readers = zip(nodes[1:], snapshot.banks, strict=True)
-        yield records, [node.bank_records(spool, has_outbox=each.has_own_ledger) for node, each in readers]
+        with Progress("reading the nodes' records", sum(node.count for node in nodes)) as progress:
+            records = nodes[0].gateway_records(spool, progress, snapshot.epoch)
+            ledgers = [
+                node.bank_records(spool, progress, has_outbox=bank.has_own_ledger)
+                for node, bank in zip(nodes[1:], snapshot.banks, strict=True)
+            ]
+        yield records, ledgers
 
 
 class _RemoteReader:
@@ -86,9 +103,10 @@ class _RemoteReader:
     def __init__(
         self, name: str, client: NodeClient, snapshot: int, head: bank_pb2.ChainHead, passwords: bool = False
     ) -> None:
-        self._name = name
+        self.name = name
         self._client = client
         self._head = head
+        self._start: ChainHead | None = None
         self._state: list[StatePage] = []
         request = pb.ReadSnapshotRequest(snapshot_number=snapshot, include_passwords=passwords)
         while request.start or not self._state:
@@ -96,7 +114,21 @@ class _RemoteReader:
             self._state.append(self._decode(response.page, StatePage))
             request.start = response.next_start
 
-    def gateway_records(self, spool: IO[bytes], epoch: int) -> GatewayRecords:
+    def start_after(self, start: ChainHead) -> None:
+        """Skip the history up to a chain entry. Raises `NotInChain`."""
+        found: Sequence[ChainHead] = [genesis_head(self.name)]
+        if 0 < start.number <= self._head.number:
+            found = self._decode(self._client.read_chain(start.number - 1, start.number).page, ChainPage).entries
+        if start not in found:
+            raise NotInChain(self.name, start)
+        self._start = start
+
+    @property
+    def count(self) -> int:
+        """The number of records to fetch."""
+        return self._head.last_sequence - (self._start.last_sequence if self._start else 0)
+
+    def gateway_records(self, spool: IO[bytes], progress: Progress, epoch: int) -> GatewayRecords:
         """Fetch the gateway's decisions and hash chain into ``spool``, and return all of its records."""
         state = self._state
         # The gateway also returns the operator actions that were recorded after the snapshot.
@@ -108,49 +140,66 @@ class _RemoteReader:
         passwords = {user: each for page in state for user, each in page.passwords.items()}
         return GatewayRecords(
             epoch=epoch,
-            decisions=self._spool(spool, self._fetch_records(), list[Decision]),
+            decisions=self._spool(spool, self._fetch_records(progress), list[Decision]),
             contradictions=[each for page in state for each in page.contradictions],
             resolutions=resolutions,
-            chain=self._hash_chain(spool, recoveries).with_actions(recoveries, resolutions, windows, changes),
+            chain=self._hash_chain(spool, progress, recoveries).with_actions(
+                recoveries, resolutions, windows, changes
+            ),
             recoveries=recoveries,
             registry=RegistryRecords(changes, list(users), passwords),
             windows=windows,
             files=[each for page in state for each in page.files],
+            count=self.count,
+            find_earlier=self._find_earlier,
         )
 
-    def bank_records(self, spool: IO[bytes], *, has_outbox: bool) -> BankRecords:
+    def bank_records(self, spool: IO[bytes], progress: Progress, *, has_outbox: bool) -> BankRecords:
         """Fetch a bank's journal and hash chain into ``spool``, and return all of its records."""
         return BankRecords(
-            name=self._name,
+            name=self.name,
             accounts=[each for page in self._state for each in page.accounts],
             holds=[each for page in self._state for each in page.holds],
-            entries=self._spool(spool, self._fetch_records(), list[Entry]),
-            chain=self._hash_chain(spool),
+            entries=self._spool(spool, self._fetch_records(progress), list[Entry]),
+            chain=self._hash_chain(spool, progress),
             has_outbox=has_outbox,
+            count=self.count,
         )
 
-    def _hash_chain(self, spool: IO[bytes], recoveries: Sequence[Recovery] = ()) -> Chain:
-        pages = self._spool(spool, self._fetch_chain(recoveries), ChainPage)
+    def _hash_chain(self, spool: IO[bytes], progress: Progress, recoveries: Sequence[Recovery] = ()) -> Chain:
+        pages = self._spool(spool, self._fetch_chain(recoveries, progress), ChainPage)
         return Chain(
             lambda: (each for page in pages() for each in page.entries),
             lambda: (each for page in pages() for each in page.checkpoints),
+            start=self._start,
         )
 
-    def _fetch_records(self) -> Iterator[bytes]:
-        until = self._head.last_sequence
-        after = 0
+    def _fetch_records(self, progress: Progress) -> Iterator[bytes]:
+        after, until = self._start.last_sequence if self._start else 0, self._head.last_sequence
         while after < until:
             response = self._client.read_records(after, until)
             yield response.page
-            after = response.shortened_to if response.shortened_to > after else after + RECORDS_PAGE
+            end = response.shortened_to if response.shortened_to > after else min(after + RECORDS_PAGE, until)
+            progress.advance(end - after)
+            after = end
 
-    def _fetch_chain(self, recoveries: Sequence[Recovery]) -> Iterator[bytes]:
+    def _find_earlier(self, payment_ids: Collection[bytes]) -> Iterator[Decision]:
+        until = self._start.last_sequence if self._start else 0
+        request = pb.FindRecordsRequest(payment_ids=payment_ids, until=until)
+        while page := self._decode(self._client.find_records(request).page, list[Decision]):
+            if not request.after < page[-1].sequence <= until:
+                raise Internal(f"{self.name} sent other records than those that were requested")
+            yield from page
+            request.after = page[-1].sequence
+
+    def _fetch_chain(self, recoveries: Sequence[Recovery], progress: Progress) -> Iterator[bytes]:
         """Leave out the entry numbers that ``recoveries`` skipped, of which there can be billions."""
         starts = [0, *(max(each.entry - 1, 0) for each in recoveries)]
         ends = [*(min(each.follows, self._head.number) for each in recoveries), self._head.number]
         for start, until in zip(starts, ends, strict=True):
-            for after in range(start, until, CHAIN_PAGE):
+            for after in range(max(start, self._start.number if self._start else 0), until, CHAIN_PAGE):
                 yield self._client.read_chain(after, until).page
+                progress.advance()
 
     def _spool(self, file: IO[bytes], pages: Iterable[bytes], kind: type[Page]) -> Callable[[], Iterator[Page]]:
         """Append ``pages`` to ``file``. Return a function that yields those that are not empty, decoded."""
@@ -168,4 +217,4 @@ class _RemoteReader:
         try:
             return msgpack.decode(page, type=kind)
         except (DecodeError, UnicodeDecodeError, RecursionError, MemoryError) as error:
-            raise Internal(escape_unprintable(f"{self._name} sent unreadable records: {error}")) from error
+            raise Internal(escape_unprintable(f"{self.name} sent unreadable records: {error}")) from error

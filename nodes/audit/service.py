@@ -19,13 +19,13 @@ from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import audit_pb2_grpc
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Hold
-from nodes.core.models import Contradiction, Record
+from nodes.core.models import Contradiction, Decision, Record
 from nodes.core.records import CHAIN_PAGE, RECORDS_PAGE, Recovery, RegisteredFile
 from nodes.core.registry import RegistryChange, StoredPassword, UserRow
 from nodes.core.settlement import Window
 from nodes.core.validation import EPOCH_MAX
 from nodes.rpc.context import Context, current_caller
-from nodes.rpc.errors import Aborted
+from nodes.rpc.errors import Aborted, Unimplemented, invalid_fields
 from nodes.storage.interface import BankStore, GatewayStore, Store
 from nodes.telemetry.audit_log import AuditLog
 
@@ -143,11 +143,17 @@ class GatewayAuditService(_AuditService[GatewayStore]):
     async def ReadRecords(self, request: pb.ReadRecordsRequest, context: Context) -> pb.ReadRecordsResponse:
         """Return a page of decisions."""
         page = await self._query(lambda state: state.store.read_decisions(*_page_range(request)))
-        shortened_to = 0
-        while len(encoded := encode(page)) > _PAGE_BYTES_MAX and len(page) > 1:
-            page = page[: len(page) // 2]
-            shortened_to = page[-1].sequence
+        encoded, count = _encode_start(page)
+        shortened_to = page[count - 1].sequence if count < len(page) else 0
         return pb.ReadRecordsResponse(page=encoded, shortened_to=shortened_to)
+
+    async def FindRecords(self, request: pb.FindRecordsRequest, context: Context) -> pb.FindRecordsResponse:
+        """Return a page of the decisions that concern some payment ids."""
+        if len(payment_ids := list(request.payment_ids)) > RECORDS_PAGE:
+            raise invalid_fields(("payment_ids", f"must have at most {RECORDS_PAGE} items"))
+        after, until = min(request.after, EPOCH_MAX), min(request.until, EPOCH_MAX)
+        page = await self._query(lambda state: state.store.read_related(payment_ids, after, until))
+        return pb.FindRecordsResponse(page=_encode_start(page)[0])
 
 
 class BankAuditService(_AuditService[BankStore]):
@@ -174,6 +180,17 @@ class BankAuditService(_AuditService[BankStore]):
         """Return a page of journal entries."""
         page = await self._query(lambda state: state.store.read_entries(*_page_range(request)))
         return pb.ReadRecordsResponse(page=encode(page))
+
+    async def FindRecords(self, request: pb.FindRecordsRequest, context: Context) -> pb.FindRecordsResponse:
+        """Refuse the call, because an audit needs no older records of a bank."""
+        raise Unimplemented("only the gateway looks up records for an audit")
+
+
+def _encode_start(page: Sequence[Decision]) -> tuple[bytes, int]:
+    """Encode as many of the first decisions as fit into a message, and also return their number."""
+    while len(encoded := encode(page)) > _PAGE_BYTES_MAX and len(page) > 1:
+        page = page[: len(page) // 2]
+    return encoded, len(page)
 
 
 def _page_range(request: pb.ReadRecordsRequest | pb.ReadChainRequest, size: int = RECORDS_PAGE) -> tuple[int, int]:

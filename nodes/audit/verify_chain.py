@@ -4,6 +4,7 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from hashlib import sha256
 from heapq import merge
 from operator import attrgetter, itemgetter
 
@@ -24,13 +25,13 @@ from nodes.core.records import GATEWAY, BankRecords, Chain, GatewayRecords, last
 class ChainVerifier:
     """Recomputes one node's hash chain. Pass its pages to `feed` in order, then call `finish`.
 
-    ``records`` counts the records that were fed.
+    ``records`` counts the records that were fed, and ``head`` is the newest chain entry so far.
     """
 
     def __init__(self, node: str, chain: Chain) -> None:
         self.records = 0
         self._node = node
-        self._previous = genesis_head(node)
+        self.head = chain.start or genesis_head(node)
         self._entries = chain.entries()
         self._next_entry = next(self._entries, None)
         self._checkpoints = chain.checkpoints()
@@ -38,10 +39,11 @@ class ChainVerifier:
         self._jumps = chain.jumps
         self._actions: dict[int, list[str]] = {}
         for number, action in sorted(chain.actions):
-            self._actions.setdefault(number, []).append(action)
+            if chain.start is None or number > chain.start.number:
+                self._actions.setdefault(number, []).append(action)
         self._pending: list[Decision | Entry] = []
         """The records after the last verified chain entry. One chain entry can span several pages."""
-        self._verified_sequence = 0
+        self._verified_sequence = self.head.last_sequence
 
     def feed(self, page: Sequence[Decision | Entry]) -> Iterator[Finding]:
         """Verify every chain entry whose records are now complete."""
@@ -55,7 +57,7 @@ class ChainVerifier:
         if self._pending:
             yield self._uncovered(f"{len(self._pending)} records after {self._verified_sequence}")
         if self._next_checkpoint is not None:
-            yield self._uncovered(f"peer checkpoints after chain entry {self._previous.number}")
+            yield self._uncovered(f"peer checkpoints after chain entry {self.head.number}")
         if self._actions:
             yield self._uncovered(f"{len(self._actions)} operator actions")
 
@@ -72,9 +74,9 @@ class ChainVerifier:
                 self._actions.pop(entry.number, ()),
                 self._jumps.get(entry.number),
             )
-            if error := check_entry(self._previous, entry, content):
+            if error := check_entry(self.head, entry, content):
                 yield Finding("chain", self._node, error)
-            self._previous, self._next_entry = entry, next(self._entries, None)
+            self.head, self._next_entry = entry, next(self._entries, None)
         if end:
             self._verified_sequence = self._pending[end - 1].sequence
             del self._pending[:end]
@@ -89,6 +91,15 @@ class ChainVerifier:
         return checkpoints
 
 
+def digest_actions(chain: Chain, until: ChainHead) -> bytes:
+    """Return a digest of the operator actions up to a chain entry."""
+    digest = sha256()
+    for number, action in sorted(chain.actions):
+        if number <= until.number:
+            digest.update(f"{number} {action}\n".encode())
+    return digest.digest()
+
+
 def check_peer_checkpoints(gateway: GatewayRecords, banks: Sequence[BankRecords]) -> Iterator[Finding]:
     """Compare each chain with the checkpoints that peers have of it. Report each peer's oldest mismatch."""
     unmatched = _unmatched_checkpoints(gateway, banks)
@@ -98,9 +109,7 @@ def check_peer_checkpoints(gateway: GatewayRecords, banks: Sequence[BankRecords]
         numbers = {checkpoint.number for checkpoints in by_peer.values() for checkpoint in checkpoints}
         if not numbers:
             continue
-        entries = {
-            entry.number: entry for entry in (genesis_head(node), *chain.entries()) if entry.number in numbers
-        }
+        entries = {entry.number: entry for entry in _entries_from_start(node, chain) if entry.number in numbers}
         for peer, checkpoints in by_peer.items():
             errors = (check_checkpoint(each, entries.get(each.number), peer) for each in checkpoints)
             if error := next(filter(None, errors), None):
@@ -140,15 +149,23 @@ def _checkpoints_of_gateway(bank: BankRecords) -> Iterator[tuple[int, str, PeerC
     return ((each.number, bank.name, each) for _, each in bank.chain.checkpoints() if each.node == GATEWAY)
 
 
+def _entries_from_start(node: str, chain: Chain) -> Iterator[ChainHead]:
+    yield chain.start or genesis_head(node)
+    yield from chain.entries()
+
+
 class _ChainCursor:
     """A position in a chain that only moves forward."""
 
     def __init__(self, node: str, chain: Chain) -> None:
-        self._entries = chain.entries()
-        self._entry: ChainHead | None = genesis_head(node)
+        self._entries = _entries_from_start(node, chain)
+        self._entry = next(self._entries, None)
+        self._start = chain.start
 
     def matches(self, checkpoint: PeerCheckpoint) -> bool:
         """Advance to the checkpoint's chain entry, and return whether it exists and has the same hash."""
+        if self._start and checkpoint.number < self._start.number:
+            return True  # Only a full audit reads that part of the chain.
         while self._entry and self._entry.number < checkpoint.number:
             self._entry = next(self._entries, None)
         return self._entry is not None and (self._entry.number, self._entry.hash) == (

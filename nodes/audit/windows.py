@@ -7,10 +7,12 @@ from hashlib import sha256
 from msgspec.structs import replace
 
 from interbank.money import format_money
+from nodes.audit.checkpoint import WindowCheckpoint
 from nodes.audit.effects import CUSTOMER_TRANSFERS
 from nodes.audit.reconcile import Finding
 from nodes.audit.record_types import Window
-from nodes.core.models import BY_OPERATOR, Decision, Kind, Outcome, Transaction
+from nodes.core.hash_chain import ChainHead
+from nodes.core.models import BY_OPERATOR, Decision, Kind, Outcome
 from nodes.core.records import GATEWAY
 
 _Pair = tuple[str, str]
@@ -18,18 +20,33 @@ _Pair = tuple[str, str]
 
 
 class WindowChecker:
-    """Pass the gateway's pages to `feed` in order, and then call `finish`. ``records`` are the stored windows."""
+    """Pass the gateway's pages to `feed` in order, and then call `finish`.
 
-    def __init__(self, records: Sequence[Window]) -> None:
+    ``records`` are all stored windows. The pages begin after the chain entry ``start``.
+    """
+
+    def __init__(self, records: Sequence[Window], start: ChainHead | None, since: WindowCheckpoint) -> None:
         self._records = records
         first_records = {window.number: window for window in reversed(records)}
-        self._unchecked = deque(sorted(first_records.values(), key=lambda window: window.entry))
-        self._number, self._after, self._sequence = 1, 0, 0
+        unchecked = (window for window in first_records.values() if start is None or window.entry > start.number)
+        self._unchecked = deque(sorted(unchecked, key=lambda window: window.entry))
+        self._number, self._after, self._sequence = since.number, since.after, start.last_sequence if start else 0
         """The number of the open window, the decision after which it begins, and the newest decision."""
         self._counts, self._gross_minor = Counter[_Pair](), Counter[_Pair]()
         """The transfers that no checked window covers."""
         self._currencies: dict[_Pair, str] = {}
-        self._settlements: list[Transaction] = []
+        for payer_bank, payee_bank, currency, count, gross_minor in since.transfers:
+            pair = payer_bank, payee_bank
+            self._currencies[pair], self._counts[pair], self._gross_minor[pair] = currency, count, gross_minor
+        self._settlements = list(since.settlements)
+
+    def checkpoint(self) -> WindowCheckpoint:
+        """Return the state after `finish`."""
+        transfers = [
+            (*pair, currency, self._counts[pair], self._gross_minor[pair])
+            for pair, currency in sorted(self._currencies.items())
+        ]
+        return WindowCheckpoint(self._number, self._after, transfers, self._settlements)
 
     def feed(self, page: Sequence[Decision]) -> Iterator[Finding]:
         """Check the windows that end before the last decision of this page."""
@@ -42,7 +59,7 @@ class WindowChecker:
                 continue
             if transaction.kind is settlement:
                 self._settlements.append(transaction)
-            elif unchecked and transaction.kind in CUSTOMER_TRANSFERS:
+            elif transaction.kind in CUSTOMER_TRANSFERS:
                 pair = transaction.payer_bank, transaction.payee_bank
                 self._counts[pair] += 1
                 self._gross_minor[pair] += transaction.amount_minor

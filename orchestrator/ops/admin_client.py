@@ -93,6 +93,10 @@ class AdminClient(Connection):
 
     # -- the gateway ------------------------------------------------------------
 
+    def find_records(self, request: audit_pb2.FindRecordsRequest) -> audit_pb2.FindRecordsResponse:
+        """Return the first page of the decisions that concern some payment ids."""
+        return self._call(lambda: self._audit.FindRecords, request, timeout=deadlines.slow_call_s)
+
     def take_snapshot(self, *, retain_state: bool = False) -> operator_pb2.CreateSnapshotResponse:
         """Take a consistent snapshot of all nodes. Raises `interbank.Unavailable` while a bank is unavailable.
 

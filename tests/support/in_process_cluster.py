@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 from uuid import UUID, uuid4
 
+from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.checks import AuditReport, audit
 from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Answer, Request
@@ -157,8 +158,12 @@ class InProcessCluster:
         for node in (self.gateway, *self.banks.values()):
             complete(node.store.close())
 
-    def audit(self, receipts: tuple[ClientReceipt, ...] = ()) -> AuditReport:
+    def audit(self, receipts: tuple[ClientReceipt, ...] = (), since: AuditCheckpoint | None = None) -> AuditReport:
+        after = since.heads if since else {}
         with ExitStack() as stack:
-            gateway = stack.enter_context(database_at(self.paths["gateway"]).read_gateway())
-            ledgers = [stack.enter_context(database_at(self.paths[name]).read_bank(name)) for name in BANKS]
-            return audit(gateway, ledgers, receipts)
+            gateway = stack.enter_context(database_at(self.paths["gateway"]).read_gateway(after.get("gateway")))
+            ledgers = [
+                stack.enter_context(database_at(self.paths[name]).read_bank(name, after.get(name)))
+                for name in BANKS
+            ]
+            return audit(gateway, ledgers, receipts, since)

@@ -10,7 +10,9 @@ their default.
 """
 
 import builtins
+import collections.abc
 import google.protobuf.descriptor
+import google.protobuf.internal.containers
 import google.protobuf.message
 import sys
 import typing
@@ -107,6 +109,50 @@ class ReadRecordsResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["page", b"page", "shortened_to", b"shortened_to"]) -> None: ...
 
 Global___ReadRecordsResponse: typing_extensions.TypeAlias = ReadRecordsResponse
+
+@typing.final
+class FindRecordsRequest(google.protobuf.message.Message):
+    """Requests the first page of the decisions with sequence numbers in (after, until] that have one of
+    the payment ids, or that are committed and refer to one of them.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAYMENT_IDS_FIELD_NUMBER: builtins.int
+    AFTER_FIELD_NUMBER: builtins.int
+    UNTIL_FIELD_NUMBER: builtins.int
+    after: builtins.int
+    until: builtins.int
+    @property
+    def payment_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
+        """At most 4,000 ids of 16 bytes each."""
+
+    def __init__(
+        self,
+        *,
+        payment_ids: collections.abc.Iterable[builtins.bytes] | None = ...,
+        after: builtins.int = ...,
+        until: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["after", b"after", "payment_ids", b"payment_ids", "until", b"until"]) -> None: ...
+
+Global___FindRecordsRequest: typing_extensions.TypeAlias = FindRecordsRequest
+
+@typing.final
+class FindRecordsResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAGE_FIELD_NUMBER: builtins.int
+    page: builtins.bytes
+    """An array of nodes.core.models.Decision, oldest first. It is empty if there are no more."""
+    def __init__(
+        self,
+        *,
+        page: builtins.bytes = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["page", b"page"]) -> None: ...
+
+Global___FindRecordsResponse: typing_extensions.TypeAlias = FindRecordsResponse
 
 @typing.final
 class ReadChainRequest(google.protobuf.message.Message):

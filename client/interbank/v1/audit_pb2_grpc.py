@@ -44,6 +44,11 @@ class AuditServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_audit__pb2.ReadRecordsRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_audit__pb2.ReadRecordsResponse.FromString,
                 _registered_method=True)
+        self.FindRecords = channel.unary_unary(
+                '/interbank.v1.AuditService/FindRecords',
+                request_serializer=interbank_dot_v1_dot_audit__pb2.FindRecordsRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_audit__pb2.FindRecordsResponse.FromString,
+                _registered_method=True)
         self.ReadChain = channel.unary_unary(
                 '/interbank.v1.AuditService/ReadChain',
                 request_serializer=interbank_dot_v1_dot_audit__pb2.ReadChainRequest.SerializeToString,
@@ -69,6 +74,14 @@ class AuditServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def FindRecords(self, request, context):
+        """Gateway only. Returns the older decisions that an incremental audit needs to check newer ones,
+        such as the original of a refund and its earlier refunds.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ReadChain(self, request, context):
         """Returns the hash chain over the records, with the node's checkpoints of its peers' chains.
         """
@@ -88,6 +101,11 @@ def add_AuditServiceServicer_to_server(servicer, server):
                     servicer.ReadRecords,
                     request_deserializer=interbank_dot_v1_dot_audit__pb2.ReadRecordsRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_audit__pb2.ReadRecordsResponse.SerializeToString,
+            ),
+            'FindRecords': grpc.unary_unary_rpc_method_handler(
+                    servicer.FindRecords,
+                    request_deserializer=interbank_dot_v1_dot_audit__pb2.FindRecordsRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_audit__pb2.FindRecordsResponse.SerializeToString,
             ),
             'ReadChain': grpc.unary_unary_rpc_method_handler(
                     servicer.ReadChain,
@@ -149,6 +167,33 @@ class AuditService(object):
             '/interbank.v1.AuditService/ReadRecords',
             interbank_dot_v1_dot_audit__pb2.ReadRecordsRequest.SerializeToString,
             interbank_dot_v1_dot_audit__pb2.ReadRecordsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FindRecords(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.AuditService/FindRecords',
+            interbank_dot_v1_dot_audit__pb2.FindRecordsRequest.SerializeToString,
+            interbank_dot_v1_dot_audit__pb2.FindRecordsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -63,6 +63,22 @@ _AuditServiceReadRecordsType = typing_extensions.TypeVar(
     ],
 )
 
+_AuditServiceFindRecordsType = typing_extensions.TypeVar(
+    '_AuditServiceFindRecordsType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.audit_pb2.FindRecordsRequest,
+        interbank.v1.audit_pb2.FindRecordsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.audit_pb2.FindRecordsRequest,
+        interbank.v1.audit_pb2.FindRecordsResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.audit_pb2.FindRecordsRequest,
+        interbank.v1.audit_pb2.FindRecordsResponse,
+    ],
+)
+
 _AuditServiceReadChainType = typing_extensions.TypeVar(
     '_AuditServiceReadChainType',
     grpc.UnaryUnaryMultiCallable[
@@ -79,7 +95,7 @@ _AuditServiceReadChainType = typing_extensions.TypeVar(
     ],
 )
 
-class AuditServiceStub(typing.Generic[_AuditServiceReadSnapshotType, _AuditServiceReadRecordsType, _AuditServiceReadChainType]):
+class AuditServiceStub(typing.Generic[_AuditServiceReadSnapshotType, _AuditServiceReadRecordsType, _AuditServiceFindRecordsType, _AuditServiceReadChainType]):
     @typing.overload
     def __init__(self: AuditServiceStub[
         grpc.UnaryUnaryMultiCallable[
@@ -89,6 +105,10 @@ class AuditServiceStub(typing.Generic[_AuditServiceReadSnapshotType, _AuditServi
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.audit_pb2.ReadRecordsRequest,
             interbank.v1.audit_pb2.ReadRecordsResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.audit_pb2.FindRecordsRequest,
+            interbank.v1.audit_pb2.FindRecordsResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.audit_pb2.ReadChainRequest,
@@ -107,6 +127,10 @@ class AuditServiceStub(typing.Generic[_AuditServiceReadSnapshotType, _AuditServi
             interbank.v1.audit_pb2.ReadRecordsResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.audit_pb2.FindRecordsRequest,
+            interbank.v1.audit_pb2.FindRecordsResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.audit_pb2.ReadChainRequest,
             interbank.v1.audit_pb2.ReadChainResponse,
         ],
@@ -120,6 +144,11 @@ class AuditServiceStub(typing.Generic[_AuditServiceReadSnapshotType, _AuditServi
     ReadRecords: _AuditServiceReadRecordsType
     """Returns append-only records: the gateway's decisions or a bank's journal entries."""
 
+    FindRecords: _AuditServiceFindRecordsType
+    """Gateway only. Returns the older decisions that an incremental audit needs to check newer ones,
+    such as the original of a refund and its earlier refunds.
+    """
+
     ReadChain: _AuditServiceReadChainType
     """Returns the hash chain over the records, with the node's checkpoints of its peers' chains."""
 
@@ -131,6 +160,10 @@ AuditServiceAsyncStub: typing_extensions.TypeAlias = AuditServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.audit_pb2.ReadRecordsRequest,
         interbank.v1.audit_pb2.ReadRecordsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.audit_pb2.FindRecordsRequest,
+        interbank.v1.audit_pb2.FindRecordsResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.audit_pb2.ReadChainRequest,
@@ -156,6 +189,16 @@ class AuditServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.audit_pb2.ReadRecordsResponse, collections.abc.Awaitable[interbank.v1.audit_pb2.ReadRecordsResponse]]:
         """Returns append-only records: the gateway's decisions or a bank's journal entries."""
+
+    @abc.abstractmethod
+    def FindRecords(
+        self,
+        request: interbank.v1.audit_pb2.FindRecordsRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.audit_pb2.FindRecordsResponse, collections.abc.Awaitable[interbank.v1.audit_pb2.FindRecordsResponse]]:
+        """Gateway only. Returns the older decisions that an incremental audit needs to check newer ones,
+        such as the original of a refund and its earlier refunds.
+        """
 
     @abc.abstractmethod
     def ReadChain(

@@ -542,6 +542,7 @@ def all_targets() -> list[Target]:
 _AT_EVERY_NODE: list[tuple[str, Callable[[random.Random], Message]]] = [
     ("AuditService/ReadSnapshot", lambda _: audit_pb2.ReadSnapshotRequest(snapshot_number=1)),
     ("AuditService/ReadRecords", lambda _: audit_pb2.ReadRecordsRequest(until=100)),
+    ("AuditService/FindRecords", lambda _: audit_pb2.FindRecordsRequest(payment_ids=[bytes(16)], until=100)),
     ("AuditService/ReadChain", lambda _: audit_pb2.ReadChainRequest(until=100)),
     ("NodeService/GetStatus", lambda _: operator_pb2.GetStatusRequest()),
     ("CertificateService/GetCertificate", lambda _: certificate_pb2.GetCertificateRequest()),

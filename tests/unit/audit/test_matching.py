@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from nodes.audit.matching import Matcher
 from nodes.core.ledger import Entry
 from nodes.core.models import Decision, Outcome, Reason, Transaction
+from nodes.storage import Grouping
 
 A, B = bytes(15) + b"a", bytes(15) + b"b"
 
@@ -31,8 +32,13 @@ INSIDE = entry(B, "alice", "bob")
 OPENING = entry(b"", "@paid-in/INR", "alice")
 
 
+@pytest.fixture(autouse=True, params=[0, 1000], ids=["on disk", "in memory"])
+def items_in_memory(request, monkeypatch):
+    monkeypatch.setattr("nodes.audit.matching._ITEMS_IN_MEMORY_MAX", request.param)
+
+
 def unmatched(*pages):
-    matcher = Matcher()
+    matcher = Matcher(["SBI", "HDFC"], Grouping())
     for bank, *page in pages:
         if bank == "gateway":
             matcher.add_decisions(page)
@@ -88,11 +94,6 @@ def test_only_payments_whose_records_differ_stay_unmatched(pages):
         assert unmatched(matching[0], *order, matching[1]) == {A}
 
 
-def test_duplicate_decisions_are_found_within_a_page_and_across_pages():
-    ids = [bytes(15) + bytes([number]) for number in range(60)]
-    once, twice = ids[:30], ids[30:]
-    pages = [list(map(decision, each)) for each in (once + twice[:15], twice[:15] + 2 * twice[15:])]
-    matcher = Matcher()
-    for page in pages:
-        matcher.add_decisions(page)
-    assert {payment_id for payment_id, _ in matcher.duplicates(lambda: iter(pages))} == set(twice)
+def test_the_postings_of_a_bank_that_is_not_audited_are_not_expected():
+    """The recovery of one bank would otherwise keep every payment in memory."""
+    assert unmatched(("gateway", decision(A, "ICICI", "HDFC")), ("HDFC", entry(A, "@ICICI/INR", "bob"))) == set()
