@@ -33,14 +33,24 @@ _uncertain_access_option = click.option(
 
 @click.command()
 @click.argument("target", metavar="[DIR]", required=False, type=click.Path(path_type=Path))
+@click.option(
+    "--since",
+    metavar="PREVIOUS",
+    type=click.Path(path_type=Path, exists=True, file_okay=False),
+    help="Take an incremental backup, with only the records since this backup. If PREVIOUS is a folder of backups,"
+    " the newest one in it is used.",
+)
 @output_option
 @folder_option
-def backup(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
+def backup(*, target: Path | None, since: Path | None, output: str, folder: ClusterFolder) -> None:
     """Back up the databases, cluster.yaml, users.json, the certificates and the shell's outbox to DIR.
 
     All databases are from one consistent snapshot, and the backup is audited before the command ends. Payments
     continue during a backup. Either all nodes must be running, or none. DIR must be new or empty; the default is
     backups/TIME, next to cluster.yaml.
+
+    A full backup copies and audits the whole history. An incremental backup copies and audits only the new
+    records. To restore it, you also need every earlier backup back to the last full one, so keep them together.
 
     A backup contains keys, webhook secrets and password hashes: protect it like the cluster itself, and keep it
     on another disk. It does not contain logs.
@@ -49,18 +59,23 @@ def backup(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster backup
       cluster backup /mnt/backup/monday
+      cluster backup /mnt/backup/tuesday --since /mnt/backup/monday
+      cluster backup --since backups
     """
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.ops.audit import describe_money
+    from orchestrator.ops.audit import describe_money, describe_verdict
     from orchestrator.ops.backup import announce_backup, relative_users_path, take_backup
+    from orchestrator.ops.manifest import find_newest
 
     config = load_config(folder.config)
     target = (target or folder.root / "backups" / f"{datetime.now(UTC):%Y-%m-%dT%H-%M-%SZ}").absolute()
-    report = take_backup(config, target)
+    previous = find_newest(since) if since else None
+    report = take_backup(config, target, previous)
     announce_backup(config)
+    extent = f"continues {previous.path} to" if previous else "has"
     payments = pluralize(report.decisions, "transaction")
     lines = [
-        f"{target} has {payments}, money {describe_money(report)}; all records agree.",
+        f"{target} {extent} {payments}, money {describe_money(report)}; {': '.join(describe_verdict(report))}.",
         "It contains keys and password hashes: protect it like the cluster itself. It does not contain logs.",
     ]
     if config.deployment and config.deployment.is_operator_copy:
@@ -70,7 +85,15 @@ def backup(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
         )
     elif not relative_users_path(config):
         lines.append(f"It does not contain {config.users} either, which is outside the cluster's folder.")
-    print_result(output, "\n".join(lines), backup=str(target), decisions=report.decisions, entries=report.entries)
+    print_result(
+        output,
+        "\n".join(lines),
+        backup=str(target),
+        previous=str(previous.path) if previous else None,
+        is_incremental=report.is_incremental,
+        decisions=report.decisions,
+        entries=report.entries,
+    )
 
 
 @click.command()
@@ -88,6 +111,10 @@ def restore(
     The cluster must be down. Every payment made after the backup is undone, even if its payer was notified of
     success: clients resend only payments that have no final outcome. If only one node's database is lost, use
     `cluster recover`, which loses no payment.
+
+    DIR may be an incremental backup, if the earlier backups of its chain are next to it. The files are compared
+    with the checksums that were recorded when they passed their audit. A backup of release 1.0 or 1.1 has no
+    checksums, and is audited instead.
 
     The current cluster.yaml, users.json and certificates stay, so whatever was revoked stays so. A folder that has
     never been started gets those of the backup. Later changes of users and API keys, revocations of mandates and
@@ -111,13 +138,14 @@ def restore(
     from orchestrator.ops.restore import restore_backup
 
     require_here(ctx, folder, "`cluster init` creates one for a new cluster; to replace")
-    report, previous_files, includes_configuration, previous_databases, access = restore_backup(
+    contents, chain, previous_files, includes_configuration, previous_databases, access = restore_backup(
         folder, source, actor, AccessChoice(choice) if choice else None
     )
     what = "databases, configuration and certificates" if includes_configuration else "databases"
-    payments = pluralize(report.decisions, "transaction")
+    payments = pluralize(contents.decisions, "transaction")
     lines = [
-        f"Restored the {what} from {source}: {payments}, money {describe_money(report)}.",
+        f"Restored the {what} from {source}: {payments}, money {describe_money(contents)}.",
+        _verification_note(chain),
         "Everything after that backup is lost; clients resend only payments that have no final outcome.",
     ]
     if includes_configuration:
@@ -134,7 +162,7 @@ def restore(
             f" {_first_names(access.reopened_accounts)}. Repeat `cluster account freeze` for each."
         )
     lines += _access_notes(to_builtins(access))
-    lines += map(_reconciliation_note, report.own_ledgers)
+    lines += map(_reconciliation_note, contents.own_ledgers)
     if ClusterFolder(source).database(API).exists():
         lines.append("Webhook endpoints are those of the backup: users must repeat later deletions and rotations.")
     lines += (f"The previous data of {node} is in {place}." for node, place in previous_databases.items())
@@ -148,13 +176,14 @@ def restore(
     print_result(
         output,
         "\n".join(lines),
+        verified_backups=list(map(str, chain)),
         previous_files=str(previous_files),
         previous_databases=previous_databases,
-        decisions=report.decisions,
-        entries=report.entries,
+        decisions=contents.decisions,
+        entries=contents.entries,
         includes_configuration=includes_configuration,
         access=to_builtins(access),
-        own_ledgers=report.own_ledgers,
+        own_ledgers=contents.own_ledgers,
     )
 
 
@@ -234,6 +263,13 @@ def recover(
     if node in config.remote_banks and not config.nodes[node].database and not dry_run:
         lines.append(_delivery_note(node, files.get(node, folder.database(node))))
     print_result(output, "\n".join(lines), **result)
+
+
+def _verification_note(chain: Sequence[Path]) -> str:
+    if not chain:
+        return "The backup has no checksums, so it was given a full audit."
+    checked = f"the full backup {chain[0]} and {pluralize(len(chain) - 1, 'incremental backup')}"
+    return f"The files of {checked if chain[1:] else 'the backup'} are as they were audited."
 
 
 def _next_step(folder: ClusterFolder) -> str:

@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterable
 from contextlib import nullcontext
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
@@ -43,6 +44,12 @@ _EXISTING_FILE = click.Path(path_type=Path, exists=True, dir_okay=False)
 @click.option(
     "--outbox", type=_EXISTING_FILE, help="The client outbox whose outcomes are checked.  [default: the shell's]"
 )
+@click.option(
+    "--checkpoint",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Check only the records that are newer than the checkpoint in this file, and update it if they agree. If"
+    " the file does not exist, a full audit creates it.",
+)
 @bank_files_option
 @output_option
 @folder_option
@@ -51,6 +58,7 @@ def audit(
     watch: bool,
     files: bool,
     outbox: Path | None,
+    checkpoint: Path | None,
     bank_files: tuple[tuple[str, Path], ...],
     output: str,
     folder: ClusterFolder,
@@ -61,6 +69,10 @@ def audit(
     hash chain, each account against its journal, each payment at the gateway and at its banks, and the total of
     all money. A bank's own ledger is reconciled as by `cluster reconcile`, except with --files.
 
+    A full audit reads the whole history. With --checkpoint, the audit is incremental, and its cost depends on the
+    number of new records. Only a full audit notices that an older record was altered, so run one regularly too.
+    The last line says which of the two ran.
+
     A warning names a payment on which a bank has contradicted the gateway, until an operator resolves it, or one
     whose heuristic decision differs from the outcome that its payer received. Only findings fail the audit.
 
@@ -70,12 +82,19 @@ def audit(
     Examples:
       cluster audit
       cluster audit -w
+      cluster audit --checkpoint /var/lib/auditor/checkpoint.json
       cluster audit --files --outbox /backup/outbox.db
       cluster audit -o json | jq '.findings[]'
     """
     from interbank import ClientError
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.ops.audit import audit_running, audit_stopped, describe_report, report_to_json
+    from orchestrator.ops.audit import (
+        audit_running,
+        audit_stopped,
+        audit_with_checkpoint,
+        describe_report,
+        report_to_json,
+    )
 
     if bank_files and not files:
         raise click.UsageError("--bank needs --files: without it, the running banks are queried")
@@ -84,9 +103,12 @@ def audit(
         while True:
             try:
                 config = load_config(folder.config)
-                report = (
-                    audit_stopped(config, dict(bank_files), outbox) if files else audit_running(config, outbox)
+                run = (
+                    partial(audit_stopped, config, dict(bank_files), outbox)
+                    if files
+                    else partial(audit_running, config, outbox)
                 )
+                report = audit_with_checkpoint(checkpoint, run) if checkpoint else run(None)
             except ClientError as error:
                 if not watch:
                     raise

@@ -222,6 +222,10 @@ class ClusterFolder:
         """Return a node's database."""
         return self.state / f"{node}.db"
 
+    def increment(self, node: str) -> Path:
+        """Return the file that an incremental backup has in place of a node's `database`."""
+        return self.state / f"{node}.jsonl.zst"
+
     def certificate_store(self, member: str) -> Path:
         """Return the folder in which a process keeps the certificates and revocations that it receives."""
         return self.state / f"{member}.certs"

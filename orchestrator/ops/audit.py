@@ -2,7 +2,7 @@
 
 import os
 import shutil
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
@@ -13,19 +13,24 @@ from msgspec.structs import asdict, fields
 from interbank import ClientError, Outbox, OutboxState, PaymentOrder
 from interbank.money import format_amount
 from interbank.sanitize import escape_unprintable
+from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.checks import AuditReport, audit
 from nodes.audit.reconcile import Finding
 from nodes.audit.remote import read_snapshot
 from nodes.common.location import Location
+from nodes.core.hash_chain import ChainHead
 from nodes.core.heuristic import Resolution
 from nodes.core.models import Outcome
 from nodes.core.records import BankRecords, ClientReceipt, GatewayRecords
 from nodes.core.validation import format_payment_id, parse_payment_id
 from nodes.storage import database_at
+from nodes.storage.interface import NotInChain
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
 from orchestrator.config.lock import cluster_read_lock
 from orchestrator.ops.admin_client import connect_bank, connect_gateway
+from orchestrator.ops.checked_files import read_checked, write_checked
 from orchestrator.ops.drift import check_drift
+from orchestrator.ops.manifest import Contents
 from orchestrator.ops.reconcile import audit_own_ledger
 from orchestrator.ops.status import describe_nodes, is_down
 from orchestrator.output.errors import CommandError
@@ -41,19 +46,25 @@ _OUTCOMES = {OutboxState.COMMITTED: Outcome.COMMITTED, OutboxState.DECLINED: Out
 """Every other final state of an outbox item means that the payment was never started."""
 
 
-def audit_running(config: ClusterConfig, outbox: Path | None = None) -> AuditReport:
+class CheckpointMismatch(CommandError):
+    """The cluster's history does not continue an audit checkpoint. The message is the reason."""
+
+
+def audit_running(
+    config: ClusterConfig, outbox: Path | None = None, since: AuditCheckpoint | None = None
+) -> AuditReport:
     """Audit a running cluster, its banks' own ledgers, and the outcomes in a client's ``outbox``.
 
     A reconnect during a snapshot can cause a spurious finding, so only findings that recur in three snapshots
     are reported. Raises `interbank.ClientError` while a node is unavailable, with notes on the likely cause.
     """
     try:
-        report = _audit_snapshot(config, outbox)
+        report = _audit_snapshot(config, outbox, since)
         for _ in range(_ATTEMPTS - 1):
             if not report.findings:
                 break
             seen = set(map(_subject, report.findings))
-            report = _audit_snapshot(config, outbox)
+            report = _audit_snapshot(config, outbox, since)
             report = report._replace(findings=[each for each in report.findings if _subject(each) in seen])
     except ClientError as error:
         nodes = describe_nodes(config.folder)
@@ -66,37 +77,88 @@ def audit_running(config: ClusterConfig, outbox: Path | None = None) -> AuditRep
     return report._replace(findings=[*report.findings, *outside])
 
 
-def _audit_snapshot(config: ClusterConfig, outbox: Path | None) -> AuditReport:
+def _audit_snapshot(config: ClusterConfig, outbox: Path | None, since: AuditCheckpoint | None) -> AuditReport:
     # The outbox is read first, so that the snapshot contains every outcome in it.
     receipts = read_receipts(outbox) if outbox else []
-    with read_running(config) as records:
-        return audit(*records, receipts)
+    with read_running(config, since) as records:
+        return audit(*records, receipts, since)
 
 
 @contextmanager
 def read_running(
-    config: ClusterConfig, *, include_passwords: bool = False
+    config: ClusterConfig, since: AuditCheckpoint | None = None, *, include_passwords: bool = False
 ) -> Iterator[tuple[GatewayRecords, list[BankRecords]]]:
-    """Yield the records of all nodes as of one snapshot. Raises `interbank.ClientError`."""
+    """Yield the records of all nodes as of one snapshot, or only those that follow the checkpoint ``since``.
+
+    Raises `interbank.ClientError` and `CheckpointMismatch`.
+    """
     with ExitStack() as stack:
         gateway = stack.enter_context(connect_gateway(config))
         banks = {name: stack.enter_context(connect_bank(config, name)) for name in config.banks}
-        yield stack.enter_context(read_snapshot(gateway, banks, include_passwords=include_passwords))
+        with _matching(since, banks) as after:
+            records = stack.enter_context(
+                read_snapshot(gateway, banks, after, include_passwords=include_passwords)
+            )
+        _require_same_banks(since, [bank.name for bank in records[1]])
+        yield records
 
 
 @contextmanager
 def read_stopped(
-    gateway: Location, banks: Mapping[str, Location]
+    gateway: Location, banks: Mapping[str, Location], since: AuditCheckpoint | None = None
 ) -> Iterator[tuple[GatewayRecords, list[BankRecords]]]:
     """Yield the records of the databases of stopped nodes, without modifying them.
 
-    Raises `nodes.storage.interface.DatabaseError` for one that is missing, in use or unreadable.
+    Raises `nodes.storage.interface.DatabaseError` for one that is missing, in use or unreadable. ``since`` is as
+    for `read_running`.
     """
     with ExitStack() as stack:
-        yield (
-            stack.enter_context(database_at(gateway).read_gateway()),
-            [stack.enter_context(database_at(banks[name]).read_bank(name)) for name in sorted(banks)],
+        with _matching(since, banks) as after:
+            decided = stack.enter_context(database_at(gateway).read_gateway(after.get(GATEWAY)))
+            ledgers = [
+                stack.enter_context(database_at(banks[name]).read_bank(name, after.get(name)))
+                for name in sorted(banks)
+            ]
+        yield decided, ledgers
+
+
+@contextmanager
+def _matching(since: AuditCheckpoint | None, banks: Collection[str]) -> Iterator[Mapping[str, ChainHead]]:
+    """Yield the heads of a checkpoint, and raise `CheckpointMismatch` if the cluster does not continue them."""
+    _require_same_banks(since, banks)
+    try:
+        yield since.heads if since else {}
+    except NotInChain as error:
+        raise CheckpointMismatch(
+            f"{error}. That is expected after a restore, after the recovery of a bank, and in another cluster."
+            " Otherwise, somebody has rewritten the history of that node"
+        ) from error
+
+
+def _require_same_banks(since: AuditCheckpoint | None, banks: Collection[str]) -> None:
+    if since and since.heads.keys() != {GATEWAY, *banks}:
+        then, now = (", ".join(sorted(names)) for names in (since.heads.keys() - {GATEWAY}, banks))
+        raise CheckpointMismatch(f"the banks were {then}, and now they are {now}")
+
+
+def audit_with_checkpoint(path: Path, run: Callable[[AuditCheckpoint | None], AuditReport]) -> AuditReport:
+    """Continue from the checkpoint in the file ``path``, if it exists, and replace it after a clean audit.
+
+    ``run`` is `audit_running` or `audit_stopped`, with its other arguments. Raises `CommandError`.
+    """
+    advice = "move the file away and repeat this command, which then runs a full audit"
+    if not os.access(path.parent, os.W_OK):
+        raise CommandError(
+            f"cannot write the checkpoint into {path.parent}: choose an existing folder of your own"
         )
+    since = read_checked(path, AuditCheckpoint, "an audit checkpoint", advice)[0] if path.exists() else None
+    try:
+        report = run(since)
+    except CheckpointMismatch as error:
+        raise CommandError(f"{path} does not match this cluster: {error}. To go on, {advice}") from error
+    if report.checkpoint and not report.findings:
+        write_checked(path, report.checkpoint)
+    return report
 
 
 def _subject(finding: Finding) -> tuple[object, ...]:
@@ -104,11 +166,14 @@ def _subject(finding: Finding) -> tuple[object, ...]:
     return finding.check, finding.node, finding.key
 
 
-def audit_stopped(config: ClusterConfig, bank_files: Mapping[str, Path], outbox: Path) -> AuditReport:
+def audit_stopped(
+    config: ClusterConfig, bank_files: Mapping[str, Path], outbox: Path, since: AuditCheckpoint | None = None
+) -> AuditReport:
     """Audit a stopped cluster, and keep it from starting meanwhile. See `bank_databases` for ``bank_files``."""
     refuse_stale_files(config)
     with cluster_read_lock(config.folder.state), postgres.running(config):
-        return audit_files(config.database(GATEWAY), bank_databases(config, bank_files), read_receipts(outbox))
+        banks = bank_databases(config, bank_files)
+        return audit_files(config.database(GATEWAY), banks, read_receipts(outbox), since)
 
 
 def refuse_stale_files(config: ClusterConfig, *, needs_logs: bool = False) -> None:
@@ -124,11 +189,14 @@ def refuse_stale_files(config: ClusterConfig, *, needs_logs: bool = False) -> No
 
 
 def audit_files(
-    gateway: Location, banks: Mapping[str, Location], receipts: Iterable[ClientReceipt] = ()
+    gateway: Location,
+    banks: Mapping[str, Location],
+    receipts: Iterable[ClientReceipt] = (),
+    since: AuditCheckpoint | None = None,
 ) -> AuditReport:
     """Audit the databases of stopped nodes. See `read_stopped`."""
-    with read_stopped(gateway, banks) as records:
-        return audit(*records, receipts)
+    with read_stopped(gateway, banks, since) as records:
+        return audit(*records, receipts, since)
 
 
 def bank_databases(config: ClusterConfig, bank_files: Mapping[str, Path]) -> dict[str, Location]:
@@ -191,7 +259,7 @@ def make_receipt(user: str, request: PaymentOrder, outcome: Outcome | None) -> C
 # -- the report -----------------------------------------------------------------
 
 
-def describe_money(report: AuditReport) -> str:
+def describe_money(report: AuditReport | Contents) -> str:
     """Return ``OK`` or ``FAILED`` for the conservation of money, followed by the total of each currency."""
     money = report.money.items()
     amounts = ", ".join(f"{format_amount(totals.paid_in, currency)} {currency}" for currency, totals in money)
@@ -219,9 +287,19 @@ def describe_report(report: AuditReport, *, is_offline: bool = False) -> list[st
         )
         lines.append(f"{name} has its own ledger: {scope}")
     counts = f"{pluralize(report.decisions, 'decision')}, {pluralize(report.entries, 'entry', 'entries')}"
-    verdict = f"FAILED, findings: {len(report.findings)}" if report.findings else "all records agree"
+    verdict = " | ".join(describe_verdict(report))
     lines.append(f"money {describe_money(report)} | {counts} | {report.in_doubt} in doubt | {verdict}")
     return list(map(escape_unprintable, lines))
+
+
+def describe_verdict(report: AuditReport) -> tuple[str, str]:
+    """Return whether the audit was full or incremental, and whether it has passed."""
+    kind, passed = "full audit", "all records agree"
+    if report.is_incremental:
+        decisions, entries = report.checked
+        counts = f"{pluralize(decisions, 'decision')} and {pluralize(entries, 'entry', 'entries')}"
+        kind, passed = f"incremental audit of {counts}", "all new records agree"
+    return kind, f"FAILED, findings: {len(report.findings)}" if report.findings else passed
 
 
 def report_to_json(report: AuditReport) -> dict[str, object]:
@@ -229,10 +307,13 @@ def report_to_json(report: AuditReport) -> dict[str, object]:
     return {
         "audited_at": datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
         "is_clean": not report.findings,
+        "is_incremental": report.is_incremental,
         "money": {currency: totals._asdict() for currency, totals in report.money.items()},
         "own_ledgers": report.own_ledgers,
         "decisions": report.decisions,
         "entries": report.entries,
+        "checked_decisions": report.checked[0],
+        "checked_entries": report.checked[1],
         "in_doubt": report.in_doubt,
         "findings": [_finding_to_json(each) for each in report.findings],
         "warnings": [_finding_to_json(each) for each in report.warnings],

@@ -1,7 +1,9 @@
 """Takes a backup: a cluster folder with a consistent copy of the databases, configuration and keys.
 
-It reads the records as an audit does, from running nodes at one snapshot or from the databases of stopped ones,
-and writes them into new SQLite files, whatever the nodes use. Every backup is audited before it gets its name.
+It reads the records as an audit does, from running nodes at one snapshot or from the databases of stopped ones. A
+full backup writes them into new SQLite files, whatever the nodes use. An incremental backup writes only the
+records since the previous backup (`nodes.storage.increment`), which it never changes. Every backup is audited and
+gets its manifest (`orchestrator.ops.manifest`) before it gets its name.
 """
 
 import asyncio
@@ -9,20 +11,25 @@ import os
 import shutil
 from collections.abc import AsyncIterator, Sequence
 from contextlib import nullcontext, suppress
+from hashlib import sha256
 from http import HTTPStatus
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from zoneinfo import ZoneInfo
 
 import msgspec
+from msgspec.structs import replace
 
 from interbank import ClientError, Unavailable
+from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.checks import AuditReport, audit
 from nodes.audit.reconcile import summarize_findings
 from nodes.common.platform import fsync, fsync_directory
+from nodes.common.progress import Progress
 from nodes.core.records import BankRecords, GatewayRecords
 from nodes.storage import database_at
 from nodes.storage.copy import copy_node
+from nodes.storage.increment import read_bank_increments, read_gateway_increments, write_increment
 from nodes.storage.interface import Database
 from nodes.storage.webhooks import DumpPage, copy_webhooks, load_webhooks
 from orchestrator.config.cluster_yaml import ClusterConfig
@@ -32,6 +39,7 @@ from orchestrator.config.paths import API, README, ClusterFolder
 from orchestrator.ops.admin_client import connect_gateway, load_operator_tls
 from orchestrator.ops.api_client import request_api
 from orchestrator.ops.audit import (
+    CheckpointMismatch,
     audit_files,
     bank_databases,
     open_outbox,
@@ -40,6 +48,7 @@ from orchestrator.ops.audit import (
     read_stopped,
 )
 from orchestrator.ops.doctor import DISK_FULL
+from orchestrator.ops.manifest import Backup, write_manifest
 from orchestrator.output.errors import CommandError, errors_with_path, sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor import postgres
@@ -49,17 +58,19 @@ _INCONSISTENT = "no backup was made, because the databases are inconsistent"
 _ATTEMPTS = 3
 _PAGE_TIMEOUT_S = 30.0
 _CHUNK_BYTES = 1024 * 1024
+_RECORD_BYTES = 200
+"""A generous estimate of a compressed decision or journal entry, with its share of the hash chain."""
 
 
-def take_backup(config: ClusterConfig, target: Path) -> AuditReport:
+def take_backup(config: ClusterConfig, target: Path, previous: Backup | None = None) -> AuditReport:
     """Create the folder ``target`` atomically, and return the audit report of its contents.
 
-    Raises `CommandError`, `nodes.storage.interface.DatabaseError`, and `interbank.ClientError` while a node
-    is unavailable.
+    The backup is incremental if it continues a ``previous`` one. Raises `CommandError`,
+    `nodes.storage.interface.DatabaseError`, and `interbank.ClientError` while a node is unavailable.
     """
     _require_unused(target)
+    since = previous.read_checkpoint() if previous else None
     target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    _require_disk_space(config.folder, target.parent)
     # The name is random, so that neither a concurrent backup nor another user's symlink can interfere.
     with (
         sigterm_as_ctrl_c(),
@@ -69,11 +80,17 @@ def take_backup(config: ClusterConfig, target: Path) -> AuditReport:
         # A bank that reconnects during the snapshot of a running cluster can cause a spurious finding.
         for _ in range(_ATTEMPTS):
             shutil.rmtree(staging.root, ignore_errors=True)
-            _copy_cluster(config, staging)
-            report = audit_copy(staging, config)
+            try:
+                report = _copy_cluster(config, staging, since, target.parent) or audit_copy(staging, config)
+            except CheckpointMismatch as error:
+                raise CommandError(
+                    f"no backup was made, because this cluster does not continue {previous and previous.path}:"
+                    f" {error}. To go on, take a full backup, without --since"
+                ) from error
             if not (report.findings and _is_running(config)):
                 break
         require_clean(report, _INCONSISTENT)
+        write_manifest(staging, report, previous, target)
         _fsync_tree(staging.root)
         staging.root.replace(target)
         fsync_directory(target.parent)
@@ -101,22 +118,30 @@ def _require_unused(target: Path) -> None:
         )
 
 
-def _require_disk_space(folder: ClusterFolder, parent: Path) -> None:
-    """Refuse to fill a disk, because the nodes may be writing to the same one."""
-    needed = DISK_FULL
+def _measure_databases(folder: ClusterFolder) -> int:
+    size_bytes = 0
     for path in (*folder.state.glob("*.db"), *folder.state.glob("*.db-wal")):
         with suppress(FileNotFoundError):  # The outbox has a WAL only while a shell writes to it.
-            needed += path.stat().st_size
+            size_bytes += path.stat().st_size
+    return size_bytes
+
+
+def _require_disk_space(parent: Path, size_bytes: int) -> None:
+    """Refuse to fill a disk, because the nodes may be writing to the same one."""
     free = shutil.disk_usage(parent).free
-    if free < needed:
+    if free < DISK_FULL + size_bytes:
         raise CommandError(
             f"there is not enough space for a backup in {parent}, which has {free / 1024**2:,.0f} MiB free:"
             " delete old backups, or choose a folder on another disk"
         )
 
 
-def _copy_cluster(config: ClusterConfig, staging: ClusterFolder) -> None:
-    folder = config.folder
+def _copy_cluster(
+    config: ClusterConfig, staging: ClusterFolder, since: AuditCheckpoint | None, parent: Path
+) -> AuditReport | None:
+    """Fill ``staging``. Also audit an incremental backup, because that needs the cluster's older records."""
+    folder, report = config.folder, None
+    _require_disk_space(parent, 0 if since else _measure_databases(folder))
     staging.root.mkdir(mode=0o700)
     staging.state.mkdir(mode=0o700)
     with cluster_read_lock(folder.state), nullcontext() if config.deployment else postgres.running(config):
@@ -127,25 +152,30 @@ def _copy_cluster(config: ClusterConfig, staging: ClusterFolder) -> None:
         # So are the webhooks, so that it contains the event of every cursor.
         _copy_webhooks(config, database_at(staging.database(API)))
         if _is_running(config):
-            source = read_running(config, include_passwords=True)
+            source = read_running(config, since, include_passwords=True)
         elif config.remote_banks:
             raise CommandError(
                 f"the databases of {', '.join(config.remote_banks)} are on another host, so a backup needs a"
                 " running cluster: run `cluster up` first"
             )
         else:
-            source = read_stopped(config.database(GATEWAY), bank_databases(config, {}))
+            source = read_stopped(config.database(GATEWAY), bank_databases(config, {}), since)
         with source as (gateway, banks):
             if (running := sorted(bank.name for bank in banks)) != sorted(config.banks):
                 raise CommandError(
                     f"cluster.yaml has the banks {', '.join(sorted(config.banks))}, but the running ones are"
                     f" {', '.join(running)}: run `cluster up` first"
                 )
-            _copy_records(gateway, banks, staging, ZoneInfo(config.time_zone))
+            if since:
+                _require_disk_space(parent, (gateway.count + sum(bank.count for bank in banks)) * _RECORD_BYTES)
+            _copy_records(gateway, banks, staging, ZoneInfo(config.time_zone), since)
+            if since:
+                report = _audit_increments(staging, gateway, since)
         if config.deployment and config.deployment.is_operator_copy:
             atomic_write(staging.config, folder.config.read_bytes())
         else:
             copy_configuration(config, staging)
+    return report
 
 
 def _copy_webhooks(config: ClusterConfig, target: Database) -> None:
@@ -183,20 +213,34 @@ async def _fetch_webhooks(config: ClusterConfig) -> AsyncIterator[DumpPage]:
 
 
 def _copy_records(
-    gateway: GatewayRecords, banks: Sequence[BankRecords], staging: ClusterFolder, time_zone: ZoneInfo
+    gateway: GatewayRecords,
+    banks: Sequence[BankRecords],
+    staging: ClusterFolder,
+    time_zone: ZoneInfo,
+    since: AuditCheckpoint | None,
 ) -> None:
     nodes: dict[str, GatewayRecords | BankRecords] = {GATEWAY: gateway, **{bank.name: bank for bank in banks}}
     # The copy would not show the damage of a file, but may lack records because of it.
     if any(records.file_errors for records in nodes.values()):
-        require_clean(audit(gateway, banks), _INCONSISTENT)
+        require_clean(audit(gateway, banks, since=since), _INCONSISTENT)
     for node, records in nodes.items():
         try:
-            asyncio.run(copy_node(records, database_at(staging.database(node)), time_zone))
+            if since:
+                write_increment(records, staging.increment(node))
+            else:
+                asyncio.run(copy_node(records, database_at(staging.database(node)), time_zone))
         except Exception as error:
             # A store rejects some tampered records, such as a second decision on a payment. An audit names them.
-            require_clean(audit(gateway, banks), _INCONSISTENT)
+            require_clean(audit(gateway, banks, since=since), _INCONSISTENT)
             message = f"no backup was made, because the records of {node} cannot be written: {error}"
             raise CommandError(message) from error
+
+
+def _audit_increments(staging: ClusterFolder, source: GatewayRecords, since: AuditCheckpoint) -> AuditReport:
+    """Audit what was written. The originals of its follow-ups are looked up at the gateway."""
+    gateway = read_gateway_increments([staging.increment(GATEWAY)], since.heads[GATEWAY])
+    banks = [read_bank_increments([staging.increment(name)], since.heads[name]) for name in sorted(since.ledgers)]
+    return audit(replace(gateway, find_earlier=source.find_earlier), banks, read_receipts(staging.outbox), since)
 
 
 # -- shared with restore --------------------------------------------------------
@@ -246,13 +290,22 @@ def relative_users_path(config: ClusterConfig) -> Path | None:
     return users.relative_to(config.folder.root) if users.is_relative_to(config.folder.root) else None
 
 
-def copy_file(source: Path, target: Path) -> None:
-    """Copy a file durably to ``target``, which must not exist. Only its owner can read the copy."""
+def copy_file(source: Path, target: Path, progress: Progress | None = None) -> str:
+    """Copy a file durably to ``target``, which must not exist, and return the SHA-256 of what was copied.
+
+    Only its owner can read the copy. ``progress`` counts bytes.
+    """
+    digest = sha256()
     descriptor = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     with errors_with_path(target), os.fdopen(descriptor, "wb") as copy, source.open("rb") as file:
-        shutil.copyfileobj(file, copy, _CHUNK_BYTES)
+        while chunk := file.read(_CHUNK_BYTES):
+            digest.update(chunk)
+            copy.write(chunk)
+            if progress:
+                progress.advance(len(chunk))
         copy.flush()
         fsync(copy.fileno())
+    return digest.hexdigest()
 
 
 def _fsync_tree(root: Path) -> None:

@@ -23,10 +23,10 @@ from zoneinfo import ZoneInfo
 from msgspec import Struct, msgpack
 
 from interbank import Outbox, OutboxError, OutboxItem
-from nodes.audit.checks import AuditReport
 from nodes.common.errors import ConfigError
 from nodes.common.location import Location, PostgresLocation
 from nodes.common.platform import fsync_directory
+from nodes.common.progress import Progress
 from nodes.core.hash_chain import ChainHead, ChainPage
 from nodes.core.ledger import LedgerChanges
 from nodes.core.models import Kind
@@ -47,6 +47,7 @@ from nodes.storage import database_at
 from nodes.storage.commit_log import LogDamaged
 from nodes.storage.copy import copy_node, read_node
 from nodes.storage.gateway_tables import with_serial
+from nodes.storage.increment import read_bank_increments, read_gateway_increments
 from nodes.storage.interface import (
     Database,
     DatabaseError,
@@ -63,6 +64,7 @@ from orchestrator.config.paths import API, ClusterFolder
 from orchestrator.config.users import read_users
 from orchestrator.ops.audit import bank_databases
 from orchestrator.ops.backup import audit_copy, copy_configuration, copy_file, relative_users_path, require_clean
+from orchestrator.ops.manifest import MANIFEST, Backup, Contents, find_chain, verify_file
 from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor import postgres
@@ -86,9 +88,11 @@ class RestoredAccess(Struct):
 
 
 class RestoreResult(NamedTuple):
-    """The audit report of the backup, the folder with the replaced files, and what was restored."""
+    """What the backup contains, the folder with the replaced files, and what was restored."""
 
-    report: AuditReport
+    contents: Contents
+    chain: Sequence[Path]
+    """The backups whose checksums were verified, oldest first. It is empty if the backup was audited instead."""
     previous_files: Path
     includes_configuration: bool
     previous_databases: dict[str, str]
@@ -117,19 +121,20 @@ def stopped(folder: ClusterFolder) -> Iterator[None]:
 def restore_backup(
     folder: ClusterFolder, path: Path, actor: str, choice: AccessChoice | None = None
 ) -> RestoreResult:
-    """Replace the databases in ``folder`` with those of the backup at ``path``.
+    """Replace the databases in ``folder`` with those of the backup at ``path``, which may be incremental.
 
     ``choice`` is needed if part of the history after the backup is unknown.
     Raises `CommandError`, `DatabaseError`, and the errors of an invalid cluster.yaml or users file in the backup.
     """
     backup = ClusterFolder(path.resolve(), folder.config_name)
-    if not (backup.config.is_file() and backup.database(GATEWAY).is_file()):
+    chain = find_chain(backup.root) if (backup.root / MANIFEST).exists() else []
+    if not (backup.config.is_file() and (chain or backup.database(GATEWAY).is_file())):
         raise CommandError(
-            f"{path} is not a backup of a cluster: {backup.config_name} or state/gateway.db is missing"
+            f"{path} is not a backup of a cluster: {backup.config_name}, {MANIFEST} or state/gateway.db is missing"
         )
     config = load_config(backup.config)
     with stopped(folder), ExitStack() as server:
-        for each in (backup, folder):
+        for each in (ClusterFolder(chain[0].path) if chain else backup, folder):
             _require_current_schema(each, config.banks)
         is_new = not folder.has_certificates
         includes_configuration = is_new or (
@@ -149,12 +154,14 @@ def restore_backup(
             gateway = None if current.deployment and not current.gateway.database else current.database(GATEWAY)
         staging = ClusterFolder(folder.state / "restored", folder.config_name)
         try:
-            _copy_databases(backup, staging)
+            shutil.rmtree(staging.root, ignore_errors=True)
+            staging.state.mkdir(mode=0o700, parents=True)
             if is_new:
                 config = _stage_configuration(config, staging)
                 _require_empty_servers(config, folder, backup)
-            report = audit_copy(staging, config)
-            require_clean(report, f"{path} was not restored, because its databases are inconsistent")
+            contents = (
+                _stage_chain(chain, staging, config) if chain else _stage_unverified(backup, staging, config)
+            )
             asyncio.run(_prepare_databases(staging, config.banks))
             settings = config if is_new else current
             heads, declared = Heads(settings.commit_logs(folder)), _read_declared(settings)
@@ -176,7 +183,8 @@ def restore_backup(
             folder.restoring.unlink()
         finally:
             shutil.rmtree(staging.root, ignore_errors=True)
-    return RestoreResult(report, previous, includes_configuration, previous_databases, access)
+    verified = [link.path for link in chain]
+    return RestoreResult(contents, verified, previous, includes_configuration, previous_databases, access)
 
 
 def _require_current_schema(folder: ClusterFolder, banks: Iterable[str]) -> None:
@@ -209,11 +217,54 @@ def _require_empty_servers(saved: ClusterConfig, folder: ClusterFolder, backup: 
             )
 
 
-def _copy_databases(backup: ClusterFolder, staging: ClusterFolder) -> None:
-    shutil.rmtree(staging.root, ignore_errors=True)
-    staging.state.mkdir(mode=0o700, parents=True)
-    for path in (*backup.state.glob("*.db"), *backup.state.glob("*.db-wal")):
-        copy_file(path, staging.state / path.name)
+def _stage_unverified(backup: ClusterFolder, staging: ClusterFolder, config: ClusterConfig) -> Contents:
+    """Copy and audit a backup of an earlier release, or the folder of a stopped cluster."""
+    paths = [*backup.state.glob("*.db"), *backup.state.glob("*.db-wal")]
+    with Progress("copying the backup", sum(path.stat().st_size for path in paths)) as progress:
+        for path in paths:
+            copy_file(path, staging.state / path.name, progress)
+    report = audit_copy(staging, config)
+    require_clean(report, f"{backup.root} was not restored, because its databases are inconsistent")
+    return Contents.of(report)
+
+
+def _stage_chain(chain: Sequence[Backup], staging: ClusterFolder, config: ClusterConfig) -> Contents:
+    """Copy the databases of the full backup, and add the records of the incremental backups to them.
+
+    Every file has passed an audit, so its checksum is enough. The copies are verified, not the originals.
+    """
+    full, last = chain[0], chain[-1]
+    if last.manifest.heads.keys() != {GATEWAY, *config.banks}:
+        banks = ", ".join(sorted(last.manifest.heads.keys() - {GATEWAY}))
+        raise CommandError(
+            f"the backup has the banks {banks}, but {config.folder.config} names others: correct it"
+        )
+    copies = [(full, staging.database(node)) for node in full.manifest.heads]
+    parts = [ClusterFolder(staging.root / f"increment-{number}") for number in range(1, len(chain))]
+    for backup, part in zip(chain[1:], parts, strict=True):
+        part.state.mkdir(mode=0o700, parents=True)
+        copies += [(backup, part.increment(node)) for node in full.manifest.heads]
+    # Every backup has the whole stores of the API and of the shell, so only those of the last one are needed.
+    copies += [
+        (last, path) for path in (staging.database(API), staging.outbox) if path.name in last.manifest.files
+    ]
+    _copy_verified(copies)
+    for node, start in full.manifest.heads.items() if parts else ():
+        read = read_gateway_increments if node == GATEWAY else read_bank_increments
+        records = read([part.increment(node) for part in parts], start)
+        asyncio.run(copy_node(records, database_at(staging.database(node)), ZoneInfo(config.time_zone)))
+    return last.manifest.contents
+
+
+def _copy_verified(copies: Sequence[tuple[Backup, Path]]) -> None:
+    """Create each file from the one with the same name in a backup."""
+    sources = [ClusterFolder(backup.path).state / copy.name for backup, copy in copies]
+    for source, (backup, _) in zip(sources, copies, strict=True):
+        if not (source.is_file() and source.name in backup.manifest.files):
+            raise CommandError(f"{source} is missing: restore another copy of this backup, or an earlier backup")
+    with Progress("checking and copying the backup", sum(path.stat().st_size for path in sources)) as progress:
+        for source, (backup, copy) in zip(sources, copies, strict=True):
+            verify_file(backup, source.name, copy_file(source, copy, progress))
 
 
 async def _prepare_databases(staging: ClusterFolder, banks: Iterable[str]) -> None:

@@ -30,6 +30,11 @@ def require_databases(config: ClusterConfig) -> None:
 
     Call this before anything is created, so that a missing state folder can be moved back.
     """
+    if config.folder.increment(GATEWAY).exists():
+        raise CommandError(
+            f"{config.folder.root} is an incremental backup, which has no databases of its own: create a folder"
+            f" with `cluster init`, and run `cluster restore {config.folder.root}` there"
+        )
     if explanation := explain_missing_databases(config):
         raise CommandError(explanation)
 

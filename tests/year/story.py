@@ -188,7 +188,7 @@ class Year:
 
     def audit_the_year(self) -> None:
         self.wait_until_healthy()
-        assert "0 in doubt | all records agree" in self.operator.cluster("audit").stdout
+        assert "0 in doubt | full audit | all records agree" in self.operator.cluster("audit").stdout
         _require_refusals(self.withdrawn)
         assert try_password(self.stolen, "carol", _NEW_PASSWORD)(), "carol's new password is refused"
         kept = self.before_backup | (self.acknowledged() - self.before_restore)

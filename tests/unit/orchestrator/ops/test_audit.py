@@ -84,7 +84,9 @@ def test_a_read_only_folder_of_killed_nodes_can_be_audited_and_backed_up(config,
         audited, saved = run("audit", "--files"), run("backup", tmp_path / "saved")
     finally:
         state.chmod(0o700)
-    assert "| 1 decision, 8 entries | 0 in doubt | all records agree\n" in audited.stdout, audited.stderr
+    assert "| 1 decision, 8 entries | 0 in doubt | full audit | all records agree\n" in audited.stdout, (
+        audited.stderr
+    )
     assert "saved has 1 transaction, money OK" in saved.stderr
     [item] = Outbox(tmp_path / "saved/state/outbox.db").all_items()
     assert item.request.payment_id == WAITING_ID

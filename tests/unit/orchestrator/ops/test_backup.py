@@ -31,6 +31,7 @@ from orchestrator.ops import backup as backup_module
 from orchestrator.ops import restore as restore_module
 from orchestrator.ops.audit import read_stopped
 from orchestrator.ops.backup import relative_users_path, take_backup
+from orchestrator.ops.manifest import MANIFEST, Contents
 from orchestrator.ops.restore import recover_node
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.preflight import require_databases
@@ -94,7 +95,7 @@ def test_a_restore_replaces_only_the_databases_and_keeps_the_old_ones(folder):
     left.write_text("of a node that was killed")
     newest = folder.database("gateway").read_bytes()
     restored = restore_backup(folder, backup)
-    assert (restored.report.decisions, report.decisions, restored.includes_configuration) == (1, 1, False)
+    assert (restored.contents.decisions, report.decisions, restored.includes_configuration) == (1, 1, False)
     assert folder.ca_key.read_text() == "the key of now"
     assert not left.exists()
     assert (restored.previous_files / left.name).read_text() == "of a node that was killed"
@@ -136,7 +137,7 @@ def test_a_recorded_contradiction_blocks_neither_backup_nor_restore(folder):
     at_gateway(folder, lambda store: store.commit(GatewayChanges(contradictions=[found])))
     backup, report = save(folder)
     assert [found.message for found in report.warnings] == ["; on record: ".join(texts)]
-    assert restore_backup(folder, backup).report == report
+    assert restore_backup(folder, backup).contents == Contents.of(report)
 
 
 @pytest.mark.parametrize("is_backup", [True, False], ids=["backup", "copied folder"])
@@ -218,7 +219,7 @@ def test_restoring_a_folder_of_killed_nodes_includes_their_wal_files(folder):
     copied = Path(shutil.copytree(folder.root, folder.root.with_name("copied")))
     running.stop()
     assert list(copied.glob("state/*.db-wal")), "as a power cut leaves them"
-    assert restore_backup(folder, copied).report.decisions == 2
+    assert restore_backup(folder, copied).contents.decisions == 2
     assert not list(folder.state.glob("*.db-wal"))
     assert take_backup(load_config(folder.config), folder.root / "saved").decisions == 2, "of what lies there now"
 
@@ -264,7 +265,7 @@ def test_a_restore_that_crashes_halfway_loses_no_file_and_can_be_repeated(folder
         restore_backup(folder, backup)
     assert {path.stem for path in folder.state.glob("*.db")} == {"gateway", *BANKS}
     monkeypatch.setattr(Path, "replace", replace)
-    assert restore_backup(folder, backup).report.findings == []
+    assert restore_backup(folder, backup).contents.decisions == 1
 
 
 def test_a_cluster_does_not_start_from_a_restore_that_was_killed_until_that_is_repeated(folder, monkeypatch):
@@ -273,7 +274,7 @@ def test_a_cluster_does_not_start_from_a_restore_that_was_killed_until_that_is_r
     break_restore(folder, backup, monkeypatch, Path, "replace")
     with pytest.raises(CommandError, match="run `cluster restore` again"):
         require_databases(load_config(folder.config))
-    break_restore(folder, backup, monkeypatch, restore_module, "audit_copy", is_killed=False)
+    break_restore(folder, backup, monkeypatch, restore_module, "verify_file", is_killed=False)
     with pytest.raises(CommandError, match="run `cluster restore` again"):
         require_databases(load_config(folder.config))
     restore_backup(folder, backup)
@@ -282,7 +283,7 @@ def test_a_cluster_does_not_start_from_a_restore_that_was_killed_until_that_is_r
 
 def test_a_cluster_starts_after_a_restore_that_was_killed_before_it_replaced_anything(folder, monkeypatch):
     backup, _ = save(folder)
-    break_restore(folder, backup, monkeypatch, restore_module, "audit_copy")
+    break_restore(folder, backup, monkeypatch, restore_module, "verify_file")
     require_databases(load_config(folder.config))
 
 
@@ -347,6 +348,9 @@ def test_inconsistent_databases_are_neither_backed_up_nor_restored(folder):
     gateway = folder.database("gateway")
     newest = gateway.read_bytes()
     shutil.copy(gateway, old / "state")
+    with pytest.raises(CommandError, match=r"gateway\.db was changed after the backup was taken"):
+        restore_backup(folder, old)
+    (old / MANIFEST).unlink()  # As in a backup of release 1.1.
     with pytest.raises(CommandError, match="was not restored"):
         restore_backup(folder, old)
     assert gateway.read_bytes() == newest
@@ -390,7 +394,7 @@ def run_banks(folder, monkeypatch):
 
     def run(change):
         @contextmanager
-        def read_running(_, *, include_passwords):
+        def read_running(_, _since, *, include_passwords):
             assert include_passwords
             with read_stopped(folder.database("gateway"), {bank: folder.database(bank) for bank in BANKS}) as read:
                 yield read[0], change(read[1])

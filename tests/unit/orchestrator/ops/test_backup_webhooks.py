@@ -8,6 +8,7 @@ import pytest
 from nodes.storage.webhooks import WebhookStore
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.ops import backup as backup_module
+from orchestrator.ops.manifest import MANIFEST
 from tests.unit.orchestrator.ops.test_migrate import CONFIG, database, folder, migrate  # noqa: F401 - fixtures
 from tests.unit.storage.test_webhooks import OTHER, SHOP, attempt, delivery
 
@@ -57,6 +58,7 @@ def test_a_restore_brings_back_the_webhooks_of_the_backup_or_none(folder, conten
     assert "repeat later deletions" in run("restore", "saved", "--uncertain-access=keep").stderr
     assert at_store(folder, read) == contents
     saved.unlink()
+    (folder.root / "saved" / MANIFEST).unlink()
     assert run("restore", "saved", "--uncertain-access=keep").code == 0
     assert at_store(folder, read) == ([], [], [])
 
@@ -76,6 +78,8 @@ def test_a_backup_with_a_damaged_store_is_not_restored(folder, contents, run):
     run("backup", "saved")
     saved = folder.root / "saved/state/api.db"
     saved.write_bytes(saved.read_bytes()[:8192].ljust(saved.stat().st_size, b"x"))
+    assert "api.db was changed after the backup" in run("restore", "saved", "--uncertain-access=keep").stderr
+    (folder.root / "saved" / MANIFEST).unlink()  # As in a backup of release 1.1.
     assert "api.db is corrupt" in run("restore", "saved", "--uncertain-access=keep").stderr
     assert at_store(folder, read) == contents
 

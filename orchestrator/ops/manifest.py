@@ -1,0 +1,162 @@
+"""The manifest of a backup, which records that its files passed an audit, and which backup it continues.
+
+A full backup has a database for each node. An incremental backup has only the records since its *previous*
+backup, and names that one by the checksum of its manifest. A *chain* is a full backup and the incremental backups
+that continue it, one after another. Backups of releases 1.0 and 1.1 have no manifest.
+"""
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from nodes.audit.checkpoint import AuditCheckpoint
+from nodes.audit.checks import AuditReport, MoneyTotals
+from nodes.common.clock import clock
+from nodes.common.progress import Progress
+from nodes.core.hash_chain import ChainHead
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.ops.checked_files import read_checked, write_checked
+from orchestrator.output.errors import CommandError
+
+MANIFEST = "backup.json"
+_CHECKPOINT = "backup-checkpoint.json"
+_CHUNK_BYTES = 1024 * 1024
+_TAKE_FULL = "take a full backup, without --since"
+
+
+class Contents(Struct, frozen=True):
+    """What the audit of a backup has found. The numbers include the earlier backups of its chain."""
+
+    money: Mapping[str, MoneyTotals]
+    decisions: int
+    entries: int
+    own_ledgers: Sequence[str]
+
+    @classmethod
+    def of(cls, report: AuditReport) -> "Contents":
+        """Return the part of a clean report that a restore shows."""
+        return cls(report.money, report.decisions, report.entries, report.own_ledgers)
+
+
+class Previous(Struct, frozen=True):
+    """The backup that an incremental backup continues. ``path`` is relative to the folder that contains both."""
+
+    path: str
+    sha256: str
+
+
+class Manifest(Struct, frozen=True):
+    """The contents of backup.json. The settings are not covered, because a rehearsal must be able to edit them."""
+
+    created_at_us: int
+    contents: Contents
+    heads: Mapping[str, ChainHead]
+    """Where the hash chain of each node ends."""
+    files: Mapping[str, str]
+    """The SHA-256 of each file in state/, by its name."""
+    checkpoint_sha256: str
+    previous: Previous | None = None
+
+
+class Backup(NamedTuple):
+    """A backup's folder, its manifest, and the checksum of that manifest."""
+
+    path: Path
+    manifest: Manifest
+    sha256: str
+
+    def read_checkpoint(self) -> AuditCheckpoint:
+        """Return the checkpoint from which the next backup continues. Raises `CommandError`."""
+        path = self.path / _CHECKPOINT
+        checkpoint, digest = read_checked(path, AuditCheckpoint, "an audit checkpoint", _TAKE_FULL)
+        if digest != self.manifest.checkpoint_sha256:
+            raise CommandError(f"{path} does not belong to this backup: {_TAKE_FULL}")
+        return checkpoint
+
+
+def write_manifest(backup: ClusterFolder, report: AuditReport, previous: Backup | None, target: Path) -> None:
+    """Record that the files of ``backup``, which is about to be renamed to ``target``, have passed an audit."""
+    assert report.checkpoint is not None
+    paths = sorted(backup.state.iterdir())
+    with Progress("computing the checksums", sum(path.stat().st_size for path in paths)) as progress:
+        files = {path.name: _hash_file(path, progress) for path in paths}
+    link = Previous(os.path.relpath(previous.path, target.parent.resolve()), previous.sha256) if previous else None
+    checkpoint_sha256 = write_checked(backup.root / _CHECKPOINT, report.checkpoint)
+    manifest = Manifest(
+        clock.wall_us(), Contents.of(report), report.checkpoint.heads, files, checkpoint_sha256, link
+    )
+    write_checked(backup.root / MANIFEST, manifest)
+
+
+def find_newest(path: Path) -> Backup:
+    """Return the backup at ``path``, or the newest one if that is a folder of backups. Raises `CommandError`."""
+    if (path / MANIFEST).exists():
+        return _read(path, _TAKE_FULL)
+    if newest := max(_backups_in(path), key=lambda backup: backup.manifest.created_at_us, default=None):
+        return newest
+    raise CommandError(
+        f"{path} has no {MANIFEST}, so it is not a backup, or it is one of an earlier release: {_TAKE_FULL}"
+    )
+
+
+def find_chain(path: Path) -> list[Backup]:
+    """Return the backups that a restore of the one at ``path`` needs, oldest first. Raises `CommandError`."""
+    chain = [_read(path, "restore another copy of this backup, or an earlier backup")]
+    while previous := chain[-1].manifest.previous:
+        chain.append(_find_previous(chain[-1].path, previous))
+    return chain[::-1]
+
+
+def verify_file(backup: Backup, name: str, digest: str) -> None:
+    """Raise `CommandError` unless ``digest`` is the SHA-256 that the file ``name`` had when it was audited."""
+    if digest != backup.manifest.files[name]:
+        advice = "restore another copy of this backup, or an earlier backup"
+        if not backup.manifest.previous:
+            advice += f"; if you have started a cluster in that folder, delete its {MANIFEST} to have it audited"
+        raise CommandError(f"{backup.path / 'state' / name} was changed after the backup was taken: {advice}")
+
+
+def _find_previous(path: Path, previous: Previous) -> Backup:
+    """Look where the backup was, and then among the neighbors, because it may have been moved or renamed."""
+    expected = Path(os.path.normpath(path.parent / previous.path))
+    problem = f"{expected} is missing"
+    if expected.exists():
+        try:
+            if (found := _read(expected, "it cannot be used")).sha256 == previous.sha256:
+                return found
+            problem = f"{expected} is a different backup"
+        except CommandError as error:
+            problem = str(error)
+    for found in _backups_in(path.parent):
+        if found.sha256 == previous.sha256:
+            return found
+    raise CommandError(
+        f"{path} is an incremental backup, and needs the backup that it continues, but {problem}; put that backup"
+        f" into {path.parent}, or restore an earlier backup"
+    )
+
+
+def _backups_in(folder: Path) -> Iterator[Backup]:
+    for manifest in folder.glob(f"*/{MANIFEST}"):
+        with suppress(CommandError):
+            yield _read(manifest.parent, "")
+
+
+def _read(path: Path, advice: str) -> Backup:
+    manifest, digest = read_checked(path / MANIFEST, Manifest, "the manifest of a backup", advice)
+    if any(Path(name).name != name or name == ".." for name in (*manifest.files, *manifest.heads)):
+        raise CommandError(f"{path / MANIFEST} names a file outside the backup: {advice}")
+    return Backup(path.resolve(), manifest, digest)
+
+
+def _hash_file(path: Path, progress: Progress) -> str:
+    digest = sha256()
+    with path.open("rb") as file:
+        for chunk in progress.track(iter(lambda: file.read(_CHUNK_BYTES), b"")):
+            digest.update(chunk)
+    return digest.hexdigest()
