@@ -27,7 +27,7 @@ class ReadKind(NamedTuple):
 
 PAGE = ReadKind(width=2, depth=64)
 """A page of a list. The width leaves half of the read connections to other users."""
-LOOKUP = ReadKind(width=16, depth=128)
+LOOKUP = ReadKind(width=8, depth=128)
 """A single record, which should not wait behind its user's pages.
 
 Both depths together are below the default concurrency limit, which leaves room for the user's payments.
@@ -93,10 +93,11 @@ class ReadScheduler:
 
 
 class Reader:
-    """One call or background job, whose turns count for ``owner``."""
+    """One call or background job, whose turns count for ``owner``. Its costs are multiplied by ``weight``."""
 
-    def __init__(self, scheduler: ReadScheduler, owner: str) -> None:
+    def __init__(self, scheduler: ReadScheduler, owner: str, weight: float = 1.0) -> None:
         self.owner = owner
+        self._weight = weight
         self._scheduler = scheduler
         self._admitted: set[ReadKind] = set()
         self._lane: Lane | None = None
@@ -117,13 +118,17 @@ class Reader:
         self._lane = lane
         return turn
 
+    def finish(self, turn: Turn, cost_s: float | None) -> None:
+        """End a turn. If its cost is unknown, the estimate stands."""
+        self._scheduler.finish(turn, turn.estimate_s if cost_s is None else cost_s * self._weight)
+
     def spend(self, cost_s: float) -> None:
         """Count time outside a turn.
 
         Nothing is charged until the first turn. Otherwise a flood of refused calls, which never wait, could use
         up the share of all other readers.
         """
-        self._uncharged_s += cost_s
+        self._uncharged_s += cost_s * self._weight
         if self._lane is not None:
             self._scheduler.charge(self._lane, self._uncharged_s)
             self._uncharged_s = 0.0

@@ -218,7 +218,7 @@ class PaymentEngine(BankListener):
 
         Use this method for every read whose cost a caller can choose. Users take turns, and reads get only a share
         of the event loop while anybody pays. A turn cannot be interrupted, so it should read about one page (500
-        decisions, or 10 ms). A longer job calls this method repeatedly. The time that the call spends outside
+        decisions, or 20 ms). A longer job calls this method repeatedly. The time that the call spends outside
         ``function``, such as on building its response, counts towards the same share.
 
         ``function`` sees one consistent state, which contains everything that was acknowledged before this call.
@@ -237,7 +237,7 @@ class PaymentEngine(BankListener):
         if pool is None:
             return await self._query_in_turn(reader, PAGE, function)
         # In a task that outlives a cancelled caller, because interrupting a statement would end its connection.
-        task = asyncio.create_task(self._read_pooled(pool, await reader.wait_for_turn(PAGE), function))
+        task = asyncio.create_task(self._read_pooled(pool, reader, await reader.wait_for_turn(PAGE), function))
         self._pooled_reads.add(task)
         task.add_done_callback(self._forget_read)
         await asyncio.wait([task])
@@ -279,7 +279,7 @@ class PaymentEngine(BankListener):
     ) -> T:
         """Charge the whole duration of ``function``, because payments also wait while it awaits the store."""
         turn = await reader.wait_for_turn(kind)
-        cost_s = turn.estimate_s  # It still runs if the caller is cancelled first.
+        cost_s: float | None = None  # The function still runs if the caller is cancelled first.
 
         async def timed(state: GatewayState) -> T:
             nonlocal cost_s
@@ -293,9 +293,11 @@ class PaymentEngine(BankListener):
         try:
             return await self.query_at_once(timed)
         finally:
-            self.reads.finish(turn, cost_s)
+            reader.finish(turn, cost_s)
 
-    async def _read_pooled(self, pool: ReadPool, turn: Turn, function: Callable[[ReadState], Awaitable[T]]) -> T:
+    async def _read_pooled(
+        self, pool: ReadPool, reader: Reader, turn: Turn, function: Callable[[ReadState], Awaitable[T]]
+    ) -> T:
         """Charge only the time on the loop, because payments continue while the server works."""
         costs_s: list[float] = []
 
@@ -306,7 +308,7 @@ class PaymentEngine(BankListener):
         try:
             return await metered(read(), costs_s.append)
         finally:
-            self.reads.finish(turn, sum(costs_s))
+            reader.finish(turn, sum(costs_s))
 
     def _forget_read(self, task: "asyncio.Task[Any]") -> None:
         self._pooled_reads.remove(task)

@@ -53,13 +53,17 @@ class StubPayments(payment_pb2_grpc.PaymentServiceServicer):
 
 
 class StubGateway:
-    """Serves within ``async with``. The token "valid" belongs to alice, who has ``role``."""
+    """Serves within ``async with``. The token "valid" belongs to alice, who has ``role``.
 
-    def __init__(self, folder, **options):
+    ``methods`` has further handlers of the payment service, by name.
+    """
+
+    def __init__(self, folder, methods=(), **options):
         self.authority = Authority(folder / "certs")
         self.identity = self.authority.identity(PeerKind.GATEWAY)
         self.log = folder / "gateway.log"
         self.payments = StubPayments()
+        vars(self.payments).update(methods)
         self.role = access_pb2.ROLE_CUSTOMER
         self.denials = []
         self.address = f"localhost:{reserve_port()}"

@@ -17,12 +17,17 @@ import grpc
 from google.protobuf.descriptor_pb2 import MethodOptions
 from google.protobuf.message import Message
 
+from interbank.names import PeerKind
 from nodes.common.limits import source_of
 from nodes.common.read_scheduler import LOOKUP, QueueFull, Reader, ReadScheduler, current_reader, metered
 from nodes.rpc.clock_service import GET_TIME
 from nodes.rpc.errors import RETRY_AFTER_S, ResourceExhausted, RpcError
 from nodes.rpc.interceptors.base import Call, Interceptor, MethodHandler, Proceed, find_method
 
+_PROXIED_WEIGHT = 1.5
+"""The HTTP API needs about as long to convert a page as the gateway needs to read it, on a loop that payments use
+too. At this weight it keeps up, so reads wait here, in fair order. A follower hides whether the API is behind it.
+"""
 _UNDECLARED_READS: Set[str] = {
     "/interbank.v1.AuditService/ReadChain",
     "/interbank.v1.AuditService/ReadRecords",
@@ -76,7 +81,8 @@ class ReadsInterceptor(Interceptor):
 
     async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
         """Run a call as a reader."""
-        reader = Reader(self._scheduler, _owner_of(call))
+        is_proxied = call.proxy is not None or call.authenticated_caller.identity.kind is PeerKind.API
+        reader = Reader(self._scheduler, _owner_of(call), _PROXIED_WEIGHT if is_proxied else 1.0)
         current_reader.set(reader)
         call.response_hooks.insert(0, lambda _: self._reauthenticate(call))
         try:
@@ -94,7 +100,7 @@ class ReadsInterceptor(Interceptor):
     async def _read(self, reader: Reader, call: Call, proceed: Proceed) -> Message | None:
         response = await proceed(call)
         if not reader.has_had_turn:
-            self._scheduler.finish(await reader.wait_for_turn(LOOKUP), 0.0)
+            reader.finish(await reader.wait_for_turn(LOOKUP), 0.0)
         return response
 
 
