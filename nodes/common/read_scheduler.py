@@ -19,7 +19,7 @@ _TIMER_MIN_S = 0.001
 
 
 class ReadKind(NamedTuple):
-    """A reader has one queue of each kind. ``width`` turns run at once, and ``depth`` reads may wait."""
+    """A reader has one queue of each kind. ``width`` turns run at once, and up to ``depth`` reads may wait."""
 
     width: int
     depth: int
@@ -52,6 +52,10 @@ class ReadScheduler:
     def count_waiting(self, lane: Lane) -> int:
         """Return how many reads of a lane wait for their turn."""
         return self._schedule.count_waiting(lane)
+
+    def is_full(self, lane: Lane, depth: int) -> bool:
+        """Return whether a new call of this lane should be refused."""
+        return self._schedule.is_full(lane, depth, time.monotonic())
 
     async def wait_for_turn(self, lane: Lane) -> Turn:
         """Return a turn once it has started, and pass it to `finish` later. A cancelled wait leaves the queue."""
@@ -111,8 +115,9 @@ class Reader:
     async def wait_for_turn(self, kind: ReadKind) -> Turn:
         """Like `ReadScheduler.wait_for_turn`. Raises `QueueFull`, but only for its first turn of each kind."""
         lane = Lane(self.owner, kind.width)
-        if kind not in self._admitted and self._scheduler.count_waiting(lane) >= kind.depth:
-            raise QueueFull(f"{self.owner} has {kind.depth} reads waiting; send fewer at once, and retry later")
+        if kind not in self._admitted and self._scheduler.is_full(lane, kind.depth):
+            waiting = self._scheduler.count_waiting(lane)
+            raise QueueFull(f"{self.owner} has {waiting} reads waiting; send fewer at once, and retry later")
         self._admitted.add(kind)
         turn = await self._scheduler.wait_for_turn(lane)
         self._lane = lane

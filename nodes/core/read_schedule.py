@@ -34,6 +34,10 @@ SLICE_S = 0.005
 """A turn that takes at least this long is expensive."""
 DEBT_MAX_S = 0.2
 """Only a stall, such as that of a paused process, costs more. It must not stop all reads for minutes."""
+WAIT_MAX_S = 3.0
+"""A call that would wait longer behind its own lane is refused, because it could miss a client's deadline."""
+DEPTH_MIN = 16
+"""So many items may wait in a lane however expensive they are."""
 _FIRST_ESTIMATE_S = SLICE_S / 2
 _IDLE_LANES_MAX = 10_000
 
@@ -99,6 +103,13 @@ class ReadSchedule(Generic[Item]):
     def count_waiting(self, lane: Lane) -> int:
         """Return how many items of a lane wait for their turn."""
         return len(self._lanes[lane].waiting) if lane in self._lanes else 0
+
+    def is_full(self, lane: Lane, depth: int, now_s: float) -> bool:
+        """Return whether a lane has ``depth`` waiting items, or enough work to keep one more waiting too long."""
+        if (waiting := self.count_waiting(lane)) < DEPTH_MIN:
+            return False
+        share = SHARE_WHILE_PAYING if self.is_paying(now_s) else SHARE_WHILE_IDLE
+        return waiting >= depth or waiting * self._lanes[lane].estimate_s / share >= WAIT_MAX_S
 
     def note_payment(self, now_s: float) -> None:
         """Note that a payment has arrived."""

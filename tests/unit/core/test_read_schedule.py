@@ -6,7 +6,15 @@ from itertools import count
 import pytest
 
 from nodes.core import read_schedule
-from nodes.core.read_schedule import DEBT_MAX_S, PAYING_S, SHARE_WHILE_IDLE, SHARE_WHILE_PAYING, Lane, ReadSchedule
+from nodes.core.read_schedule import (
+    DEBT_MAX_S,
+    DEPTH_MIN,
+    PAYING_S,
+    SHARE_WHILE_IDLE,
+    SHARE_WHILE_PAYING,
+    Lane,
+    ReadSchedule,
+)
 
 PAGE_S, LOOKUP_S = 0.02, 0.0005
 ALICE, BOB = Lane("alice", 2), Lane("bob", 2)
@@ -141,6 +149,20 @@ def test_time_outside_a_turn_pauses_the_next_turn(paid_at_s, cost_s, delay_s):
     schedule.charge(ALICE, cost_s, 10)
     schedule.add(BOB, "read")
     assert (schedule.start(10), schedule.delay_s(10)) == (None, pytest.approx(delay_s))
+
+
+@pytest.mark.parametrize(
+    ("cost_s", "is_paying", "room"),
+    [(LOOKUP_S, True, 64), (0.035, False, 64), (0.035, True, 18), (DEBT_MAX_S, True, DEPTH_MIN)],
+)
+def test_a_lane_is_full_at_its_depth_or_when_a_read_would_wait_too_long(cost_s, is_paying, room):
+    loop = Loop(is_paying=is_paying)
+    loop.wait_for(loop.send(ALICE, cost_s))
+    if is_paying:
+        loop.schedule.note_payment(loop.now_s)
+    while not loop.schedule.is_full(ALICE, 64, loop.now_s):
+        loop.send(ALICE, cost_s)
+    assert (loop.schedule.count_waiting(ALICE), loop.schedule.is_full(BOB, 64, loop.now_s)) == (room, False)
 
 
 def test_the_lanes_of_past_readers_are_forgotten(monkeypatch):

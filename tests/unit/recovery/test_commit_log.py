@@ -3,7 +3,7 @@
 import errno
 import os
 import shutil
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from unittest.mock import patch
 
 import apsw
@@ -202,6 +202,29 @@ def test_the_log_catches_up_on_what_took_effect_while_its_disk_was_full(used, lo
     with used.running():
         assert used.warnings() == []
     used.assert_exact_recovery()
+
+
+async def test_a_catch_up_gains_on_payments_however_rare_its_turns_are(tmp_path, monkeypatch):
+    for name, value in (("_START_CATCH_UP_S", 0), ("_PAGE_RECORDS", 2), ("_GAIN_MIN", 1), ("_LAG_WARNING_S", 0)):
+        monkeypatch.setattr(f"nodes.gateway.commit_log.{name}", value)
+    logged, turns = Logged(tmp_path), 0
+    with logged.running(with_log=False) as nodes:
+        for _ in range(10):
+            nodes.pay(1)
+
+    async def after_payments(function):
+        nonlocal turns
+        turns += 1
+        assert turns < 100
+        for _ in range(5):
+            nodes.pay(1)
+        await function(nodes.gateway)
+
+    with logged.running() as nodes:
+        with patch("nodes.gateway.commit_log.asyncio.sleep", side_effect=EOFError), suppress(EOFError):
+            await logged.log.run(after_payments)  # It sleeps only once it has caught up.
+        assert turns > 5
+        assert logged.warnings() == []
 
 
 def test_a_withdrawal_is_synced_before_it_is_acknowledged_and_a_payment_is_not(used):
