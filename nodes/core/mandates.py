@@ -97,6 +97,11 @@ def _derive_key(mandate: IdempotencyKey, purpose: str) -> IdempotencyKey:
     return sha256(payment_id + f"{payer} {purpose}".encode()).digest()[:PAYMENT_ID_BYTES], BY_GATEWAY
 
 
+def mandate_of(transaction: Transaction) -> IdempotencyKey | None:
+    """Return the mandate that a transaction uses, or that it grants if it commits."""
+    return transaction.key if transaction.request_key and transaction.mandate_terms else transaction.mandate
+
+
 def check_charge(amount_minor: int, terms: MandateTerms, charged_minor: int) -> Reason:
     """Return the limit that a charge exceeds, given the sum of the other charges of its period."""
     if amount_minor > terms.per_charge_minor:

@@ -20,8 +20,8 @@ from nodes.core.coordinator import (
     WrongClock,
 )
 from nodes.core.kinds import FUNDING, TRAITS
-from nodes.core.mandates import format_mandate_id
-from nodes.core.models import BY_OPERATOR, LOST_MEMO, AttemptKey, Decision, IdempotencyKey, Kind, Transaction
+from nodes.core.mandates import format_mandate_id, mandate_of
+from nodes.core.models import BY_OPERATOR, LOST_MEMO, AttemptKey, Decision, Kind, Transaction
 from nodes.core.validation import ProtocolError, ValidationError, format_payment_id, parse_payment_id
 from nodes.rpc.errors import (
     RETRY_AFTER_S,
@@ -78,7 +78,7 @@ def payment_to_proto(
 ) -> payment_pb2.Payment:
     """Encode a decided or in-flight transaction, as ``user`` sees it, who may be `BY_OPERATOR`.
 
-    A follow-up inherits the references of its ``origin`` (`nodes.gateway.services.views.load_origins`).
+    A follow-up inherits the references of its ``origin`` (`nodes.storage.origins.load_origins`).
     """
     transaction = record.transaction
     # Why an account was frozen is not for its owner to read.
@@ -122,11 +122,6 @@ def payment_to_proto(
         message.reason = payment_pb2.DeclineReason.ValueType(record.reason)
         message.decided_at.CopyFrom(timestamp_to_proto(record.decided_at_us))
     return message
-
-
-def mandate_of(transaction: Transaction) -> IdempotencyKey | None:
-    """Return the mandate that a transaction uses, or that it grants if it commits."""
-    return transaction.key if transaction.request_key and transaction.mandate_terms else transaction.mandate
 
 
 def _add_order(message: payment_pb2.Payment, payment: Transaction) -> None:

@@ -10,6 +10,7 @@ commit_log    the files of the gateway's commit log
 kind_conditions
               the SQL conditions that select kinds of transaction
 registry      the tables of users and admitted banks, on either database; `registry_change` chains a change
+search        the index that serves every filter, on either database; `origins` finds what a follow-up inherits
 copy          writes a node's records into a store of any kind
 increment     the file in which an incremental backup keeps a node's new records
 verify        checks a store of any kind at startup

@@ -34,6 +34,7 @@ from nodes.storage.turnover import Turnover
 
 if TYPE_CHECKING:
     from nodes.storage.gateway_tables import TableReader
+    from nodes.storage.search.tree import SearchTables
 
 API = "api"
 """The name under which the HTTP API owns its database."""
@@ -151,19 +152,6 @@ class GatewayChanges(Record, frozen=True):
     """Changes in the form in which they were read from another database, or from the commit log."""
 
 
-class DecisionFilter(Record, frozen=True):
-    """Conditions on a decision. One that is empty or 0 matches all. ``bank`` is the payer's or the payee's."""
-
-    outcome: int = 0
-    kind: int = 0
-    bank: str = ""
-    decided_from_us: int = 0
-    decided_before_us: int = 0
-    amount_minor: int = 0
-    end_to_end_id: str = ""
-    """Every `INHERITING` kind matches too, because its reference is stored only with the original."""
-
-
 class Counters(Record, frozen=True):
     """The number of decisions by outcome."""
 
@@ -255,6 +243,8 @@ class GatewayStore(Store):
     tables: "TableReader"
     read_pool: ReadPool | None = None
     """None if the database runs in this process, where a second connection would block the loop all the same."""
+    search_tables: "SearchTables"
+    """The tables that `nodes.storage.search.reader` searches."""
     around_commit: "Callable[[GatewayStore, GatewayChanges], Awaitable[None]] | None" = None
     """If it is set, `commit` calls it instead of `write`. The commit log sets it, so that it misses no commit."""
 
@@ -299,13 +289,6 @@ class GatewayStore(Store):
         """Return the first `RECORDS_PAGE` decisions in (after, until] that concern one of the payment ids.
 
         These are the decisions with such an id, and the committed decisions that refer to one.
-        """
-
-    @abstractmethod
-    async def search_decisions(self, after: int, until: int, where: DecisionFilter, limit: int) -> list[Decision]:
-        """Return up to ``limit`` matching decisions with sequences in (after, until], newest first.
-
-        No index serves the filter, so this may read the whole range.
         """
 
     @abstractmethod

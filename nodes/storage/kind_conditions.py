@@ -5,7 +5,7 @@ The numbers are written into the statements, because a planner cannot match a pa
 
 from collections.abc import Iterable
 
-from nodes.core.kinds import GATEWAY_ONLY, HIDDEN, INHERITING
+from nodes.core.kinds import GATEWAY_ONLY, HIDDEN
 from nodes.core.models import Kind
 
 
@@ -15,7 +15,6 @@ def sql_list(kinds: Iterable[Kind]) -> str:
 
 
 HAS_BANKS = f"kind NOT IN {sql_list(GATEWAY_ONLY)}"
-IS_INHERITING = f"kind IN {sql_list(INHERITING)}"
 IS_SHOWN = f"kind NOT IN {sql_list(HIDDEN)}"
 IS_NOT_OPEN = f"kind <> {Kind.OPEN}"
 IS_OPEN = f"kind = {Kind.OPEN}"

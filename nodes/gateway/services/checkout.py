@@ -44,9 +44,10 @@ from nodes.gateway.services.history import (
     format_page_token,
     page_size,
     parse_page_token,
+    read_page,
     remember_filter,
     resume_filter,
-    scan_history,
+    searching,
 )
 from nodes.gateway.services.lookup import find_earlier, not_found, parse_request_id
 from nodes.gateway.services.subject import resolve_subject
@@ -55,8 +56,15 @@ from nodes.gateway.services.views import describe_payment, describe_requests, fi
 from nodes.rpc.context import Context, current_caller, current_principal, peer_host
 from nodes.rpc.errors import RETRY_AFTER_S, PermissionDenied, RpcError, Unavailable, invalid_fields
 from nodes.storage.interface import GatewayStore
+from nodes.storage.search import terms
+from nodes.storage.search.reader import Found, search, search_requests
 
 _OPEN = pb.PAYMENT_REQUEST_STATUS_OPEN
+_ENDED_BY = {
+    pb.PAYMENT_REQUEST_STATUS_PAID: Kind.PAYMENT,
+    pb.PAYMENT_REQUEST_STATUS_CANCELLED: Kind.CANCELLATION,
+    pb.PAYMENT_REQUEST_STATUS_EXPIRED: Kind.REQUEST_EXPIRY,
+}
 _Link = tuple[bytes, bytes]
 """The request id and the secret."""
 
@@ -154,12 +162,22 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         if where.status not in pb.PaymentRequestStatus.values():
             raise invalid_fields(("status", "must be open, paid, cancelled or expired"))
 
+        async def find(store: GatewayStore, sequences: range, limit: int) -> Found:
+            if where.status and not where.end_to_end_id:
+                return await search_requests(store, user, _ENDED_BY.get(where.status), sequences, limit)
+            clause = (
+                terms.by_end_to_end_id(where.end_to_end_id, user) if where.end_to_end_id else terms.by_user(user)
+            )
+            query = terms.user_query(user, clause, lambda category: category.kind is Kind.REQUEST)
+            return await search(store, query, sequences, limit)
+
         async def choose(store: GatewayStore, read: Sequence[Decision]) -> list[Decision]:
             found = [
-                each
-                for each in read
-                if each.transaction.kind is Kind.REQUEST
-                and where.end_to_end_id in ("", each.transaction.end_to_end_id)
+                decision
+                for decision in read
+                if decision.transaction.kind is Kind.REQUEST
+                and decision.is_visible_to(user)
+                and where.end_to_end_id in ("", decision.transaction.end_to_end_id)
             ]
             if not where.status:
                 return found
@@ -169,7 +187,9 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         async def add(store: GatewayStore, found: Sequence[Decision]) -> None:
             page.payment_requests.extend(await describe_requests(store, found, self._base_url))
 
-        page.next_page_token = remember_filter(await scan_history(self._engine, request, user, choose, add), where)
+        is_combined = bool(where.status and where.end_to_end_id)
+        token = await read_page(self._engine, request, user, find, choose, add, is_combined=is_combined)
+        page.next_page_token = remember_filter(token, where)
         return page
 
     async def _read_request(self, key: IdempotencyKey) -> pb.PaymentRequest:
@@ -209,10 +229,8 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         return view
 
     async def _find_lost_request(self, link: _Link, user: str) -> Transaction | None:
-        """Return the lost request of a link, if one of the user's newest transactions has paid that request.
-
-        A link does not name its merchant, without whom no index leads from the link to the approval.
-        """
+        """Return the lost request of a link, if the user has paid that request."""
+        request_id, secret = link
         found: list[Transaction] = []
 
         async def choose(_: GatewayStore, read: Sequence[Decision]) -> list[Decision]:
@@ -220,9 +238,12 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
             return [decision for decision in own if _is_recovered_approval(decision.transaction, link)]
 
         async def add(_: GatewayStore, approvals: Sequence[Decision]) -> None:
-            found.extend(request_paid_by(approval.transaction, link[1]) for approval in approvals)
+            found.extend(request_paid_by(approval.transaction, secret) for approval in approvals)
 
-        await scan_history(self._engine, pb.ListPaymentRequestsRequest(page_size=1), user, choose, add)
+        query = terms.user_query(user, terms.by_request(request_id, user), lambda category: category.is_committed)
+        await read_page(
+            self._engine, pb.ListPaymentRequestsRequest(page_size=1), user, searching(query), choose, add
+        )
         return found[0] if found else None
 
     async def _view(self, request: Transaction, user: str, state: GatewayState) -> pb.GetOwnCheckoutResponse:
@@ -395,7 +416,7 @@ async def _find_linked(link: _Link, state: GatewayState) -> Transaction | None:
     """Return the request with this id and this secret, if there is one."""
     request_id, secret = link
     for decision in await state.store.decisions_of(request_id):
-        if (terms := decision.transaction.request_terms) and secrets.compare_digest(terms.secret, secret):
+        if (asked := decision.transaction.request_terms) and secrets.compare_digest(asked.secret, secret):
             return decision.transaction
     return None
 

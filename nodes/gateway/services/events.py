@@ -12,14 +12,15 @@ from typing import NamedTuple
 
 from interbank.v1 import feed_pb2 as pb
 from interbank.v1 import payment_pb2
+from nodes.core.kinds import APPROVALS, TRAITS
 from nodes.core.models import LOST_MEMO, PAYMENT_ID_BYTES, Decision, IdempotencyKey, Kind
 from nodes.gateway.batch import ReadState
 from nodes.gateway.checkout_codec import mandate_to_proto, request_to_proto
-from nodes.gateway.codec import public_kind
-from nodes.gateway.services.history import FILTER_STEP, select
 from nodes.gateway.services.views import encode_payments
 from nodes.rpc.errors import invalid_fields
 from nodes.storage.interface import GatewayStore
+from nodes.storage.search import terms
+from nodes.storage.search.reader import search
 
 _BEGINNING = "start"
 """The cursor of a feed that has no events yet."""
@@ -30,7 +31,7 @@ _TYPES = {
     Kind.CANCELLATION: "payment_request.cancelled",
     Kind.REQUEST_EXPIRY: "payment_request.expired",
     Kind.REVOCATION: _REVOKED,
-    Kind.TERMINATION: "",
+    Kind.TERMINATION: _REVOKED,
 }
 
 
@@ -45,17 +46,32 @@ class _Position(NamedTuple):
 async def read_events(
     user: str, after: str, size: int, state: ReadState, *, types: Set[str] = frozenset(), base_url: str = ""
 ) -> pb.ListEventsResponse:
-    """Return a page of events, as feed.proto describes. Links begin with ``base_url``. Raises `RpcError`."""
+    """Return a page of events, as feed.proto describes. Links begin with ``base_url``. Raises `RpcError`.
+
+    The cost of a call is bounded, so the page may be empty although more follow.
+    """
     store = state.store
     if after == "now":
-        newest = await store.history(user, state.last_sequence + 1, 1)
-        return pb.ListEventsResponse(
-            cursor=_cursor_of(_positions(newest[0], user)[-1], user) if newest else _BEGINNING
+        return pb.ListEventsResponse(cursor=await _cursor_before(store, user, state.last_sequence + 1))
+    sequence, read = await _resolve_cursor(store, after, user)
+    rest = range(sequence + 1, state.last_sequence + 1)
+    if types:
+        decisions, rest = await search(store, _query_types(user, types), rest, size + 1)
+    else:
+        decisions = await store.history_after(user, sequence, size + 1)
+        rest = range(decisions[-1].sequence + 1, rest.stop) if len(decisions) > size else range(0)
+    read += [position for decision in decisions for position in _positions(decision, user)]
+    found = [position for position in read if (position.type in types if types else position.type)]
+    if has_more := len(found) > size:
+        cursor, found = _cursor_of(read[read.index(found[size]) - 1], user), found[:size]
+    elif types:
+        # The cursor passes the events of other types, so that the next call does not search them again.
+        cursor, has_more = (
+            await _cursor_before(store, user, rest.start if rest else state.last_sequence + 1),
+            bool(rest),
         )
-    limit, (sequence, rest) = FILTER_STEP if types else size, await _resolve_cursor(store, after, user)
-    decisions = await store.history_after(user, sequence, limit + 1)
-    read = rest + [position for decision in decisions for position in _positions(decision, user)]
-    found, used = select(read, limit, size, lambda each: each.type in types if types else bool(each.type))
+    else:
+        cursor, has_more = _cursor_of(read[-1], user) if read else after or _BEGINNING, bool(rest)
     related = await _load_related(store, found)
     # If a recovery has lost a request, nothing shows that its approval gave what it had asked for.
     requests = {key for key, each in related.items() if each.transaction.kind is Kind.REQUEST}
@@ -63,20 +79,40 @@ async def read_events(
     payments = await encode_payments(store, [position.decision for position in found], user)
     return pb.ListEventsResponse(
         events=[_event_of(*pair, user, related, base_url) for pair in zip(found, payments, strict=True)],
-        cursor=_cursor_of(read[used - 1], user) if used else after or _BEGINNING,
-        has_more=used < len(read),
+        cursor=cursor,
+        has_more=has_more,
     )
+
+
+async def _cursor_before(store: GatewayStore, user: str, sequence: int) -> str:
+    """Return the cursor that follows all events of the decisions below ``sequence``."""
+    newest = await store.history(user, sequence, 1)
+    return _cursor_of(_positions(newest[0], user)[-1], user) if newest else _BEGINNING
+
+
+def _query_types(user: str, types: Set[str]) -> terms.Query:
+    # A customer's own approvals are not events of this type, however many there are.
+    clause = terms.by_payee(user) if types == {_PAID} else terms.by_user(user)
+    return terms.user_query(user, clause, lambda category: not types.isdisjoint(_list_types(category)))
+
+
+def _list_types(category: terms.Category) -> list[str]:
+    """Return the types of the events that a decision of this category has for its payee."""
+    kind, outcome = category.kind, "committed" if category.is_committed else "declined"
+    types = [_TYPES.get(kind, f"{(TRAITS[kind].shown_as or kind).name.lower()}.{outcome}")]
+    if kind in APPROVALS and category.has_reference and category.is_committed:
+        return [*types * (kind is not Kind.MANDATE), *[_GRANTED] * category.has_mandate_terms, _PAID]
+    return types
 
 
 def _positions(decision: Decision, user: str) -> list[_Position]:
     transaction = decision.transaction
-    types = [_TYPES.get(transaction.kind, f"{public_kind(transaction).name}.{decision.outcome.name}".lower())]
-    if transaction.kind is Kind.TERMINATION and transaction.memo == LOST_MEMO:
-        types = [_REVOKED]  # The recovery that found it at the banks may have lost the revocation.
-    elif transaction.request_key and decision.is_committed:
-        types = [] if transaction.kind is Kind.MANDATE else types
-        types += [_GRANTED] * (transaction.mandate_terms is not None) + [_PAID] * (user == transaction.payee)
-    return [_Position(decision, number, each) for number, each in enumerate(types)]
+    types = _list_types(terms.category_of(decision))
+    if transaction.kind is Kind.TERMINATION and transaction.memo != LOST_MEMO:
+        types = [""]  # Only a recovery that found it at the banks may have lost the revocation.
+    elif user != transaction.payee and _PAID in types:
+        types.remove(_PAID)
+    return [_Position(decision, number, event_type) for number, event_type in enumerate(types)]
 
 
 async def _resolve_cursor(store: GatewayStore, cursor: str, user: str) -> tuple[int, list[_Position]]:

@@ -70,8 +70,11 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         where = resume_filter(request.after, pb.ListEventsRequest(types=sorted(set(request.types))), "after")
         if not (types := frozenset(where.types)) <= EVENT_TYPES:
             raise invalid_fields(("types", EVENT_TYPE_RULE))
-        after = without_filter(request.after)
-        page = await self._engine.read(partial(self._read_events, user, after, size, types=types))
+        page = pb.ListEventsResponse(cursor=without_filter(request.after), has_more=True)
+        while page.has_more and (missing := size - len(page.events)):
+            more = await self._engine.read(partial(self._read_events, user, page.cursor, missing, types=types))
+            page.events.extend(more.events)
+            page.cursor, page.has_more = more.cursor, more.has_more
         if types:
             page.cursor = remember_filter(page.cursor, where)
         return page

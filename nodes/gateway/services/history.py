@@ -1,7 +1,8 @@
 """The lists that are read from a user's history, and the filters of the list of payments.
 
-No condition has an index, which would slow every payment. A filtered call reads backwards through the user's
-history, in steps between two batches, and returns a page token after `_STEPS_MAX` even if its page is not full.
+A list is read from the search index (`nodes.storage.search`), which applies the kinds, the outcome, the period and
+one other condition. The service applies all conditions to what the index returns. Only a list with two other
+conditions can therefore examine many decisions in vain, and its page ends after `_EXAMINED_MAX` of them.
 """
 
 from base64 import urlsafe_b64decode, urlsafe_b64encode
@@ -12,6 +13,7 @@ from typing import Protocol, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.timestamp_pb2 import Timestamp
+from msgspec.structs import replace
 
 from interbank.names import (
     format_transaction_id,
@@ -22,28 +24,32 @@ from interbank.names import (
 )
 from interbank.sanitize import validate_memo
 from interbank.v1 import payment_pb2 as pb
-from nodes.core.kinds import FILTERABLE, LISTED
+from nodes.core.kinds import FILTERABLE, LISTED, TRAITS
+from nodes.core.mandates import mandate_of
 from nodes.core.models import Decision, IdempotencyKey, Kind, Transaction
 from nodes.core.validation import parse_payment_id
 from nodes.gateway.batch import ReadState
 from nodes.gateway.checkout_codec import parse_mandate_id
-from nodes.gateway.codec import mandate_of, public_kind
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.lookup import not_found, parse_id
-from nodes.gateway.services.views import describe_payments, load_origins
+from nodes.gateway.services.views import describe_payments
 from nodes.rpc.errors import RpcError, invalid_fields
 from nodes.storage.interface import GatewayStore
+from nodes.storage.origins import load_origins
+from nodes.storage.search import terms
+from nodes.storage.search.reader import Found, search
 
-FILTER_STEP = 500
-"""The decisions that one step of a filtered read examines."""
-_STEPS_MAX = 5
+_STEP_ROWS = 500
+_EXAMINED_MAX = 2500
 _PAGE_SIZE_DEFAULT, _PAGE_SIZE_MAX = 20, 500
 _SEQUENCE_MAX = 2**63 - 1
 _FILTER_MARK = "~"
 """Separates the position in a page token from the conditions of its list."""
 
 _Condition = Callable[[Decision], bool]
-_Item = TypeVar("_Item")
+_Search = Callable[[GatewayStore, range, int], Awaitable[Found]]
+"""Takes the sequences to search and a limit, like `nodes.storage.search.reader.search`."""
+_Choose = Callable[[GatewayStore, Sequence[Decision]], Awaitable[list[Decision]]]
 _Filter = TypeVar("_Filter", bound=Message)
 
 
@@ -57,11 +63,14 @@ async def list_payments(
 ) -> pb.ListPaymentsResponse:
     """Return one page of ``user``'s history, as payment.proto describes. Raises `RpcError`."""
     where, page = resume_filter(request.page_token, request.filter), pb.ListPaymentsResponse()
-    matches, is_of_order = _parse_filter(where, user), await _parse_order_filter(engine, where, user)
+    matches, query = _parse_filter(where, user)
+    is_of_order, clause = await _parse_order_filter(engine, where, user)
+    if clause:
+        query = replace(query, clauses=(clause,))
 
     async def choose(store: GatewayStore, read: Sequence[Decision]) -> list[Decision]:
-        found = [decision for decision in read if decision.transaction.kind in LISTED and matches(decision)]
-        if is_of_order is None:
+        found = [decision for decision in read if matches(decision)]
+        if not clause:
             return found
         origins = await load_origins(store, [decision.transaction for decision in found])
         return [it for it in found if is_of_order(origins.get(it.transaction.key, it.transaction))]
@@ -69,48 +78,64 @@ async def list_payments(
     async def add(store: GatewayStore, found: Sequence[Decision]) -> None:
         page.payments.extend(await describe_payments(store, found, user))
 
-    page.next_page_token = remember_filter(await scan_history(engine, request, user, choose, add), where)
+    conditions = where.counterparty, where.end_to_end_id, where.request_id, where.mandate_id
+    is_combined = sum(map(bool, conditions)) > 1
+    token = await read_page(engine, request, user, searching(query), choose, add, is_combined=is_combined)
+    page.next_page_token = remember_filter(token, where)
     return page
 
 
-async def scan_history(
+def searching(query: terms.Query) -> _Search:
+    """Return the search of `read_page` for a query."""
+    return lambda store, sequences, limit: search(store, query, sequences, limit)
+
+
+async def read_page(  # noqa: PLR0913
     engine: PaymentEngine,
     request: _PageRequest,
     user: str,
-    choose: Callable[[GatewayStore, Sequence[Decision]], Awaitable[list[Decision]]],
+    find: _Search,
+    choose: _Choose,
     add: Callable[[GatewayStore, Sequence[Decision]], Awaitable[None]],
+    *,
+    is_combined: bool = False,
 ) -> str:
-    """Pass up to a page of the decisions that ``choose`` selects to ``add``, and return the next page token."""
-    missing, token = page_size(request), request.page_token
+    """Pass to ``add`` a page of the decisions that ``find`` returns and ``choose`` keeps. Return the next token.
 
-    async def extend(limit: int, state: ReadState) -> None:
-        nonlocal missing, token
-        before = await parse_page_token(state.store, token, user)
-        read = await state.store.history(user, before, limit + 1)  # one more shows whether the history goes on
-        chosen = {each.sequence for each in await choose(state.store, read[:limit])}
-        found, used = select(read, limit, missing, lambda each: each.sequence in chosen)
-        await add(state.store, found)
-        missing, token = missing - len(found), format_page_token(read[used - 1]) if used < len(read) else ""
+    If the list ``is_combined`` from conditions that ``find`` does not all apply, the page may end early.
+    """
+    size, examined, token = page_size(request), 0, ""
+    chosen: list[Decision] = []
+    rest: range | None = None
 
-    # Without a filter, the first short read usually fills the page.
-    for limit in (missing, *[FILTER_STEP] * (_STEPS_MAX - 1), FILTER_STEP - missing):
-        if limit > 0:
-            await engine.read(partial(extend, limit))
-        if not (missing and token):
-            break
+    async def step(state: ReadState) -> bool:
+        nonlocal examined, rest, token
+        store = state.store
+        if rest is None:
+            before = await parse_page_token(store, request.page_token, user)
+            rest = range(min(before - 1, state.last_sequence), 0, -1)
+        # One more than a page shows whether there is another page.
+        limit = size + 1 - len(chosen) if examined == len(chosen) else _STEP_ROWS
+        read, rest = await find(store, rest, min(limit, _EXAMINED_MAX - examined) if is_combined else limit)
+        examined += len(read)
+        chosen.extend(await choose(store, read))
+        if len(chosen) > size:
+            token = format_page_token(chosen[size - 1])
+        elif rest and is_combined and examined == _EXAMINED_MAX:
+            token = format_page_token(read[-1])
+        elif rest:
+            return False
+        await add(store, chosen[:size])
+        return True
+
+    while not await engine.read(step):
+        pass
     return token
 
 
 def page_size(request: _PageRequest) -> int:
     """Return how many items a page should have."""
     return min(request.page_size, _PAGE_SIZE_MAX) if request.page_size > 0 else _PAGE_SIZE_DEFAULT
-
-
-def select(read: list[_Item], limit: int, size: int, matches: Callable[[_Item], bool]) -> tuple[list[_Item], int]:
-    """Return up to ``size`` matches among the first ``limit`` items, and how many of them that has used up."""
-    positions = [index for index, each in enumerate(read[:limit]) if matches(each)]
-    used = positions[size] if len(positions) > size else min(limit, len(read))
-    return [read[index] for index in positions[:size]], used
 
 
 def format_page_token(decision: Decision) -> str:
@@ -174,21 +199,28 @@ def _invalid_token(field: str) -> RpcError:
 
 async def _parse_order_filter(
     engine: PaymentEngine, where: pb.PaymentFilter, user: str
-) -> Callable[[Transaction], bool] | None:
-    """Return the conditions that a follow-up meets through its origin, or None if there are none."""
-    if not (where.end_to_end_id or where.request_id or where.mandate_id):
-        return None
+) -> tuple[Callable[[Transaction], bool], terms.Clause | None]:
+    """Return the conditions that a follow-up meets through its origin, and the most selective of them, if any."""
     try:
         validate_memo(where.end_to_end_id)
     except ValueError as error:
         raise invalid_fields(("end_to_end_id", "must be a short line of text")) from error
     mandate = parse_mandate_id(where.mandate_id) if where.mandate_id else None
     request = await engine.read(partial(_find_request_key, where.request_id, user)) if where.request_id else None
-    return lambda origin: (
-        where.end_to_end_id in ("", origin.end_to_end_id)
-        and request in (None, origin.request_key)
-        and mandate in (None, mandate_of(origin))
-    )
+
+    def is_of_order(origin: Transaction) -> bool:
+        return (
+            where.end_to_end_id in ("", origin.end_to_end_id)
+            and request in (None, origin.request_key)
+            and mandate in (None, mandate_of(origin))
+        )
+
+    if request:
+        request_id, _ = request
+        return is_of_order, terms.by_request(request_id, user)
+    if where.end_to_end_id:
+        return is_of_order, terms.by_end_to_end_id(where.end_to_end_id, user)
+    return is_of_order, terms.by_mandate(mandate, user) if mandate else None
 
 
 async def _find_request_key(request_id: str, user: str, state: ReadState) -> IdempotencyKey:
@@ -208,8 +240,11 @@ async def _find_request_key(request_id: str, user: str, state: ReadState) -> Ide
     return key
 
 
-def _parse_filter(where: pb.PaymentFilter, user: str) -> _Condition:
-    """Raise `RpcError` for an invalid condition, because an empty list would be taken to mean "not paid"."""
+def _parse_filter(where: pb.PaymentFilter, user: str) -> tuple[_Condition, terms.Query]:
+    """Return a test of the counterparty, and a query for all conditions but those on the order.
+
+    Raises `RpcError` for an invalid condition, because an empty list would be taken to mean "not paid".
+    """
     kinds, outcome = set[int](where.kinds), where.outcome
     if not kinds <= FILTERABLE:
         raise invalid_fields(("kinds", "must have only known kinds of transaction that change an account"))
@@ -217,22 +252,30 @@ def _parse_filter(where: pb.PaymentFilter, user: str) -> _Condition:
         raise invalid_fields(("outcome", "must be committed or declined: the list has no payments in flight"))
     counterparty = _parse_counterparty(where.counterparty)
     start_ns = _to_ns(where.decided_from)
-    end_ns = _to_ns(where.decided_before) if where.HasField("decided_before") else float("inf")
-    if end_ns < start_ns:
+    end_ns = _to_ns(where.decided_before) if where.HasField("decided_before") else None
+    if end_ns is not None and end_ns < start_ns:
         raise invalid_fields(("decided_before", "must not be earlier than decided_from, or than 1970"))
 
     def matches(decision: Decision) -> bool:
         transaction = decision.transaction
         payer, payee = (transaction.payer, transaction.payer_bank), (transaction.payee, transaction.payee_bank)
         others = (other for own, other in ((payer, payee), (payee, payer)) if own[0] == user)
+        return not counterparty or any(counterparty in (name, f"{name}@{bank}") for name, bank in others)
+
+    def is_wanted(category: terms.Category) -> bool:
         return (
-            (not kinds or public_kind(transaction) in kinds)
-            and outcome in (pb.OUTCOME_UNSPECIFIED, decision.outcome)
-            and start_ns <= decision.decided_at_us * 1000 < end_ns
-            and (not counterparty or any(counterparty in (name, f"{name}@{bank}") for name, bank in others))
+            category.kind in LISTED
+            and (not kinds or TRAITS[category.kind].shown_as in kinds)
+            and (not outcome or category.is_committed == (outcome == pb.OUTCOME_COMMITTED))
         )
 
-    return matches
+    other, _, other_bank = counterparty.partition("@")
+    clause = terms.by_counterparty(user, other, other_bank) if other else terms.by_user(user)
+    return matches, replace(
+        terms.user_query(user, clause, is_wanted),
+        decided_from_us=_round_up_to_us(start_ns) if start_ns else terms.TIME_MIN_US,
+        decided_before_us=terms.TIME_MAX_US if end_ns is None else _round_up_to_us(end_ns),
+    )
 
 
 def _parse_counterparty(text: str) -> str:
@@ -244,3 +287,7 @@ def _parse_counterparty(text: str) -> str:
 
 def _to_ns(time: Timestamp) -> int:
     return time.seconds * 1_000_000_000 + time.nanos  # ToNanoseconds raises for a year beyond 9999
+
+
+def _round_up_to_us(time_ns: int) -> int:
+    return -(-time_ns // 1000)

@@ -49,7 +49,7 @@ from nodes.gateway.services.history import list_payments
 from nodes.gateway.services.login import LoginMethods
 from nodes.gateway.services.subject import resolve_subject
 from nodes.gateway.services.transactions import Submitter, annotated
-from nodes.gateway.services.views import describe_payment, load_origins
+from nodes.gateway.services.views import describe_payment
 from nodes.replica.service import Finish
 from nodes.rpc.context import Caller, Context, Principal, current_caller, current_principal
 from nodes.rpc.errors import (
@@ -60,6 +60,7 @@ from nodes.rpc.errors import (
     invalid_fields,
 )
 from nodes.rpc.interceptors.limits import admit_items
+from nodes.storage.origins import load_origins
 
 PAYMENTS_PER_MESSAGE_MAX = 4096
 """The size limit alone would admit 65,000 empty requests, each of which needs an error."""

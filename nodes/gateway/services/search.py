@@ -1,28 +1,30 @@
 """The operator's search of the decision log.
 
-An index for each condition would slow every payment. A search instead reads backwards through a user's history, or
-else through the log, in steps of a few milliseconds between two batches, and returns a cursor after `_STEPS_MAX`.
+The search index (`nodes.storage.search`) applies every condition. Only an amount together with a user or an
+end-to-end id needs two terms. If both terms are common but rarely occur together, the index cannot skip much, so
+such a search returns a cursor after `_STEPS_MAX` even if its page is not full.
 """
 
 from functools import partial
+from itertools import count
 
 from interbank.names import is_bank_name, is_user_name
 from interbank.sanitize import validate_memo
 from interbank.v1 import operator_pb2 as pb
-from nodes.core.models import BY_OPERATOR, Decision
-from nodes.core.settlement import Window
+from nodes.core.models import BY_OPERATOR, Decision, Outcome
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.lookup import parse_id
 from nodes.gateway.services.settlement import find_window
-from nodes.gateway.services.views import describe_payments, describe_request_states, load_origins
+from nodes.gateway.services.views import describe_payments, describe_request_states
 from nodes.rpc.errors import invalid_fields
-from nodes.storage.interface import DecisionFilter
+from nodes.storage.origins import load_origins
+from nodes.storage.search import terms
+from nodes.storage.search.reader import Found, search
 
 _PAGE_DEFAULT, _PAGE_MAX = 50, 500
 _STEPS_MAX = 5
-_LOG_STEP, _HISTORY_STEP = 20_000, 500
-"""The decisions that one step reads. The database filters the log, but a history is decoded first."""
+_SEQUENCE_MAX = 2**63 - 1
 
 
 async def search_payments(engine: PaymentEngine, request: pb.SearchPaymentsRequest) -> pb.SearchPaymentsResponse:
@@ -35,15 +37,17 @@ async def search_payments(engine: PaymentEngine, request: pb.SearchPaymentsReque
     except ValueError as error:
         raise invalid_fields(("end_to_end_id", "must be a short line of text")) from error
     size = min(request.page_size or _PAGE_DEFAULT, _PAGE_MAX)
-    found: list[Decision] = []
-    before = request.before
     window = await engine.query(lambda state: find_window(state, request.window)) if request.window else None
-    for _ in range(_STEPS_MAX):
+    query, found = _to_query(request), list[Decision]()
+    until = request.before - 1 if request.before else _SEQUENCE_MAX
+    rest = range(min(until, window.until), window.after, -1) if window else range(until, 0, -1)
+    for step in count(1):
         # One more than a page shows whether there is another page.
-        more, before = await engine.read(partial(_step, request, window, before, size + 1 - len(found)))
+        more, rest = await engine.read(partial(_step, request, query, rest, size + 1 - len(found)))
         found += more
-        if len(found) > size or not before:
+        if len(found) > size or not rest or (step == _STEPS_MAX and len(query.clauses) > 1):
             break
+    before = rest.start + 1 if rest else 0
     response = pb.SearchPaymentsResponse(next_before=found[size - 1].sequence if len(found) > size else before)
     response.payments.extend(await engine.read(partial(_describe, found[:size])))
     return response
@@ -65,33 +69,38 @@ async def _describe(decisions: list[Decision], state: ReadState) -> list[pb.Foun
     return rows
 
 
+def _to_query(request: pb.SearchPaymentsRequest) -> terms.Query:
+    clauses = [terms.by_amount(request.amount_minor, request.bank)] if request.amount_minor else []
+    if request.end_to_end_id:
+        clauses.append(terms.by_end_to_end_id(request.end_to_end_id, request.user, request.bank))
+    elif request.user:
+        clauses.append(terms.by_user(request.user, request.bank))
+
+    def is_wanted(category: terms.Category) -> bool:
+        outcome = Outcome.COMMITTED if category.is_committed else Outcome.DECLINED
+        return request.kind in (0, category.kind) and request.outcome in (0, outcome)
+
+    return terms.Query(
+        tuple(clauses or [terms.by_bank(request.bank)]),
+        terms.categories_where(is_wanted),
+        decided_from_us=request.decided_from_us or terms.TIME_MIN_US,
+        decided_before_us=request.decided_before_us or terms.TIME_MAX_US,
+    )
+
+
 async def _step(
-    request: pb.SearchPaymentsRequest, window: Window | None, before: int, limit: int, state: ReadState
-) -> tuple[list[Decision], int]:
-    """Return some matches below ``before``, and the cursor below which nothing was read, or 0 at the end."""
-    after, until = (window.after, window.until) if window else (0, state.last_sequence)
-    until = min(until, before - 1) if before else until
+    request: pb.SearchPaymentsRequest, query: terms.Query, sequences: range, limit: int, state: ReadState
+) -> Found:
+    """Return the next matches among ``sequences``, newest first."""
+    sequences = range(min(sequences.start, state.last_sequence), sequences.stop, -1)
     if request.payment_id:
         selector = parse_id("payment_id", request.payment_id)
         read = await state.store.decisions_of(selector.payment_id)
         read = [decision for decision in read if selector.matches(decision.transaction.key)]
-        read, lowest = sorted(read, key=lambda each: -each.sequence), 0
-    elif request.user:
-        read = await state.store.history(request.user, until + 1, _HISTORY_STEP)
-        lowest = read[-1].sequence if len(read) == _HISTORY_STEP else 0
-        read += [each for each in await state.store.opens_of(request.user) if each.sequence >= lowest]
-        read.sort(key=lambda each: -each.sequence)
+        read, rest = sorted(read, key=lambda decision: -decision.sequence), range(0)
     else:
-        lowest = max(after, until - _LOG_STEP) + 1
-        period = request.decided_from_us, request.decided_before_us
-        where = DecisionFilter(
-            request.outcome, request.kind, request.bank, *period, request.amount_minor, request.end_to_end_id
-        )
-        # With an end-to-end id, the store also returns every follow-up, most of which do not match.
-        limit = max(limit, _HISTORY_STEP) if request.end_to_end_id else limit
-        read = await state.store.search_decisions(lowest - 1, until, where, limit)
-        lowest = read[-1].sequence if len(read) == limit else lowest
-    matches = [each for each in read if after < each.sequence <= until and _matches(request, each)]
+        read, rest = await search(state.store, query, sequences, limit)
+    matches = [decision for decision in read if decision.sequence in sequences and _matches(request, decision)]
     if request.end_to_end_id:
         origins = await load_origins(state.store, [decision.transaction for decision in matches])
         matches = [
@@ -99,7 +108,7 @@ async def _step(
             for decision in matches
             if origins.get(decision.transaction.key, decision.transaction).end_to_end_id == request.end_to_end_id
         ]
-    return matches, lowest if lowest > after + 1 else 0
+    return Found(matches, rest)
 
 
 def _matches(request: pb.SearchPaymentsRequest, decision: Decision) -> bool:

@@ -10,16 +10,15 @@ from interbank.names import format_transaction_id
 from interbank.v1 import checkout_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.core.coordinator import PendingAttempt
-from nodes.core.kinds import INHERITING, NEW_DEBITS, WITHOUT_POSTING
-from nodes.core.models import Decision, IdempotencyKey, Kind, Transaction
+from nodes.core.kinds import WITHOUT_POSTING
+from nodes.core.models import Decision, IdempotencyKey, Kind
 from nodes.core.validation import format_payment_id
 from nodes.gateway.checkout_codec import request_to_proto
 from nodes.gateway.codec import payment_to_proto
 from nodes.storage.interface import GatewayStore
+from nodes.storage.origins import load_origins
 
 _REFUND_IDS_MAX = 1000
-_ORIGIN_DISTANCE_MAX = 2
-"""A refund refers to a capture, which refers to an authorization."""
 _STATE_AFTER = {
     Kind.CAPTURE: pb.AUTHORIZATION_STATE_CAPTURED,
     Kind.VOID: pb.AUTHORIZATION_STATE_VOIDED,
@@ -30,21 +29,6 @@ _PAYMENT_STATE_AFTER = {
     Kind.VOID: checkout_pb2.PAYMENT_STATE_VOIDED,
     Kind.EXPIRY: checkout_pb2.PAYMENT_STATE_EXPIRED,
 }
-
-
-async def load_origins(
-    store: GatewayStore, transactions: Iterable[Transaction]
-) -> dict[IdempotencyKey, Transaction]:
-    """Return, by the key of each follow-up, the payment, charge or authorization with which its order began."""
-    origins = {transaction.key: transaction for transaction in transactions if transaction.kind in INHERITING}
-    for _ in range(_ORIGIN_DISTANCE_MAX):
-        references = {key: it.reference for key, it in origins.items() if it.kind in INHERITING and it.reference}
-        if references:
-            loaded = await store.load_decisions(set(references.values()))
-            origins |= {
-                key: loaded[earlier].transaction for key, earlier in references.items() if earlier in loaded
-            }
-    return {key: origin for key, origin in origins.items() if origin.kind in NEW_DEBITS - INHERITING}
 
 
 async def find_endings(

@@ -6,7 +6,7 @@ from itertools import chain
 from operator import attrgetter, countOf
 from typing import Any
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from nodes.common.failpoints import failpoint
 from nodes.core.followups import Followups
@@ -19,13 +19,12 @@ from nodes.storage import gateway_rows
 from nodes.storage.gateway_tables import TABLES, TableReader, on_conflict, row_changes
 from nodes.storage.interface import (
     Counters,
-    DecisionFilter,
     GatewayChanges,
     GatewayStore,
     RowChange,
     Session,
 )
-from nodes.storage.kind_conditions import HAS_BANKS, IS_INHERITING, IS_NOT_REQUEST, IS_OPEN, IS_SHOWN
+from nodes.storage.kind_conditions import HAS_BANKS, IS_NOT_REQUEST, IS_OPEN, IS_SHOWN
 from nodes.storage.postgres.connection import Connection
 from nodes.storage.postgres.read_pool import PostgresReadPool
 from nodes.storage.postgres.store import PostgresStore
@@ -33,10 +32,12 @@ from nodes.storage.postgres.tables import (
     CONTRADICTION,
     DECISION,
     DUE,
+    ENDED_REQUEST,
     GATEWAY_TABLES,
     RECOVERY,
     REGISTERED_FILE,
     RESOLUTION,
+    SEARCH_INDEX,
     SESSION,
     TURNOVER,
     Write,
@@ -44,6 +45,8 @@ from nodes.storage.postgres.tables import (
     select_related,
 )
 from nodes.storage.registry import RegistryReader
+from nodes.storage.search.tree import SearchTables
+from nodes.storage.search.writer import IndexChanges, IndexWriter
 from nodes.storage.turnover import (
     ADD_TO_STORED,
     READ_PROGRESS,
@@ -78,12 +81,6 @@ WHERE sequence = ANY (ARRAY(
 """
 _HISTORY_BEFORE = _HISTORY.format(start="<", stop=">=", order="DESC", is_shown=IS_SHOWN)
 _HISTORY_AFTER = _HISTORY.format(start=">", stop="<=", order="ASC", is_shown=IS_SHOWN)
-_SEARCH = f"""
-WHERE sequence > $1 AND sequence <= $2 AND $3::bigint IN (0, outcome) AND $4::bigint IN (0, kind)
-AND $5::text IN ('', payer_bank, payee_bank) AND decided_at_us >= $6 AND ($7::bigint = 0 OR decided_at_us < $7)
-AND $8::bigint IN (0, amount_minor) AND ($9::text IN ('', end_to_end_id) OR {IS_INHERITING})
-ORDER BY sequence DESC LIMIT $10
-"""
 _FOLLOWUPS = """
 WHERE reference_id = $1 AND reference_payer BETWEEN $2 AND $2 AND outcome <> 3
 ORDER BY reference_payer, sequence LIMIT $3
@@ -146,6 +143,7 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
 
     async def _load(self) -> list[str]:
         self._use(self._connection)
+        self._index = IndexWriter(self.search_tables)
         # Taking the lease was a commit, and the log is ordered, so all earlier commits are durable too.
         self._told = await self._load_newest("decision")
         self._turnover = TurnoverBuffer(await self._connection.value(READ_PROGRESS))
@@ -154,6 +152,8 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
             errors.append(WRONG_TURNOVER)
         if not errors:
             await self._catch_up_turnover()
+            async for index_changes in self._index.catch_up(self._told):
+                await self._write(*_extend_index(index_changes))
         return errors
 
     async def _catch_up_turnover(self) -> None:
@@ -166,6 +166,7 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
         self._connection = connection
         self.registry = RegistryReader(connection.execute, _IS_IN)
         self.tables = read_tables(connection)
+        self.search_tables = read_search_tables(connection)
 
     def _view(self, connection: Connection) -> GatewayStore:
         view = copy(self)
@@ -206,6 +207,7 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
             (_COUNT, [committed, declined]) if decisions else None,
             *_change_due_rows(decisions),
             *self._add_turnover(decisions),
+            *_extend_index(await self._index.add(decisions)),
             (_SAVE_TOTALS, gateway_rows.totals_to_row(changes.totals)) if changes.totals else None,
             *chain.from_iterable(map(_change_rows, row_changes(changes))),
         )
@@ -248,9 +250,6 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
 
     async def read_related(self, payment_ids: Collection[bytes], after: int, until: int) -> list[Decision]:
         return await select_related(self._connection, payment_ids, after, until)
-
-    async def search_decisions(self, after: int, until: int, where: DecisionFilter, limit: int) -> list[Decision]:
-        return await DECISION.select(self._connection, _SEARCH, after, until, *astuple(where), limit)
 
     async def history(self, user: str, before: int, limit: int) -> list[Decision]:
         return (
@@ -358,6 +357,20 @@ def read_tables(connection: Connection) -> TableReader:
         return await GATEWAY_TABLES[table].select(connection, clauses, *values)
 
     return TableReader(connection.execute, select)
+
+
+def read_search_tables(connection: Connection) -> SearchTables:
+    """Return a reader of the search index on ``connection``."""
+
+    async def select_in(table: str, column: str, values: list[Any]) -> list[Any]:
+        return await GATEWAY_TABLES[table].select_in(connection, column, values)
+
+    return SearchTables(connection.execute, select_in)
+
+
+def _extend_index(changes: IndexChanges) -> list[Write | None]:
+    keep = "ON CONFLICT DO NOTHING"
+    return [SEARCH_INDEX.insert(changes.rows, keep), ENDED_REQUEST.insert(changes.ended, keep)]
 
 
 def _change_rows(change: RowChange) -> list[Write | None]:

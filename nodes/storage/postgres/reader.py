@@ -19,8 +19,10 @@ from nodes.storage.interface import DatabaseError, NotInChain, SchemaVersionErro
 from nodes.storage.postgres import schema, tables
 from nodes.storage.postgres.bank import oldest_first, read_holds
 from nodes.storage.postgres.connection import Connection
+from nodes.storage.postgres.gateway import read_search_tables
 from nodes.storage.postgres.lease import await_expiry
 from nodes.storage.registry import READ_CHANGES
+from nodes.storage.search.writer import check_index
 
 Result = TypeVar("Result")
 
@@ -50,6 +52,9 @@ async def gateway_records(connection: Connection, after: ChainHead | None) -> Ga
         errors.append(gateway_rows.WRONG_DUE_ROWS)
     if await connection.value(turnover.COUNT_WRONG_TURNOVER):
         errors.append(turnover.WRONG_TURNOVER)
+    if not after:
+        last_sequence = await connection.value("SELECT coalesce(max(sequence), 0) FROM decision")
+        errors += await check_index(read_search_tables(connection), last_sequence)
     changes, change_errors = decode_changes(text for (text,) in await connection.execute(READ_CHANGES))
     passwords = {row.user: row.password for row in await tables.GATEWAY_TABLES["password"].select(connection, "")}
 

@@ -20,6 +20,7 @@ from nodes.storage.gateway_rows import DueRow
 from nodes.storage.gateway_tables import TABLES
 from nodes.storage.interface import Session
 from nodes.storage.postgres.connection import Connection
+from nodes.storage.search.tree import EndedRequest, IndexRow
 from nodes.storage.turnover import TurnoverRow
 
 Write = tuple[str, Sequence[Any]]
@@ -132,9 +133,12 @@ PEER_CHECKPOINT = Table("peer_checkpoint", CheckpointRow)
 DECISION = Table("decision", Decision)
 DUE = Table("open_authorization", DueRow)
 TURNOVER = Table("turnover", TurnoverRow)
+SEARCH_INDEX = Table("search_index", IndexRow)
+ENDED_REQUEST = Table("ended_request", EndedRequest)
 GATEWAY_TABLES: dict[str, Table[Any]] = {
     **{name: Table(name, spec.record, **spec.renamed) for name, spec in TABLES.items()},
     "decision": DECISION,
+    "search_index": SEARCH_INDEX,
     "chain_entry": CHAIN_ENTRY,
     "peer_checkpoint": PEER_CHECKPOINT,
 }

@@ -7,7 +7,6 @@ from typing import Any, Self
 
 import apsw
 from msgspec import json
-from msgspec.structs import astuple
 
 from nodes.common.failpoints import failpoint
 from nodes.core.followups import Followups
@@ -21,14 +20,14 @@ from nodes.storage.columns import Row
 from nodes.storage.gateway_tables import TABLES, TableReader, on_conflict, row_changes
 from nodes.storage.interface import (
     Counters,
-    DecisionFilter,
     GatewayChanges,
     GatewayStore,
     RowChange,
     Session,
 )
-from nodes.storage.kind_conditions import HAS_BANKS, IS_INHERITING, IS_NOT_OPEN, IS_NOT_REQUEST, IS_OPEN
+from nodes.storage.kind_conditions import HAS_BANKS, IS_NOT_OPEN, IS_NOT_REQUEST, IS_OPEN
 from nodes.storage.registry import RegistryReader
+from nodes.storage.search.writer import IndexChanges, IndexWriter
 from nodes.storage.sqlite.database import closing_if_unusable, open_database
 from nodes.storage.sqlite.history_index import HistoryIndex
 from nodes.storage.sqlite.integrity import check_counters, quick_check
@@ -37,13 +36,16 @@ from nodes.storage.sqlite.tables import (
     CONTRADICTION,
     DECISION,
     DUE,
+    ENDED_REQUEST,
     FOLLOWS,
     GATEWAY_TABLES,
     RECOVERY,
     REGISTERED_FILE,
     RESOLUTION,
+    SEARCH_INDEX,
     SESSION,
     TURNOVER,
+    read_search_tables,
     select_related,
 )
 from nodes.storage.turnover import (
@@ -72,11 +74,6 @@ SELECT coalesce((
 ), 0)
 """
 """It excludes heuristic decisions, whose epoch can be ahead of the gateway's."""
-_SEARCH = f"""
-WHERE sequence > ?1 AND sequence <= ?2 AND ?3 IN (0, outcome) AND ?4 IN (0, kind)
-AND ?5 IN ('', payer_bank, payee_bank) AND decided_at_us >= ?6 AND (?7 = 0 OR decided_at_us < ?7)
-AND ?8 IN (0, amount_minor) AND (?9 IN ('', end_to_end_id) OR {IS_INHERITING}) ORDER BY sequence DESC LIMIT ?10
-"""
 _DUE = """
 WHERE sequence IN (
     SELECT sequence FROM open_authorization WHERE expires_at_us <= ?1
@@ -112,6 +109,8 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
         self._newest_id: bytes = self._execute("SELECT max(payment_id) FROM decision").get or b""
         self.registry = RegistryReader(self._query, "IN (SELECT value FROM json_each($1))")
         self.tables = TableReader(self._query, self._select)
+        self.search_tables = read_search_tables(connection)
+        self._index = IndexWriter(self.search_tables)
 
     async def _select(self, table: str, clauses: str, *values: Any) -> list[Any]:
         return GATEWAY_TABLES[table].select(self._connection, clauses.replace("$", "?"), *values)
@@ -129,23 +128,27 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
             store = cls(connection, path)
             require_untampered(path, await store.check_tampering())
             await store._catch_up_turnover()
+            async for index_changes in store._index.catch_up(store._read_last_sequence()):
+                with connection:
+                    store._extend_index(index_changes)
         return store
 
     async def _catch_up_turnover(self) -> None:
         """Add the decisions that the table lacks. In a database of release 1.1 or earlier, it lacks them all."""
-        last_sequence: int = self._execute("SELECT coalesce(max(sequence), 0) FROM decision").get
-        for after in range(self._turnover.until, last_sequence, RECORDS_PAGE):
+        for after in range(self._turnover.until, self._read_last_sequence(), RECORDS_PAGE):
             with self._connection:
                 self._add_turnover(await self.read_decisions(after, after + RECORDS_PAGE))
 
+    def _read_last_sequence(self) -> int:
+        return int(self._execute("SELECT coalesce(max(sequence), 0) FROM decision").get)
+
     async def check_tampering(self) -> list[str]:
         """Return the signs of tampering that a quick check of the newest records finds."""
-        last_sequence: int = self._execute("SELECT coalesce(max(sequence), 0) FROM decision").get
         epochs = self._execute(_NEWEST_DECISION_EPOCH).get, self._execute("SELECT number FROM epoch").get
-        errors = await check_decisions(self, last_sequence, *epochs)
+        errors = await check_decisions(self, self._read_last_sequence(), *epochs)
         if not self._history.is_complete():
             errors.append("the payment history index is incomplete")
-        if self._turnover.until > last_sequence:
+        if self._turnover.until > self._read_last_sequence():
             errors.append(WRONG_TURNOVER)
         return errors
 
@@ -161,6 +164,7 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
             failpoint("gateway.session.before-write")
         if changes.decisions:
             failpoint("gateway.decline.before-write" if has_declined else "gateway.decision.before-write")
+        index_changes = await self._index.add(changes.decisions)
         self._execute("BEGIN IMMEDIATE")
         self._add_to_chain(changes.chain)
         for change in row_changes(changes):
@@ -169,6 +173,8 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
             failpoint("gateway.heuristic.before-commit")
         if changes.decisions:
             self._add_decisions(changes.decisions, committed)
+        if index_changes.rows:
+            self._extend_index(index_changes)
         if changes.totals:
             self._execute("UPDATE totals SET sums = ?, checksum = ?", gateway_rows.totals_to_row(changes.totals))
         if changes.contradictions:
@@ -180,6 +186,10 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
             failpoint("gateway.heuristic.after-commit")
         if changes.decisions:
             failpoint("gateway.decline.after-commit" if has_declined else "gateway.decision.after-commit")
+
+    def _extend_index(self, changes: IndexChanges) -> None:
+        SEARCH_INDEX.insert(self._connection, changes.rows, "ON CONFLICT DO NOTHING")
+        ENDED_REQUEST.insert(self._connection, changes.ended, "ON CONFLICT DO NOTHING")
 
     def _change_rows(self, change: RowChange) -> None:
         delete = f"DELETE FROM {change.table}"  # noqa: S608
@@ -249,9 +259,6 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
 
     async def read_related(self, payment_ids: Collection[bytes], after: int, until: int) -> list[Decision]:
         return select_related(self._connection, payment_ids, after, until)
-
-    async def search_decisions(self, after: int, until: int, where: DecisionFilter, limit: int) -> list[Decision]:
-        return DECISION.select(self._connection, _SEARCH, after, until, *astuple(where), limit)
 
     async def history(self, user: str, before: int, limit: int) -> list[Decision]:
         found = DECISION.select_in(self._connection, "sequence", self._history.sequences(user, before, limit))

@@ -9,7 +9,9 @@ import apsw
 
 from nodes.storage.gateway_rows import COUNT_WRONG_DUE_ROWS, WRONG_DUE_ROWS
 from nodes.storage.kind_conditions import IS_SHOWN
+from nodes.storage.search.writer import check_index
 from nodes.storage.sqlite.schema import Schema, check_schema
+from nodes.storage.sqlite.tables import read_search_tables
 from nodes.storage.turnover import COUNT_WRONG_TURNOVER, WRONG_TURNOVER
 
 _FULL_CHECK_PAGES_MAX = 3_000
@@ -79,7 +81,7 @@ def check_counters(connection: apsw.Connection) -> list[str]:
 
 
 def check_derived_tables(connection: apsw.Connection) -> list[str]:
-    """Compare the gateway's counters, epoch, history index and open authorizations with all of its decisions."""
+    """Compare the gateway's counters, epoch, indexes and open authorizations with all of its decisions."""
     errors = check_counters(connection)
     committed, declined, newest_epoch = connection.execute(_COUNT_DECISIONS).get
     for counters in connection.execute("SELECT committed, declined FROM counters"):
@@ -95,4 +97,13 @@ def check_derived_tables(connection: apsw.Connection) -> list[str]:
         errors.append(WRONG_DUE_ROWS)
     if connection.execute(COUNT_WRONG_TURNOVER).get:
         errors.append(WRONG_TURNOVER)
-    return errors
+    return errors + _check_search_index(connection)
+
+
+def _check_search_index(connection: apsw.Connection) -> list[str]:
+    last_sequence = connection.execute("SELECT coalesce(max(sequence), 0) FROM decision").get
+    try:
+        check_index(read_search_tables(connection), last_sequence).send(None)
+    except StopIteration as finished:
+        return list(finished.value)
+    raise AssertionError("SQLite never suspends")

@@ -18,6 +18,7 @@ from nodes.storage.columns import CheckpointRow, Columns, Row, Stored
 from nodes.storage.gateway_rows import DueRow
 from nodes.storage.gateway_tables import TABLES
 from nodes.storage.interface import Session
+from nodes.storage.search.tree import EndedRequest, IndexRow, SearchTables
 from nodes.storage.turnover import TurnoverRow
 
 FOLLOWS = "reference_id = ? AND reference_payer = ? AND outcome = 2"
@@ -113,9 +114,12 @@ PEER_CHECKPOINT = Table("peer_checkpoint", CheckpointRow)
 DECISION = Table("decision", Decision)
 DUE = Table("open_authorization", DueRow)
 TURNOVER = Table("turnover", TurnoverRow)
+SEARCH_INDEX = Table("search_index", IndexRow)
+ENDED_REQUEST = Table("ended_request", EndedRequest)
 GATEWAY_TABLES: dict[str, Table[Any]] = {
     **{name: Table(name, spec.record, **spec.renamed) for name, spec in TABLES.items()},
     "decision": DECISION,
+    "search_index": SEARCH_INDEX,
     "chain_entry": CHAIN_ENTRY,
     "peer_checkpoint": PEER_CHECKPOINT,
 }
@@ -127,3 +131,15 @@ SESSION: Table[Session] = GATEWAY_TABLES["session"]
 
 ACCOUNT = Table("account", Account)
 JOURNAL = Table("journal", Entry)
+
+
+def read_search_tables(connection: apsw.Connection) -> SearchTables:
+    """Return a reader of the search index on ``connection``. Its methods never suspend."""
+
+    async def query(statement: str, *values: Any) -> list[Row]:
+        return connection.execute(statement.replace("$", "?"), values).fetchall()
+
+    async def select_in(table: str, column: str, values: list[Any]) -> list[Any]:
+        return GATEWAY_TABLES[table].select_in(connection, column, values)
+
+    return SearchTables(query, select_in)

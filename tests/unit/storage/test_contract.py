@@ -42,7 +42,6 @@ from nodes.storage.interface import (
     Counters,
     DatabaseError,
     DatabaseInUse,
-    DecisionFilter,
     GatewayChanges,
     NotInChain,
     Session,
@@ -356,28 +355,6 @@ async def test_a_history_has_a_users_own_payments_and_the_incoming_ones_that_com
         assert (await history("alice"), await history("bob"), await history("dave")) == ([3, 2, 1], [4, 1], [])
         assert (await history("alice", before=3), await history("alice", limit=2)) == ([2, 1], [3, 2])
         await gateway.restart()
-
-
-async def test_a_search_finds_the_newest_decisions_of_a_range_that_meet_all_conditions(gateway):
-    written = [
-        decision(1),
-        decision(2, Outcome.DECLINED),
-        followup(3, Kind.REFUND, 1),
-        decision(4, payee_bank="SBI"),
-    ]
-    await commit_gateway(gateway.store, written)
-
-    async def search(after=0, until=END, limit=9, **where):
-        return sequences(await gateway.store.search_decisions(after, until, DecisionFilter(**where), limit))
-
-    assert (await search(), await search(1, 3), await search(limit=2)) == ([4, 3, 2, 1], [3, 2], [4, 3])
-    assert (await search(outcome=3), await search(kind=2), await search(bank="SBI")) == ([2], [3], [4])
-    assert await search(outcome=2, kind=1, bank=written[0].transaction.payer_bank) == [4, 1]
-    at_us, amount_minor = written[0].decided_at_us, written[0].transaction.amount_minor
-    assert 1 in await search(decided_from_us=at_us, decided_before_us=at_us + 1, amount_minor=amount_minor)
-    for where in ({"decided_from_us": at_us + 1}, {"decided_before_us": at_us}, {"amount_minor": 2**40}):
-        assert 1 not in await search(**where)
-    assert await search(end_to_end_id="unknown") == [3], "only its original tells what a follow-up inherits"
 
 
 async def test_the_newest_committed_transaction_of_a_bank_is_found(gateway):

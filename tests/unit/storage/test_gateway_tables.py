@@ -11,6 +11,7 @@ from nodes.storage.sqlite import migrate
 THE_CHAIN = {"decision", "chain_entry", "peer_checkpoint"}
 DERIVED = {"epoch", "counters", "history", "history_progress", "open_authorization", "totals"}
 DERIVED |= {"turnover", "turnover_progress"}
+DERIVED |= {"search_index", "search_secret", "ended_request"}
 """A replay computes these from the decisions."""
 REGISTERED_AGAIN = {"bank"}
 

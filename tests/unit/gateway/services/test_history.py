@@ -10,7 +10,7 @@ from interbank.v1 import feed_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.core.models import Decision, Kind, Outcome, Reason, Transaction
 from nodes.gateway.registry import Registry
-from nodes.gateway.services import events, history
+from nodes.gateway.services import history
 from nodes.gateway.services.feed import FeedService
 from nodes.gateway.services.payments import PaymentService
 from nodes.rpc.context import set_caller
@@ -31,9 +31,7 @@ FROM_CAROL = [*range(20, 6, -1)]
 
 
 @pytest.fixture(autouse=True)
-async def recorded(gateway, monkeypatch):
-    for module in (history, events):
-        monkeypatch.setattr(module, "FILTER_STEP", 3)
+async def recorded(gateway):
     for number, (payer, payee, kind, reason) in enumerate(LOG, 1):
         terms = {"kind": kind, "end_to_end_id": f"INV-{number}"}
         payment = Transaction(UUID(int=number).bytes, *payer.split("@"), *payee.split("@"), 1, "INR", "", **terms)
@@ -88,8 +86,16 @@ async def test_a_filter_finds_nothing_that_the_user_may_not_see(gateway, number)
     assert not any(await payment_pages(gateway, 20, end_to_end_id=f"INV-{number}"))
 
 
-async def test_a_call_examines_only_a_part_of_a_long_history(gateway):
-    assert await payment_pages(gateway, 2, end_to_end_id="INV-1") == [[], [1]]
+async def test_only_a_combination_of_conditions_can_end_a_page_early(gateway, monkeypatch):
+    monkeypatch.setattr(history, "_EXAMINED_MAX", 3)
+    for number in range(21, 28):
+        parties = ("bob", "SBI") if number == 21 else ("carol", "HDFC")
+        payment = Transaction(
+            UUID(int=number).bytes, *parties, "alice", "HDFC", 1, "INR", "", end_to_end_id="SAME"
+        )
+        await gateway.record(payment)
+    assert await payment_pages(gateway, 2, end_to_end_id="INV-1") == [[1]]
+    assert await payment_pages(gateway, 2, end_to_end_id="SAME", counterparty="bob") == [[], [], [21]]
 
 
 @pytest.mark.parametrize(

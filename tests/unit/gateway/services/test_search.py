@@ -6,9 +6,9 @@ from interbank.v1 import operator_pb2 as pb
 from nodes.core.models import Kind, Outcome, Reason, Transaction
 from nodes.core.settlement import Window
 from nodes.core.validation import format_payment_id
-from nodes.gateway.services import search
 from nodes.gateway.services.operator import OperatorService
 from nodes.rpc.context import set_caller
+from nodes.storage.search import reader, tree
 from tests.support.every_kind import opening
 from tests.unit.gateway.support import OPERATOR
 
@@ -25,8 +25,7 @@ PLAIN = [*range(16, 4, -1)]
 
 @pytest.fixture
 async def service(gateway, monkeypatch):
-    monkeypatch.setattr(search, "_LOG_STEP", 2)
-    monkeypatch.setattr(search, "_HISTORY_STEP", 2)
+    monkeypatch.setattr(tree, "FANOUT", 2)
     for sequence, (*accounts, reason) in enumerate(LOG, 1):
         payment = Transaction(bytes([sequence] * 16), *accounts, 5, "INR", "", end_to_end_id=f"INV-{sequence}")
         await gateway.record(payment, reason)
@@ -83,10 +82,12 @@ async def test_the_pages_have_each_match_once_and_newest_first(service, fields, 
         assert max(map(len, pages)) <= size
 
 
-@pytest.mark.parametrize("user", ["", "alice"])
-async def test_one_call_reads_a_bounded_part_of_the_log(service, user):
-    first, second = await read_pages(service, user=user, outcome=Outcome.DECLINED)
-    assert (first, second[-1]) == ([], 1)
+async def test_only_a_search_with_two_terms_can_end_a_page_early(service, monkeypatch):
+    monkeypatch.setattr(reader, "_STEP_COST_MAX", 1)
+    assert await read_pages(service, user="alice") == [[*PLAIN, 3, 2, 1]]
+    monkeypatch.setattr("nodes.gateway.services.search._STEPS_MAX", 1)
+    pages = await read_pages(service, user="alice", amount_minor=5)
+    assert (len(pages) > 1, [sequence for page in pages for sequence in page]) == (True, [*PLAIN, 3, 2, 1])
 
 
 async def test_a_trace_names_the_settlement_window(service):

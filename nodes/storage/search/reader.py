@@ -1,0 +1,215 @@
+"""Answers a query of the search index, in steps that each take a few milliseconds.
+
+The newest decisions, of which there are fewer than a leaf covers, are not in the index. A search reads them from
+the log or from the user's history, and gives them the same terms.
+"""
+
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
+from contextlib import aclosing
+from functools import partial
+from typing import NamedTuple
+
+from nodes.core.models import Decision, Kind
+from nodes.storage.interface import GatewayStore
+from nodes.storage.origins import load_origins
+from nodes.storage.search import tree
+from nodes.storage.search.terms import TIME_MAX_US, TIME_MIN_US, Lookup, Query, Term, list_postings
+from nodes.storage.search.tree import IndexState, SearchTables
+from nodes.storage.search.writer import list_ended_requests
+
+_SCAN_ROWS = 512
+_NODES_PER_READ_MAX = 64
+_STEP_COST_MAX = 1024
+"""A step ends after about this many decisions that it has scanned, or a quarter as many nodes."""
+_NODE_COST = 4
+
+_ListEntries = Callable[[Term], Iterable[tuple[bytes, list[int]]]]
+"""Returns each encoded shape that occurs with a term, and its positions."""
+
+
+class Found(NamedTuple):
+    """The result of a step: its matches in the order of the search, and the sequences that it has not examined."""
+
+    decisions: list[Decision]
+    rest: range
+
+
+async def search(store: GatewayStore, query: Query, sequences: range, limit: int) -> Found:
+    """Return up to ``limit`` decisions that ``query`` selects among ``sequences``, whose step is 1 or -1.
+
+    The cost of a call is bounded, so it may return fewer. The search is complete once `Found.rest` is empty.
+    """
+    found: list[Decision] = []
+    state, cost = None, 0
+    while sequences and len(found) < limit and cost < _STEP_COST_MAX:
+        # One read of the history suffices if the user has few payments, or if nearly all of them match.
+        is_first = bool(query.user) and not cost
+        if not is_first:
+            state = state or await store.search_tables.read_state()
+        if state and sequences[0] <= state.last_sequence:
+            descent = _Descent(store.search_tables, state, query, sequences)
+            more, sequences = await descent.run(limit - len(found), _STEP_COST_MAX - cost)
+            cost += descent.cost
+        else:
+            size = _SCAN_ROWS if cost else min(limit, _SCAN_ROWS)
+            if state and sequences.step < 0:
+                size = min(size, sequences[0] - state.last_sequence)
+            more, sequences = await _scan(store, query, sequences, size)
+            cost += size
+        found += [
+            decision
+            for decision in more
+            if query.decided_from_us <= decision.decided_at_us < query.decided_before_us
+            and (not query.user or decision.is_visible_to(query.user))
+        ]
+    return Found(found[:limit], _from(sequences, found[limit].sequence) if found[limit:] else sequences)
+
+
+async def search_requests(
+    store: GatewayStore, merchant: str, ended_by: Kind | None, sequences: range, limit: int
+) -> Found:
+    """Like `search`, newest first, for a merchant's requests of one status.
+
+    ``ended_by`` is as in `nodes.storage.search.tree.EndedRequest`, or None for the open requests.
+    After a recovery a request can have two endings, and is then found by both.
+    """
+    tables, before = store.search_tables, sequences.start + 1
+    found = set(await tables.read_requests(merchant, ended_by, before, limit + 1))
+    if ended_by is not None:
+        after = (await tables.read_state()).last_sequence
+        while recent := await store.history_after(merchant, after, _SCAN_ROWS):
+            ended = await list_ended_requests(store, recent)
+            found |= {row.sequence for row in ended if (row.merchant, row.ended_by) == (merchant, ended_by)}
+            after = recent[-1].sequence
+    newest = sorted(filter(sequences.__contains__, found), reverse=True)
+    rest = _from(sequences, newest[limit] if newest[limit:] else sequences.stop)
+    return Found((await tables.read_decisions(newest[:limit]))[::-1], rest)
+
+
+def _from(sequences: range, start: int) -> range:
+    return range(start, sequences.stop, sequences.step)
+
+
+def _select(query: Query, list_entries: _ListEntries) -> set[int]:
+    """Return the positions that meet every clause."""
+
+    def select(lookup: Lookup) -> Iterator[list[int]]:
+        return (positions for shape, positions in list_entries(lookup.term) if query.accepts(lookup, shape))
+
+    first, *others = (
+        set[int]().union(*(it for lookup in clause for it in select(lookup))) for clause in query.clauses
+    )
+    return first.intersection(*others)
+
+
+async def _scan(store: GatewayStore, query: Query, sequences: range, size: int) -> Found:
+    """Examine the next ``size`` decisions of the log or of the user's history, without the index."""
+    if query.user:
+        read_history = store.history_after if sequences.step > 0 else store.history
+        read = await read_history(query.user, sequences.start - sequences.step, size)
+        rest = _from(sequences, read[-1].sequence + sequences.step if len(read) == size else sequences.stop)
+    else:
+        read, rest = (
+            (await store.search_tables.read_decisions(sequences[:size]))[:: sequences.step],
+            sequences[size:],
+        )
+    kinds = {category.kind for category in query.categories}
+    read = [decision for decision in read if decision.transaction.kind in kinds and decision.sequence in sequences]
+    postings = list_postings(read, await load_origins(store, [decision.transaction for decision in read]))
+    selected = _select(
+        query, lambda term: ((shape, terms[term]) for shape, terms in postings.items() if term in terms)
+    )
+    return Found([decision for decision in read if decision.sequence in selected], rest)
+
+
+class _Descent:
+    """One walk through the part of the tree that covers ``sequences``, in their order."""
+
+    def __init__(self, tables: SearchTables, state: IndexState, query: Query, sequences: range) -> None:
+        self.cost = 0
+        self._tables, self._state, self._query, self._sequences = tables, state, query, sequences
+        terms = [lookup.term for clause in query.clauses for lookup in clause]
+        self._fingerprints = dict(zip(terms, tree.take_fingerprints(terms, state.secret), strict=True))
+        self._has_period = (query.decided_from_us, query.decided_before_us) != (TIME_MIN_US, TIME_MAX_US)
+        self._lowest, self._highest = sorted((sequences[0], sequences[-1]))
+
+    async def run(self, limit: int, cost_max: int) -> Found:
+        """Walk until ``limit`` decisions are found, or until the cost is reached."""
+        found: list[int] = []
+        step = self._sequences.step
+        async with aclosing(self._walk_roots()) as walk:
+            async for matches, following in walk:
+                found += matches
+                rest = _from(self._sequences, found[limit] if found[limit:] else following)
+                if len(found) >= limit or self.cost >= cost_max:
+                    break
+        return Found((await self._tables.read_decisions(found[:limit]))[::step], rest)
+
+    async def _walk_roots(self) -> AsyncGenerator[tuple[list[int], int]]:
+        """Yield matching sequences, each time with the first sequence that has not been examined."""
+        roots, leaves = list[tuple[int, range]](), self._state.leaves
+        while nodes := tree.count_nodes(level := len(roots), leaves):
+            roots.append((level, range(tree.count_nodes(level + 1, leaves) * tree.FANOUT, nodes)))
+        step = self._sequences.step
+        for level, numbers in roots[::-step]:
+            async with aclosing(self._walk(level, numbers[::step])) as walk:
+                async for progress in walk:
+                    yield progress
+        yield [], self._state.last_sequence + 1 if step > 0 else 0
+
+    async def _walk(self, level: int, numbers: Sequence[int]) -> AsyncGenerator[tuple[list[int], int]]:
+        size, step, batch_size = tree.node_size(level), self._sequences.step, 1
+        nodes = [node for node in numbers if node * size < self._highest and (node + 1) * size >= self._lowest]
+        while nodes:
+            # A common term needs only the first node, and a rare term should not need a round trip for each node.
+            batch, nodes, batch_size = (
+                nodes[:batch_size],
+                nodes[batch_size:],
+                min(4 * batch_size, _NODES_PER_READ_MAX),
+            )
+            rows = await self._tables.read_rows(
+                row_id for node in batch for row_id in self._list_row_ids(level, node)
+            )
+            for node in batch:
+                self.cost += _NODE_COST
+                positions = sorted(self._select_children(level, node, rows), reverse=step < 0)
+                matches = []
+                if level:
+                    async with aclosing(
+                        self._walk(level - 1, [node * tree.FANOUT + it for it in positions])
+                    ) as walk:
+                        async for progress in walk:
+                            yield progress
+                else:
+                    matches = [
+                        it for position in positions if (it := node * size + 1 + position) in self._sequences
+                    ]
+                yield matches, (node + 1) * size + 1 if step > 0 else node * size
+
+    def _list_row_ids(self, level: int, node: int) -> list[int]:
+        buckets = [tree.find_bucket(fingerprint, level) for fingerprint in self._fingerprints.values()]
+        return [tree.row_id(level, node, bucket) for bucket in buckets + [0] * self._has_period]
+
+    def _select_children(self, level: int, node: int, rows: dict[int, bytes]) -> set[int]:
+        """Return the positions of the children, or of the decisions of a leaf, that can match."""
+        query = self._query
+        if not self._has_period:
+            return _select(query, partial(self._list_entries, level, node, rows))
+        bounds = tree.decode_bucket(rows[tree.row_id(level, node, 0)])[tree.TIMES]
+        groups = {
+            group
+            for group, (earliest_us, latest_us) in enumerate(zip(bounds[::2], bounds[1::2], strict=True))
+            if earliest_us < query.decided_before_us and latest_us >= query.decided_from_us
+        }
+        selected = groups and _select(query, partial(self._list_entries, level, node, rows))
+        return {position for position in selected if (position if level else position // tree.FANOUT) in groups}
+
+    def _list_entries(
+        self, level: int, node: int, rows: dict[int, bytes], term: Term
+    ) -> list[tuple[bytes, list[int]]]:
+        fingerprint = self._fingerprints[term]
+        encoded = rows.get(tree.row_id(level, node, tree.find_bucket(fingerprint, level)), b"")
+        if fingerprint not in encoded:  # This is much cheaper than decoding.
+            return []
+        entries = tree.decode_bucket(encoded).items()
+        return [(key[len(fingerprint) :], positions) for key, positions in entries if key.startswith(fingerprint)]

@@ -1,0 +1,233 @@
+"""The terms under which a decision is indexed, and the queries that select decisions by their terms.
+
+Every entry of the index also records the *shape* of its decision: the kind, the outcome and the two banks. A
+condition on the shape therefore needs no term of its own, and can be combined with any term at no extra cost.
+
+A term that names a user is given only to the decisions that this user may see. How long a user's search takes
+therefore does not depend on whether other users' payments would match.
+
+Existing databases contain these terms. After any change to them, add a migration that empties the tables
+``search_index`` and ``ended_request``. The gateway then builds the index again when it starts.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping
+from itertools import product
+from struct import Struct
+from typing import NamedTuple
+from zlib import crc32
+
+from nodes.core.kinds import HIDDEN
+from nodes.core.mandates import mandate_of
+from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Record, Transaction
+
+Term = int | tuple[int | str | bytes, ...]
+"""An amount, or a tuple that begins with one of the tags below."""
+Postings = dict[bytes, dict[Term, list[int]]]
+"""The positions of some decisions, by encoded shape and by term."""
+
+_ANY, _PAYER, _PAYEE, _PARTIES, _END_TO_END_ID, _REQUEST, _MANDATE = range(7)
+_EVERY_DECISION = (_ANY,)
+_SHAPE = Struct(">B???HH")
+TIME_MIN_US, TIME_MAX_US = -(2**63), 2**63
+
+
+class Category(NamedTuple):
+    """The part of a shape that does not depend on the banks."""
+
+    kind: Kind
+    is_committed: bool
+    has_reference: bool
+    has_mandate_terms: bool
+
+
+_CATEGORIES = [Category(*values) for values in product(Kind, (False, True), (False, True), (False, True))]
+
+
+class Lookup(NamedTuple):
+    """Selects the decisions that have a term, and the given banks unless those are empty."""
+
+    term: Term
+    payer_bank: str = ""
+    payee_bank: str = ""
+
+
+Clause = tuple[Lookup, ...]
+"""Selects the decisions that any of its lookups selects."""
+
+
+class Query(Record, frozen=True):
+    """Selects the decisions that meet all of its clauses and its other conditions.
+
+    Terms and banks are stored as hashes, so the caller must still test each result against its own conditions.
+    """
+
+    clauses: tuple[Clause, ...]
+    categories: frozenset[Category]
+    user: str = ""
+    """If it is set, only the decisions in the history of this user are selected."""
+    decided_from_us: int = TIME_MIN_US
+    decided_before_us: int = TIME_MAX_US
+
+    def accepts(self, lookup: Lookup, shape: bytes) -> bool:
+        """Return whether an entry of the lookup's term is selected if it has this encoded shape."""
+        *category, payer_bank, payee_bank = _SHAPE.unpack(shape)
+        return (
+            tuple(category) in self.categories
+            and (not lookup.payer_bank or _hash_bank(lookup.payer_bank) == payer_bank)
+            and (not lookup.payee_bank or _hash_bank(lookup.payee_bank) == payee_bank)
+        )
+
+
+# -- queries --------------------------------------------------------------------
+
+
+def categories_where(condition: Callable[[Category], bool]) -> frozenset[Category]:
+    """Return the categories that meet a condition."""
+    return frozenset(filter(condition, _CATEGORIES))
+
+
+def user_query(user: str, clause: Clause, condition: Callable[[Category], bool]) -> Query:
+    """Return a query of the history of ``user``. The clause must name that user."""
+    return Query((clause,), categories_where(lambda it: it.kind not in HIDDEN and condition(it)), user)
+
+
+def by_bank(bank: str) -> Clause:
+    """Select the decisions in which ``bank`` is the payer's or the payee's bank, or all if it is empty."""
+    return _at_either_bank(_EVERY_DECISION, bank)
+
+
+def by_amount(amount_minor: int, bank: str) -> Clause:
+    """Like `by_bank`, for one amount."""
+    return _at_either_bank(amount_minor, bank)
+
+
+def by_user(user: str, bank: str = "") -> Clause:
+    """Select the history of a user and the OPENs of the user's accounts, optionally at one bank."""
+    return Lookup((_PAYER, user), payer_bank=bank), Lookup((_PAYEE, user), payee_bank=bank)
+
+
+def by_payee(user: str) -> Clause:
+    """Like `by_user`, but without the decisions in which the user is only the payer."""
+    return (Lookup((_PAYEE, user)),)
+
+
+def by_counterparty(user: str, other: str, other_bank: str) -> Clause:
+    """Select the part of a user's history that is with another user, optionally at one bank of that user."""
+    return tuple(
+        lookup
+        for only_viewer in ((), (user,))
+        for lookup in (
+            Lookup((_PARTIES, user, other, *only_viewer), payee_bank=other_bank),
+            Lookup((_PARTIES, other, user, *only_viewer), payer_bank=other_bank),
+        )
+    )
+
+
+def by_end_to_end_id(end_to_end_id: str, user: str = "", bank: str = "") -> Clause:
+    """Like `by_bank`, for the decisions that have or inherit an end-to-end id, optionally in a user's history."""
+    return _at_either_bank((_END_TO_END_ID, end_to_end_id, user), bank)
+
+
+def by_request(request_id: bytes, user: str) -> Clause:
+    """Select from a user's history the approvals of any merchant's request with this id, and their follow-ups."""
+    return (Lookup((_REQUEST, request_id, user)),)
+
+
+def by_mandate(mandate: IdempotencyKey, user: str) -> Clause:
+    """Select from a user's history the grant of a mandate, the uses of the mandate, and their follow-ups."""
+    return (Lookup((_MANDATE, *mandate, user)),)
+
+
+def _at_either_bank(term: Term, bank: str) -> Clause:
+    return (Lookup(term, payer_bank=bank), Lookup(term, payee_bank=bank)) if bank else (Lookup(term),)
+
+
+# -- decisions ------------------------------------------------------------------
+
+
+def category_of(decision: Decision) -> Category:
+    """Return the category of a decision."""
+    transaction = decision.transaction
+    has_reference, has_mandate_terms = transaction.reference is not None, transaction.mandate_terms is not None
+    return Category(transaction.kind, decision.is_committed, has_reference, has_mandate_terms)
+
+
+def list_postings(
+    decisions: Iterable[Decision], origins: Mapping[IdempotencyKey, Transaction], first_sequence: int = 0
+) -> Postings:
+    """Return the terms of decisions, with positions that count from ``first_sequence``.
+
+    ``origins`` is the result of `nodes.storage.origins.load_origins`. This loop runs for every payment.
+    """
+    by_shape = defaultdict[tuple[int, bool, bool, bool, str, str], dict[Term, list[int]]](
+        lambda: defaultdict(list)
+    )
+    committed = Outcome.COMMITTED
+    for decision in decisions:
+        transaction, position = decision.transaction, decision.sequence - first_sequence
+        payer, payee, is_committed = transaction.payer, transaction.payee, decision.outcome is committed
+        has_reference = transaction.reference is not None
+        terms = by_shape[
+            transaction.kind,
+            is_committed,
+            has_reference,
+            transaction.mandate_terms is not None,
+            transaction.payer_bank,
+            transaction.payee_bank,
+        ]
+        terms[_EVERY_DECISION].append(position)
+        terms[transaction.amount_minor].append(position)
+        if is_committed and not transaction.other_initiator:
+            terms[_PAYER, payer].append(position)
+            terms[_PAYEE, payee].append(position)
+            terms[_PARTIES, payer, payee].append(position)
+        else:
+            for term in _list_party_terms(decision):
+                terms[term].append(position)
+        if has_reference or transaction.end_to_end_id or transaction.mandate:
+            for term in _list_order_terms(decision, origins.get(transaction.key, transaction)):
+                terms[term].append(position)
+    postings: Postings = {}
+    for (kind, *flags, payer_bank, payee_bank), terms in by_shape.items():
+        # An audit also reads damaged records, whose kind can be any number.
+        known = postings.setdefault(
+            _SHAPE.pack(kind % 256, *flags, *map(_hash_bank, (payer_bank, payee_bank))), terms
+        )
+        if known is not terms:  # The names of two banks have the same hash.
+            for term, positions in terms.items():
+                known[term] = sorted(known[term] + positions)
+    return postings
+
+
+def _list_party_terms(decision: Decision) -> list[Term]:
+    transaction = decision.transaction
+    payer, payee, initiator = transaction.payer, transaction.payee, transaction.initiator
+    terms: list[Term] = [
+        (_PARTIES, payer, payee) if decision.is_committed else (_PARTIES, payer, payee, initiator)
+    ]
+    if decision.is_visible_to(payer):
+        terms.append((_PAYER, payer))
+    if decision.is_visible_to(payee) or transaction.kind is Kind.OPEN:
+        terms.append((_PAYEE, payee))
+    if initiator not in (payer, payee):
+        terms.append((_PAYEE, initiator))
+    return terms
+
+
+def _list_order_terms(decision: Decision, origin: Transaction) -> list[Term]:
+    transaction = decision.transaction
+    parties = dict.fromkeys((transaction.payer, transaction.payee, transaction.initiator))
+    viewers = [user for user in parties if user and decision.is_visible_to(user)]
+    terms: list[Term] = []
+    if origin.end_to_end_id:
+        terms += [(_END_TO_END_ID, origin.end_to_end_id, user) for user in ("", *viewers)]
+    if origin.request_key:
+        terms += [(_REQUEST, origin.original_id, user) for user in viewers]
+    if mandate := mandate_of(origin):
+        terms += [(_MANDATE, *mandate, user) for user in viewers]
+    return terms
+
+
+def _hash_bank(bank: str) -> int:
+    return crc32(bank.encode()) & 0xFFFF

@@ -1,0 +1,194 @@
+"""Computes the rows of the search index, to write them or to check them.
+
+The rows derive from the decisions alone, and each store adds them to the commit that completes a leaf. Backups,
+the commit log and recoveries therefore need not know about the index.
+"""
+
+from collections import ChainMap, defaultdict
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
+from itertools import count
+from typing import NamedTuple
+
+from nodes.core.kinds import APPROVALS, REQUEST_ENDINGS
+from nodes.core.models import Decision, IdempotencyKey, Kind
+from nodes.storage.interface import CorruptDatabase
+from nodes.storage.origins import DecisionSource, load_origins
+from nodes.storage.search import tree
+from nodes.storage.search.terms import list_postings
+from nodes.storage.search.tree import Bucket, EndedRequest, IndexRow, IndexState, SearchTables
+
+_LEAVES_PER_COMMIT = 16
+"""How many leaves a commit adds while an older database is being indexed."""
+
+
+class IndexChanges(NamedTuple):
+    """The rows that a commit adds. A stored row with the same key has the same contents, and is kept."""
+
+    rows: Sequence[IndexRow] = ()
+    ended: Sequence[EndedRequest] = ()
+
+
+_NO_CHANGES = IndexChanges()
+
+
+class IndexWriter:
+    """Extends the index for one store. The store must commit everything that this object returns."""
+
+    def __init__(self, tables: SearchTables) -> None:
+        self._tables = tables
+        self._state: IndexState | None = None
+        self._recent: list[Decision] = []
+        """The decisions that this store has written and that no leaf covers yet."""
+
+    async def add(self, decisions: Sequence[Decision]) -> IndexChanges:
+        """Return what the commit of ``decisions`` must add. It reads the database only if a leaf is complete."""
+        if not decisions:
+            return _NO_CHANGES
+        self._recent += decisions
+        state = self._state = self._state or await self._tables.read_state()
+        leaves = decisions[-1].sequence // tree.node_size(0)
+        return await self._extend(state, leaves) if leaves > state.leaves else _NO_CHANGES
+
+    async def catch_up(self, last_sequence: int) -> AsyncIterator[IndexChanges]:
+        """Yield the commits that index the stored decisions, such as those of an earlier release."""
+        self._state, leaves = await self._tables.read_state(), last_sequence // tree.node_size(0)
+        while self._state.leaves < leaves:
+            changes = await self._extend(self._state, min(leaves, self._state.leaves + _LEAVES_PER_COMMIT))
+            if not changes.rows:
+                return
+            yield changes
+
+    async def _extend(self, state: IndexState, leaves: int) -> IndexChanges:
+        rows: dict[int, bytes] = {}
+        ended: list[EndedRequest] = []
+        recent, size = self._recent, tree.node_size(0)
+        for leaf in range(state.leaves, leaves):
+            start, end = leaf * size + 1, (leaf + 1) * size + 1
+            in_memory = min(max(recent[0].sequence, start), end) if recent else end
+            decisions = await self._tables.read_decisions(range(start, in_memory)) + recent[: end - in_memory]
+            if [decision.sequence for decision in decisions[:: size - 1]] != [start, end - 1]:
+                break  # The log has a gap, which an audit reports. A search reads what the index lacks.
+            source = _Decisions(self._tables, self._recent, end - 1)
+            rows |= await _build_rows(self._tables, state.secret, leaf, decisions, source, rows)
+            ended += await list_ended_requests(source, decisions)
+            recent, self._state = recent[end - in_memory :], IndexState(state.secret, leaf + 1)
+        self._recent = recent[-size:]
+        return IndexChanges([IndexRow(*row) for row in rows.items()], ended)
+
+
+async def check_index(tables: SearchTables, last_sequence: int) -> list[str]:
+    """Recompute the index from the decisions, and return an error if the stored rows differ.
+
+    A wrong row can hide a decision from searches. It cannot show a decision to the wrong user, or change it.
+    """
+    remedy = "delete all rows of that table while the gateway is stopped, and the gateway builds them again"
+    try:
+        state, size = await tables.read_state(), tree.node_size(0)
+        if state.last_sequence > last_sequence:
+            return [f"its table search_index covers decisions that do not exist: {remedy}"]
+        for leaf in range(state.leaves):
+            start, end = leaf * size + 1, (leaf + 1) * size
+            decisions, source = await tables.read_decisions(range(start, end + 1)), _Decisions(tables, (), end)
+            if len(decisions) < size:
+                return []  # The hash chain reports the gap.
+            expected = await _build_rows(tables, state.secret, leaf, decisions, source, {})
+            ended = await list_ended_requests(source, decisions)
+            if await tables.read_rows(expected) != expected or not await tables.has_requests(ended):
+                return [f"its table search_index does not match the decisions {start} to {end}: {remedy}"]
+    except CorruptDatabase as error:
+        return [str(error)]
+    return []
+
+
+async def list_ended_requests(source: DecisionSource, decisions: Iterable[Decision]) -> list[EndedRequest]:
+    """Return a row for each payment request that one of the decisions has ended."""
+    ended, endings = [], []
+    for decision in [it for it in decisions if it.transaction.reference or it.transaction.kind is Kind.REQUEST]:
+        transaction = decision.transaction
+        if transaction.kind is Kind.REQUEST and not transaction.expires_at_us:
+            # A recovery lost this request, and the merchant has created it again after its payment.
+            ended.append(EndedRequest(transaction.payee, Kind.PAYMENT, decision.sequence))
+        elif decision.is_committed and transaction.reference and transaction.kind in REQUEST_ENDINGS:
+            endings.append(
+                (transaction.reference, Kind.PAYMENT if transaction.kind in APPROVALS else transaction.kind)
+            )
+    requests = await source.load_decisions({reference for reference, _ in endings}) if endings else {}
+    return ended + [
+        EndedRequest(request.transaction.payee, ended_by, request.sequence)
+        for reference, ended_by in endings
+        if (request := requests.get(reference)) and request.transaction.kind is Kind.REQUEST
+    ]
+
+
+class _Decisions:
+    """Finds stored and ``recent`` decisions up to a sequence, so that a leaf does not depend on later ones."""
+
+    def __init__(self, tables: SearchTables, recent: Sequence[Decision], until: int) -> None:
+        self._tables, self._recent, self._until = tables, recent, until
+        self._by_key: dict[IdempotencyKey, Decision] = {}
+
+    async def load_decisions(self, keys: Collection[IdempotencyKey]) -> dict[IdempotencyKey, Decision]:
+        self._by_key = self._by_key or {decision.transaction.key: decision for decision in self._recent}
+        found = {key: self._by_key[key] for key in keys if key in self._by_key}
+        found |= await self._tables.load_decisions({key for key in keys if key not in found})
+        return {key: decision for key, decision in found.items() if decision.sequence <= self._until}
+
+
+async def _build_rows(
+    tables: SearchTables,
+    secret: bytes,
+    leaf: int,
+    decisions: Sequence[Decision],
+    source: DecisionSource,
+    unwritten: dict[int, bytes],
+) -> dict[int, bytes]:
+    """Return the rows of a leaf, and those of the higher levels that are due with the leaf."""
+    fanout = tree.FANOUT
+    origins = await load_origins(source, [it.transaction for it in decisions if it.transaction.reference])
+    buckets: list[Bucket] = [{} for _ in range(fanout)]
+    for shape, terms in list_postings(decisions, origins, decisions[0].sequence).items():
+        for fingerprint, positions in zip(tree.take_fingerprints(terms, secret), terms.values(), strict=True):
+            if (
+                known := buckets[fingerprint[0] % fanout].setdefault(fingerprint + shape, positions)
+            ) is not positions:
+                known += positions  # Two terms have the same fingerprint.
+    times_us = [decision.decided_at_us for decision in decisions]
+    buckets[0][tree.TIMES] = _list_bounds(
+        times_us[start : start + fanout] for start in range(0, fanout**2, fanout)
+    )
+    rows = _encode_rows(tree.row_id(0, leaf, 0), buckets)
+    for level in count(1):
+        # The work on a level begins once the children of its first node are complete.
+        if (step := leaf - tree.count_delay(level)) < 0:
+            return rows
+        node, child_bucket = divmod(step, tree.count_buckets(level - 1))
+        ids = [tree.row_id(level - 1, node * fanout + child, child_bucket) for child in range(fanout)]
+        children = ChainMap(unwritten, await tables.read_rows(ids))
+        rows |= _encode_rows(tree.row_id(level, node, child_bucket * fanout), _merge(level, ids, children))
+    raise AssertionError
+
+
+def _merge(level: int, ids: Sequence[int], rows: Mapping[int, bytes]) -> list[Bucket]:
+    """Return the buckets of a node into which the same bucket of each of its children splits."""
+    merged, times_us = defaultdict[bytes, list[int]](list), []
+    for child, row_id in enumerate(ids):
+        bucket = tree.decode_bucket(rows[row_id]) if row_id in rows else {}
+        if bounds := bucket.pop(tree.TIMES, None):
+            times_us.append(bounds)
+        for key in bucket:
+            merged[key].append(child)
+    fanout = tree.FANOUT
+    buckets: list[Bucket] = [{} for _ in range(fanout)]
+    for key, children in merged.items():
+        buckets[key[level] % fanout][key] = children
+    if times_us:
+        buckets[0][tree.TIMES] = _list_bounds(times_us)
+    return buckets
+
+
+def _list_bounds(groups: Iterable[Sequence[int]]) -> list[int]:
+    return [bound for times_us in groups for bound in (min(times_us), max(times_us))]
+
+
+def _encode_rows(first_id: int, buckets: Iterable[Bucket]) -> dict[int, bytes]:
+    return {row_id: tree.encode(bucket) for row_id, bucket in enumerate(buckets, first_id) if bucket}
