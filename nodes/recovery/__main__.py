@@ -1,6 +1,8 @@
 """The recovery program, which `cluster recover` runs: ``python -m nodes.recovery --help``."""
 
 import asyncio
+import os
+from contextlib import redirect_stderr
 from pathlib import Path
 from typing import BinaryIO
 from zoneinfo import ZoneInfo
@@ -16,7 +18,7 @@ from nodes.core.records import GATEWAY
 from nodes.core.registry import DeclaredUser
 from nodes.recovery.access import AccessChoice
 from nodes.recovery.bank import BankRecoveryResult, LostBank, recover_bank
-from nodes.recovery.gateway import GatewayRecovery, GatewayRecoveryResult, external_sort, recover_gateway
+from nodes.recovery.gateway import GatewayRecovery, GatewayRecoveryResult, recover_gateway
 from nodes.recovery.replay import Heads
 from nodes.recovery.rules import RecoveryError
 from nodes.storage import STORE_FAILURES, database_at
@@ -55,6 +57,7 @@ _PATH = click.Path(path_type=Path)
 @click.option("--by", "actor", required=True, help="The operator's name; recorded permanently.")
 @click.option("--reason", "reason", required=True, help="The reason; recorded permanently.")
 @click.option("--own-ledger/--built-in-ledger", default=None, help="Which the bank has.  [default: inferred]")
+@click.option("--progress-fd", type=int, help="The file descriptor that gets the progress.  [default: stderr]")
 @click.option("--dry-run", is_flag=True, help="Show the result without changing anything.")
 def main(  # noqa: PLR0913 - one for each option
     *,
@@ -72,6 +75,7 @@ def main(  # noqa: PLR0913 - one for each option
     actor: str,
     reason: str,
     own_ledger: bool | None,
+    progress_fd: int | None,
     dry_run: bool,
 ) -> None:
     """Rebuild the database of NODE, which is `gateway` or a bank's name, and print the result as JSON."""
@@ -79,6 +83,9 @@ def main(  # noqa: PLR0913 - one for each option
         raise click.UsageError("--by must be a name")
     if not is_valid_justification(reason):
         raise click.UsageError(f"--reason must be one line of 1 to {JUSTIFICATION_MAX} characters")
+    if progress_fd is not None:  # The context ends before click prints an error, so errors still go to stderr.
+        context = click.get_current_context()
+        context.with_resource(redirect_stderr(context.with_resource(os.fdopen(progress_fd, "w"))))
 
     def locate(name: str, place: str | Path) -> Database:
         if isinstance(place, Path):
@@ -91,20 +98,17 @@ def main(  # noqa: PLR0913 - one for each option
     result: GatewayRecoveryResult | BankRecoveryResult
     try:
         if node == GATEWAY and databases:
-            with external_sort(gateway.parent if isinstance(gateway, Path) else scratch) as sort:
-                order = GatewayRecovery(
-                    actor=actor,
-                    reason=reason,
-                    sort=sort,
-                    heads=Heads([LogLocation(*folders) for folders in commit_logs]),
-                    choice=AccessChoice(choice) if choice else None,
-                    declared=msgpack.decode(declared_users.read(), type=list[DeclaredUser])
-                    if declared_users
-                    else (),
-                    time_zone=time_zone,
-                    dry_run=dry_run,
-                )
-                result = asyncio.run(recover_gateway(decisions, databases, order))
+            order = GatewayRecovery(
+                actor=actor,
+                reason=reason,
+                scratch=gateway.parent if isinstance(gateway, Path) else scratch,
+                heads=Heads([LogLocation(*folders) for folders in commit_logs]),
+                choice=AccessChoice(choice) if choice else None,
+                declared=msgpack.decode(declared_users.read(), type=list[DeclaredUser]) if declared_users else (),
+                time_zone=time_zone,
+                dry_run=dry_run,
+            )
+            result = asyncio.run(recover_gateway(decisions, databases, order))
         elif node in databases:
             bank = LostBank(node, databases.pop(node), own_ledger)
             result = asyncio.run(recover_bank(bank, decisions, databases, actor, reason, dry_run=dry_run))

@@ -21,7 +21,7 @@ from nodes.core.api_keys import KeyStatus
 from nodes.core.hash_chain import HashChain
 from nodes.core.kinds import FOLLOWUPS, GATEWAY_ONLY, MANDATE_ENDINGS, STATUS_CHANGES
 from nodes.core.mandates import format_mandate_id
-from nodes.core.models import BY_OPERATOR, Decision, Kind, Outcome, Reason, Transaction
+from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind, Outcome, Reason, Transaction
 from nodes.core.payment_requests import cancellation_of
 from nodes.core.records import RECORDS_PAGE, GatewayRecords
 from nodes.core.registry import (
@@ -201,7 +201,9 @@ async def carry_over(
             changed += len(users)
     # Release 1.0 stored no users, but it stored the passwords that they had chosen.
     for page in pages((user, stored) for (user, _), stored in later.passwords.items() if user not in later.users):
-        await store.commit(GatewayChanges(registry=RegistryWrites(passwords=dict(page))))
+        known = await store.registry.load_users({user for user, _ in page})
+        if passwords := {user: stored for user, stored in page if user not in known}:
+            await store.commit(GatewayChanges(registry=RegistryWrites(passwords=passwords)))
     return changed
 
 
@@ -351,23 +353,18 @@ def _ignore_new_password(user: User, entry: DeclaredUser | None) -> User:
 async def _read_in_force(
     store: GatewayStore, now_us: int
 ) -> AsyncIterator[tuple[list[Transaction], list[Transaction]]]:
-    """Yield the active mandates and the open requests of each page of decisions."""
-    for after in range(0, (await store.chain_head()).last_sequence, RECORDS_PAGE):
-        page = [
-            found.transaction
-            for found in await store.read_decisions(after, after + RECORDS_PAGE)
-            if found.is_committed
-        ]
+    """Yield pages of (active mandates, open requests). Indexes find them, so no other decision is read."""
+    async for decisions in store.tables.read_grants():
         grants = {
             mandates.end_key(order.key): order
-            for order in page
+            for order in (decision.transaction for decision in decisions)
             if order.mandate_terms and _is_grant(order) and not mandates.has_expired(order.mandate_terms, now_us)
         }
-        requests = {
-            order.key: order for order in page if order.kind is Kind.REQUEST and order.expires_at_us > now_us
-        }
-        ended = await store.load_followups([*grants, *requests])
-        yield (
-            [grant for key, grant in grants.items() if key not in ended],
-            [request for key, request in requests.items() if key not in ended],
-        )
+        ended = await store.load_followups(grants)
+        yield [grant for key, grant in grants.items() if key not in ended], []
+    after: IdempotencyKey = b"", ""
+    while keys := await store.due_keys(after, RECORDS_PAGE):
+        due, ended = await store.load_decisions(keys), await store.load_followups(keys)
+        orders = (due[key].transaction for key in keys if key in due and key not in ended)
+        yield [], [order for order in orders if order.kind is Kind.REQUEST and order.expires_at_us > now_us]
+        after = keys[-1]

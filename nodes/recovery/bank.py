@@ -24,11 +24,12 @@ from msgspec.structs import replace
 from nodes.audit.checks import audit
 from nodes.audit.reconcile import summarize_findings
 from nodes.bank.batch import BankState, Received, commit, load_state, open_accounts, process_batch
+from nodes.common.progress import Progress
 from nodes.core.coordinator import Coordinator
-from nodes.core.hash_chain import PeerCheckpoint, check_checkpoint, genesis_head
+from nodes.core.hash_chain import PeerCheckpoint, check_checkpoint
 from nodes.core.kinds import ACCOUNT_OPERATIONS
 from nodes.core.ledger import LedgerChanges
-from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Reason
+from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Reason, Transaction
 from nodes.core.outbox import detach
 from nodes.core.participant import Participant
 from nodes.core.records import (
@@ -163,19 +164,16 @@ async def _rebuild(
     ledger = state.participant.ledger
     participant = state.participant = Participant(bank.name, ledger, has_own_ledger=has_own_ledger)
     ended, lost = Counter({Outcome.DECLINED: await _abort_undecided(state, gateway, now_us)}), 0
-    opens = {
-        each.transaction.payee: each
-        for each in _decisions_of(bank.name, gateway)
-        if each.transaction.kind is Kind.OPEN and each.is_committed
-    }
+    opens, refused = _find_opens(bank.name, gateway)
     others = {user: minor for user, minor in accounts.opening_minor.items() if user not in opens}
-    _require_unrefused(bank.name, others, gateway)
+    _require_unrefused(bank.name, others, refused)
     # Dated no later than the first payment, because an audit merges all records by time.
     first_us = next((page[0].created_at_us for page in gateway.decisions()), 0)
     await open_all_accounts(state, OpeningAccounts(accounts.currency, others), first_us)
     opened, paid_in_minor = await _check_openings(bank, accounts, store, confirmed_sequence)
     paid_in_minor += sum(each.transaction.amount_minor for each in opens.values())
-    for page in pages(_open_before_use(bank.name, _decisions_of(bank.name, gateway), opens)):
+    decisions = _decisions_of(bank.name, gateway, f"rebuilding {bank.name}'s ledger")
+    for page in pages(_open_before_use(bank.name, decisions, opens)):
         transactions = [decision.transaction for decision in page]
         ledger.cache(await store.load_accounts(participant.missing_accounts(transactions)))
         recorded = await store.load_entries([transaction.key for transaction in transactions])
@@ -186,7 +184,7 @@ async def _rebuild(
         await commit(state, now_us)
     if not is_stale and not lost:
         raise RecoveryError(f"{bank.name}'s database is up to date with the gateway: there is nothing to recover")
-    state.chain.add_checkpoint(GATEWAY, gateway.chain.newest() or genesis_head(GATEWAY))
+    state.chain.add_checkpoint(GATEWAY, gateway.position.head)
     state.chain.flush_checkpoints()
     await store.commit(LedgerChanges(outbox=detach() if has_own_ledger else {}), state.chain.take_changes())
     return BankRecoveryResult(
@@ -215,7 +213,7 @@ def _has_own_ledger(bank: LostBank, gateway: GatewayRecords) -> bool:
     # Such a bank answers that each account exists, and declines all operations on accounts. A bank of release 1.0
     # whose accounts all began empty looks the same, until it commits such an operation.
     has_declined = False
-    for decision in _decisions_of(bank.name, gateway):
+    for decision in _decisions_of(bank.name, gateway, f"finding out whether {bank.name} has its own ledger"):
         transaction, exists = decision.transaction, decision.reason is Reason.ACCOUNT_EXISTS
         if (exists and transaction.amount_minor) or (
             decision.is_committed and transaction.kind in ACCOUNT_OPERATIONS
@@ -238,19 +236,35 @@ def _declared_accounts(bank: str, gateway: GatewayRecords) -> OpeningAccounts:
     return OpeningAccounts(currency, {name: account.opening_minor for name, account in accounts if account})
 
 
-def _require_unrefused(bank: str, opening_minor: Mapping[str, int], gateway: GatewayRecords) -> None:
+def _find_opens(bank: str, gateway: GatewayRecords) -> tuple[dict[str, Decision], list[Transaction]]:
+    """Return the committed OPEN of each user, and the OPENs whose opening balance the lost ledger had refused."""
+    opens, refused = {}, []
+    for decision in _decisions_of(bank, gateway, f"finding {bank}'s accounts"):
+        if decision.transaction.kind is Kind.OPEN and decision.is_committed:
+            opens[decision.transaction.payee] = decision
+        elif decision.reason is Reason.OPENING_BALANCE_DIFFERS:
+            refused.append(decision.transaction)
+    return opens, refused
+
+
+def _require_unrefused(bank: str, opening_minor: Mapping[str, int], refused: Iterable[Transaction]) -> None:
     """Reject a declared opening balance that the lost ledger had refused. It would create or destroy money."""
-    for decision in _decisions_of(bank, gateway):
-        user, amount_minor = decision.transaction.payee, decision.transaction.amount_minor
-        if decision.reason is Reason.OPENING_BALANCE_DIFFERS and opening_minor.get(user) == amount_minor:
+    for transaction in refused:
+        if opening_minor.get(user := transaction.payee) == transaction.amount_minor:
             raise RecoveryError(
                 f"{bank} had opened the account of {user} with another balance than users.json declares: correct"
                 " the file, apply it with `cluster up`, then stop the cluster and recover the bank"
             )
 
 
-def _decisions_of(bank: str, gateway: GatewayRecords) -> Iterator[Decision]:
-    decisions = chain(chain.from_iterable(gateway.decisions()), _heuristic_commits(gateway))
+def _read_decisions(gateway: GatewayRecords, label: str) -> Iterator[Decision]:
+    """Yield all decisions, and show the progress under ``label``."""
+    with Progress(label, gateway.count) as progress:
+        yield from chain.from_iterable(progress.track(gateway.decisions()))
+
+
+def _decisions_of(bank: str, gateway: GatewayRecords, label: str) -> Iterator[Decision]:
+    decisions = chain(_read_decisions(gateway, label), _heuristic_commits(gateway))
     return (decision for decision in decisions if bank in decision.transaction.banks)
 
 
@@ -279,10 +293,14 @@ async def _copy_old(bank: LostBank, store: BankStore, gateway: GatewayRecords) -
     """
     confirmed = 0
     async with await bank.database.open_bank(bank.name) as old_store:
-        for checkpoint in (each for _, each in gateway.chain.checkpoints() if each.node == bank.name):
-            entry = await old_store.chain_entry(checkpoint.number)
-            if entry and entry.hash == checkpoint.hash:
-                confirmed = entry.last_sequence
+        with Progress(f"checking the old copy of {bank.name}", gateway.position.head.number) as progress:
+            reached = 0
+            for covered_by, checkpoint in gateway.chain.checkpoints():
+                entry = await old_store.chain_entry(checkpoint.number) if checkpoint.node == bank.name else None
+                if entry and entry.hash == checkpoint.hash:
+                    confirmed = entry.last_sequence
+                progress.advance(covered_by - reached)
+                reached = covered_by
     with bank.database.read_bank(bank.name) as old:
         if old.file_errors:
             raise RecoveryError(f"{bank.database} is damaged: {old.file_errors[0]}; {_DISCARD_OLD_COPY}")
@@ -337,7 +355,7 @@ def _heuristic_commits(gateway: GatewayRecords) -> Iterator[Decision]:
 
 
 def _find_decisions(gateway: GatewayRecords, keys: Collection[IdempotencyKey]) -> dict[IdempotencyKey, Decision]:
-    decisions = chain.from_iterable(gateway.decisions() if keys else ())
+    decisions = _read_decisions(gateway, "finding the payments that were in doubt") if keys else ()
     return {each.transaction.key: each for each in decisions if each.transaction.key in keys}
 
 

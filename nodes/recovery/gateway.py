@@ -11,25 +11,23 @@ A log never overrules a ledger. Nothing changes until the new database is comple
 copy is kept under another name, and no log is modified.
 """
 
-import pickle
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack, closing, nullcontext
 from datetime import UTC, tzinfo
-from heapq import merge
-from itertools import chain, islice
+from itertools import chain
+from operator import attrgetter
 from pathlib import Path
-from tempfile import TemporaryFile
-from typing import IO, Any
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from nodes.audit.checks import audit, check_journal
 from nodes.audit.reconcile import summarize_findings
+from nodes.common.progress import Progress
 from nodes.core.hash_chain import ChainHead, HashChain, PeerCheckpoint
 from nodes.core.ledger import Entry, Hold
-from nodes.core.models import Outcome
+from nodes.core.models import Decision, Outcome
 from nodes.core.records import (
     GATEWAY,
     RECORDS_LOST,
@@ -45,6 +43,7 @@ from nodes.core.validation import ProtocolError, format_payment_id
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
 from nodes.gateway.batch import cancelled_debts
 from nodes.recovery.access import AccessChoice, UncertainAccess, prepare_new_timeline, review_uncertain_access
+from nodes.recovery.external_sort import ExternalSort
 from nodes.recovery.replay import (
     Heads,
     TrustedLog,
@@ -57,27 +56,25 @@ from nodes.recovery.replay import (
 from nodes.recovery.rules import (
     RebuiltRecords,
     RecoveryError,
-    Sort,
+    Trace,
     rebuild_decisions,
     recover_windows,
     settle_again,
+    trace_journals,
 )
 from nodes.storage.copy import copy_gateway, pages
 from nodes.storage.gateway_tables import with_serial
 from nodes.storage.interface import Database, GatewayChanges, GatewayStore, RowChange
 from nodes.wire.validation import validate_ledger_records
 
-_SORT_RUN_LENGTH = 200_000
-"""The number of items that a sort keeps in memory: about 100 MB."""
-_SORT_PAGE_LENGTH = 1000
-
 
 class GatewayRecovery(Struct, frozen=True, kw_only=True):
-    """An operator's order to recover the gateway. ``sort`` gets an item for every record."""
+    """An operator's order to recover the gateway."""
 
     actor: str
     reason: str
-    sort: Sort
+    scratch: Path
+    """The folder in which the banks' records of the missing transactions are sorted."""
     heads: Heads
     choice: AccessChoice | None = None
     declared: Sequence[DeclaredUser] = ()
@@ -148,11 +145,9 @@ async def recover_gateway(
                     await copy_gateway(start.copy, store, order.time_zone)
             if start.log:
                 await replay_log(start.log, store, order.time_zone)
-        with staged.read_gateway() as records:
-            known = (decision.transaction.key for page in records.decisions() for decision in page)
-            rebuilt = rebuild_decisions(known, start.position.head.last_sequence, ledgers, order.sort)
-        async with await staged.open_gateway() as store:
-            result = await _finish(store, start, rebuilt, ledgers, order)
+            with closing(ExternalSort[Decision](order.scratch, attrgetter("sequence"))) as tail:
+                rebuilt = await _infer_tail(store, ledgers, tail, order.scratch)
+                result = await _finish(store, start, rebuilt, ledgers, order)
         _audit_result(staged, ledgers, start)
         result.previous_file = None if order.dry_run else database.replace_with(staged)
     return result
@@ -170,6 +165,26 @@ def _choose_start(old: GatewayRecords | None, heads: Heads, ledgers: Sequence[Ba
             return _Start(log.end, log.known, None if is_whole else old, log, logs)
     known = heads.entries.intersection(old.chain.entries()) if old else set()
     return _Start(position, known, old, None, logs)
+
+
+async def _infer_tail(
+    store: GatewayStore, ledgers: Sequence[BankRecords], tail: ExternalSort[Decision], scratch: Path
+) -> RebuiltRecords:
+    """Infer the decisions that the banks imply and ``store`` lacks, and sort them in ``tail``."""
+
+    def sort(decisions: Iterable[Decision]) -> Iterable[Decision]:
+        tail.add(decisions)
+        return tail
+
+    with closing(ExternalSort[Trace](scratch, attrgetter("key"))) as missing:
+        with Progress("comparing with the banks' ledgers", sum(ledger.count for ledger in ledgers)) as progress:
+            for traces in progress.track(pages(trace_journals(ledgers))):
+                known = await store.load_decisions({trace.key for trace in traces})
+                missing.add(trace for trace in traces if trace.key not in known)
+        last_sequence = (await store.chain_head()).last_sequence
+        with Progress("inferring the missing transactions", len(missing)) as progress:
+            by_key = chain.from_iterable(progress.track(pages(missing)))
+            return rebuild_decisions(by_key, last_sequence, ledgers, sort)
 
 
 async def _finish(
@@ -245,10 +260,11 @@ async def _add_tail(
 ) -> None:
     """Append the decisions that the banks' ledgers imply."""
     totals = await store.totals()
-    for decisions in pages(rebuilt.decisions):
-        totals.replay(decisions, time_zone)
-        hash_chain.append(decisions, time.time_ns() // 1000)
-        await store.commit(GatewayChanges(decisions, chain=hash_chain.take_changes()))
+    with Progress("writing the missing transactions", rebuilt.ended.total()) as progress:
+        for decisions in progress.track(pages(rebuilt.decisions)):
+            totals.replay(decisions, time_zone)
+            hash_chain.append(decisions, time.time_ns() // 1000)
+            await store.commit(GatewayChanges(decisions, chain=hash_chain.take_changes()))
     # Missing records caused the other contradictions. Each is now recovered, or listed in ``rebuilt.unknown``.
     kept = [
         found
@@ -289,15 +305,21 @@ def _validate_ledgers(ledgers: Sequence[BankRecords]) -> None:
     """Trust no ledger: a compromised bank can hash anything, and its records are about to become decisions."""
     if findings := [finding for ledger in ledgers for finding in check_journal(ledger)]:
         raise RecoveryError(f"the banks' ledgers are damaged: {summarize_findings(findings)}")
-    for ledger in ledgers:
-        entries = ([entry for entry in page if entry.payment_id] for page in ledger.entries())
-        for records in chain[Sequence[Entry | Hold]]([ledger.holds], entries):
-            try:
-                validate_ledger_records(records)
-            except ProtocolError as error:
-                message = f"{ledger.name}'s ledger has a record that no bank writes ({error}): it was altered"
-                raise RecoveryError(message) from error
-            _require_plausible(ledger.name, "epoch", max((record.epoch for record in records), default=0))
+    with Progress("validating the banks' records", sum(ledger.count for ledger in ledgers)) as progress:
+        for ledger in ledgers:
+            _validate_records(ledger.name, ledger.holds)
+            for page in progress.track(ledger.entries()):
+                _validate_records(ledger.name, [entry for entry in page if entry.payment_id])
+
+
+def _validate_records(bank: str, records: Sequence[Entry | Hold]) -> None:
+    try:
+        validate_ledger_records(records)
+    except ProtocolError as error:
+        raise RecoveryError(
+            f"{bank}'s ledger has a record that no bank writes ({error}): it was altered"
+        ) from error
+    _require_plausible(bank, "epoch", max((record.epoch for record in records), default=0))
 
 
 def _require_plausible(bank: str, what: str, number: int) -> None:
@@ -342,30 +364,3 @@ def _audit_result(staged: Database, ledgers: Sequence[BankRecords], start: _Star
         elif findings[0].check == "checkpoint":
             message += "; if that ledger was recovered after this copy was made, move the copy away and retry"
         raise RecoveryError(message)
-
-
-@contextmanager
-def external_sort(folder: Path) -> Iterator[Sort]:
-    """Yield a stable merge sort that keeps its sorted runs on disk. Its results are readable until the block ends.
-
-    The files in ``folder`` have no names, so not even a crash leaves them behind.
-    """
-    with ExitStack() as files:
-
-        def sort(items: Iterable[Any], *, key: Callable[[Any], Any]) -> Iterator[Any]:
-            remaining, runs = iter(items), []
-            while run := sorted(islice(remaining, _SORT_RUN_LENGTH), key=key):
-                file = files.enter_context(TemporaryFile(dir=folder))
-                for start in range(0, len(run), _SORT_PAGE_LENGTH):
-                    pickle.dump(run[start : start + _SORT_PAGE_LENGTH], file)
-                runs.append(_read_run(file))
-            return merge(*runs, key=key)
-
-        yield sort
-
-
-def _read_run(file: IO[bytes]) -> Iterator[Any]:
-    end = file.tell()
-    file.seek(0)
-    while file.tell() < end:
-        yield from pickle.load(file)  # noqa: S301 - this process wrote it, and no other can open it

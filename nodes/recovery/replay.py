@@ -33,6 +33,7 @@ from nodes.storage.commit_log import (
     LogDamaged,
     advance,
     find_timeline,
+    list_segments,
     list_timelines,
     read_heads,
     read_log,
@@ -120,9 +121,10 @@ def next_timeline(heads: Heads, *positions: LogPosition) -> int:
 
 
 class TrustedLog(Struct):
-    """The trusted part of a log: its first ``length`` commits, which lead from ``start`` to ``end``."""
+    """The trusted part of a log: the first ``length`` commits of ``segments``, from ``start`` to ``end``."""
 
     folder: Path
+    segments: Sequence[Path]
     start: LogPosition
     end: LogPosition
     length: int = 0
@@ -139,7 +141,7 @@ class TrustedLog(Struct):
 
     def commits(self) -> Iterator[Commit]:
         """Read the trusted commits again. Raises `LogDamaged` if the files have changed since."""
-        found = (item for item in read_log(self.folder, self.end.timeline) if isinstance(item, Commit))
+        found = (item for item in read_log(self.segments, "replaying the commit log") if isinstance(item, Commit))
         return islice(found, self.length)
 
     def describe(self) -> str:
@@ -151,50 +153,76 @@ class TrustedLog(Struct):
 
 
 def examine_logs(
-    heads: Heads, newest_timeline: int, asked: Iterable[ChainHead] = (), banks: Sequence[BankRecords] = ()
+    heads: Heads, newest_timeline: int, asked: Iterable[ChainHead], banks: Sequence[BankRecords]
 ) -> list[TrustedLog]:
     """Verify the newest timeline in each folder, and return the logs with the one that reaches furthest first.
 
     ``newest_timeline`` is that of the database, if it exists. The results tell which of the ``asked`` chain
     entries, and of those in the head files, each log contains. Raises OSError.
     """
-    timelines = {location.folder: find_timeline(location.folder) for location in heads.locations}
+    timelines = _newest_timelines(heads)
     newest, wanted = max(newest_timeline, heads.timeline, *timelines.values(), 0), {*asked, *heads.entries}
-    logs = [
+    return _furthest_first(
         _examine(folder, timeline, wanted, banks, is_abandoned=timeline < newest)
         for folder, timeline in timelines.items()
-        if timeline
-    ]
-    return sorted(logs, key=attrgetter("end.timeline", "end.head.number", "end.serial"), reverse=True)
+    )
 
 
-def examine_earlier_logs(heads: Heads, asked: Iterable[ChainHead]) -> list[TrustedLog]:
-    """Like `examine_logs`, for all the other timelines. Nothing shows whether those logs are complete."""
+def examine_later_logs(heads: Heads, backup: ChainHead, before: set[ChainHead]) -> list[TrustedLog]:
+    """Like `examine_logs`, for a restore, which needs only what follows the last entry of a ``backup``.
+
+    ``before`` are the chain entries to ask about that the backup contains. A log that contains ``backup`` is
+    verified from the segment with that entry, because the entry's hash vouches for the rest, and for ``before``.
+    Any other log is verified from its beginning.
+    """
+    logs, wanted = [], {backup, *before, *heads.entries}
+    for folder, timeline in _newest_timelines(heads).items():
+        if log := _verify_after(folder, timeline, wanted, backup):
+            log.known |= before
+        logs.append(log or _verify(folder, timeline, wanted))
+    return _furthest_first(logs)
+
+
+def examine_earlier_logs(heads: Heads, backup: ChainHead) -> list[TrustedLog]:
+    """Return the logs of all the other timelines that contain the last entry of a ``backup``, from that entry on.
+
+    Nothing shows whether those logs are complete. Raises OSError.
+    """
     return [
-        _verify(location.folder, timeline, set(asked), lambda _entry, _recovery: None)
+        log
         for location in heads.locations
         for timeline in list_timelines(location.folder)[:-1]
+        if (log := _verify_after(location.folder, timeline, {backup}, backup))
     ]
+
+
+def _newest_timelines(heads: Heads) -> dict[Path, int]:
+    folders = (location.folder for location in heads.locations)
+    return {folder: timeline for folder in folders if (timeline := find_timeline(folder))}
+
+
+def _furthest_first(logs: Iterable[TrustedLog]) -> list[TrustedLog]:
+    return sorted(logs, key=attrgetter("end.timeline", "end.head.number", "end.serial"), reverse=True)
 
 
 def _examine(
     folder: Path, timeline: int, wanted: set[ChainHead], banks: Sequence[BankRecords], *, is_abandoned: bool
 ) -> TrustedLog:
     checkpoints = _Checkpoints(banks)
-    log = _verify(folder, timeline, wanted, checkpoints.compare)
+    log = _verify(folder, timeline, wanted, on_entry=checkpoints.compare)
     log.confirmed = checkpoints.confirmed
     if checkpoints.contradiction and checkpoints.confirmed:
         problem = f"{checkpoints.contradiction}, so the rest was edited or belongs to an abandoned timeline"
     elif checkpoints.contradiction:
         problem = "no bank has seen any of its history, so it was edited or belongs to another cluster"
-    elif is_abandoned and banks:
+    elif is_abandoned:
         problem = "it belongs to a timeline that a restore or a recovery has abandoned, or to another cluster"
     elif checkpoints.has_more() and not checkpoints.confirmed and not log.start.head.number:
         problem = f"{log.problem or 'it ends early'}, and no bank confirms that it belongs to this cluster"
     else:
         return log
     until = log.confirmed.number if log.confirmed else 0
-    log = _verify(folder, timeline, wanted, lambda _entry, _recovery: None, until)
+    log = _verify(folder, timeline, wanted, until=until)
     log.confirmed, log.problem, log.is_torn = checkpoints.confirmed, problem, False
     return log
 
@@ -232,22 +260,37 @@ class _Checkpoints:
                 self.contradiction = self.contradiction or f"{bank} has seen another chain entry {number:,}"
 
 
+def _verify_after(folder: Path, timeline: int, wanted: set[ChainHead], first: ChainHead) -> TrustedLog | None:
+    """Verify a log from the segment with the entry ``first``. Return None if the log does not contain it."""
+    log = _verify(folder, timeline, wanted, first=first)
+    return log if first in log.known else None
+
+
 def _verify(
     folder: Path,
     timeline: int,
     wanted: set[ChainHead],
-    on_entry: Callable[[ChainHead, Recovery | None], None],
+    *,
+    on_entry: Callable[[ChainHead, Recovery | None], None] = lambda _entry, _recovery: None,
+    first: ChainHead | None = None,
     until: int | None = None,
 ) -> TrustedLog:
-    """Read a log up to its first damage, or up to the last commit that ends at or before the entry ``until``."""
-    log = TrustedLog(folder, LogPosition(timeline), LogPosition(timeline))
+    """Read a log up to its first damage, or up to the last commit that ends at or before the entry ``until``.
+
+    If ``first``, which must be among ``wanted``, is given, this skips the segments before that entry, and stops
+    as soon as the log has passed the entry's number without containing the entry.
+    """
+    segments = list_segments(folder, timeline, first.number if first else 0)
+    log = TrustedLog(folder, segments, LogPosition(timeline), LogPosition(timeline))
     try:
-        for item in read_log(folder, timeline):
+        for item in read_log(segments, "verifying the commit log"):
             if isinstance(item, LogPosition):
                 log.start = log.end = item
                 log.known = wanted & {item.head}
                 on_entry(item.head, None)
                 continue
+            if first and log.end.head.number >= first.number and first not in log.known:
+                break
             end = advance(log.end, item)
             if until is not None and (end.head.number > until or log.end.head.number == until):
                 break

@@ -36,7 +36,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import heappop, heappush, merge
 from itertools import chain, groupby
 from operator import attrgetter
-from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -66,9 +65,6 @@ from nodes.core.settlement import Debt, Window, Windows, window_number
 from nodes.core.totals import Flow, Flows
 from nodes.core.validation import format_payment_id
 
-Sort = Callable[..., Iterable[Any]]
-"""Called like `sorted`, with ``key``. Years of history do not fit into memory."""
-
 
 class RecoveryError(Exception):
     """The database cannot be rebuilt. The message gives the cause and the remedy."""
@@ -92,30 +88,32 @@ class RebuiltRecords(Struct, frozen=True):
     """The settlements that committed or may have, each with whether it did."""
 
 
-class _Trace(Record, frozen=True):
-    """A bank's ``record`` of a transaction, and its ``position`` in the merged journals.
-
-    The record is None if the gateway still has the decision.
-    """
+class Trace(Record, frozen=True):
+    """A bank's ``record`` of the transaction with the ``key``, and its ``position`` in the merged journals."""
 
     key: IdempotencyKey
-    position: int = 0
-    bank: str = ""
-    record: Entry | Hold | None = None
+    position: int
+    bank: str
+    record: Entry | Hold
+
+
+def trace_journals(banks: Sequence[BankRecords]) -> Iterator[Trace]:
+    """Yield the entries and holds of all banks, in order of position. Raises `RecoveryError`."""
+    return (Trace(record.key, at, bank, record) for at, (bank, record) in enumerate(_merge_journals(banks)))
 
 
 def rebuild_decisions(
-    known: Iterable[IdempotencyKey],
+    traces: Iterable[Trace],
     last_sequence: int,
     banks: Sequence[BankRecords],
-    sort: Sort = sorted,
+    sort: Callable[[Iterable[Decision]], Iterable[Decision]],
 ) -> RebuiltRecords:
-    """Return the gateway's records of all transactions that the banks have, except those still ``known`` to it.
+    """Return the gateway's records of the transactions that it has lost. Raises `RecoveryError`.
 
-    ``last_sequence`` is that of its newest decision. Raises `RecoveryError`.
+    ``traces`` are all traces of those transactions, ordered by key and then by position. ``last_sequence`` is that
+    of the gateway's newest decision. ``sort`` must read all of the decisions that it is given, which may not fit
+    into memory, and return them ordered by sequence.
     """
-    merged = (_Trace(record.key, at, bank, record) for at, (bank, record) in enumerate(_merge_journals(banks)))
-    traces = sort(chain(map(_Trace, known), merged), key=attrgetter("key"))
     currencies = _currencies(banks)
     ended, unknown, epochs = Counter[Outcome](), list[Contradiction](), {0}
     settlements: list[tuple[Transaction, bool]] = []
@@ -123,8 +121,6 @@ def rebuild_decisions(
     def decide() -> Iterator[Decision]:
         for key, group in groupby(traces, key=attrgetter("key")):
             history = _TransactionHistory(key, group)
-            if history.is_known:
-                continue
             epochs.update(record.epoch for record in history.records())
             if history.posted:
                 decision = history.commit()
@@ -143,7 +139,7 @@ def rebuild_decisions(
                 settlements.append((decision.transaction, True))
             yield decision
 
-    decisions = sort(decide(), key=attrgetter("sequence"))
+    decisions = sort(decide())
     numbered = (replace(each, sequence=number) for number, each in enumerate(decisions, last_sequence + 1))
     return RebuiltRecords(numbered, ended, unknown, max(epochs), settlements)
 
@@ -196,8 +192,7 @@ class _TransactionHistory:
     The sequence of an inferred decision is the position of the record that shows how the transaction ended.
     """
 
-    def __init__(self, key: IdempotencyKey, traces: Iterable[_Trace]) -> None:
-        self.is_known = False
+    def __init__(self, key: IdempotencyKey, traces: Iterable[Trace]) -> None:
         self.posted: dict[str, Entry] = {}
         self._aborted: dict[str, Entry] = {}
         self._held: dict[str, Hold] = {}
@@ -207,9 +202,7 @@ class _TransactionHistory:
             bank, record = trace.bank, trace.record
             if not self.posted:
                 self._position = trace.position
-            if record is None:
-                self.is_known = True
-            elif isinstance(record, Hold):
+            if isinstance(record, Hold):
                 self._held[bank] = record
             elif record.outcome == Outcome.COMMITTED:
                 self.posted[bank] = record

@@ -23,7 +23,7 @@ import fcntl
 import os
 import re
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from io import BufferedIOBase
 from pathlib import Path
 from struct import Struct as Layout
@@ -35,6 +35,7 @@ from msgspec.structs import replace
 from nodes.common.errors import ConfigError
 from nodes.common.location import LogLocation
 from nodes.common.platform import boot_id, fsync, fsync_directory
+from nodes.common.progress import Progress
 from nodes.core.hash_chain import ChainHead, ChainPage, genesis_head
 from nodes.core.models import Decision
 from nodes.core.records import GATEWAY, LogPosition
@@ -198,16 +199,30 @@ class _SegmentReader:
         return data
 
 
-def read_log(folder: Path, timeline: int) -> Iterator[LogPosition | Commit]:
-    """Yield the position at which the oldest segment of a timeline starts, and then every commit.
+def list_segments(folder: Path, timeline: int, entry: int = 0) -> list[Path]:
+    """Return the segments of a timeline, oldest first, without those that end before the chain entry ``entry``.
 
-    Raises `LogDamaged` after the last commit that is intact and follows its predecessor.
+    Only the headers of the returned segments are read. Raises OSError.
+    """
+    segments = archives.list_files(folder / f"{timeline}.log")
+    for index in reversed(range(len(segments) if entry else 0)):
+        with suppress(LogDamaged, OSError), archives.open_file(segments[index]) as stream:
+            if _SegmentReader(stream, segments[index]).header.start.head.number < entry:
+                return segments[index:]
+    return segments
+
+
+def read_log(segments: Sequence[Path], label: str = "reading the commit log") -> Iterator[LogPosition | Commit]:
+    """Yield the position at which the first of the ``segments`` starts, and then every commit.
+
+    The progress is shown under ``label``. Raises `LogDamaged` after the last commit that is intact and follows its
+    predecessor.
     """
     crc: int | None = None
-    for file in archives.list_files(folder / f"{timeline}.log"):
-        try:
-            with archives.open_file(file) as stream:
-                segment = _SegmentReader(stream, file)
+    with Progress(label, sum(map(_estimate_bytes, segments))) as progress:
+        for file in segments:
+            with _explain_damage(file), archives.open_file(file) as stream:
+                segment, left_bytes = _SegmentReader(stream, file), _estimate_bytes(file)
                 if crc is None:
                     yield segment.header.start
                 elif segment.header.crc != crc:
@@ -216,11 +231,27 @@ def read_log(folder: Path, timeline: int) -> Iterator[LogPosition | Commit]:
                     commit = _decode_commit(frame)
                     commit.rows = with_types(commit.rows)
                     yield commit
+                    progress.advance(done_bytes := min(_FRAME.size + len(frame), left_bytes))
+                    left_bytes -= done_bytes
                 crc = segment.crc
-        except DecodeError as error:
-            raise LogDamaged(f"{file} has a record that no gateway writes ({error})") from error
-        except OSError as error:
-            raise LogDamaged(f"{file} cannot be read: {error.strerror}" if error.errno else str(error)) from error
+
+
+def _estimate_bytes(segment: Path) -> int:
+    """Return the size of a segment. A compressed segment does not record it, but was closed at the limit."""
+    try:
+        return segment.stat().st_size
+    except OSError:
+        return SEGMENT_BYTES
+
+
+@contextmanager
+def _explain_damage(segment: Path) -> Iterator[None]:
+    try:
+        yield
+    except DecodeError as error:
+        raise LogDamaged(f"{segment} has a record that no gateway writes ({error})") from error
+    except OSError as error:
+        raise LogDamaged(f"{segment} cannot be read: {error.strerror}" if error.errno else str(error)) from error
 
 
 # -- writing --------------------------------------------------------------------

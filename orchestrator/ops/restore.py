@@ -41,7 +41,7 @@ from nodes.recovery.access import (
     prepare_new_timeline,
     review_uncertain_access,
 )
-from nodes.recovery.replay import Heads, describe_position, examine_earlier_logs, examine_logs, next_timeline
+from nodes.recovery.replay import Heads, describe_position, examine_earlier_logs, examine_later_logs, next_timeline
 from nodes.recovery.rules import RecoveryError
 from nodes.storage import database_at
 from nodes.storage.commit_log import LogDamaged
@@ -70,6 +70,7 @@ from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor import postgres
 from orchestrator.supervisor.process import module_command
 
+_STDERR = 2
 _WITH_CONFIGURATION = b"with the configuration\n"
 """In `ClusterFolder.restoring`, it tells a repeated restore that the configuration is the backup's."""
 
@@ -316,6 +317,7 @@ async def _read_later_changes(
     """
     backup = await store.chain_head()
     shared = {backup, await store.chain_entry(1) or backup}
+    before = shared | {entry for entry in heads.entries if await store.tables.has_entry(entry)}
 
     def explain_doubt(end: LogPosition, known: set[ChainHead]) -> str:
         if backup not in known:
@@ -333,7 +335,7 @@ async def _read_later_changes(
                     if not (doubt := explain_doubt(position, known)):
                         return position, ""
                     notes.append(f"The present database ends at {describe_position(position.head)}.")
-    logs = examine_logs(heads, position.timeline, shared)
+    logs = examine_later_logs(heads, backup, before)
     for log in logs:
         if log.known & shared:
             await later.read_log(log)
@@ -345,12 +347,9 @@ async def _read_later_changes(
         else:
             notes.append(f"The commit log in {log.folder} is not used: it shares no history with the backup.")
     notes += [] if logs else [heads.describe_missing_logs()]
-    for log in examine_earlier_logs(heads, [backup]):
-        if log.known:
-            await later.read_log(log)
-            notes.append(
-                f"The changes in the abandoned timeline {log.end.timeline} are repeated. {log.describe()}"
-            )
+    for log in examine_earlier_logs(heads, backup):
+        await later.read_log(log)
+        notes.append(f"The changes in the abandoned timeline {log.end.timeline} are repeated. {log.describe()}")
     return position, "\n".join(
         [*notes, f"The history may go further, because {doubt or 'nothing shows where it ends'}."]
     )
@@ -504,7 +503,17 @@ def recover_node(  # noqa: PLR0913 - one for each option
             if isinstance(location, PostgresLocation):
                 command += ["--password-file", name, str(location.password_file)] if location.password_file else []
                 command += ["--require-standby", name] if location.require_standby else []
-        with Popen(command, stdin=PIPE, stdout=PIPE, stderr=PIPE) as process:  # noqa: S603 - our own program
+        # The process reports its error on its own stderr, and its progress on a duplicate of this command's.
+        with (
+            os.fdopen(os.dup(_STDERR), "wb") as progress,
+            Popen(  # noqa: S603 - our own program
+                [*command, f"--progress-fd={progress.fileno()}"],
+                stdin=PIPE,
+                stdout=PIPE,
+                stderr=PIPE,
+                pass_fds=[progress.fileno()],
+            ) as process,
+        ):
             try:
                 stdout, stderr = process.communicate(declared)
             finally:

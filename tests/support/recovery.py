@@ -15,7 +15,7 @@ from nodes.core.registry import Bank
 from nodes.gateway.commit_log import CommitLog
 from nodes.recovery.access import AccessChoice
 from nodes.recovery.bank import BankRecoveryResult, LostBank, recover_bank
-from nodes.recovery.gateway import GatewayRecovery, GatewayRecoveryResult, external_sort, recover_gateway
+from nodes.recovery.gateway import GatewayRecovery, GatewayRecoveryResult, recover_gateway
 from nodes.recovery.replay import Heads
 from nodes.storage import database_at
 from nodes.storage.interface import GatewayChanges, GatewayStore
@@ -79,9 +79,9 @@ def rebuild_gateway(paths: Mapping[str, Path], *logs: LogLocation, **options: An
     """Have eve recover the gateway from its ``logs`` and the other ``paths``. Without logs, all access stays."""
     banks = {node: database_at(path) for node, path in paths.items()}
     options = {"choice": None if logs else AccessChoice.KEEP} | options
-    with external_sort(paths["gateway"].parent) as sort:
-        order = GatewayRecovery(actor="eve", reason="disk lost", sort=sort, heads=Heads(logs), **options)
-        return asyncio.run(recover_gateway(banks.pop("gateway"), banks, order))
+    scratch = paths["gateway"].parent
+    order = GatewayRecovery(actor="eve", reason="disk lost", scratch=scratch, heads=Heads(logs), **options)
+    return asyncio.run(recover_gateway(banks.pop("gateway"), banks, order))
 
 
 def rebuild_bank(

@@ -158,7 +158,7 @@ def full_disk():
 def rewrite(cluster, edit):
     """Edit the commits of the log, and give them valid checksums."""
     timeline = int(cluster.segment.stem)
-    _, *commits = commit_log.read_log(cluster.location.folder, timeline)
+    _, *commits = commit_log.read_log([cluster.segment])
     cluster.segment.unlink()
     with closing(commit_log.LogWriter(cluster.location.folder, timeline)) as writer:
         writer.open()
@@ -347,7 +347,7 @@ def damage(change):
 
 
 def drop_a_revocation(cluster):
-    count = len(list(commit_log.read_log(cluster.location.folder, int(cluster.segment.stem)))) - 1
+    count = len(list(commit_log.read_log([cluster.segment]))) - 1
     with cluster.running():
         cluster.withdraw_everything()
     rewrite(cluster, lambda commits: commits[:count] + commits[count + 1 :])

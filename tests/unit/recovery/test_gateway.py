@@ -1,7 +1,6 @@
 """A gateway database that is lost or an old copy is rebuilt from the banks' ledgers, without guessing."""
 
 import shutil
-from operator import itemgetter
 
 import pytest
 from msgspec.structs import replace
@@ -15,7 +14,6 @@ from nodes.core.models import AttemptKey, Contradiction, DecisionMessage, Outcom
 from nodes.core.records import ClientReceipt, StoredPassword
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
 from nodes.gateway.batch import begin_epoch
-from nodes.recovery.gateway import external_sort
 from nodes.recovery.rules import RecoveryError
 from nodes.storage.interface import DatabaseError, GatewayChanges, Session, SessionChanges
 from nodes.storage.registry import RegistryWrites
@@ -446,13 +444,3 @@ def test_a_database_with_an_altered_recovery_record_is_not_served(cluster, alter
     with pytest.raises(DatabaseError, match="operator actions after record 0 were altered"):
         InProcessCluster(cluster.paths["gateway"].parent)
     assert any("operator actions" in line for line in findings(cluster))
-
-
-def test_the_external_sort_agrees_with_sorted_and_leaves_no_files(tmp_path, monkeypatch):
-    monkeypatch.setattr("nodes.recovery.gateway._SORT_RUN_LENGTH", 7)
-    monkeypatch.setattr("nodes.recovery.gateway._SORT_PAGE_LENGTH", 3)
-    items = [(number * 7 % 10, number) for number in range(100)]
-    with external_sort(tmp_path) as sort:
-        for some in ([], items[:7], items):
-            assert list(sort(some, key=itemgetter(0))) == sorted(some, key=itemgetter(0))
-        assert list(tmp_path.iterdir()) == []

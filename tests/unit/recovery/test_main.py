@@ -1,6 +1,8 @@
 """The recovery program prints its result as JSON, or its error in one line."""
 
 import json
+import os
+import re
 
 import pytest
 from click.testing import CliRunner
@@ -58,3 +60,12 @@ def test_an_older_database_is_refused_and_left_unchanged(cluster, tmp_path, node
     before = {path: path.read_bytes() for path in tmp_path.iterdir()}
     assert f"{older}.db was written by an older version" in recover(cluster, node).stderr
     assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
+
+
+def test_the_progress_goes_to_its_own_descriptor_and_an_error_does_not(cluster, tmp_path, monkeypatch):
+    monkeypatch.setattr("nodes.common.progress._DELAY_S", 0)
+    descriptor = os.open(progress := tmp_path / "progress", os.O_WRONLY | os.O_CREAT)
+    cluster.paths["gateway"].unlink()
+    result = recover(cluster, "gateway", f"--progress-fd={descriptor}")
+    assert result.stderr.startswith("Error: part of the gateway's history is missing")
+    assert re.fullmatch(r"writing the missing transactions: 100 %, .* left", progress.read_text().splitlines()[-1])

@@ -1,5 +1,8 @@
 """The two tables of the recovery rules, row by row: rebuilding decisions, and replaying them."""
 
+from functools import partial
+from operator import attrgetter
+
 import pytest
 from msgspec.structs import replace
 
@@ -17,7 +20,7 @@ from nodes.core.models import (
 )
 from nodes.core.participant import Participant
 from nodes.core.records import RECORDS_LOST, BankRecords, Chain
-from nodes.recovery.rules import RecoveryError, rebuild_decisions, replay
+from nodes.recovery.rules import RecoveryError, rebuild_decisions, replay, trace_journals
 
 ID = bytes(15) + b"a"
 KEY = ID, "alice"
@@ -53,9 +56,14 @@ def ledger(name, *entries, holds=()):
     )
 
 
-def rebuild(sbi=(), hdfc=(), *, sbi_holds=(), hdfc_holds=(), known=()):
+def infer(ledgers, last_sequence=0):
+    traces = sorted(trace_journals(ledgers), key=attrgetter("key"))
+    return rebuild_decisions(traces, last_sequence, ledgers, partial(sorted, key=attrgetter("sequence")))
+
+
+def rebuild(sbi=(), hdfc=(), *, sbi_holds=(), hdfc_holds=()):
     found = ledger("SBI", *sbi, holds=sbi_holds), ledger("HDFC", *hdfc, holds=hdfc_holds)
-    rebuilt = rebuild_decisions(known, 9, found)
+    rebuilt = infer(found, 9)
     return replace(rebuilt, decisions=list(rebuilt.decisions))
 
 
@@ -94,7 +102,7 @@ def test_of_several_attempts_only_the_one_held_by_all_its_banks_stays_unknown():
     sides = ("alice", "@SBI/INR")
     older = Hold(ID, "alice", 2, *sides, 5, "INR", 6)
     held = [ledger("SBI", holds=[HELD]), ledger("HDFC", holds=[HELD_TOO]), ledger("ICICI", holds=[older])]
-    assert [found.epoch for found in rebuild_decisions((), 0, held).unknown] == [3, 3]
+    assert [found.epoch for found in infer(held).unknown] == [3, 3]
 
 
 def test_of_two_attempts_held_by_all_their_banks_the_newer_stays_unknown():
@@ -104,7 +112,7 @@ def test_of_two_attempts_held_by_all_their_banks_the_newer_stays_unknown():
     older = [ledger("SBI", holds=[HELD]), ledger("HDFC", holds=[HELD_TOO])]
     newer = [ledger("ICICI", holds=[debit]), ledger("AXIS", holds=[credit])]
     for found in ([*older, *newer], [*newer, *older]):
-        assert [unknown.epoch for unknown in rebuild_decisions((), 0, found).unknown] == [4, 4]
+        assert [unknown.epoch for unknown in infer(found).unknown] == [4, 4]
 
 
 def test_a_heuristic_decision_takes_its_payment_from_the_holds():
@@ -140,7 +148,7 @@ def test_every_other_payment_was_declined(records, epoch, reason, payment):
 
 def test_a_payment_aborted_by_a_bank_without_accounts_was_declined():
     new = replace(ledger("AXIS", aborted(3, Reason.PAYEE_ACCOUNT_NOT_FOUND)), accounts=[])
-    [decision] = rebuild_decisions((), 0, [new, ledger("SBI"), ledger("HDFC")]).decisions
+    [decision] = infer([new, ledger("SBI"), ledger("HDFC")]).decisions
     assert (decision.outcome, decision.reason) == (Outcome.DECLINED, Reason.PAYEE_ACCOUNT_NOT_FOUND)
     assert decision.transaction == Transaction(*KEY, "AXIS", UNKNOWN_USER, "AXIS", 0, "INR", LOST_MEMO)
 
@@ -149,16 +157,9 @@ def test_of_two_payments_attempted_under_one_id_the_newer_is_recorded_as_decline
     other = Hold(ID, "alice", 4, "@SBI/INR", "carol", 7, "INR", 6)
     older, newer = ledger("HDFC", holds=[HELD_TOO]), ledger("ICICI", holds=[other])
     for found in ([ledger("SBI"), older, newer], [newer, older, ledger("SBI")]):
-        [decision] = rebuild_decisions((), 0, found).decisions
+        [decision] = infer(found).decisions
         assert decision.transaction == replace(PAYMENT, payee="carol", payee_bank="ICICI", amount_minor=7)
         assert decision.epoch == 4
-
-
-def test_known_decisions_are_left_alone():
-    rebuilt = rebuild([posted("SBI")], [posted("HDFC")], known={KEY})
-    assert (rebuilt.decisions, rebuilt.unknown) == ([], [])
-    rebuilt = rebuild([posted("SBI")], sbi_holds=[held("SBI")], hdfc_holds=[held("HDFC")], known={KEY})
-    assert (rebuilt.decisions, rebuilt.unknown) == ([], [])
 
 
 def declined(letter, at_us, epoch=3):
@@ -197,7 +198,7 @@ def test_a_hold_alone_shows_that_its_epoch_has_started():
 
 def test_a_missing_or_outdated_ledger_is_named():
     with pytest.raises(RecoveryError, match="SBI has payments with HDFC, whose database is needed as well"):
-        rebuild_decisions((), 0, [ledger("SBI", posted("SBI"))])
+        infer([ledger("SBI", posted("SBI"))])
     message = "is posted at SBI, but HDFC neither posted nor holds it: its database is an old copy"
     with pytest.raises(RecoveryError, match=message):
         rebuild([posted("SBI")])

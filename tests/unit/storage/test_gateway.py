@@ -44,6 +44,16 @@ def test_the_queries_for_mandates_and_opened_accounts_use_their_partial_indexes(
         assert f"INDEX {index}" in plans
 
 
+def test_all_mandates_are_found_without_reading_other_decisions():
+    store, statements = make_gateway_store(), []
+    store._connection.exec_trace = lambda _, *statement: statements.append(statement) or True
+    run_inline(anext(store.tables.read_grants(), None))
+    store._connection.exec_trace = None
+    [(sql, bindings)] = statements
+    [(*_, step)] = store._execute(f"EXPLAIN QUERY PLAN {sql}", bindings)
+    assert "INDEX mandate_by_payer" in step
+
+
 def test_no_query_for_a_payment_its_user_or_a_handshake_scans_a_table():
     store = make_gateway_store()
     run_inline(commit_gateway(store, [decision(n) for n in range(1, 8)]))

@@ -3,6 +3,7 @@
 import os
 import shutil
 import signal
+import sys
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -502,6 +503,13 @@ def test_an_older_database_is_neither_backed_up_nor_restored_nor_replaced(folder
 def test_no_database_is_recovered_while_the_cluster_is_up(folder):
     with file_lock(folder.supervisor_lock), pytest.raises(CommandError, match="the cluster is up"):
         recover_node(load_config(folder.config), "gateway", {}, actor="eve", reason="lost", dry_run=False)
+
+
+def test_the_progress_of_a_recovery_reaches_the_stderr_of_the_command(folder, monkeypatch, capfd):
+    script = "import os, sys; os.write(int(sys.argv[-1].removeprefix('--progress-fd=')), b'50 %'); print('{}')"
+    monkeypatch.setattr(restore_module, "module_command", lambda _: (sys.executable, "-c", script))
+    assert recover_node(load_config(folder.config), "HDFC", {}, actor="eve", reason="lost", dry_run=False) == {}
+    assert capfd.readouterr().err == "50 %"
 
 
 def test_a_terminated_recovery_stops_its_process(folder, monkeypatch):

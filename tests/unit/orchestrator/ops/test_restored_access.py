@@ -15,11 +15,13 @@ from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.recovery.access import AccessChoice, ChoiceNeeded
 from nodes.rpc.errors import FailedPrecondition, Unauthenticated
 from nodes.storage import database_at
+from nodes.telemetry.archives import list_archives
 from orchestrator.ops.restore import restore_backup
 from orchestrator.output.errors import CommandError
 from tests.support.checkout import charge, grant, reason_of
 from tests.support.in_process_cluster import InProcessCluster
 from tests.support.recovery import log_location, logging_commits, rebuild_gateway
+from tests.support.timing import wait_until
 from tests.unit.gateway.administered import Administered, entry, hash_cheaply
 from tests.unit.orchestrator.ops.test_backup import BANKS, folder, pay, save  # noqa: F401 - a fixture
 
@@ -115,6 +117,39 @@ def test_the_commit_log_keeps_a_disabled_user_an_old_password_and_an_old_role_ou
     result = bring_back(folder, backup, command, disk)
     assert (result.uncertain, result.without_password) == (None, [])
     assert asyncio.run(who_can_log_in(folder)) == AFTERWARDS
+
+
+def damage_segments(segments):
+    wait_until(lambda: not any(path.exists() for path in segments), "the segments are compressed")
+    for path in segments:
+        path.with_name(f"{path.name}.zst").write_bytes(b"not a segment")
+
+
+@pytest.mark.parametrize("is_abandoned", [False, True])
+def test_a_restore_reads_no_segment_of_the_log_that_its_backup_covers(folder, monkeypatch, is_abandoned):
+    monkeypatch.setattr("nodes.gateway.admin_codec.validate_password_hash", lambda _: None)
+    monkeypatch.setattr("nodes.storage.commit_log.SEGMENT_BYTES", 200)  # one for each commit
+    asyncio.run(start(folder, is_used=True))
+    [current] = log_location(folder.root).folder.glob("*.log")
+    covered = list_archives(current)[:-1]
+    backup = save(folder)[0]
+    asyncio.run(withdraw_access(folder))
+    assert len(covered) > 3
+    damage_segments(covered)
+    if is_abandoned:
+        current.with_name(f"{int(current.stem) + 1}.log").touch()
+    access = bring_back(folder, backup, "restore", "lost", AccessChoice.KEEP)
+    assert (access.changed, access.without_password, bool(access.uncertain)) == (4, [], is_abandoned)
+    assert asyncio.run(who_can_log_in(folder)) == AFTERWARDS
+
+
+def test_a_restore_asks_if_a_segment_after_its_backup_is_damaged(folder, backup, monkeypatch):
+    monkeypatch.setattr("nodes.storage.commit_log.SEGMENT_BYTES", 200)
+    asyncio.run(withdraw_access(folder))
+    [current] = log_location(folder.root).folder.glob("*.log")
+    damage_segments(list_archives(current)[-1:])
+    with pytest.raises(CommandError, match=r"(?s)is damaged.*--uncertain-access"):
+        bring_back(folder, backup, "restore", "lost")
 
 
 def test_a_restore_takes_the_changes_from_an_intact_database_without_a_log(folder, backup):
