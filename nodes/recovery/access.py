@@ -10,12 +10,13 @@ everything that is still in force, and makes the operator choose between revokin
 import time
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from enum import StrEnum
-from itertools import chain
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from interbank.names import format_transaction_id
+from nodes.audit.verify_chain import ChainVerifier
+from nodes.common.progress import Progress
 from nodes.core import mandates
 from nodes.core.api_keys import KeyStatus
 from nodes.core.hash_chain import HashChain
@@ -23,7 +24,7 @@ from nodes.core.kinds import FOLLOWUPS, GATEWAY_ONLY, MANDATE_ENDINGS, STATUS_CH
 from nodes.core.mandates import format_mandate_id
 from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind, Outcome, Reason, Transaction
 from nodes.core.payment_requests import cancellation_of
-from nodes.core.records import RECORDS_PAGE, GatewayRecords
+from nodes.core.records import GATEWAY, RECORDS_PAGE, GatewayRecords
 from nodes.core.registry import (
     DeclaredUser,
     RegistryChange,
@@ -89,11 +90,24 @@ class LaterChanges:
         self._store = store
         self._owned_since_us: dict[tuple[str, str], int] = {}
 
-    async def read_database(self, records: GatewayRecords) -> None:
-        """Add the history in a database. Raises `nodes.storage.interface.DatabaseError`."""
+    async def read_database(self, records: GatewayRecords) -> bool:
+        """Add the history in a database, and return whether it is intact. Otherwise it may lack a withdrawal.
+
+        Raises `nodes.storage.interface.DatabaseError`.
+        """
+        verifier, is_intact = ChainVerifier(GATEWAY, records.chain), not records.file_errors
+
+        def read() -> Iterator[Decision]:
+            nonlocal is_intact
+            with Progress("reading the present database", records.count) as progress:
+                for page in progress.track(records.decisions()):
+                    is_intact = not list(verifier.feed(page)) and is_intact
+                    yield from page
+
         self.add_users(records.registry.users)
         self._add_passwords(records.registry.passwords.items())
-        await self._add_decisions(chain.from_iterable(records.decisions()))
+        await self._add_decisions(read())
+        return is_intact and not any(verifier.finish())
 
     async def read_log(self, log: TrustedLog) -> None:
         """Add the history in the trusted part of a commit log."""

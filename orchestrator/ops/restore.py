@@ -31,7 +31,7 @@ from nodes.core.hash_chain import ChainHead, ChainPage
 from nodes.core.ledger import LedgerChanges
 from nodes.core.models import Kind
 from nodes.core.outbox import detach
-from nodes.core.records import LogPosition
+from nodes.core.records import GatewayRecords, LogPosition
 from nodes.core.registry import DeclaredUser, check_users
 from nodes.recovery.access import (
     AccessChoice,
@@ -54,6 +54,7 @@ from nodes.storage.interface import (
     DatabaseInUse,
     GatewayChanges,
     GatewayStore,
+    NotInChain,
     SchemaVersionError,
 )
 from nodes.storage.webhooks import copy_webhooks
@@ -314,6 +315,7 @@ async def _read_later_changes(
     Returns the position of that database, and why neither source is known to be complete, or an empty string.
     A source belongs to this cluster if it shares the first or the last entry of the backup's hash chain. It can be
     complete only if it has the last entry: an earlier restore may have dropped a mandate with its revocation.
+    Such a source is read only from that entry on, because its earlier history is that of the backup.
     """
     backup = await store.chain_head()
     shared = {backup, await store.chain_entry(1) or backup}
@@ -326,11 +328,14 @@ async def _read_later_changes(
 
     position, doubt, notes = LogPosition(), "", [f"The backup ends at {describe_position(backup)}."]
     if replaced is not None:
-        with suppress(DatabaseError), database_at(replaced).read_gateway() as records:
+        # A damaged row can hold values of any type. The database then does not count as a complete source.
+        damage = suppress(DatabaseError, AttributeError, TypeError, ValueError)
+        with damage, _read_after(database_at(replaced), backup) as records:
             if not any(check_users(records.registry.changes, records.registry.users)):
-                await later.read_database(records)
+                is_intact = await later.read_database(records)
                 known = (heads.entries | shared).intersection(records.chain.entries())
-                if not records.file_errors and known & shared:
+                known |= before if records.chain.start else set()
+                if is_intact and known & shared:
                     position = records.position
                     if not (doubt := explain_doubt(position, known)):
                         return position, ""
@@ -353,6 +358,17 @@ async def _read_later_changes(
     return position, "\n".join(
         [*notes, f"The history may go further, because {doubt or 'nothing shows where it ends'}."]
     )
+
+
+@contextmanager
+def _read_after(gateway: Database, backup: ChainHead) -> Iterator[GatewayRecords]:
+    """Read the records that follow the last entry of a backup, or all of them if the chain lacks that entry."""
+    with ExitStack() as stack:
+        try:
+            records = stack.enter_context(gateway.read_gateway(backup))
+        except NotInChain:
+            records = stack.enter_context(gateway.read_gateway())
+        yield records
 
 
 async def _open_and_close(database: Database, bank: str) -> None:

@@ -19,6 +19,7 @@ from nodes.telemetry.archives import list_archives
 from orchestrator.ops.restore import restore_backup
 from orchestrator.output.errors import CommandError
 from tests.support.checkout import charge, grant, reason_of
+from tests.support.databases import alter
 from tests.support.in_process_cluster import InProcessCluster
 from tests.support.recovery import log_location, logging_commits, rebuild_gateway
 from tests.support.timing import wait_until
@@ -158,6 +159,34 @@ def test_a_restore_takes_the_changes_from_an_intact_database_without_a_log(folde
     access = bring_back(folder, backup, "restore", "intact")
     assert (access.changed, access.without_password, access.uncertain) == (4, [], None)
     assert asyncio.run(who_can_log_in(folder)) == AFTERWARDS
+
+
+def test_a_restore_reads_no_decision_of_the_present_database_that_its_backup_has(folder, backup):
+    asyncio.run(withdraw_access(folder))
+    shutil.rmtree(folder.root / "commit-log")
+    alter(folder.database("gateway"), "DELETE FROM decision")
+    assert bring_back(folder, backup, "restore", "intact").uncertain is None
+    assert asyncio.run(who_can_log_in(folder)) == AFTERWARDS
+
+
+@pytest.mark.parametrize("has_log", [True, False])
+@pytest.mark.parametrize("damage", ["DELETE FROM decision", "UPDATE decision SET outcome = 3"])
+def test_a_revocation_that_the_present_database_has_lost_comes_from_the_log_or_the_restore_asks(
+    folder, damage, has_log
+):
+    granted = grant(cluster := InProcessCluster(folder.state))
+    cluster.stop()
+    backup = save(folder)[0]
+    cluster = InProcessCluster(folder.state)
+    with logging_commits(cluster.gateway.store, log_location(folder.root)):
+        cluster.submit(revocation_of(granted, "alice", 1)), cluster.pay(), cluster.stop()
+    alter(folder.database("gateway"), f"{damage} WHERE kind = {Kind.REVOCATION}")
+    if has_log:
+        assert restore_backup(folder, backup, "priya").access.endings == 1
+    else:
+        shutil.rmtree(folder.root / "commit-log")
+        with pytest.raises(CommandError, match=r"(?s)mandates: mdt_.*--uncertain-access"):
+            restore_backup(folder, backup, "priya")
 
 
 def test_a_restore_that_cannot_tell_whether_the_database_is_the_newest_asks_and_still_uses_it(folder, backup):
