@@ -124,6 +124,7 @@ async def _serve(options: ApiOptions, stop: asyncio.Event) -> None:
         aclosing(Gateway(options.gateway, lambda: server.tls)) as gateway,
         aclosing(PaymentForwarder(gateway, server.log)) as forwarder,
         aclosing(WebhookStore(database)) as store,
+        aclosing(client),
     ):
         election = Election(
             database, options.listen, lambda own: Sender(own, gateway, client, server.log), server.log

@@ -1,8 +1,9 @@
 """The HTTP client of webhooks, which guards against server-side request forgery.
 
 A customer chooses the URL, and the request starts inside the operator's network. So each request resolves the host
-anew, and connects only to an address that it has checked. It follows no redirect, uses no proxy, presents no
-client certificate, and shares its connection with no other request.
+anew, and goes only to an address that it has checked. It follows no redirect, uses no proxy, and presents no
+client certificate. It reuses a connection only if that leads to such an address, and was opened for the same user,
+scheme, host name and port.
 """
 
 import asyncio
@@ -11,18 +12,19 @@ import socket
 import ssl
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from http import HTTPStatus
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
+import h11
 import httpx
 
-from nodes.common.outgoing_http import InvalidResponse, send
+from nodes.common.outgoing_http import Connection, IdleConnections, InvalidResponse
 
-REQUESTS_MAX = 512
-"""How many requests a caller may have in flight."""
-REQUESTS_PER_USER = 24
-"""How many of them may be for one user. The same goes for lookups, which can outlast their requests."""
+_LOOKUPS_MAX = 512
+_LOOKUPS_PER_USER = 24
+"""A lookup can outlast its request."""
 _CHECK_TIMEOUT_S = 5
 _GLOBAL_UNICAST = ip_network("2000::/3")
 _NOT_PUBLIC = [
@@ -60,8 +62,13 @@ class WebhookClient:
         self._timeout_s = timeout_s
         self._tls = ssl.create_default_context()
         # The event loop has few threads for this, which one slow name server would occupy.
-        self._resolver = ThreadPoolExecutor(REQUESTS_MAX)
+        self._resolver = ThreadPoolExecutor(_LOOKUPS_MAX)
         self._lookups = WeakValueDictionary[str, asyncio.Semaphore]()
+        self._idle = IdleConnections()
+
+    async def aclose(self) -> None:
+        """Close the idle connections."""
+        await self._idle.aclose()
 
     async def check(self, url: str, user: str = "") -> None:
         """Raise `ForbiddenUrl` if `post` would refuse the URL now. A name that does not resolve yet passes."""
@@ -71,12 +78,12 @@ class WebhookClient:
             return
 
     async def post(self, url: str, headers: Mapping[str, str], body: bytes, user: str = "") -> Reply:
-        """Send one request. The response's body is never read."""
+        """Send one request. The reply does not wait for the response's body."""
         try:
             async with asyncio.timeout(self._timeout_s):
-                target = _parse(url)
-                request = httpx.Request("POST", target, headers={**headers, "connection": "close"}, content=body)
-                response, _ = await send(request, await self._resolve(target, user), self._tls)
+                response = await self._send(
+                    httpx.Request("POST", _parse(url), headers=headers, content=body), user
+                )
                 return Reply(
                     response.status_code, dict(response.headers).get(b"retry-after", b"").decode("latin-1")
                 )
@@ -89,9 +96,33 @@ class WebhookClient:
         except Exception as error:  # whatever a hostile receiver provokes is only a failed attempt
             return Reply(None, error=f"connection failed: {_describe(error) or 'closed by the receiver'}")
 
+    async def _send(self, request: httpx.Request, user: str) -> h11.Response:
+        url = request.url
+        addresses, key = await self._resolve(url, user), (user, url.scheme, url.raw_host, url.port)
+
+        async def send_on(connection: Connection) -> h11.Response:
+            try:
+                response = await connection.send(request)
+            except BaseException:
+                connection.close()
+                raise
+            self._idle.put(key, connection)
+            return response
+
+        # The receiver may have given up the idle connection just now, silently or with a 408. That is not a failed
+        # attempt. It may also have processed the request, but receivers must expect duplicates anyway.
+        if reused := await self._idle.take(key, addresses):
+            try:
+                if (response := await send_on(reused)).status_code != HTTPStatus.REQUEST_TIMEOUT:
+                    return response
+            except (OSError, InvalidResponse):
+                if reused.has_responded:
+                    raise
+        return await send_on(await Connection.open(url, addresses, self._tls))
+
     async def _resolve(self, url: httpx.URL, user: str) -> list[str]:
         """Return the permitted addresses of the host, at least one. Raises `ForbiddenUrl` and `OSError`."""
-        places = self._lookups.setdefault(user, asyncio.Semaphore(REQUESTS_PER_USER))
+        places = self._lookups.setdefault(user, asyncio.Semaphore(_LOOKUPS_PER_USER))
         await places.acquire()
         lookup = asyncio.get_running_loop().run_in_executor(
             self._resolver, socket.getaddrinfo, url.raw_host, None, socket.AF_UNSPEC, socket.SOCK_STREAM

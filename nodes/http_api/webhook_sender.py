@@ -26,7 +26,6 @@ from functools import partial
 from http import HTTPStatus
 from itertools import accumulate
 from typing import Any
-from weakref import WeakValueDictionary
 
 from interbank.deadlines import deadlines
 from interbank.errors import ClientError, InvalidArgument
@@ -35,7 +34,8 @@ from nodes.common.clock import clock
 from nodes.common.process import spawn_or_die
 from nodes.common.tasks import cancel_all
 from nodes.http_api.schemas import event_to_json
-from nodes.http_api.webhook_client import REQUESTS_MAX, REQUESTS_PER_USER, WebhookClient
+from nodes.http_api.webhook_client import WebhookClient
+from nodes.http_api.webhook_slots import REQUESTS_PER_USER, RequestSlots
 from nodes.http_server.gateway import Gateway
 from nodes.storage.interface import DatabaseError
 from nodes.storage.webhooks import Attempt, Delivery, Endpoint, WebhookStore
@@ -45,7 +45,6 @@ _HOUR_S = 3600
 _DELAYS_S = (5, 10, 15, 30, 60, 120, 300, 600, 1800, *(hours * _HOUR_S for hours in (1, 2, 5, 10, 14, 20, 24)))
 _JITTER = 0.1
 _RETENTION_S = 7 * 24 * _HOUR_S
-_REQUESTS_PER_ENDPOINT = 8
 _SECRET_PREFIX = "whsec_"  # noqa: S105
 _RECONNECT_S = 1
 _NOTICE_INTERVAL_S = 0.2
@@ -140,8 +139,8 @@ class Sender(Webhooks):
         self._dispatchers: dict[str, asyncio.Task[None]] = {}
         self._wakeups: dict[str, asyncio.Event] = {}
         self._change = asyncio.Lock()
-        self._requests = asyncio.Semaphore(REQUESTS_MAX)
-        self._user_requests = WeakValueDictionary[str, asyncio.Semaphore]()
+        self._slots = RequestSlots()
+        self._next_checks: dict[str, asyncio.Task[Endpoint | None]] = {}
         self._maintenance = spawn_or_die(self._follow_changes()), spawn_or_die(self._persist(self._prune))
 
     async def aclose(self) -> None:
@@ -256,14 +255,12 @@ class Sender(Webhooks):
             if not (endpoint := await self.store.endpoint(endpoint_id)):
                 return
             sleep_s = None
-            pending = (
-                [] if endpoint.disabled_reason else await self.store.pending(endpoint_id, _REQUESTS_PER_ENDPOINT)
-            )
+            pending = [] if endpoint.disabled_reason else await self.store.pending(endpoint_id, REQUESTS_PER_USER)
             for delivery in pending:
                 if (due_in_s := (delivery.next_attempt_at or 0) - clock.now_s()) > 0:
                     sleep_s = due_in_s
                     break
-                if delivery.event_id not in in_flight and len(in_flight) < _REQUESTS_PER_ENDPOINT:
+                if delivery.event_id not in in_flight and len(in_flight) < REQUESTS_PER_USER:
                     task = in_flight[delivery.event_id] = asyncio.create_task(
                         self._attempt(endpoint.user, delivery)
                     )
@@ -273,9 +270,9 @@ class Sender(Webhooks):
                     await wakeup.wait()
 
     async def _attempt(self, user: str, delivery: Delivery) -> Attempt | None:
-        """Send a delivery once it has a place, unless its endpoint is no longer enabled by then."""
-        async with self._user_requests.setdefault(user, asyncio.Semaphore(REQUESTS_PER_USER)), self._requests:
-            if not (endpoint := await self.check(delivery.endpoint_id)) or endpoint.disabled_reason:
+        """Send a delivery once it has a slot, unless its endpoint is no longer enabled by then."""
+        async with self._slots.hold(user):
+            if not (endpoint := await self._check_together(delivery.endpoint_id)) or endpoint.disabled_reason:
                 return None
             start = clock.now_s()
             reply = await self.client.post(
@@ -298,6 +295,17 @@ class Sender(Webhooks):
             duration_ms=round((end - start) * 1000),
             next_attempt_at=None if delay_s is None else end + delay_s,
         )
+
+    def _check_together(self, endpoint_id: str) -> Awaitable[Endpoint | None]:
+        """Like `check`. Attempts share a check that has not begun, so each result is newer than its attempt."""
+
+        async def begin() -> Endpoint | None:
+            del self._next_checks[endpoint_id]
+            return await self.check(endpoint_id)
+
+        if endpoint_id not in self._next_checks:
+            self._next_checks[endpoint_id] = asyncio.create_task(begin())
+        return self._next_checks[endpoint_id]
 
     async def _record(self, endpoint_id: str, attempts: list[Attempt]) -> None:
         if any(each.status_code == HTTPStatus.GONE for each in attempts):

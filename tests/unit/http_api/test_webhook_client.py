@@ -5,12 +5,15 @@ import socket
 import ssl
 import subprocess
 import threading
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import aclosing, asynccontextmanager, closing, suppress
+from itertools import count
+from types import SimpleNamespace
 
 import pytest
 
 from nodes.http_api import webhook_client
 from nodes.http_api.webhook_client import ForbiddenUrl, Reply, WebhookClient
+from tests.support.timing import run_ready_tasks
 from tests.support.tools import require_programs
 from tests.support.webhooks import receiving
 
@@ -158,8 +161,66 @@ async def test_neither_a_redirect_nor_a_proxy_in_the_environment_is_followed(rec
     ],
 )
 async def test_an_endless_response_is_cut_off(start, repeated, timeout_s, reply):
-    async with endless(start, repeated) as url:
-        assert await WebhookClient(LOOPBACK, timeout_s).post(url, {}, b"{}") == reply
+    async with aclosing(WebhookClient(LOOPBACK, timeout_s)) as client, endless(start, repeated) as url:
+        assert await client.post(url, {}, b"{}") == reply
+
+
+OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
+
+
+@pytest.fixture
+async def persistent(dns):
+    """Provide a client, and a server that gives its ``responses`` in turn. An empty one closes the connection.
+
+    ``seen`` has the number of the connection of each request.
+    """
+    numbers = count()
+
+    async def respond(reader, writer):
+        number = next(numbers)
+        with closing(writer), suppress(OSError, asyncio.IncompleteReadError):
+            while await reader.readuntil(b"{}"):
+                state.seen.append(number)
+                if not (response := state.responses.pop(0) if state.responses else OK):
+                    return
+                writer.write(response)
+
+    async def post(host="shop.test", address="127.0.0.1", user="bob"):
+        dns.append([address])
+        reply = await client.post(f"http://{host}:{server.sockets[0].getsockname()[1]}", {}, b"{}", user)
+        await run_ready_tasks()
+        return reply
+
+    state = SimpleNamespace(seen=[], responses=[], post=post)
+    async with (
+        await asyncio.start_server(respond, "127.0.0.1") as server,
+        aclosing(WebhookClient(LOOPBACK)) as client,
+    ):
+        yield state
+
+
+async def test_a_connection_is_reused_only_for_its_user_and_host_and_an_address_that_was_just_checked(persistent):
+    for options in {}, {}, {"user": "mallory"}, {"host": "other.test"}, {}:
+        assert await persistent.post(**options) == Reply(200)
+    assert "public address" in (await persistent.post(address="10.0.0.1")).error
+    assert "refused" in (await persistent.post(address="127.0.0.2")).error
+    assert persistent.seen == [0, 0, 1, 2, 0]
+
+
+@pytest.mark.parametrize(
+    ("responses", "status", "seen"),
+    [
+        pytest.param([OK, b""], 200, [0, 0, 1], id="closed"),
+        pytest.param([OK, b"HTTP/1.1 408 Request Timeout\r\nConnection: close\r\n\r\n"], 200, [0, 0, 1], id="408"),
+        pytest.param([OK, b"", b""], None, [0, 0, 1], id="the new connection fails too"),
+        pytest.param([OK, b"nonsense\r\n\r\n"], None, [0, 0], id="a real failure"),
+        pytest.param([OK + OK, b"HTTP/1.1 500 Oops\r\n\r\n"], 500, [0, 1], id="a response in advance"),
+    ],
+)
+async def test_a_stale_connection_is_replaced_once_and_gives_no_result(persistent, responses, status, seen):
+    persistent.responses += responses
+    await persistent.post()
+    assert ((await persistent.post()).status, persistent.seen) == (status, seen)
 
 
 async def test_one_users_abandoned_lookups_leave_threads_for_others(monkeypatch):
@@ -171,8 +232,8 @@ async def test_one_users_abandoned_lookups_leave_threads_for_others(monkeypatch)
         return real("127.0.0.1", *args)
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
-    monkeypatch.setattr(webhook_client, "REQUESTS_MAX", 3)
-    monkeypatch.setattr(webhook_client, "REQUESTS_PER_USER", 2)
+    monkeypatch.setattr(webhook_client, "_LOOKUPS_MAX", 3)
+    monkeypatch.setattr(webhook_client, "_LOOKUPS_PER_USER", 2)
     client = WebhookClient([], timeout_s=0.02)
     try:
         for _ in range(4):

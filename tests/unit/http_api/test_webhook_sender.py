@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from collections import Counter
 from contextlib import aclosing, nullcontext
 from unittest.mock import AsyncMock, Mock
 
@@ -10,8 +11,9 @@ from standardwebhooks import Webhook, WebhookVerificationError
 
 from interbank import Unavailable
 from interbank.v1.webhook_pb2 import CheckEndpointResponse, Grant
+from nodes.common.tasks import cancel_all
 from nodes.http_api import webhook_sender
-from nodes.http_api.webhook_client import REQUESTS_PER_USER, Reply
+from nodes.http_api.webhook_client import Reply
 from nodes.http_api.webhook_sender import (
     new_delivery,
     new_secret,
@@ -19,6 +21,7 @@ from nodes.http_api.webhook_sender import (
     retry_delay_s,
     signed_headers,
 )
+from nodes.http_api.webhook_slots import REQUESTS_PER_USER, RequestSlots
 from nodes.storage.webhooks import Endpoint, WebhookStore
 from tests.support.process_clock import unconfirmed_clock
 from tests.support.timing import run_ready_tasks, until
@@ -73,7 +76,6 @@ def test_the_previous_secret_signs_until_it_expires():
 @pytest.fixture
 async def backlog(tmp_path, monkeypatch):
     """Run a sender with 80 deliveries of mallory and one of bob. Receivers answer once ``answer`` is set."""
-    monkeypatch.setattr(webhook_sender, "REQUESTS_MAX", REQUESTS_PER_USER + 1)
     monkeypatch.setattr(webhook_sender, "_RECONNECT_S", 0.01)
     fake = Mock(sent=[], answer=asyncio.Event(), store=WebhookStore(tmp_path / "api.db"))
 
@@ -106,6 +108,25 @@ async def test_nothing_is_pruned_before_the_clock_has_been_compared_with_the_gat
 
 async def test_one_users_stalling_endpoints_leave_places_for_others(backlog):
     assert "bob" in backlog.sent
+
+
+async def test_thirty_stalling_users_leave_slots_for_another_who_also_gets_those_that_become_free():
+    slots, held, tasks = RequestSlots(), Counter(), []
+
+    async def stall(user):
+        async with slots.hold(user):
+            held[user] += 1
+            await asyncio.Event().wait()
+
+    for user in [*map(str, range(30)), "bob"]:
+        tasks += [asyncio.create_task(stall(user)) for _ in range(100)]
+        await run_ready_tasks()
+    assert (held["0"], held["29"], held["bob"]) == (64, 8, 8)
+    assert held.total() <= 512
+    await cancel_all(*tasks[100:3000])
+    await run_ready_tasks()
+    assert held["bob"] == 64
+    await cancel_all(*tasks)
 
 
 async def test_nothing_is_sent_while_the_gateway_cannot_be_asked(backlog):
