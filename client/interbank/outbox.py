@@ -154,7 +154,7 @@ class Outbox:
         user = fold_user(user)
         item = OutboxItem(user, request, OutboxState.NEVER_SENT, "", self._clock())
         with self._open() as connection:
-            for known in _select_items(connection, _ONE, (user, request.payment_id)):
+            for known in list(_select_items(connection, _ONE, (user, request.payment_id))):
                 if known.request != request:
                     raise IdempotencyConflict(
                         "this payment id is in the outbox for another payment, which may be paid"
@@ -249,6 +249,10 @@ class Outbox:
         """Return a user's items that are not final, oldest first."""
         return self._select("WHERE user = ? AND state <= 2 ORDER BY number", (fold_user(user),))
 
+    def items_with_id(self, payment_id: str) -> list[OutboxItem]:
+        """Return each user's item with this payment id, oldest first."""
+        return self._select("WHERE payment_id = ? ORDER BY number", (payment_id,))
+
     def all_items(self) -> list[OutboxItem]:
         """Return the items of all users, oldest first."""
         return self._select("ORDER BY number", ())
@@ -267,7 +271,8 @@ class Outbox:
         ``without`` lists the items to leave out, as (user, payment id).
         """
         with self._open() as connection:
-            _select_items(connection, "", ())  # reports corruption now, and not when the copy is needed
+            for _ in _select_items(connection, "", ()):  # reports corruption now, and not when the copy is needed
+                pass
             path.touch(mode=0o600, exist_ok=False)
             try:
                 with closing(apsw.Connection(str(path))) as copy:
@@ -302,7 +307,7 @@ class Outbox:
         if not self.path.exists():
             return []
         with self._open() as connection:
-            return _select_items(connection, clauses, bindings)
+            return list(_select_items(connection, clauses, bindings))
 
     @contextmanager
     def _open(self) -> Iterator[apsw.Connection]:
@@ -321,12 +326,10 @@ class Outbox:
             ) from error
 
 
-def _select_items(connection: apsw.Connection, clauses: str, bindings: tuple[Any, ...]) -> list[OutboxItem]:
+def _select_items(connection: apsw.Connection, clauses: str, bindings: tuple[Any, ...]) -> Iterator[OutboxItem]:
     rows: Any = connection.execute(f"SELECT {_COLUMNS} FROM item {clauses}", bindings)  # noqa: S608 - constants
-    return [
-        OutboxItem(user, _request_from_columns(*request), OutboxState(state), reason, saved_at)
-        for user, state, reason, saved_at, *request in rows
-    ]
+    for user, state, reason, saved_at, *request in rows:
+        yield OutboxItem(user, _request_from_columns(*request), OutboxState(state), reason, saved_at)
 
 
 def _request_from_columns(payment_id: str, key: str, metadata: str, *details: Any) -> PaymentOrder:

@@ -13,7 +13,7 @@ import shutil
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from io import BufferedIOBase
 from pathlib import Path
@@ -134,6 +134,26 @@ def list_files(log: Path) -> list[Path]:
     """Return the archives of a log, oldest first, and then its current file if it has one."""
     has_current = log.exists() or Path(f"{log}{_SUFFIX}").exists()
     return list_archives(log) + [log] * has_current
+
+
+def list_files_near(log: Path, times_ns: Collection[int], margin_ns: int) -> list[Path]:
+    """Like `list_files`, without the archives that were written more than ``margin_ns`` from all of the times.
+
+    An archive was written between the time in its predecessor's name and the time in its own. If those differ by
+    only a nanosecond, the clock was set back, and the names say nothing. Such an archive is always included.
+    """
+    selected, start_ns = [], 0
+    for file in list_files(log):
+        if file == log:
+            selected.append(file)
+            continue
+        end_ns = archived_at_ns(file)
+        if end_ns == start_ns + 1 or any(
+            start_ns - margin_ns <= at_ns <= end_ns + margin_ns for at_ns in times_ns
+        ):
+            selected.append(file)
+        start_ns = end_ns
+    return selected
 
 
 def read_log(log: Path, needle: bytes = b"") -> Iterator[bytes]:

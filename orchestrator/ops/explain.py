@@ -6,10 +6,9 @@ collecting them does IO. Times are microseconds since 1970, each by the clock of
 
 import json
 import re
-from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from enum import Enum, auto
 from operator import attrgetter, itemgetter
@@ -24,9 +23,9 @@ from interbank.v1 import bank_pb2, payment_pb2
 from interbank.v1.checkout_pb2 import PaymentRequest
 from interbank.v1.operator_pb2 import BankTrace, PaymentTrace
 from nodes.core.kinds import CUSTOMER_TRANSFERS, FUNDING, GATEWAY_ONLY, ORDERED_BY_PAYER, STATUS_CHANGES
-from nodes.core.models import BY_OPERATOR, Kind, Outcome, Reason
+from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Kind, Outcome, Reason
 from nodes.core.records import GATEWAY
-from nodes.telemetry.archives import list_logs, read_log
+from nodes.telemetry.archives import list_files, list_files_near, list_logs, read_lines
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.ops.admin_client import NO_RESPONSE, connect_gateway, query_banks
 from orchestrator.ops.logs import LogFilter, LogLine, read_last
@@ -58,9 +57,13 @@ _GATEWAY_RULES: dict[int, str] = {
     Reason.PAYER_DISABLED: "the payer was disabled, and so could not have revoked the mandate",
 }
 """The reasons for which the gateway declines without asking a bank."""
+_ARCHIVE_MARGIN_NS = 2 * 3600 * 10**9
+"""A login precedes a request by up to an hour. The second hour is for clocks that differ."""
 _NODE_EVENTS_MAX = 10_000
 CONTEXT_US = 1_000_000
 """Node events this long before and after a payment are shown with it."""
+
+_Line = Mapping[str, Any]
 
 
 class Step(Enum):
@@ -149,8 +152,7 @@ def gather_evidence(config: ClusterConfig, name: str) -> list[Evidence]:
         if not errors:
             statuses = _in_doubt_statuses(config, banks)
         errors |= bank_errors
-    saved = Outbox(config.folder.outbox).all_items()
-    items = {item.user: item for item in saved if item.request.payment_id == payment_id}
+    items = {item.user: item for item in Outbox(config.folder.outbox).items_with_id(payment_id)}
     users = {*traces, *items, *(each.key.payer for bank in banks for each in bank.transactions)}
     users = {user for user in users if initiator in ("", user)}
     if not users and errors:
@@ -158,9 +160,8 @@ def gather_evidence(config: ClusterConfig, name: str) -> list[Evidence]:
         raise CommandError(f"found no record of a payment {name}, but these could not be queried: {causes}")
     if not users:
         raise NotFound(f"the gateway, the banks and the outbox have no record of a payment {name}")
-    requests = audit_log_events(logs, payment_id)
     node_events = read_node_events(logs)
-    return [
+    evidence = [
         Evidence(
             item=items.get(user),
             initiator=user,
@@ -168,11 +169,18 @@ def gather_evidence(config: ClusterConfig, name: str) -> list[Evidence]:
             banks=list(_records_of(user, banks)),
             errors=errors,
             in_doubt_status=statuses.get(user, ""),
-            requests=requests.get(user, ()),
             node_events=node_events,
         )
         for user in sorted(users)
     ]
+    return [replace(known, requests=_find_requests(logs, payment_id, known)) for known in evidence]
+
+
+def _find_requests(logs: Path, payment_id: str, evidence: Evidence) -> list[TimelineEvent]:
+    if evidence.initiator == BY_GATEWAY:
+        return []
+    times_us = [event.at_us for event in record_events(evidence)]
+    return audit_log_events(logs, payment_id, evidence.initiator, times_us)
 
 
 def _in_doubt_statuses(config: ClusterConfig, banks: Sequence[BankTrace]) -> dict[str, str]:
@@ -190,34 +198,54 @@ def _records_of(payer: str, banks: Sequence[BankTrace]) -> Iterator[BankTrace]:
             yield BankTrace(bank=bank.bank, transactions=transactions)
 
 
-def audit_log_events(logs: Path, payment_id: str) -> dict[str, list[TimelineEvent]]:
-    """Return each user's requests for a payment. Of the repeats in one session, only the first is returned."""
+def audit_log_events(logs: Path, payment_id: str, user: str, times_us: Sequence[int]) -> list[TimelineEvent]:
+    """Return a user's requests for a payment. Of the repeats in one session, only the first is returned.
+
+    ``times_us`` are those of the payment's records at any node. They select the archives, as in `_search`.
+    """
+
+    def is_request(line: _Line) -> bool:
+        is_own = line.get("user", BY_OPERATOR) == user
+        return is_own and line["action"] in _REQUESTS and line.get("payment_id") == payment_id
+
     # Each replica of the gateway has the entries of the times at which it was the leader.
-    files = [log for folder in (logs, *logs.glob(f"{GATEWAY}-*")) for log in list_logs(folder, "audit.log")]
-    first_requests: dict[str, Mapping[str, Any]] = {}
-    for line in sorted(_search(files, payment_id), key=itemgetter("at")):
-        if line["action"] in _REQUESTS and line.get("payment_id") == payment_id:
-            first_requests.setdefault(line.get("session") or line["thumbprint"], line)
-    events = defaultdict[str, list[TimelineEvent]](list)
-    for session, line in first_requests.items():
-        user, certificate = line.get("user", BY_OPERATOR), line["certificate"].partition("/")[2]
-        text = f"requested by {line.get('actor', user)} with the certificate {certificate or line['certificate']}"
-        text += f", {_describe_session(files, session)}" if "session" in line else ""
-        events[user].append(TimelineEvent(_microseconds(line["at"]), GATEWAY, text))
+    audit_logs = [log for folder in (logs, *logs.glob(f"{GATEWAY}-*")) for log in list_logs(folder, "audit.log")]
+    first_requests: dict[str, _Line] = {}
+    for line in sorted(_search(audit_logs, times_us, payment_id, is_request), key=itemgetter("at")):
+        first_requests.setdefault(line.get("session") or line["thumbprint"], line)
+    events = []
+    for line in first_requests.values():
+        certificate = line["certificate"].partition("/")[2] or line["certificate"]
+        text = f"requested by {line.get('actor', user)} with the certificate {certificate}"
+        text += f", {_describe_session(audit_logs, line)}" if "session" in line else ""
+        events.append(TimelineEvent(_microseconds(line["at"]), GATEWAY, text))
     return events
 
 
-def _describe_session(files: Sequence[Path], token_id: str) -> str:
-    for line in _search(files, f'"session":"{token_id}"'):
-        if line["action"] in ("login", "change-password"):
-            return f"who logged in at {line['at']} from {line['host']}"
+def _describe_session(audit_logs: Sequence[Path], request: _Line) -> str:
+    times_us, needle = [_microseconds(request["at"])], f'"session":"{request["session"]}"'
+    for line in _search(audit_logs, times_us, needle, lambda line: line["action"] in ("login", "change-password")):
+        return f"who logged in at {line['at']} from {line['host']}"
     return "whose session is in no audit.log here"
 
 
-def _search(files: Sequence[Path], needle: str) -> Iterator[Mapping[str, Any]]:
-    for line in (line for log in files for line in read_log(log, needle.encode())):
-        with suppress(ValueError):  # A full disk can tear a line.
-            yield json.loads(line)
+def _search(
+    audit_logs: Sequence[Path], times_us: Sequence[int], needle: str, is_wanted: Callable[[_Line], bool]
+) -> Iterator[_Line]:
+    """Yield the wanted lines that contain ``needle``, from the current files and the archives near ``times_us``.
+
+    If there is no such line, a clock may have been far off, and so all other archives are searched too.
+    """
+    times_ns, is_found = [at_us * 1000 for at_us in times_us], False
+    near = [file for log in audit_logs for file in list_files_near(log, times_ns, _ARCHIVE_MARGIN_NS)]
+    for files in near, sorted({file for log in audit_logs for file in list_files(log)} - set(near)):
+        for text in (text for file in files for text in read_lines(file, needle.encode())):
+            with suppress(ValueError):  # A full disk can tear a line.
+                if is_wanted(line := json.loads(text)):
+                    is_found = True
+                    yield line
+        if is_found:
+            return
 
 
 def read_node_events(logs: Path) -> list[TimelineEvent]:

@@ -461,10 +461,9 @@ class ShellSession:
 
     def send_outbox(self) -> list[OutboxItem]:
         """Send the pending payments, and return them in their latest states."""
-        ids = self._waiting_ids()
+        waiting = self._outbox.waiting(self._require_worker().user)
         self._flush_all()
-        items = self._outbox.all_items()
-        return [item for item in items if item.user == self.user and item.request.payment_id in ids]
+        return [latest for item in waiting if (latest := self._outbox.find(item.user, item.request.payment_id))]
 
     def _same_payments(self, command: Pay, items: list[OutboxItem]) -> list[OutboxItem]:
         request = self._build_request(command)
