@@ -29,6 +29,8 @@ class Progress:
         self._label, self._total, self._now_s = label, total, now_s
         self._done = 0
         self._started_s = now_s()
+        self._first: tuple[float, int] | None = None
+        """The time and the amount of the first finished work. A slow start must not distort the estimate."""
         self._due_s = self._started_s + _DELAY_S
         self._is_on_screen = False
 
@@ -42,9 +44,12 @@ class Progress:
     def advance(self, amount: int = 0) -> None:
         """Add finished work, in the unit of ``total``. Call it for each page rather than for each record."""
         self._done += amount
-        if (now_s := self._now_s()) < self._due_s:
+        now_s = self._now_s()
+        if self._done and not self._first:
+            self._first = now_s, self._done
+        if now_s < self._due_s:
             return
-        line = self._describe(now_s - self._started_s)
+        line = self._describe(now_s)
         self._is_on_screen = sys.stderr.isatty()
         self._due_s = now_s + (_TERMINAL_INTERVAL_S if self._is_on_screen else _LOG_INTERVAL_S)
         _write(_ERASE_LINE + line if self._is_on_screen else f"{line}\n")
@@ -55,10 +60,11 @@ class Progress:
             yield page
             self.advance(len(page))
 
-    def _describe(self, elapsed_s: float) -> str:
-        if not 0 < self._done <= self._total:
-            return f"{self._label}: {_format_time(elapsed_s)} so far"
-        remaining_s = elapsed_s * (self._total - self._done) / self._done
+    def _describe(self, now_s: float) -> str:
+        first_s, first_done = self._first or (now_s, 0)
+        if not first_done < self._done <= self._total:
+            return f"{self._label}: {_format_time(now_s - self._started_s)} so far"
+        remaining_s = (now_s - first_s) * (self._total - self._done) / (self._done - first_done)
         return f"{self._label}: {100 * self._done // self._total} %, about {_format_time(remaining_s)} left"
 
 

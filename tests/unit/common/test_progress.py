@@ -20,10 +20,10 @@ def test_quick_work_prints_nothing(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_a_log_gets_a_line_with_the_remaining_time_every_ten_seconds(capsys: pytest.CaptureFixture[str]) -> None:
-    work(100, [3, 6, 9, 300])
+    work(100, [1, 4, 7, 226])
     assert capsys.readouterr() == (
         "",
-        "copying: 1 %, about 4 min 57 s left\ncopying: 4 %, about 2 h 0 min left\n",
+        "copying: 2 %, about 4 min 54 s left\ncopying: 4 %, about 2 h 0 min left\n",
     )
 
 
@@ -35,9 +35,14 @@ def test_work_of_unknown_or_underestimated_size_shows_the_elapsed_time(
     assert capsys.readouterr().err == "copying: 5 s so far\n"
 
 
+def test_a_slow_start_does_not_distort_the_estimate(capsys: pytest.CaptureFixture[str]) -> None:
+    work(4, [100, 110])
+    assert capsys.readouterr().err == "copying: 1 min 40 s so far\ncopying: 50 %, about 20 s left\n"
+
+
 def test_a_terminal_is_left_without_the_line(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
-    work(2, [4])
+    work(4, [1, 3])
     assert capsys.readouterr().err == "\r\x1b[Kcopying: 50 %, about 4 s left\r\x1b[K"
