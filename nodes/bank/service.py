@@ -3,7 +3,7 @@
 import asyncio
 import math
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
 from pathlib import Path
@@ -91,7 +91,8 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
         self._refuse_deposed(epoch)
         failpoint("bank.gateway-stream.opened")
         self._engine.open_stream(responses.put)
-        reader = asyncio.create_task(self._read_requests(request_iterator, responses))
+        read_times_s: deque[float] = deque()
+        reader = asyncio.create_task(self._read_requests(request_iterator, responses, read_times_s))
         for other in self._streams:
             other.put(None)
         self._streams[responses] = epoch
@@ -103,7 +104,10 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
                 if ready := [response for response in queued if response is not None]:
                     # Late votes respond to no request.
                     sent_count += sum(bool(each.acked_number) or not each.HasField("votes") for each in ready)
+                    acked_read_times_s = [read_times_s.popleft() for response in ready if response.acked_number]
                     merged = merge_responses(ready)
+                    if acked_read_times_s:
+                        merged.processing_us = int((time.monotonic() - acked_read_times_s[-1]) * 1e6)
                     merged.is_disk_nearly_full = is_disk_full
                     yield merged
                     if merged.votes.payment_ids:
@@ -126,12 +130,16 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
         if 0 < epoch < newest:
             raise FailedPrecondition(f"epoch {epoch} is over: the gateway is in epoch {newest}")
 
-    async def _read_requests(self, requests: AsyncIterator[pb.TransactRequest], responses: _ResponseQueue) -> int:
-        """Queue every request in the engine; return how many there were."""
+    async def _read_requests(
+        self, requests: AsyncIterator[pb.TransactRequest], responses: _ResponseQueue, read_times_s: deque[float]
+    ) -> int:
+        """Queue every request in the engine, and note when it was read. Return how many there were."""
         count = 0
         try:
             async for request in requests:
                 self._refuse_deposed(request.epoch)
+                if request.number:
+                    read_times_s.append(time.monotonic())
                 self._engine.receive(request, responses.put)
                 count += 1
         except ProtocolError as error:

@@ -9,6 +9,9 @@ The delay is measured in idle time. Time in which the gateway accepts further ca
 gateway forms large batches. A longer delay on the wall clock would feed itself under moderate load: it keeps more
 calls in flight, and they lengthen the next delay.
 
+Calls to distant banks stay in flight for long, so that even a light load has several in flight. With such banks,
+a few siblings cause a delay only if calls also arrive frequently.
+
 A follower and the HTTP API wait in the same way before they forward a batch, and the leader then need not.
 
 Source: PostgreSQL's commit_delay and commit_siblings.
@@ -16,10 +19,14 @@ Source: PostgreSQL's commit_delay and commit_siblings.
 
 import asyncio
 import time
+from collections import deque
 from collections.abc import Callable, Sized
 
 _SIBLINGS_MIN = 6
 """With fewer concurrent calls, or fewer banks about to vote, waiting gains nothing."""
+_MANY_CALLS = 24
+_MANY_CALLS_WITHIN_S = 0.15
+"""The load is light if fewer than `_MANY_CALLS` are in flight, and fewer have started within this time."""
 _IDLE_PER_SIBLING_S = 0.0001
 _DELAY_MAX_S = 0.04
 _QUIET_S = 0.002
@@ -36,13 +43,16 @@ class CommitDelay:
         count_awaited_banks: Callable[[], int] = lambda: 0,
         clock: Callable[[], float] = time.monotonic,
         cpu_clock: Callable[[], float] = time.thread_time,
+        has_distant_banks: Callable[[], bool] = lambda: False,
     ) -> None:
         self._queue = queue
         self._count_awaited_banks = count_awaited_banks
+        self._has_distant_banks = has_distant_banks
         self._clock = clock
         self._cpu_clock = cpu_clock
         self._calls = 0
         """Unary Pay calls in flight."""
+        self._start_times_s: deque[float] = deque(maxlen=_MANY_CALLS)
         self._peak = _SustainedPeak()
         self._expected_calls = 0
         """The number of calls that ends the current wait, or 0 if no number does."""
@@ -51,6 +61,7 @@ class CommitDelay:
     def call_started(self) -> None:
         """Count a unary Pay call whose payment has been queued."""
         self._calls += 1
+        self._start_times_s.append(self._clock())
         self._peak.record(self._calls)
         if self._calls == self._expected_calls:
             self._wake()
@@ -68,6 +79,8 @@ class CommitDelay:
         siblings = max(regulars, self._calls, banks)
         if siblings < _SIBLINGS_MIN:
             return
+        if banks < _SIBLINGS_MIN and self._is_load_light(siblings, started_s) and self._has_distant_banks():
+            return
         cpu_started_s, queued = self._cpu_clock(), 0
         self._expected_calls = regulars if banks < _SIBLINGS_MIN else 0
         while queued < len(self._queue) and not 0 < self._expected_calls <= self._calls:
@@ -77,6 +90,9 @@ class CommitDelay:
             queued = len(self._queue)
             await self._sleep()
         self._expected_calls = 0
+
+    def _is_load_light(self, calls: int, now_s: float) -> bool:
+        return calls < _MANY_CALLS and now_s - self._start_times_s[0] > _MANY_CALLS_WITHIN_S
 
     async def _sleep(self) -> None:
         """Return after `_QUIET_S`, or as soon as the last expected call arrives."""

@@ -132,7 +132,9 @@ class PaymentEngine(BankListener):
         """The pooled reads that have ended, and wait for a step that commits or fences."""
         self._fence_started_s = 0.0
         """When the current step began to keep payments waiting for the fence of its reads, or 0."""
-        self._commit_delay = CommitDelay(self._queue, state.coordinator.count_awaited_banks)
+        self._commit_delay = CommitDelay(
+            self._queue, state.coordinator.count_awaited_banks, has_distant_banks=self.banks.has_distant
+        )
         self._deferred_inquiries: dict[str, list[AttemptKey]] = {}
         """What each bank listed as in doubt while the gateway's database might have been stale."""
         self._stream_changes: Counter[str] = Counter()

@@ -390,6 +390,7 @@ class TransactResponse(google.protobuf.message.Message):
     HEAD_FIELD_NUMBER: builtins.int
     SNAPSHOT_FIELD_NUMBER: builtins.int
     IS_DISK_NEARLY_FULL_FIELD_NUMBER: builtins.int
+    PROCESSING_US_FIELD_NUMBER: builtins.int
     acked_number: builtins.int
     """Cumulative acknowledgement: all requests up to this number are applied and durable. It is 0
     in a message that has only votes on earlier prepares, which a bank with its own ledger sends.
@@ -397,6 +398,11 @@ class TransactResponse(google.protobuf.message.Message):
     is_disk_nearly_full: builtins.bool
     """Whether the bank asks the gateway to start no new transaction with it. This holds for the
     whole stream, so the bank ends the stream when it changes.
+    """
+    processing_us: builtins.int
+    """The time from reading the request `acked_number` until sending this response, in microseconds.
+    The gateway subtracts it from the request's latency to estimate the network's round trip.
+    Banks of releases 1.0 and 1.1 omit it.
     """
     @property
     def votes(self) -> Global___Votes: ...
@@ -426,9 +432,10 @@ class TransactResponse(google.protobuf.message.Message):
         head: Global___ChainHead | None = ...,
         snapshot: Global___BankSnapshot | None = ...,
         is_disk_nearly_full: builtins.bool = ...,
+        processing_us: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["head", b"head", "snapshot", b"snapshot", "votes", b"votes"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["acked_number", b"acked_number", "contradictions", b"contradictions", "head", b"head", "in_doubt", b"in_doubt", "is_disk_nearly_full", b"is_disk_nearly_full", "snapshot", b"snapshot", "votes", b"votes"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["acked_number", b"acked_number", "contradictions", b"contradictions", "head", b"head", "in_doubt", b"in_doubt", "is_disk_nearly_full", b"is_disk_nearly_full", "processing_us", b"processing_us", "snapshot", b"snapshot", "votes", b"votes"]) -> None: ...
 
 Global___TransactResponse: typing_extensions.TypeAlias = TransactResponse
 

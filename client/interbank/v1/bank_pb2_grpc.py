@@ -87,7 +87,8 @@ class BankServiceServicer(object):
     def Transact(self, request_iterator, context):
         """One long-lived stream carries every payment of this bank. Each message, in either
         direction, is one batch. The bank sends first: an opening message that lists its in-doubt
-        transactions.
+        transactions. The gateway may send further requests before the earlier ones are acknowledged,
+        and the bank applies them in order.
 
         The gateway states its epoch in the metadata "x-epoch". While a stream of a newer epoch is
         open, the bank ends those of older epochs with FAILED_PRECONDITION.

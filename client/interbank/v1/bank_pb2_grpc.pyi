@@ -253,7 +253,8 @@ class BankServiceStub(typing.Generic[_BankServiceTransactType, _BankServiceCompa
     Transact: _BankServiceTransactType
     """One long-lived stream carries every payment of this bank. Each message, in either
     direction, is one batch. The bank sends first: an opening message that lists its in-doubt
-    transactions.
+    transactions. The gateway may send further requests before the earlier ones are acknowledged,
+    and the bank applies them in order.
 
     The gateway states its epoch in the metadata "x-epoch". While a stream of a newer epoch is
     open, the bank ends those of older epochs with FAILED_PRECONDITION.
@@ -336,7 +337,8 @@ class BankServiceServicer(metaclass=abc.ABCMeta):
     ) -> typing.Union[collections.abc.Iterator[interbank.v1.bank_pb2.TransactResponse], collections.abc.AsyncIterator[interbank.v1.bank_pb2.TransactResponse]]:
         """One long-lived stream carries every payment of this bank. Each message, in either
         direction, is one batch. The bank sends first: an opening message that lists its in-doubt
-        transactions.
+        transactions. The gateway may send further requests before the earlier ones are acknowledged,
+        and the bank applies them in order.
 
         The gateway states its epoch in the metadata "x-epoch". While a stream of a newer epoch is
         open, the bank ends those of older epochs with FAILED_PRECONDITION.

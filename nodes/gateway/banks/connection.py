@@ -123,6 +123,11 @@ class BankConnection:
         return self._stream is not None
 
     @property
+    def is_distant(self) -> bool:
+        """Whether a stream is open, and the network accounts for most of its latency."""
+        return self._stream is not None and self._stream.is_distant
+
+    @property
     def has_stale_stream(self) -> bool:
         """Whether the stream in use was opened before the last call of `renew`."""
         return self.is_connected and self._is_stale

@@ -38,6 +38,10 @@ class Membership:
         """Return the connections of all registered banks, ordered by name."""
         return [connection for _, connection in sorted(self.connections.items())]
 
+    def has_distant(self) -> bool:
+        """Return whether any connected bank is distant."""
+        return any(connection.is_distant for connection in self.connections.values())
+
     def unregistered(self) -> set[str]:
         """Return the admitted banks that have never registered."""
         return self._connected.keys() - self.connections.keys()

@@ -1,9 +1,12 @@
 """One Transact stream to a bank: prepares and decisions go out, votes and acknowledgements come back.
 
-Batches that the engine produces while the bank is busy are coalesced into the next message.
+Batches that the engine produces while the bank is busy are coalesced into the next message. Messages to a distant
+bank are pipelined (`nodes.gateway.banks.pacing`), so that a payment does not wait for the round trip of another.
 """
 
 import asyncio
+import math
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 
@@ -18,6 +21,7 @@ from nodes.common.tasks import first_to_end
 from nodes.core.hash_chain import ChainHead
 from nodes.core.models import DecisionMessage, Prepare
 from nodes.core.validation import IN_DOUBT_MAX, ProtocolError
+from nodes.gateway.banks.pacing import WINDOW_MAX, Pacer
 from nodes.wire.codec import EPOCH_KEY, decisions_to_proto, head_to_proto, keys_from_proto, prepares_to_proto
 
 _LINGER_S = 0.006
@@ -25,7 +29,7 @@ _LINGER_S = 0.006
 _LINGER_ITEMS_MAX = 48
 """More decisions than this are sent at once, because applying them would delay the next prepares."""
 _LARGE_MESSAGE_ITEMS = 512
-"""From this many prepares and decisions on, a message may be pipelined behind one that is in flight."""
+"""From this many prepares and decisions on, a message may follow one that is in flight, even to a nearby bank."""
 _MESSAGE_ITEMS_MAX = 8192
 """Keeps a message far below gRPC's size limit."""
 _QUEUED_ITEMS_MAX = 200_000
@@ -51,6 +55,15 @@ class Batch(Struct):
     barrier: Barrier | None = None
 
 
+class _SentRequest(Struct):
+    """A request in flight. ``snapshot_number`` is 0 unless it is a barrier."""
+
+    items: int
+    snapshot_number: int
+    sent_at_s: float
+    was_pipelined: bool
+
+
 class InFlightWindow:
     """Numbers the requests of a stream, and matches responses to those that are not yet acknowledged.
 
@@ -61,10 +74,11 @@ class InFlightWindow:
 
     def __init__(self) -> None:
         self.acked_number = 0
+        self.pacer = Pacer()
         self._unanswered = 0
         """How many more items the acknowledged requests had than the responses, up to `_LATE_VOTES_MAX`."""
-        self._requests: deque[tuple[int, int]] = deque()
-        """The item count and the snapshot number (0 if none) of each request, oldest first."""
+        self._requests: deque[_SentRequest] = deque()
+        """The requests in flight, oldest first."""
 
     def __len__(self) -> int:
         return len(self._requests)
@@ -74,10 +88,18 @@ class InFlightWindow:
         """The number of the newest request."""
         return self.acked_number + len(self._requests)
 
+    def delay_s(self, items: int) -> float:
+        """Return how long a request with this many items must wait, or infinity if until an acknowledgement."""
+        if len(self._requests) < (2 if items >= _LARGE_MESSAGE_ITEMS else 1):
+            return 0.0
+        if len(self._requests) >= WINDOW_MAX:
+            return math.inf
+        return max(0.0, self._requests[-1].sent_at_s + self.pacer.interval_s() - time.monotonic())
+
     def add(self, request: pb.TransactRequest) -> None:
         """Give ``request`` the next number."""
         items = len(request.prepares.payment_ids) + len(request.decisions.payment_ids)
-        self._requests.append((items, request.snapshot_number))
+        self._requests.append(_SentRequest(items, request.snapshot_number, time.monotonic(), bool(self._requests)))
         request.number = self.sent_number
 
     def acknowledge(self, response: pb.TransactResponse) -> None:
@@ -87,13 +109,18 @@ class InFlightWindow:
             raise ProtocolError("the bank acknowledged a request that is not in flight")
         acknowledged = [self._requests.popleft() for _ in range(count)]
         self.acked_number += count
-        unanswered = self._unanswered + sum(items for items, _ in acknowledged)
+        unanswered = self._unanswered + sum(request.items for request in acknowledged)
         unanswered -= len(response.votes.payment_ids) + len(response.contradictions)
         if unanswered < 0:
             raise ProtocolError("the bank's response has more items than its requests")
         self._unanswered = min(unanswered, _LATE_VOTES_MAX)
-        if max((number for _, number in acknowledged), default=0) not in (0, response.snapshot.number):
+        barrier_number = max((request.snapshot_number for request in acknowledged), default=0)
+        if barrier_number not in (0, response.snapshot.number):
             raise ProtocolError("the bank ignored a snapshot barrier")
+        if acknowledged:
+            newest = acknowledged[-1]
+            latency_s = time.monotonic() - newest.sent_at_s
+            self.pacer.record(latency_s, response.processing_us / 1e6, was_pipelined=newest.was_pipelined)
 
 
 class BankStream:
@@ -120,6 +147,7 @@ class BankStream:
         self._queued_items = 0
         self._dequeue_count = 0
         self._linger: asyncio.TimerHandle | None = None
+        self._pacing: asyncio.TimerHandle | None = None
         self._is_due = False
         """Whether the queue is to be sent as soon as the window allows."""
         self._is_draining = self._is_closed = False
@@ -129,6 +157,11 @@ class BankStream:
         self._aborted = asyncio.Event()
         self.abort_reason = ""
         """Why `abort` was first called; empty if it was not."""
+
+    @property
+    def is_distant(self) -> bool:
+        """Whether the bank is so far away that requests are pipelined."""
+        return self._window.pacer.is_distant
 
     async def open(self) -> pb.TransactResponse:
         """Return the bank's opening message, which lists its in-doubt attempts."""
@@ -149,6 +182,7 @@ class BankStream:
         finally:
             self._is_closed = True
             self._queue.clear()
+            self._cancel_timers()
             self._notify()
             self._call.cancel()
             # Unary calls on the channel of a replaced stream may still finish, unless the stream was aborted.
@@ -224,11 +258,15 @@ class BankStream:
             self._window.add(request)
         self._queue, self._queued_items, self._is_due = [], 0, False
         self._dequeue_count += 1
-        if self._linger is not None:
-            self._linger.cancel()
-            self._linger = None
+        self._cancel_timers()
+        self._writable.clear()
         self._notify()
         return requests
+
+    def _cancel_timers(self) -> None:
+        for timer in filter(None, (self._linger, self._pacing)):
+            timer.cancel()
+        self._linger = self._pacing = None
 
     async def _write_request(self, request: pb.TransactRequest) -> None:
         if request.prepares.payment_ids:
@@ -271,12 +309,12 @@ class BankStream:
         self._update_writable()
 
     def _update_writable(self) -> None:
-        """Hold back a small message while another is in flight, so that it grows (Nagle's algorithm, RFC 896)."""
-        window_size = 2 if self._queued_items >= _LARGE_MESSAGE_ITEMS else 1
-        if self._is_draining or (self._is_due and self._queue and len(self._window) < window_size):
+        """Hold back the queue while the bank is busy, so that the message grows (Nagle's algorithm, RFC 896)."""
+        delay_s = self._window.delay_s(self._queued_items) if self._is_due and self._queue else math.inf
+        if self._is_draining or not delay_s:
             self._writable.set()
-        else:
-            self._writable.clear()
+        elif delay_s < math.inf and self._pacing is None:
+            self._pacing = asyncio.get_running_loop().call_later(delay_s, self._writable.set)
 
 
 def coalesce(batches: Sequence[Batch]) -> list[pb.TransactRequest]:

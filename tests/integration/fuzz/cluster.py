@@ -234,6 +234,8 @@ class _NullAuditLog:
 class LocalBank:
     """A bank, and the gateway's connection to it, which is a function call."""
 
+    is_distant = False
+
     def __init__(
         self, name: str, gateway: PaymentEngine, issuer: TokenIssuer, ledger: LedgerClient | None = None
     ) -> None:

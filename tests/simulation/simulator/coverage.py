@@ -83,7 +83,16 @@ CHECKOUT_ROWS = (
     "revocation: a started charge is declined",
     "revocation: a bank is unavailable",
 )
-ROWS = (*COORDINATOR_ROWS, *PARTICIPANT_ROWS, *OUTCOME_ROWS, *CHECKOUT_ROWS)
+STREAM_ROWS = (
+    *(f"stream: {state} with several requests in flight" for state in ("sends", "sends a barrier", "is replaced")),
+    "stream: one response acknowledges several requests",
+    *(
+        f"stream: is lost with several requests in flight, {part} of them durable"
+        for part in ("none", "some", "all")
+    ),
+)
+"""In these rows, several means at least three, and two for a response."""
+ROWS = (*COORDINATOR_ROWS, *PARTICIPANT_ROWS, *OUTCOME_ROWS, *CHECKOUT_ROWS, *STREAM_ROWS)
 """All reachable rows. The others are contradictions, which only a lost disk could cause."""
 
 

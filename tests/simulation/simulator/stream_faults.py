@@ -20,6 +20,7 @@ class StreamFaults:
             (3, ALWAYS, self._base.flush),
             (3, SOMETIMES, self._change_stream_during_commit),
             (2, SOMETIMES, self._queue_behind_barrier),
+            (2, SOMETIMES, self._interrupt_pipeline),
             (4 * bool(self._world.replicas), SOMETIMES, self._prepare_behind_successor),
         ]
 
@@ -71,6 +72,26 @@ class StreamFaults:
         self._request_snapshot()
         world.process_batch(GATEWAY)
         base.deliver_in_order("receive_response")
+
+    def _interrupt_pipeline(self) -> None:
+        """Send a bank several requests. Break or replace the stream once it has answered any number of them."""
+        world, base, bank = self._world, self._base, self._rng.choice(BANKS)
+        world.trace("scenario: interrupt pipeline", bank)
+        self._start_payment(bank)
+        for voter in BANKS:
+            self._deliver_from(voter)
+        for _ in range(self._rng.randrange(3, 6)):
+            if self._rng.random() < 0.1:
+                self._request_snapshot()
+            world.callers.request_from(bank)
+            base.deliver_in_order("pay")
+        requests = [message for message in world.network.in_transit if message[1:3] == (bank, "receive")]
+        for request in requests[: self._rng.randrange(len(requests) + 1)]:
+            if base.try_deliver(request) and self._rng.random() < 0.7:
+                world.process_batch(bank)
+        if self._rng.random() < 0.7:
+            world.break_stream(bank)
+        world.open_stream(bank)
 
     def _prepare_behind_successor(self) -> None:
         """Have a deposed gateway send prepares, which banks read just as its successor's streams open."""

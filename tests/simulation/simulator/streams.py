@@ -8,6 +8,7 @@ the safety of money must not depend on one.
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
+from math import inf
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
 
 _NO_LOG: Any = SimpleNamespace(bind=lambda **_: _NO_LOG, info=lambda *_, **__: None)
+_SEVERAL = 3
+"""Two requests can be in flight without any pacing."""
 
 
 class Frame(NamedTuple):
@@ -43,6 +46,8 @@ class TransactCall:
         self.epoch = epoch
         self.is_cut = False
         """Whether the gateway's end is gone. Requests that are in transit may still arrive."""
+        self._sent_number = self._durable_number = self._acked_number = 0
+        """The newest request that was sent, that the bank has answered, and whose answer has arrived."""
         self.responses: asyncio.Queue[Any] = asyncio.Queue()
         self._requests: asyncio.Queue[Any] = asyncio.Queue()
         self._metadata: Sequence[tuple[str, str]] = ()
@@ -66,6 +71,8 @@ class TransactCall:
     def send(self, kind: str, content: object = None) -> None:
         """Put a frame on the network."""
         if not self.is_cut:
+            if isinstance(content, pb.TransactResponse):
+                self._durable_number = content.acked_number or self._durable_number
             ends = (GATEWAY, self._bank) if kind in ("open", "receive") else (self._bank, GATEWAY)
             self._world.network.send(*ends, kind, Frame(self, content))
 
@@ -85,19 +92,33 @@ class TransactCall:
 
     async def read(self) -> object:
         """Return the next response."""
-        return await self.responses.get() or grpc.aio.EOF
+        response = await self.responses.get()
+        if response and response.acked_number:
+            if response.acked_number > self._acked_number + 1:
+                self._world.coverage.count("stream: one response acknowledges several requests")
+            self._acked_number = response.acked_number
+        return response or grpc.aio.EOF
 
     async def write(self, request: pb.TransactRequest) -> None:
         """Send a request."""
+        self._sent_number = request.number
+        self._count_if_pipelined("sends a barrier" if request.snapshot_number else "sends")
         self.send("receive", request)
 
     async def done_writing(self) -> None:
         """End the requests."""
+        self._count_if_pipelined("is replaced")
         self.send("receive")
 
     def cancel(self) -> None:
         """Send and receive nothing more."""
+        part = {self._acked_number: "none", self._sent_number: "all"}.get(self._durable_number, "some")
+        self._count_if_pipelined("is lost", f", {part} of them durable")
         self.is_cut = True
+
+    def _count_if_pipelined(self, event: str, details: str = "") -> None:
+        if self._sent_number - self._acked_number >= _SEVERAL and not self.is_cut:
+            self._world.coverage.count(f"stream: {event} with several requests in flight{details}")
 
     async def close(self, _grace_s: float | None) -> None:
         """Close the channel, which holds nothing."""
@@ -166,8 +187,11 @@ class StreamConnection(BankConnection):
 
     def check_lingering(self) -> None:
         """Check, after the timers have fired, that whatever is queued waits only for the bank."""
-        is_stuck = self._stream and self._stream._queue and not self._stream._is_due
-        require(not is_stuck, "I23 no decision lingers beyond its timer", self.name)
+        if (stream := self._stream) and stream._queue:
+            require(stream._is_due, "I23 no decision lingers beyond its timer", self.name)
+            is_held_back = stream._window.delay_s(stream._queued_items) == inf
+            is_held_back |= stream._pacing is not None and not stream._pacing.cancelled()
+            require(is_held_back, "I23 a request waits for an acknowledgement only if it must", self.name)
 
     async def check_flush(self) -> None:
         """Flush the stream, as a query of a balance does. The bank must then have posted every earlier commit."""

@@ -16,12 +16,14 @@ from interbank.deadlines import deadlines
 from interbank.outbox import IN_FLIGHT_MAX_S
 from nodes.bank import batch as bank_batch
 from nodes.bank import reconciliation
+from nodes.bank import service as bank_service
 from nodes.bank import snapshot as accounts_snapshot
 from nodes.core import ledger, participant
 from nodes.core.limits import UserLimits
 from nodes.gateway import batch as gateway_batch
 from nodes.gateway import engine
 from nodes.gateway.banks import handshake, stream
+from nodes.gateway.banks.pacing import Pacer
 from nodes.storage.interface import LeaseLost
 from nodes.storage.sqlite import bank as bank_store
 from nodes.storage.sqlite import history_index, migrate
@@ -223,8 +225,20 @@ class World:
         self.set_constant(engine, "process_batch", gateway_batch.process_batch)  # which may be a mutant
         if not has_grace:
             self.set_constant(deadlines, "startup_grace_s", 0)
-        if self.has_streams and self.rngs["pipelining"].random() < 0.7:
-            self.set_constant(stream, "_LARGE_MESSAGE_ITEMS", 0)  # so that requests are pipelined
+        if self.has_streams:
+            self._vary_pipelining(clock)
+
+    def _vary_pipelining(self, clock: SimpleNamespace) -> None:
+        """Choose when a request may follow one in flight: never, after a timer, or at once.
+
+        The schedule gives messages no realistic latencies, so this choice replaces the pacer's estimate.
+        """
+        self.set_constant(stream, "time", clock)
+        self.set_constant(bank_service, "time", clock)
+        interval_s = self.rngs["pipelining"].choice([inf, 0.001, 0, 0])
+        self.set_constant(Pacer, "interval_s", lambda _: interval_s)
+        self.vary(stream, "WINDOW_MAX", 3)
+        self.vary(stream, "_LARGE_MESSAGE_ITEMS", 0)
 
     def _start_nodes(self, is_replicated: bool) -> None:
         self.replicas = {node: ReplicaSet(node, self) for node in NODES if is_replicated}

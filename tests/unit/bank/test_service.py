@@ -45,6 +45,20 @@ async def test_a_stream_that_the_gateway_closes_gets_every_acknowledgement(servi
     assert (service.first_connected.is_set(), service.is_connected()) == (True, False)
 
 
+async def test_a_response_states_the_time_since_its_newest_request_was_read(service, monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr(service_module, "time", clock)
+
+    async def requests():
+        for number, now_s in ((1, 2.0), (2, 4.0)):
+            clock.monotonic = partial(float, now_s)
+            yield pb.TransactRequest(number=number)
+        clock.monotonic = lambda: 4.25
+
+    responses = [response async for response in service.Transact(requests(), stating())]
+    assert (responses[-1].acked_number, responses[-1].processing_us) == (2, 250_000)
+
+
 async def test_at_shutdown_the_bank_closes_a_stream_that_the_gateway_keeps_open(service):
     requests_closed = asyncio.Event()
 

@@ -19,7 +19,9 @@ class Engine:
         self.now_s = 100.0
         self.cpu_s = 0.0
         self.awaited_banks = 0
-        self.delay = CommitDelay(self.queue, lambda: self.awaited_banks, lambda: self.now_s, lambda: self.cpu_s)
+        self.is_distant = False
+        clocks = lambda: self.now_s, lambda: self.cpu_s
+        self.delay = CommitDelay(self.queue, lambda: self.awaited_banks, *clocks, lambda: self.is_distant)
 
     def call(self, count):
         for _ in range(count):
@@ -58,6 +60,20 @@ async def test_a_few_callers_never_wait(engine):
     await engine.serve(5, 5, 5)
     engine.call(1)
     assert not await engine.is_delayed()
+
+
+@pytest.mark.parametrize(
+    ("in_flight", "every_s", "is_distant", "is_delayed"),
+    [(8, 0.01, True, False), (8, 0.002, True, True), (CALLERS, 0.01, True, True), (8, 0.01, False, True)],
+)
+async def test_a_light_load_on_distant_banks_does_not_wait(engine, in_flight, every_s, is_distant, is_delayed):
+    engine.is_distant = is_distant
+    engine.call(in_flight)
+    for _ in range(100):
+        engine.now_s += every_s
+        engine.delay.call_ended()
+        engine.call(1)
+    assert await engine.is_delayed() == is_delayed
 
 
 async def test_payments_from_a_stream_do_not_wait(engine):

@@ -44,6 +44,8 @@ CONTRADICTION = Contradiction(b"x" * 16, "alice", 1, "commit", "aborted")
 class Bank:
     """A bank that records what it is sent, and never responds."""
 
+    is_distant = False
+
     def __init__(self, name):
         self.name = name
         self.batches = []

@@ -19,6 +19,40 @@ def a_query_ends_on_a_stream_that_has_replaced_another(cluster: Cluster) -> None
     cluster.flush()
 
 
+@catches("flushes without the lingering decisions", choices=STREAMS)
+def a_query_waits_for_a_decision_that_has_not_been_sent(cluster: Cluster) -> None:
+    cluster.prepare(cluster.payment())
+    cluster.deliver(cluster.intercept("receive_response", "HDFC"))
+    cluster.request(cluster.payment(payee=CAROL))  # This request fills the window of HDFC's stream.
+    cluster.deliver_in_order("receive_response")
+    cluster.flush()
+    cluster.deliver(cluster.intercept("receive", "HDFC"))
+    cluster.deliver(cluster.intercept("receive_response", "HDFC"))
+
+
+@catches("flushes only the oldest two requests in flight", choices=STREAMS | {"pipelining": 0})
+def a_query_waits_for_a_decision_at_the_end_of_a_pipeline(cluster: Cluster) -> None:
+    cluster.prepare(cluster.payment())
+    cluster.deliver(cluster.intercept("receive_response", "HDFC"))
+    for _ in range(2):
+        cluster.request(cluster.payment(payee=CAROL))
+    cluster.deliver_in_order("receive_response")
+    cluster.flush()
+    *prepares, decision = cluster.intercept("receive", "HDFC")
+    assert len(prepares) == 2
+    cluster.deliver(prepares)
+    cluster.deliver(cluster.intercept("receive_response", "HDFC"))
+    cluster.deliver([decision])
+
+
+@catches(
+    "sets no timer for a paced request", "sets the pacing timer only once", choices=STREAMS | {"pipelining": 0.001}
+)
+def each_prepare_is_sent_although_no_earlier_one_is_acknowledged(cluster: Cluster) -> None:
+    for _ in range(3):
+        cluster.request(cluster.payment())
+
+
 @catches("merges the totals of two snapshots", choices=STREAMS)
 def a_bank_that_answers_two_barriers_at_once_reports_the_totals_of_the_second(cluster: Cluster) -> None:
     cluster.commit(cluster.payment())

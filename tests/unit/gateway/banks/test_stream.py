@@ -1,6 +1,7 @@
 """The stream to a bank: batches are coalesced, responses must match requests, and a slow bank is disconnected."""
 
 import asyncio
+from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -144,7 +145,9 @@ def received():
 
 
 @pytest.fixture
-async def stream(bank, received):
+async def stream(bank, received, monkeypatch):
+    """Return a stream to a bank at no distance. test_pacing.py covers distant banks."""
+    monkeypatch.setattr(stream_module, "time", SimpleNamespace(monotonic=lambda: 0.0))
     return BankStream(bank, received.append, lambda: ["a key"])
 
 

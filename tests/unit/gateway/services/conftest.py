@@ -22,6 +22,8 @@ from tests.unit.gateway.support import make_engine, settle, store_decisions
 class FakeConnection:
     """A bank that never votes, and answers queries with ``balances`` and ``transactions``."""
 
+    is_distant = False
+
     def __init__(self, name):
         self.name = name
         self.balances = []
