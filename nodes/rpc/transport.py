@@ -1,7 +1,8 @@
 """The transport of a node's server: gRPC's own limits, and the listening address.
 
 gRPC buffers a request before any interceptor knows the caller. The memory that callers can occupy is therefore
-bounded only by connections x streams per connection x message size, all three of which are set here.
+bounded only by connections x streams per connection x (message size + flow-control window), all of which are set
+here.
 """
 
 import errno
@@ -19,6 +20,7 @@ _RESERVED_DESCRIPTORS = 128
 """For the database, logs, and connections to other nodes."""
 _STREAMS_PER_CONNECTION = 80
 _METADATA_BYTES_MAX = 16 * 1024
+_FLOW_WINDOW_BYTES_MAX = 1024 * 1024
 
 
 def server_options(max_message_bytes: int) -> list[tuple[str, Any]]:
@@ -37,9 +39,10 @@ def server_options(max_message_bytes: int) -> list[tuple[str, Any]]:
         ("grpc.absolute_max_metadata_size", _METADATA_BYTES_MAX),
         # No compression: a small compressed message could expand to any size. Such calls get UNIMPLEMENTED.
         ("grpc.compression_enabled_algorithms_bitset", 1),
-        # A fixed flow-control window bounds what a stream can send ahead of its reader.
+        # A fixed flow-control window bounds what a stream can send ahead of its reader. A message that exceeds
+        # the window needs a second round trip.
         ("grpc.http2.bdp_probe", 0),
-        ("grpc.http2.lookahead_bytes", 64 * 1024),
+        ("grpc.http2.lookahead_bytes", min(max_message_bytes, _FLOW_WINDOW_BYTES_MAX)),
         # Calls that wait for the event loop. gRPC starts cancelling some at the first number, whoever sent them,
         # and thirteen busy connections would reach its default of 1,000.
         ("grpc.server.max_pending_requests", 4096),

@@ -1,5 +1,6 @@
 """gRPC's limits, and the listening address."""
 
+import asyncio
 import resource
 import socket
 from contextlib import closing
@@ -33,6 +34,26 @@ def test_grpc_knows_the_name_of_every_option():
     """It silently ignores unknown options."""
     library = max(Path(grpc.__file__).parent.rglob("*.so"), key=lambda path: path.stat().st_size).read_bytes()
     assert [name for name, _ in server_options(1) if name.encode() not in library] == []
+
+
+@pytest.mark.parametrize(("max_message_bytes", "size"), [(128 * 1024, 120_000), (4 * 1024 * 1024, 1_000_000)])
+async def test_a_large_batch_is_sent_without_a_round_trip_to_its_reader(max_message_bytes, size):
+    async def never_read(_requests, context):
+        await context.write(b"")
+        await asyncio.Event().wait()
+
+    server = grpc.aio.server(options=server_options(max_message_bytes))
+    methods = {"Send": grpc.stream_stream_rpc_method_handler(never_read)}
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("Test", methods)])
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    try:
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+            call = channel.stream_stream("/Test/Send")()
+            await call.read()
+            await asyncio.wait_for(call.write(bytes(size)), 20)
+    finally:
+        await server.stop(None)
 
 
 # -- the listening address --------------------------------------------------------
