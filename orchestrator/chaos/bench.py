@@ -73,6 +73,8 @@ class BenchLoad:
     """The number of payments on record before the load starts."""
     replicas: int = 0
     """As in `ClusterSpec`."""
+    arrivals_per_s: float = 0
+    """As in `GeneratorConfig`."""
 
     @property
     def title(self) -> str:
@@ -113,6 +115,7 @@ class BenchLoad:
             style=self.style,
             callers=self.callers,
             batch=self.batch,
+            arrivals_per_s=self.arrivals_per_s,
         )
 
 

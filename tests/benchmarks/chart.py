@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 from tests.benchmarks.table import BARE, EMPTY, FAIR, OURS, Row
 
-_WIDTH, _PLOT_LEFT, _PLOT_RIGHT, _PLOT_TOP, _ROW_HEIGHT = 860, 230, 680, 78, 34
+_WIDTH, _PLOT_LEFT, _PLOT_RIGHT, _PLOT_TOP, _ROW_HEIGHT = 860, 260, 680, 78, 34
 _STYLE = """
     text { fill: #0f172a; dominant-baseline: central }
     .note { fill: #475569; font-size: 12.5px }
@@ -23,7 +23,7 @@ _MARKS = {
 
 def _speeds(row: Row) -> dict[str, float]:
     """Return how many times as fast as the fair peer the others are."""
-    ratios = {name: row.ratio(name) for name in (OURS, BARE, EMPTY)}
+    ratios = {name: row.ratio(name) for name in (OURS, *row.bounds)}
     return {name: 1 / ratio if row.is_latency else ratio for name, ratio in ratios.items()}
 
 
@@ -57,10 +57,11 @@ def draw_chart(rows: Sequence[Row]) -> str:
     for number, (row, of_row) in enumerate(zip(rows, speeds, strict=True)):
         y, end = _PLOT_TOP + number * _ROW_HEIGHT + _ROW_HEIGHT // 2, position(of_row[OURS])
         kind = "faster" if of_row[OURS] >= 1 else "slower"
+        title = f"{row.title}, at {row.round_trip_ms} ms" if row.round_trip_ms else row.title
         parts += [
-            f'<text x="24" y="{y}">{row.title}</text>',
+            f'<text x="24" y="{y}">{title}</text>',
             f'<path class="{kind}" d="M{level:.1f} {y - 8}H{end:.1f}v16H{level:.1f}z"/>',
-            *(mark.format(x=position(of_row[name]), y=y) for name, mark in _MARKS.items()),
+            *(_MARKS[name].format(x=position(of_row[name]), y=y) for name in row.bounds),
             f'<text class="{kind}" x="756" y="{y}" font-weight="600" text-anchor="end">'
             f"{of_row[OURS]:.2f}&#215;</text>",
             f'<text class="note" x="836" y="{y}" text-anchor="end">{row.format_figure(OURS)}</text>',

@@ -12,12 +12,12 @@ import click
 import uvloop
 
 from orchestrator.chaos.bench import BenchLoad, bench_cluster, describe_machine
-from orchestrator.chaos.harness.cluster import ClusterHandle
 from orchestrator.chaos.harness.generator import CallStyle
 from tests.benchmarks.chart import draw_chart
 from tests.benchmarks.decision_log import DecisionLog
+from tests.benchmarks.distance import run_relay
 from tests.benchmarks.fair_peer import make_fair_peer
-from tests.benchmarks.postgres_2pc import Banks, BareCallers, Coordinator
+from tests.benchmarks.postgres_2pc import DISTANT_LANES, LANES, Banks, BareCallers, Coordinator
 from tests.benchmarks.postgres_servers import read_version, run_server
 from tests.benchmarks.services import make_empty_server, run_service, tune_garbage_collector
 from tests.benchmarks.slices import Slice, System, alternate, audit, errors_as_messages, node_pids
@@ -42,105 +42,150 @@ _BATCH = BenchLoad("batch", CallStyle.STREAM, callers=4, batch=1024)
 CASES = {
     "one": Case("1 caller", _ONE),
     "one-library": Case("1 caller, client library", replace(_LIBRARY, callers=1), _ONE),
+    "arrivals": Case(
+        "100 random arrivals/s", BenchLoad("arrivals", CallStyle.UNARY, callers=4, arrivals_per_s=100)
+    ),
     "16": Case("16 callers", replace(_UNARY, callers=16)),
     "64": Case("64 callers", _UNARY),
     "library": Case("128 callers, client library", _LIBRARY, _UNARY),
     "batch-64": Case("batches of 64", replace(_BATCH, batch=64)),
     "batch-1024": Case("batches of 1,024", _BATCH),
 }
+_DISTANT_CASES = "one", "arrivals", "64", "batch-64", "batch-1024"
+"""The loads that are measured at a distance, unless others are requested."""
+_PUBLISHED_ROUND_TRIPS_MS = 0, 20
 
 
 class Contestants:
-    """The peers beside a serving cluster of `bench_cluster`. They run until ``stack`` is closed."""
+    """A cluster and its peers, with the banks ``round_trip_ms`` away. They run until ``stack`` is closed.
 
-    def __init__(self, stack: ExitStack, cluster: ClusterHandle, scratch: Path, last_agent: bool) -> None:
-        self._cluster = cluster
+    The bare peer and the empty server are bounds on the cost of computing, so they take part only on loopback.
+    """
+
+    def __init__(self, stack: ExitStack, scratch: Path, round_trip_ms: int, last_agent: bool) -> None:
+        self._round_trip_ms = round_trip_ms
+        self._distance = distance = stack.enter_context(run_relay(round_trip_ms)) if round_trip_ms else None
+        configure = distance.move_banks if distance else lambda _: None
+        self._cluster = cluster = stack.enter_context(bench_cluster(_BATCH, scratch, configure=configure))
         config, folder = _BATCH.generator_config(cluster), cluster.folder
         servers = {bank: stack.enter_context(run_server(scratch, folder)) for bank in config.banks}
-        self._banks = Banks(servers, [*config.payers, *(f"payee-{number}" for number in range(config.payees))])
+        users = [*config.payers, *(f"payee-{number}" for number in range(config.payees))]
+        self._banks = banks = Banks(servers, users, DISTANT_LANES if distance else LANES)
         self._run = stack.enter_context(asyncio.Runner(loop_factory=uvloop.new_event_loop)).run
-        self._run(self._banks.open_accounts())
+        self._run(banks.open_accounts())
+        if distance:
+            delayed = {bank: replace(server, port=distance.reach(server.port)) for bank, server in servers.items()}
+            banks = banks._replace(servers=delayed)
 
-        log = stack.enter_context(DecisionLog(folder.root / "bare-peer.log"))
-        self._coordinator = self._run(Coordinator.connect(self._banks, log, last_agent))
-        stack.callback(lambda: self._run(self._coordinator.close()))
-        make_fair = partial(
-            make_fair_peer, self._banks, folder.root / "fair-peer.log", last_agent, cluster.password
-        )
+        self._last_agent = last_agent = last_agent and not distance
+        make_fair = partial(make_fair_peer, banks, folder.root / "fair-peer.log", last_agent, cluster.password)
         fair = stack.enter_context(run_service(make_fair, folder))
-        empty = stack.enter_context(run_service(make_empty_server, folder))
-
         postgres = [server.pid for server in servers.values()]
-        self._addresses = {OURS: config.address, FAIR: fair.address, EMPTY: empty.address}
+        self._addresses = {OURS: config.address, FAIR: fair.address}
         self._systems = {
             OURS: System(OURS, list(node_pids(cluster).values())),
             FAIR: System(FAIR, [fair.pid, *postgres]),
-            BARE: System(BARE, postgres),
-            EMPTY: System(EMPTY, [empty.pid]),
         }
+        if not distance:
+            log = stack.enter_context(DecisionLog(folder.root / "bare-peer.log"))
+            self._coordinator = self._run(Coordinator.connect(banks, log, last_agent))
+            stack.callback(lambda: self._run(self._coordinator.close()))
+            empty = stack.enter_context(run_service(make_empty_server, folder))
+            self._addresses[EMPTY] = empty.address
+            self._systems |= {BARE: System(BARE, postgres), EMPTY: System(EMPTY, [empty.pid])}
 
     def measure(self, case: Case, rounds: int, slice_s: float) -> Row:
-        """Warm up, then measure all four in turn. Raises `CommandError`."""
+        """Warm up, then measure all contestants in turn. Raises `CommandError`."""
         postgres_load = case.postgres_load or case.load
         with ExitStack() as stack:
             contestants: dict[str, Callable[[], Slice]] = {}
-            for name, load in ((OURS, case.load), (FAIR, postgres_load), (EMPTY, case.load)):
-                config = replace(load.generator_config(self._cluster), address=self._addresses[name])
+            for name, address in self._addresses.items():
+                load = postgres_load if name == FAIR else case.load
+                config = replace(load.generator_config(self._cluster), address=address)
                 contestants[name] = stack.enter_context(self._systems[name].load(config, slice_s))
-            callers = BareCallers(self._coordinator, self._banks, postgres_load.generator_config(self._cluster))
-            contestants[BARE] = partial(
-                self._systems[BARE].measure, lambda for_s: self._run(callers.pay(for_s)), slice_s
-            )
-            contestants[BARE]()  # its warm-up
-            return Row(case.title, alternate(contestants, rounds), is_latency=case.load.callers == 1)
+            if bare := self._systems.get(BARE):
+                config = postgres_load.generator_config(self._cluster)
+                callers = BareCallers(self._coordinator, self._banks, config)
+                contestants[BARE] = partial(bare.measure, lambda for_s: self._run(callers.pay(for_s)), slice_s)
+                contestants[BARE]()  # its warm-up
+            is_latency = case.load.callers == 1 or bool(case.load.arrivals_per_s)
+            return Row(case.title, alternate(contestants, rounds), is_latency, self._round_trip_ms)
+
+    def describe(self) -> str:
+        """Return a sentence about the peers' protocol and the measured round trip."""
+        protocol = f"peers commit single payments by {'last agent' if self._last_agent else 'decision log'}."
+        if self._distance is None:
+            return f"On loopback, the {protocol}"
+        return f"At a measured round trip of {self._distance.measure_round_trip_ms():.1f} ms, the {protocol}"
 
     def check(self) -> str:
-        """Check the peers' ledgers, then stop and audit the cluster; return a summary. Raises `CommandError`."""
-        committed = self._systems[FAIR].committed + self._systems[BARE].committed
-        self._run(self._banks.check(committed))
+        """Stop and audit the cluster, then check the peers' ledgers; return a summary. Raises `CommandError`."""
+        committed = sum(system.committed for name, system in self._systems.items() if name in (FAIR, BARE))
         summary = audit(self._cluster, self._systems[OURS].committed)
+        self._run(self._banks.check(committed))  # afterwards, so that the last decisions have reached the banks
         return f"{OURS}: {summary}\nPostgreSQL: money OK | {committed:,} payments in both journals | 0 in doubt"
 
 
-def _publish(rows: Sequence[Row], table: str) -> None:
+def _publish(rows: Sequence[Row], report: str) -> None:
     (_ROOT / _CHART).write_text(draw_chart(rows), encoding="utf-8")
     readme = _ROOT / "README.md"
-    section = f"![The table below as a chart: speed relative to the fair peer]({_CHART})\n\n{table}"
+    section = f"![The tables below as a chart: speed relative to the fair peer]({_CHART})\n\n{report}"
     readme.write_text(put_between_marks(readme.read_text(encoding="utf-8"), section), encoding="utf-8")
 
 
 @click.command(context_settings={"show_default": True})
 @click.option("--load", "names", type=click.Choice(list(CASES)), multiple=True, help="Only this; may be repeated.")
+@click.option(
+    "--round-trip",
+    "round_trips_ms",
+    type=click.IntRange(0, 1000),
+    multiple=True,
+    default=_PUBLISHED_ROUND_TRIPS_MS,
+    help="The milliseconds to the banks and back, or 0 for loopback; may be repeated.",
+)
 @click.option("--rounds", type=click.IntRange(1), default=5, help="The number of slices of each contestant.")
 @click.option("--slice", "slice_s", type=click.FloatRange(0.1), default=1.0, help="The seconds in a slice.")
 @click.option(
-    "--last-agent/--decision-log", default=True, help="The peers' protocol for single payments (postgres_2pc.py)."
+    "--last-agent/--decision-log", default=True, help="The peers' protocol for single payments on loopback."
 )
 @click.option("--scratch", type=click.Path(path_type=Path), default="/var/tmp", help="Where to put all databases.")
-@click.option("--publish", is_flag=True, help=f"Also write the table into README.md, and the chart to {_CHART}.")
+@click.option("--publish", is_flag=True, help=f"Also write the tables to README.md, and a chart to {_CHART}.")
 @errors_as_messages()
 def main(
-    *, names: tuple[str, ...], rounds: int, slice_s: float, last_agent: bool, scratch: Path, publish: bool
+    *,
+    names: tuple[str, ...],
+    round_trips_ms: tuple[int, ...],
+    rounds: int,
+    slice_s: float,
+    last_agent: bool,
+    scratch: Path,
+    publish: bool,
 ) -> None:
-    """Measure this project and its peers in alternating slices, audit all, and print a table in Markdown."""
+    """Measure this project and its peers in alternating slices, audit all, and print tables in Markdown."""
+    if publish and (names or round_trips_ms != _PUBLISHED_ROUND_TRIPS_MS):
+        raise click.UsageError("--publish replaces all of the README's rows: omit --load and --round-trip")
     version, machine = read_version(), describe_machine(scratch)
-    with bench_cluster(_BATCH, scratch) as cluster, ExitStack() as stack:
-        contestants = Contestants(stack, cluster, scratch, last_agent)
-        tune_garbage_collector()  # for the bare peer
-        rows = []
-        for name in names or CASES:
-            click.echo(f"measuring {CASES[name].title}", err=True)
-            rows.append(contestants.measure(CASES[name], rounds, slice_s))
-        click.echo(contestants.check(), err=True)
-    protocol = "last agent" if last_agent else "decision log"
-    table = (
-        f"{format_peers(rows)}\n\n{machine['cores']} cores shared with the callers, Python {machine['python']},"
-        f" PostgreSQL {version}, fsync of {machine['fsync_ms']:.2f} ms.\n"
-        f"Medians of {rounds} rounds of {slice_s:g} s; the peers commit single payments by {protocol}."
+    all_rows, tables, notes = [], [], []
+    for round_trip_ms in round_trips_ms:
+        with ExitStack() as stack:
+            contestants = Contestants(stack, scratch, round_trip_ms, last_agent)
+            tune_garbage_collector()  # for the bare peer
+            rows = []
+            for name in names or (_DISTANT_CASES if round_trip_ms else CASES):
+                click.echo(f"measuring {CASES[name].title} at {round_trip_ms} ms", err=True)
+                rows.append(contestants.measure(CASES[name], rounds, slice_s))
+            notes.append(contestants.describe())
+            click.echo(contestants.check(), err=True)
+        all_rows += rows
+        tables.append(format_peers(rows))
+    conditions = (
+        f"{machine['cores']} cores shared with the callers, Python {machine['python']}, PostgreSQL {version},"
+        f" fsync of {machine['fsync_ms']:.2f} ms. Medians of {rounds} rounds of {slice_s:g} s."
     )
-    click.echo(table)
+    report = "\n\n".join([*tables, "\n".join([conditions, *notes])])
+    click.echo(report)
     if publish:
-        _publish(rows, table)
+        _publish(all_rows, report)
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@ There are two protocols. Each answers its caller once the decision is durable, a
 
 - Decision log: both banks PREPARE TRANSACTION in parallel, and the coordinator's log records the decision.
 - Last agent: the payee's bank prepares, then the payer's bank commits, which is also the decision. This saves two
-  forced writes, but only a single payment has a payer's bank.
+  forced writes, but only a single payment has a payer's bank, and the caller waits for two round trips.
 
 A lane is a connection to each bank. Every account is split into one row for each lane, the usual remedy for hot
 accounts. So nobody waits for a lock, and payments in both directions cannot deadlock across the servers.
@@ -14,14 +14,16 @@ import asyncio
 import time
 from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import cycle, islice
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
 import asyncpg
+import msgspec
 from uuid_utils import uuid7
 
-from orchestrator.chaos.harness.generator import GeneratorConfig, Samples
+from orchestrator.chaos.harness.generator import GeneratorConfig, Samples, arrive_randomly
 from orchestrator.chaos.harness.workload import COMMITTED
 from orchestrator.output.errors import CommandError
 from tests.benchmarks.decision_log import DecisionLog
@@ -29,6 +31,8 @@ from tests.benchmarks.postgres_servers import Server
 
 LANES = 32
 """Further callers wait for a lane. On two cores, 8 to 32 lanes give the same rate."""
+DISTANT_LANES = 128
+"""A payment keeps its lane for a second round trip after its answer, so 64 callers need this many."""
 _OPENING_MINOR = 10_000_000_000
 _SCHEMA = Path(__file__).with_name("schema.sql")
 
@@ -45,10 +49,11 @@ Transfer = tuple[str, Account, Account, int]
 
 
 class Banks(NamedTuple):
-    """The servers of the two banks by name, and the users who have an account at each."""
+    """The servers of the two banks by name, the users who have an account at each, and the number of lanes."""
 
     servers: dict[str, Server]
     users: Sequence[str]
+    lanes: int
 
     def directory(self) -> dict[str, Account]:
         """Return all accounts by their name, ``user@BANK``."""
@@ -65,7 +70,8 @@ class Banks(NamedTuple):
             await connection.execute(_SCHEMA.read_text())
             await connection.execute(
                 f"INSERT INTO account SELECT lane, id, {_OPENING_MINOR}"
-                f" FROM generate_series(0, {LANES - 1}) AS lane, generate_series(0, {len(self.users) - 1}) AS id"
+                f" FROM generate_series(0, {self.lanes - 1}) AS lane,"
+                f" generate_series(0, {len(self.users) - 1}) AS id"
             )
             await connection.execute("VACUUM ANALYZE account")
             await connection.execute("CHECKPOINT")
@@ -83,7 +89,7 @@ class Banks(NamedTuple):
             await connection.close()
             if prepared or entries != committed:
                 raise CommandError(f"PostgreSQL {name}: {entries} of {committed} entries, {prepared} in doubt")
-            if posted != LANES * len(self.users) * _OPENING_MINOR + moved:
+            if posted != self.lanes * len(self.users) * _OPENING_MINOR + moved:
                 raise CommandError(f"PostgreSQL {name}: the balances do not match the journal")
             total += moved
         if total:
@@ -114,9 +120,11 @@ class Coordinator:
     @classmethod
     async def connect(cls, banks: Banks, log: DecisionLog, last_agent: bool) -> Self:
         """Open all lanes."""
-        servers = banks.servers.values()
-        lanes = [_Lane(number, [await server.connect() for server in servers]) for number in range(LANES)]
-        return cls(lanes, log, last_agent)
+
+        async def open_lane(number: int) -> _Lane:
+            return _Lane(number, [await server.connect() for server in banks.servers.values()])
+
+        return cls(await asyncio.gather(*map(open_lane, range(banks.lanes))), log, last_agent)
 
     async def close(self) -> None:
         """Close all lanes."""
@@ -169,9 +177,11 @@ class Coordinator:
             for key, payer, payee, amount in transfers
         ]
         ids, first, second, moved = zip(*rows, strict=True)
+        keys, firsts, seconds = "{" + ",".join(ids) + "}", _format_array(first), _format_array(second)
+        gains, losses = _format_array(moved), _format_array([-amount for amount in moved])
         await _both(
-            _prepare_many(lane.banks[0], gid, (ids, lane.number, first, second, moved)),
-            _prepare_many(lane.banks[1], gid, (ids, lane.number, second, first, [-each for each in moved])),
+            _prepare_many(lane.banks[0], gid, (keys, lane.number, firsts, seconds, gains)),
+            _prepare_many(lane.banks[1], gid, (keys, lane.number, seconds, firsts, losses)),
         )
         await self._log.record(gid)
         return lane.banks
@@ -199,10 +209,14 @@ async def _prepare_one(bank: asyncpg.Connection, gid: str, posting: tuple[str, i
     await bank.execute("BEGIN; SELECT post('{}', {}, {}, {}, {}); PREPARE TRANSACTION '{}'".format(*posting, gid))
 
 
-async def _prepare_many(bank: asyncpg.Connection, gid: str, arguments: Sequence[object]) -> None:
-    await bank.execute("BEGIN")
-    await bank.fetchval("SELECT post_many($1, $2, $3, $4, $5)", *arguments)
-    await bank.execute(f"PREPARE TRANSACTION '{gid}'")
+async def _prepare_many(bank: asyncpg.Connection, gid: str, postings: tuple[str, int, str, str, str]) -> None:
+    """Prepare in one round trip. A message with several statements has no parameters, so the arrays are text."""
+    statements = "BEGIN; SELECT post_many('{}', {}, '{}', '{}', '{}'); PREPARE TRANSACTION '{}'"
+    await bank.execute(statements.format(*postings, gid))
+
+
+def _format_array(numbers: Sequence[int]) -> str:
+    return "{" + msgspec.json.encode(numbers)[1:-1].decode() + "}"
 
 
 async def _roll_back(bank: asyncpg.Connection, gid: str) -> None:
@@ -230,10 +244,19 @@ class BareCallers:
         """Pay for this long, then wait for the payments in flight."""
         samples, until_s, batch = Samples(), time.monotonic() + for_s, self._config.batch
 
+        def is_over() -> bool:
+            return time.monotonic() >= until_s
+
+        async def pay_next(transfers: Iterator[Transfer]) -> None:
+            sent_s = time.monotonic()
+            await self._coordinator.pay(list(islice(transfers, batch)))
+            samples.record(COMMITTED, sent_s, batch)
+
         async def call(transfers: Iterator[Transfer]) -> None:
-            while (sent_s := time.monotonic()) < until_s:
-                await self._coordinator.pay(list(islice(transfers, batch)))
-                samples.record(COMMITTED, sent_s, batch)
+            if per_s := self._config.arrivals_per_s / self._config.callers:
+                await arrive_randomly(per_s, partial(pay_next, transfers), is_over)
+            while not is_over():
+                await pay_next(transfers)
 
         await asyncio.gather(*map(call, islice(cycle(self._payers), self._config.callers)))
         await self._coordinator.drain()

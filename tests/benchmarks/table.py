@@ -10,11 +10,20 @@ OURS, FAIR, BARE, EMPTY = "this project", "fair peer", "bare peer", "empty serve
 
 
 class Row(NamedTuple):
-    """One load, with the slices of `OURS`, `FAIR`, `BARE` and `EMPTY`. Its figure is the rate, or else the p50."""
+    """One load, whose figure is the rate, or else the p50.
+
+    It has the slices of `OURS` and `FAIR`, and on loopback also those of `BARE` and `EMPTY`.
+    """
 
     title: str
     slices: Mapping[str, Sequence[Slice]]
     is_latency: bool = False
+    round_trip_ms: int = 0
+
+    @property
+    def bounds(self) -> list[str]:
+        """The contestants other than `OURS` and `FAIR`."""
+        return [name for name in (BARE, EMPTY) if name in self.slices]
 
     def ratio(self, name: str) -> float:
         """Return the median of the rounds' ratios between a contestant and the fair peer."""
@@ -40,18 +49,19 @@ def format_table(heading: Sequence[str], lines: Iterable[Sequence[str]]) -> str:
 
 
 def format_peers(rows: Sequence[Row]) -> str:
-    """Return the comparison with the peers, with a line for each load."""
+    """Return the comparison with the peers at one distance, with a line for each load."""
+    title = f"load, banks {rows[0].round_trip_ms} ms away" if rows[0].round_trip_ms else "load, on loopback"
     lines = (
         [
             row.title + (", p50" if row.is_latency else ""),
             *map(row.format_figure, (OURS, FAIR)),
             f"**{row.ratio(OURS):.2f}**",
-            *map(row.format_figure, (BARE, EMPTY)),
+            *map(row.format_figure, row.bounds),
             " / ".join(f"{median(row.slices[name]).cpu_us:,.0f}" for name in (OURS, FAIR)),
         ]
         for row in rows
     )
-    return format_table(["load", OURS, FAIR, "ratio", BARE, EMPTY, "CPU µs, ours / fair"], lines)
+    return format_table([title, OURS, FAIR, "ratio", *rows[0].bounds, "CPU µs, ours / fair"], lines)
 
 
 def put_between_marks(text: str, table: str) -> str:

@@ -35,8 +35,16 @@ def run(python, module, options):
 def test_the_peers_serve_plain_calls_and_batches_and_the_empty_server_also_the_library():
     if not BENCH_PYTHON.exists() or not HAS_POSTGRES:
         skip_for_lack_of("PostgreSQL, and the environment that `make bench-peers` installs")
-    titles, messages = run(BENCH_PYTHON, "peers", "--load library --load batch-64")
+    titles, messages = run(BENCH_PYTHON, "peers", "--round-trip 0 --load library --load batch-64")
     assert titles == ["128 callers, client library", "batches of 64"]
+    assert messages.count("money OK") == 2
+
+
+def test_the_fair_peer_is_compared_at_a_distance_with_random_arrivals():
+    if not BENCH_PYTHON.exists() or not HAS_POSTGRES:
+        skip_for_lack_of("PostgreSQL, and the environment that `make bench-peers` installs")
+    titles, messages = run(BENCH_PYTHON, "peers", "--round-trip 20 --load arrivals")
+    assert titles == ["100 random arrivals/s, p50"]
     assert messages.count("money OK") == 2
 
 

@@ -22,6 +22,14 @@ def test_the_table_has_each_figure_with_its_unit_and_the_ratio_to_the_fair_peer(
     ]
 
 
+def test_a_row_at_a_distance_names_its_round_trip_and_has_no_bounds():
+    distant = Row("load", {OURS: [Slice(3, 3, 100)], FAIR: [Slice(2, 2, 100)]}, round_trip_ms=20)
+    heading, _, line = format_peers([distant]).splitlines()
+    assert heading.startswith("| load, banks 20 ms away | this project | fair peer | ratio | CPU")
+    assert line == "| load | 3/s | 2/s | **1.50** | 100 / 100 |"
+    assert ">load, at 20 ms<" in draw_chart([make_row(3), distant])
+
+
 @pytest.mark.parametrize(
     ("value", "is_maximum", "verdict"),
     [

@@ -1,6 +1,7 @@
 """The load generator of benchmarks: a process with many concurrent callers on real connections.
 
-The load is a closed loop: each caller sends its next payment when the previous one has its response. The process
+The load is normally a closed loop: each caller sends its next payment when the previous one has its response. In
+an open loop, payments arrive at random times, whether or not the earlier ones have their responses. The process
 keeps a sample for every response, with times on the system's monotonic clock, so that its parent can cut any
 window out of them afterwards. It exits when its parent does.
 """
@@ -70,6 +71,8 @@ class GeneratorConfig:
     style: CallStyle
     callers: int
     batch: int = 1
+    arrivals_per_s: float = 0
+    """If it is not 0, the callers make an open loop of single payments with this total rate."""
 
     def account_pairs(self, payer: str) -> Iterator[tuple[str, str]]:
         """Yield (payer's account, payee's account) at two different banks, endlessly."""
@@ -129,6 +132,18 @@ class Samples:
             slots[int((self._ended_s[index] - from_s) * SLOTS_PER_S)] += self._payments[index]
         timeline = [slots[slot] for slot in range(int((to_s - from_s) * SLOTS_PER_S))]
         return Window(to_s - from_s, sorted(latencies_ms), timeline)
+
+
+async def arrive_randomly(
+    per_s: float, pay: Callable[[], Coroutine[None, None, object]], is_over: Callable[[], bool]
+) -> None:
+    """Start ``pay`` at the times of a Poisson process until ``is_over``, then wait for the payments in flight."""
+    due_s = time.monotonic()
+    async with asyncio.TaskGroup() as payments:
+        while not is_over():
+            due_s += random.expovariate(per_s)
+            await asyncio.sleep(due_s - time.monotonic())
+            payments.create_task(pay())
 
 
 class LoadGenerator:
@@ -259,11 +274,16 @@ class _Callers:
         return lambda: self._pay_singly(partial(self._pay_by_call, metadata), messages)
 
     async def _pay_singly(self, pay: Callable[[_Request], Awaitable[str]], requests: Iterator[_Request]) -> None:
-        while not self._is_stopping:
+        async def pay_next() -> str:
             request, sent_s = next(requests), time.monotonic()
             outcome = await pay(request)
             self._samples.record(outcome, sent_s)
-            if outcome.startswith(_FAILED):
+            return outcome
+
+        if per_s := self._config.arrivals_per_s / self._config.callers:
+            await arrive_randomly(per_s, pay_next, lambda: self._is_stopping)
+        while not self._is_stopping:
+            if (await pay_next()).startswith(_FAILED):
                 await asyncio.sleep(_PAUSE_AFTER_ERROR_S)
 
     async def _pay_by_call(self, metadata: _Metadata, request: pb.PayRequest) -> str:
