@@ -116,6 +116,8 @@ class Reader:
         """Like `ReadScheduler.wait_for_turn`. Raises `QueueFull`, but only for its first turn of each kind."""
         lane = Lane(self.owner, kind.width)
         if kind not in self._admitted and self._scheduler.is_full(lane, kind.depth):
+            # gRPC accepts calls one by one, so the payments that are behind this flood have not been seen yet.
+            self._scheduler.note_payment()
             waiting = self._scheduler.count_waiting(lane)
             raise QueueFull(f"{self.owner} has {waiting} reads waiting; send fewer at once, and retry later")
         self._admitted.add(kind)
