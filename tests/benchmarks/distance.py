@@ -7,42 +7,47 @@ import socket
 import statistics
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from multiprocessing.connection import Connection
+from unittest.mock import patch
 
 import uvloop
-import yaml
 
-from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.cluster_yaml import ClusterConfig, Member
 from orchestrator.config.ports import reserve_port
 from orchestrator.proxy.addresses import GATEWAY, Link, split_address
 from orchestrator.proxy.faults import ANY, Fault, FaultKind
 from orchestrator.proxy.relay import Relay
+from orchestrator.supervisor import planner
 
 _PROBES = 15
 
 
 class Distance:
-    """A running relay. ``pid`` is its process id."""
+    """A running relay."""
 
-    def __init__(self, pipe: Connection, pid: int) -> None:
-        self.pid = pid
+    def __init__(self, pipe: Connection) -> None:
         self._pipe = pipe
+        self._delayed_ports: dict[int, int] = {}
 
     def reach(self, port: int) -> int:
         """Return a port of localhost that leads to ``port`` through the delay."""
-        delayed_port = reserve_port()
-        self._pipe.send(Link(GATEWAY, "bank", f"localhost:{delayed_port}", f"127.0.0.1:{port}"))
-        self._pipe.recv()
-        return delayed_port
+        if port not in self._delayed_ports:
+            delayed_port = self._delayed_ports[port] = reserve_port()
+            self._pipe.send(Link(GATEWAY, "bank", f"localhost:{delayed_port}", f"127.0.0.1:{port}"))
+            self._pipe.recv()
+        return self._delayed_ports[port]
 
-    def move_banks(self, folder: ClusterFolder) -> None:
-        """Rewrite the cluster.yaml of a new cluster, so that each bank is reached through the delay."""
-        config = yaml.safe_load(folder.config.read_text(encoding="utf-8"))
-        for bank in config["banks"].values():
-            _, port = split_address(bank["address"])
-            bank.update(listen=bank["address"], address=f"localhost:{self.reach(port)}")
-        folder.config.write_text(yaml.safe_dump(config), encoding="utf-8")
+    def move_banks(self) -> AbstractContextManager[object]:
+        """Return a context within which the banks of a starting cluster advertise addresses behind the delay.
+
+        cluster.yaml cannot express that, because the gateway reaches a bank on its own host directly.
+        """
+
+        def advertise(_config: ClusterConfig, bank: Member) -> str:
+            return f"localhost:{self.reach(split_address(bank.address)[1])}"
+
+        return patch.object(planner, "_advertised_address", advertise)
 
     def measure_round_trip_ms(self) -> float:
         """Return the median time that one byte takes through the relay and back."""
@@ -68,9 +73,8 @@ def run_relay(round_trip_ms: int) -> Iterator[Distance]:
     process = multiprocessing.get_context("spawn").Process(target=_main, args=(round_trip_ms, child_end))
     with child_end:
         process.start()
-    assert process.pid is not None
     try:
-        yield Distance(pipe, process.pid)
+        yield Distance(pipe)
     finally:
         process.kill()
         process.join()

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -13,6 +13,7 @@ import uvloop
 
 from orchestrator.chaos.bench import BenchLoad, bench_cluster, describe_machine
 from orchestrator.chaos.harness.generator import CallStyle
+from orchestrator.output.errors import CommandError
 from tests.benchmarks.chart import draw_chart
 from tests.benchmarks.decision_log import DecisionLog
 from tests.benchmarks.distance import run_relay
@@ -65,8 +66,8 @@ class Contestants:
     def __init__(self, stack: ExitStack, scratch: Path, round_trip_ms: int, last_agent: bool) -> None:
         self._round_trip_ms = round_trip_ms
         self._distance = distance = stack.enter_context(run_relay(round_trip_ms)) if round_trip_ms else None
-        configure = distance.move_banks if distance else lambda _: None
-        self._cluster = cluster = stack.enter_context(bench_cluster(_BATCH, scratch, configure=configure))
+        with distance.move_banks() if distance else nullcontext():
+            self._cluster = cluster = stack.enter_context(bench_cluster(_BATCH, scratch))
         config, folder = _BATCH.generator_config(cluster), cluster.folder
         servers = {bank: stack.enter_context(run_server(scratch, folder)) for bank in config.banks}
         users = [*config.payers, *(f"payee-{number}" for number in range(config.payees))]
@@ -108,8 +109,12 @@ class Contestants:
                 callers = BareCallers(self._coordinator, self._banks, config)
                 contestants[BARE] = partial(bare.measure, lambda for_s: self._run(callers.pay(for_s)), slice_s)
                 contestants[BARE]()  # its warm-up
-            is_latency = case.load.callers == 1 or bool(case.load.arrivals_per_s)
-            return Row(case.title, alternate(contestants, rounds), is_latency, self._round_trip_ms)
+            slices = alternate(contestants, rounds)
+        for name, measured in slices.items():
+            if min(measurement.p50_ms for measurement in measured) < self._round_trip_ms:
+                raise CommandError(f"{name} paid in less than a round trip, so it has bypassed the relay")
+        is_latency = case.load.callers == 1 or bool(case.load.arrivals_per_s)
+        return Row(case.title, slices, is_latency, self._round_trip_ms)
 
     def describe(self) -> str:
         """Return a sentence about the peers' protocol and the measured round trip."""

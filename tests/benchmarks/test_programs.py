@@ -43,7 +43,7 @@ def test_the_peers_serve_plain_calls_and_batches_and_the_empty_server_also_the_l
 def test_the_fair_peer_is_compared_at_a_distance_with_random_arrivals():
     if not BENCH_PYTHON.exists() or not HAS_POSTGRES:
         skip_for_lack_of("PostgreSQL, and the environment that `make bench-peers` installs")
-    titles, messages = run(BENCH_PYTHON, "peers", "--round-trip 20 --load arrivals")
+    titles, messages = run(BENCH_PYTHON, "peers", "--round-trip 80 --load arrivals")
     assert titles == ["100 random arrivals/s, p50"]
     assert messages.count("money OK") == 2
 
