@@ -9,7 +9,7 @@ A call may wait for seconds, so its credentials are checked again just before ea
 
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Set
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
@@ -28,14 +28,12 @@ _PROXIED_WEIGHT = 1.5
 """The HTTP API needs about as long to convert a page as the gateway needs to read it, on a loop that payments use
 too. At this weight it keeps up, so reads wait here, in fair order. A follower hides whether the API is behind it.
 """
-_UNDECLARED_READS: Set[str] = {
-    "/interbank.v1.AuditService/ReadChain",
-    "/interbank.v1.AuditService/ReadRecords",
-    "/interbank.v1.AuditService/ReadSnapshot",
+_UNDECLARED_READS = (
+    "/interbank.v1.AuditService/",
     "/interbank.v1.OperatorService/GetInDoubtStatus",
     "/interbank.v1.OperatorService/TracePayment",
     "/interbank.v1.FileService/RegisterFile",  # It writes one row, after up to 2,000 lookups.
-}
+)
 """Released without an ``idempotency_level``, which `buf breaking` does not allow to change."""
 
 
@@ -47,7 +45,7 @@ def is_read(method: str) -> bool:
     return (
         descriptor.GetOptions().idempotency_level == MethodOptions.NO_SIDE_EFFECTS
         or (descriptor.server_streaming and not descriptor.client_streaming)
-        or method in _UNDECLARED_READS
+        or method.startswith(_UNDECLARED_READS)
     )
 
 
