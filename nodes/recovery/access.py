@@ -368,7 +368,8 @@ async def _read_in_force(
     store: GatewayStore, now_us: int
 ) -> AsyncIterator[tuple[list[Transaction], list[Transaction]]]:
     """Yield pages of (active mandates, open requests). Indexes find them, so no other decision is read."""
-    async for decisions in store.tables.read_grants():
+    last_grant = "", 0
+    while decisions := await store.read_grants(last_grant, RECORDS_PAGE):
         grants = {
             mandates.end_key(order.key): order
             for order in (decision.transaction for decision in decisions)
@@ -376,9 +377,10 @@ async def _read_in_force(
         }
         ended = await store.load_followups(grants)
         yield [grant for key, grant in grants.items() if key not in ended], []
-    after: IdempotencyKey = b"", ""
-    while keys := await store.due_keys(after, RECORDS_PAGE):
+        last_grant = decisions[-1].transaction.payer, decisions[-1].sequence
+    last_key: IdempotencyKey = b"", ""
+    while keys := await store.due_keys(last_key, RECORDS_PAGE):
         due, ended = await store.load_decisions(keys), await store.load_followups(keys)
         orders = (due[key].transaction for key in keys if key in due and key not in ended)
         yield [], [order for order in orders if order.kind is Kind.REQUEST and order.expires_at_us > now_us]
-        after = keys[-1]
+        last_key = keys[-1]

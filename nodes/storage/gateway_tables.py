@@ -21,13 +21,12 @@ from msgspec.structs import replace
 
 from nodes.core.hash_chain import ChainHead, ChainPage, genesis_head
 from nodes.core.heuristic import Resolution
-from nodes.core.models import Contradiction, Decision
+from nodes.core.models import Contradiction
 from nodes.core.records import GATEWAY, RECORDS_PAGE, LogPosition, Recovery, RegisteredFile
 from nodes.core.registry import UserRow
 from nodes.storage.columns import Columns
 from nodes.storage.gateway_rows import WindowRow, windows_to_rows
 from nodes.storage.interface import GatewayChanges, RowChange, Session
-from nodes.storage.kind_conditions import IS_NOT_REQUEST
 from nodes.storage.registry import AccountRow, ChangeRow, IdentityRow, NoteRow, PasswordRow, Query, VersionRow
 
 Select = Callable[..., Awaitable[list[Any]]]
@@ -44,11 +43,6 @@ LEFT JOIN (
 ) AS recent ON true
 LEFT JOIN (SELECT * FROM chain_entry ORDER BY number DESC LIMIT 1) AS head ON true
 """
-_GRANTS = f"""
-WHERE mandate_terms IS NOT NULL AND outcome = 2 AND outcome <> 3 AND {IS_NOT_REQUEST}
-AND (payer, sequence) > ($1, $2) ORDER BY payer, sequence LIMIT {RECORDS_PAGE}
-"""
-"""It must match the condition of the index mandate_by_payer, which the two databases write differently."""
 _RECENT_PAGE = 100
 
 
@@ -168,13 +162,6 @@ class TableReader:
     async def has_entry(self, head: ChainHead) -> bool:
         """Return whether the hash chain contains this entry."""
         return not head.number or await self._select("chain_entry", "WHERE number = $1", head.number) == [head]
-
-    async def read_grants(self) -> AsyncIterator[list[Decision]]:
-        """Yield pages of the committed decisions that granted a mandate, by payer and then oldest first."""
-        after: tuple[str, int] = "", 0
-        while page := await self._select("decision", _GRANTS, *after):
-            yield page
-            after = page[-1].transaction.payer, page[-1].sequence
 
     async def read_chained(self, after: ChainHead, until: int, size: int = RECORDS_PAGE) -> GatewayChanges:
         """Return the chain entries that follow ``after``, up to the number ``until``, and all that they cover.

@@ -339,6 +339,13 @@ class GatewayStore(Store):
         """Like `history`, but only the committed decisions that granted a mandate, optionally as its payer."""
 
     @abstractmethod
+    async def read_grants(self, after: tuple[str, int], limit: int) -> list[Decision]:
+        """Return the next ``limit`` committed decisions that granted a mandate, ordered by (payer, sequence).
+
+        The first page follows ``("", 0)``.
+        """
+
+    @abstractmethod
     async def totals(self) -> Totals:
         """Return the totals that were stored last, or empty ones."""
 

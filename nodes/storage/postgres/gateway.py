@@ -96,6 +96,10 @@ _DUE_KEYS = """
 SELECT payment_id, payer FROM open_authorization WHERE (payment_id, payer) > ($1, $2)
 ORDER BY payment_id, payer LIMIT $3
 """
+_GRANTS = f"""
+WHERE mandate_terms IS NOT NULL AND outcome <> 3 AND {IS_NOT_REQUEST} AND (payer, sequence) > ($1, $2)
+ORDER BY payer, sequence LIMIT $3
+"""
 _MANDATES = f"""
 WHERE sequence = ANY (ARRAY(
     (SELECT sequence FROM decision WHERE payer >= $1 AND (payer, sequence) < ($1, $2)
@@ -285,6 +289,9 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
         return await DECISION.select(
             self._connection, _MANDATES, user, before, limit, "" if granted_only else user
         )
+
+    async def read_grants(self, after: tuple[str, int], limit: int) -> list[Decision]:
+        return await DECISION.select(self._connection, _GRANTS, *after, limit)
 
     async def totals(self) -> Totals:
         return gateway_rows.totals_from_rows(await self._connection.execute(gateway_rows.READ_TOTALS))

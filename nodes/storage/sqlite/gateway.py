@@ -85,6 +85,10 @@ _DUE_KEYS = """
 SELECT payment_id, payer FROM open_authorization WHERE (payment_id, payer) > (?, ?)
 ORDER BY payment_id, payer LIMIT ?
 """
+_GRANTS = f"""
+WHERE mandate_terms IS NOT NULL AND outcome = 2 AND {IS_NOT_REQUEST} AND (payer, sequence) > (?, ?)
+ORDER BY payer, sequence LIMIT ?
+"""
 _MANDATES = f"""
 WHERE sequence IN (
     SELECT * FROM (
@@ -287,6 +291,9 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
         self, user: str, before: int, limit: int, *, granted_only: bool = False
     ) -> list[Decision]:
         return DECISION.select(self._connection, _MANDATES, user, before, limit, "" if granted_only else user)
+
+    async def read_grants(self, after: tuple[str, int], limit: int) -> list[Decision]:
+        return DECISION.select(self._connection, _GRANTS, *after, limit)
 
     async def totals(self) -> Totals:
         return gateway_rows.totals_from_rows(self._execute(gateway_rows.READ_TOTALS))

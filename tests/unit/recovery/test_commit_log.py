@@ -433,6 +433,21 @@ def test_the_log_of_an_abandoned_timeline_is_not_replayed_as_payments(used, tmp_
         assert complete(store.load_decisions([undone.key])) == {}
 
 
+def test_revoking_covers_every_page_of_mandates_and_requests_and_none_that_has_ended(used, monkeypatch):
+    monkeypatch.setattr("nodes.recovery.access.RECORDS_PAGE", 1)
+    with used.running() as nodes:
+        grants, requests = [grant(nodes), grant(nodes)], [request(1, deadline_us=2**62) for _ in range(3)]
+        for order in (*requests, approval(requests[0]), mandates.revocation_of(grants[0], "alice", 1)):
+            assert not reason_of(nodes.submit(order))
+    used.location.delete_heads()
+    used.database.unlink()
+    uncertain = used.recover(choice=AccessChoice.REVOKE).uncertain
+    assert (len(uncertain.mandates), len(uncertain.requests)) == (2, 3)
+    with used.running() as nodes:
+        orders = [*(charge(nodes, granted, 1) for granted in [used.granted, *grants]), *map(approval, requests)]
+        assert all(reason_of(nodes.submit(order)) for order in orders)
+
+
 def test_revoking_also_covers_the_users_whom_only_the_file_declares(used):
     shutil.rmtree(used.location.folder)
     used.database.unlink()

@@ -592,7 +592,8 @@ async def test_an_open_request_and_an_untold_revocation_are_due_and_mandates_are
     assert found == [[7, 4], [7], [4], [4], [], []]
     granted_by = partial(gateway.store.mandates_of, before=99, limit=9, granted_only=True)
     assert (sequences(await granted_by("alice")), sequences(await granted_by("bob"))) == ([4], [])
-    assert [sequences(page) async for page in gateway.store.tables.read_grants()] == [[4, 7]]
+    pages = (("", 0), 9), (("", 0), 1), (("alice", 4), 9), (("carol", 7), 9)
+    assert [sequences(await gateway.store.read_grants(*page)) for page in pages] == [[4, 7], [4], [7], []]
     await gateway.stop()
     with gateway.database.read_gateway() as records:
         assert not records.file_errors

@@ -47,7 +47,7 @@ def test_the_queries_for_mandates_and_opened_accounts_use_their_partial_indexes(
 def test_all_mandates_are_found_without_reading_other_decisions():
     store, statements = make_gateway_store(), []
     store._connection.exec_trace = lambda _, *statement: statements.append(statement) or True
-    run_inline(anext(store.tables.read_grants(), None))
+    run_inline(store.read_grants(("alice", 9), 3))
     store._connection.exec_trace = None
     [(sql, bindings)] = statements
     [(*_, step)] = store._execute(f"EXPLAIN QUERY PLAN {sql}", bindings)
