@@ -16,6 +16,7 @@ from pathlib import Path
 
 from interbank.names import fold_user
 from interbank.v1 import operator_pb2 as pb
+from nodes.gateway.scans import start_scan
 from nodes.rpc.errors import FailedPrecondition, invalid_fields
 from nodes.telemetry import archives
 
@@ -38,7 +39,13 @@ class AuditSearch:
         self._one_at_a_time = asyncio.Lock()
 
     async def search(self, request: pb.SearchAuditLogRequest) -> pb.SearchAuditLogResponse:
-        """Return one page. Raises `RpcError`."""
+        """Return one page, which has a record unless it is the last or the time is up. Raises `RpcError`."""
+        has_time = start_scan()
+        while not (page := await self._step(request)).records and page.next_page_token and has_time():
+            request.page_token = page.next_page_token
+        return page
+
+    async def _step(self, request: pb.SearchAuditLogRequest) -> pb.SearchAuditLogResponse:
         token = _TOKEN.fullmatch(request.page_token)
         if request.page_token and not token:
             raise invalid_fields(("page_token", "must be one that this replica has returned"))

@@ -59,7 +59,9 @@ async def list_accounts(
         page_token=search.after,
     )
     try:
-        listed = await session.call(console, lambda gateway: gateway.accounts.ListAccounts, query)
+        listed = await session.call(
+            console, lambda gateway: gateway.accounts.ListAccounts, query, deadlines.slow_call_s
+        )
     except InvalidArgument as error:
         return page(request, "accounts.html.j2", 400, search=search, error=error.message)
     return page(

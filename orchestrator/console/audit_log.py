@@ -12,6 +12,7 @@ from fastapi import APIRouter, Query, Request, Response
 from pydantic import BaseModel, BeforeValidator
 
 from interbank import InvalidArgument, OutcomeUnknown, Unavailable
+from interbank.deadlines import deadlines
 from interbank.v1 import operator_pb2 as pb
 from orchestrator.console.state import CurrentStaffConsole
 from orchestrator.portal.pages import page
@@ -56,7 +57,9 @@ async def show_log(
         )
         at_replica = replace(console, gateway=console.replicas[name])
         try:
-            return await session.call(at_replica, lambda gateway: gateway.operator.SearchAuditLog, query)
+            return await session.call(
+                at_replica, lambda gateway: gateway.operator.SearchAuditLog, query, deadlines.slow_call_s
+            )
         except (Unavailable, OutcomeUnknown):
             return None
 

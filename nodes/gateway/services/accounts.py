@@ -15,6 +15,7 @@ from nodes.core.models import BY_GATEWAY, BY_OPERATOR, THE_BANK, Kind, Transacti
 from nodes.core.validation import ValidationError, validate_followup
 from nodes.gateway.codec import payment_id_from_request, payment_to_proto, rejection_error
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.scans import start_scan
 from nodes.gateway.services.balances import list_banks_of
 from nodes.gateway.services.lookup import find_original, parse_id
 from nodes.gateway.services.transactions import Submitter, actor_of
@@ -55,7 +56,15 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
         return pb.VoidAuthorizationResponse(payment=decided, replayed=answer.replayed)
 
     async def ListAccounts(self, request: pb.ListAccountsRequest, context: Context) -> pb.ListAccountsResponse:
-        """Return a page of accounts, which the banks report one after another."""
+        """Return a page of accounts, which has an account unless it is the last or the time is up."""
+        has_time, page = start_scan(), await self._examine_accounts(request)
+        while not page.accounts and page.next_page_token and has_time():
+            request.page_token, page.next_page_token = page.next_page_token, ""
+            page.MergeFrom(await self._examine_accounts(request))
+        return page
+
+    async def _examine_accounts(self, request: pb.ListAccountsRequest) -> pb.ListAccountsResponse:
+        """Return the matches among the next ``page_size`` accounts, which the banks report one after another."""
         bank, user, connections = fold_bank(request.bank), fold_user(request.user), self._engine.banks.connections
         if user and not is_user_name(user):
             raise invalid_fields(("user", f"must be {USER_NAME_RULE}"))

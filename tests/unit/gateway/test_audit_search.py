@@ -1,6 +1,7 @@
 """The audit log is read backwards in pages, through its archives, and the console merges those of replicas."""
 
 import json
+from unittest.mock import Mock
 
 import pytest
 
@@ -8,6 +9,7 @@ from interbank.v1.operator_pb2 import SearchAuditLogRequest
 from nodes.gateway import audit_search
 from nodes.gateway.audit_search import AuditSearch
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument
+from nodes.rpc.interceptors.base import current_call
 from nodes.telemetry.archives import zstd
 from orchestrator.console.audit_log import merge_pages
 
@@ -57,7 +59,14 @@ async def test_the_pages_have_each_match_once(log, monkeypatch, page_size, searc
         pages.append(await search(log, page_size=page_size, page_token=token, **filters))
     assert [number for page in pages for number in numbers(page)] == [*filter(matches, range(89, -1, -1))]
     assert all(len(page.records) <= page_size for page in pages)
-    assert len(pages) > 5 or searched_bytes > 700
+    assert all(page.records for page in pages[:-1])
+
+
+async def test_a_search_without_a_result_returns_its_position_before_the_call_times_out(log, monkeypatch):
+    monkeypatch.setattr(audit_search, "_SEARCHED_BYTES_MAX", 700)
+    current_call.set(Mock(**{"context.time_remaining.return_value": 1e-9}))
+    page = await search(log, user="nobody")
+    assert (numbers(page), bool(page.next_page_token)) == ([], True)
 
 
 async def test_a_token_stays_valid_when_the_file_is_archived(log):

@@ -398,3 +398,12 @@ async def test_a_cancelled_stream_is_read_no_further(call):
     call.task.cancel()
     await run_ready_tasks()
     assert call.requests_closed
+
+
+async def test_a_list_of_accounts_by_status_continues_until_it_has_one(gateway):
+    for name, bank in gateway.banks.items():
+        status = pb.ACCOUNT_STATUS_FROZEN if name == "SBI" else pb.ACCOUNT_STATUS_ACTIVE
+        bank.balances = [pb.Balance(account=f"alice@{name}", status=status)]
+    request = ListAccountsRequest(status=pb.ACCOUNT_STATUS_FROZEN, page_size=1)
+    listed = await AccountService(gateway.engine, None).ListAccounts(request, None)
+    assert [balance.account for balance in listed.accounts] == ["alice@SBI"]
