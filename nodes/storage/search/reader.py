@@ -6,14 +6,15 @@ the log or from the user's history, and gives them the same terms.
 
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing
-from functools import partial
+from functools import cache, partial
+from itertools import chain
 from typing import NamedTuple
 
 from nodes.core.models import Decision, Kind
 from nodes.storage.interface import GatewayStore
 from nodes.storage.origins import load_origins
 from nodes.storage.search import tree
-from nodes.storage.search.terms import TIME_MAX_US, TIME_MIN_US, Lookup, Query, Term, list_postings
+from nodes.storage.search.terms import SHAPE_BYTES, TIME_MAX_US, TIME_MIN_US, Lookup, Query, list_postings
 from nodes.storage.search.tree import IndexState, SearchTables
 from nodes.storage.search.writer import list_ended_requests
 
@@ -23,8 +24,8 @@ _STEP_COST_MAX = 1024
 """A step ends after about this many decisions that it has scanned, or a quarter as many nodes."""
 _NODE_COST = 4
 
-_ListEntries = Callable[[Term], Iterable[tuple[bytes, list[int]]]]
-"""Returns each encoded shape that occurs with a term, and its positions."""
+_ListPositions = Callable[[Lookup], Iterable[list[int]]]
+"""Returns the positions of each entry that a lookup selects."""
 
 
 class Found(NamedTuple):
@@ -90,15 +91,9 @@ def _from(sequences: range, start: int) -> range:
     return range(start, sequences.stop, sequences.step)
 
 
-def _select(query: Query, list_entries: _ListEntries) -> set[int]:
+def _select(query: Query, list_positions: _ListPositions) -> set[int]:
     """Return the positions that meet every clause."""
-
-    def select(lookup: Lookup) -> Iterator[list[int]]:
-        return (positions for shape, positions in list_entries(lookup.term) if query.accepts(lookup, shape))
-
-    first, *others = (
-        set[int]().union(*(it for lookup in clause for it in select(lookup))) for clause in query.clauses
-    )
+    first, *others = (set[int]().union(*chain(*map(list_positions, clause))) for clause in query.clauses)
     return first.intersection(*others)
 
 
@@ -109,16 +104,18 @@ async def _scan(store: GatewayStore, query: Query, sequences: range, size: int) 
         read = await read_history(query.user, sequences.start - sequences.step, size)
         rest = _from(sequences, read[-1].sequence + sequences.step if len(read) == size else sequences.stop)
     else:
-        read, rest = (
-            (await store.search_tables.read_decisions(sequences[:size]))[:: sequences.step],
-            sequences[size:],
-        )
+        read = (await store.search_tables.read_decisions(sequences[:size]))[:: sequences.step]
+        rest = sequences[size:]
     kinds = {category.kind for category in query.categories}
     read = [decision for decision in read if decision.transaction.kind in kinds and decision.sequence in sequences]
     postings = list_postings(read, await load_origins(store, [decision.transaction for decision in read]))
-    selected = _select(
-        query, lambda term: ((shape, terms[term]) for shape, terms in postings.items() if term in terms)
-    )
+
+    def list_positions(lookup: Lookup) -> Iterator[list[int]]:
+        for shape, terms in postings.items():
+            if lookup.term in terms and query.accepts(lookup, shape):
+                yield terms[lookup.term]
+
+    selected = _select(query, list_positions)
     return Found([decision for decision in read if decision.sequence in selected], rest)
 
 
@@ -128,8 +125,10 @@ class _Descent:
     def __init__(self, tables: SearchTables, state: IndexState, query: Query, sequences: range) -> None:
         self.cost = 0
         self._tables, self._state, self._query, self._sequences = tables, state, query, sequences
-        terms = [lookup.term for clause in query.clauses for lookup in clause]
-        self._fingerprints = dict(zip(terms, tree.take_fingerprints(terms, state.secret), strict=True))
+        lookups = list(chain(*query.clauses))
+        fingerprints = tree.take_fingerprints([lookup.term for lookup in lookups], state.secret)
+        self._fingerprints = dict(zip(lookups, fingerprints, strict=True))
+        self._accepts = {lookup: cache(partial(query.accepts, lookup)) for lookup in lookups}
         self._has_period = (query.decided_from_us, query.decided_before_us) != (TIME_MIN_US, TIME_MAX_US)
         self._lowest, self._highest = sorted((sequences[0], sequences[-1]))
 
@@ -162,28 +161,21 @@ class _Descent:
         nodes = [node for node in numbers if node * size < self._highest and (node + 1) * size >= self._lowest]
         while nodes:
             # A common term needs only the first node, and a rare term should not need a round trip for each node.
-            batch, nodes, batch_size = (
-                nodes[:batch_size],
-                nodes[batch_size:],
-                min(4 * batch_size, _NODES_PER_READ_MAX),
-            )
-            rows = await self._tables.read_rows(
-                row_id for node in batch for row_id in self._list_row_ids(level, node)
-            )
+            batch, nodes = nodes[:batch_size], nodes[batch_size:]
+            batch_size = min(4 * batch_size, _NODES_PER_READ_MAX)
+            rows = await self._tables.read_rows(chain(*(self._list_row_ids(level, node) for node in batch)))
             for node in batch:
                 self.cost += _NODE_COST
                 positions = sorted(self._select_children(level, node, rows), reverse=step < 0)
-                matches = []
+                matches: list[int] = []
                 if level:
-                    async with aclosing(
-                        self._walk(level - 1, [node * tree.FANOUT + it for it in positions])
-                    ) as walk:
+                    children = [node * tree.FANOUT + position for position in positions]
+                    async with aclosing(self._walk(level - 1, children)) as walk:
                         async for progress in walk:
                             yield progress
                 else:
-                    matches = [
-                        it for position in positions if (it := node * size + 1 + position) in self._sequences
-                    ]
+                    covered = (node * size + 1 + position for position in positions)
+                    matches = [sequence for sequence in covered if sequence in self._sequences]
                 yield matches, (node + 1) * size + 1 if step > 0 else node * size
 
     def _list_row_ids(self, level: int, node: int) -> list[int]:
@@ -194,22 +186,22 @@ class _Descent:
         """Return the positions of the children, or of the decisions of a leaf, that can match."""
         query = self._query
         if not self._has_period:
-            return _select(query, partial(self._list_entries, level, node, rows))
+            return _select(query, partial(self._list_positions, level, node, rows))
         bounds = tree.decode_bucket(rows[tree.row_id(level, node, 0)])[tree.TIMES]
         groups = {
             group
             for group, (earliest_us, latest_us) in enumerate(zip(bounds[::2], bounds[1::2], strict=True))
             if earliest_us < query.decided_before_us and latest_us >= query.decided_from_us
         }
-        selected = groups and _select(query, partial(self._list_entries, level, node, rows))
+        selected = groups and _select(query, partial(self._list_positions, level, node, rows))
         return {position for position in selected if (position if level else position // tree.FANOUT) in groups}
 
-    def _list_entries(
-        self, level: int, node: int, rows: dict[int, bytes], term: Term
-    ) -> list[tuple[bytes, list[int]]]:
-        fingerprint = self._fingerprints[term]
+    def _list_positions(self, level: int, node: int, rows: dict[int, bytes], lookup: Lookup) -> list[list[int]]:
+        fingerprint = self._fingerprints[lookup]
         encoded = rows.get(tree.row_id(level, node, tree.find_bucket(fingerprint, level)), b"")
-        if fingerprint not in encoded:  # This is much cheaper than decoding.
+        # Most rows have no match, and searching their bytes for keys is much cheaper than decoding them.
+        shapes = [following[:SHAPE_BYTES] for following in encoded.split(fingerprint)[1:]]
+        if not (shapes := list(filter(self._accepts[lookup], shapes))):
             return []
-        entries = tree.decode_bucket(encoded).items()
-        return [(key[len(fingerprint) :], positions) for key, positions in entries if key.startswith(fingerprint)]
+        bucket = tree.decode_bucket(encoded)
+        return [bucket.get(fingerprint + shape, []) for shape in shapes]

@@ -29,6 +29,7 @@ Postings = dict[bytes, dict[Term, list[int]]]
 _ANY, _PAYER, _PAYEE, _PARTIES, _END_TO_END_ID, _REQUEST, _MANDATE = range(7)
 _EVERY_DECISION = (_ANY,)
 _SHAPE = Struct(">B???HH")
+SHAPE_BYTES = _SHAPE.size
 TIME_MIN_US, TIME_MAX_US = -(2**63), 2**63
 
 
@@ -71,6 +72,8 @@ class Query(Record, frozen=True):
 
     def accepts(self, lookup: Lookup, shape: bytes) -> bool:
         """Return whether an entry of the lookup's term is selected if it has this encoded shape."""
+        if len(shape) != SHAPE_BYTES:
+            return False
         *category, payer_bank, payee_bank = _SHAPE.unpack(shape)
         return (
             tuple(category) in self.categories

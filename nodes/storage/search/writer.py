@@ -61,14 +61,14 @@ class IndexWriter:
     async def _extend(self, state: IndexState, leaves: int) -> IndexChanges:
         rows: dict[int, bytes] = {}
         ended: list[EndedRequest] = []
-        recent, size = self._recent, tree.node_size(0)
+        recent, size, source = self._recent, tree.node_size(0), _Decisions(self._tables)
         for leaf in range(state.leaves, leaves):
             start, end = leaf * size + 1, (leaf + 1) * size + 1
             in_memory = min(max(recent[0].sequence, start), end) if recent else end
             decisions = await self._tables.read_decisions(range(start, in_memory)) + recent[: end - in_memory]
             if [decision.sequence for decision in decisions[:: size - 1]] != [start, end - 1]:
                 break  # The log has a gap, which an audit reports. A search reads what the index lacks.
-            source = _Decisions(self._tables, self._recent, end - 1)
+            source.add(decisions)
             rows |= await _build_rows(self._tables, state.secret, leaf, decisions, source, rows)
             ended += await list_ended_requests(source, decisions)
             recent, self._state = recent[end - in_memory :], IndexState(state.secret, leaf + 1)
@@ -88,9 +88,10 @@ async def check_index(tables: SearchTables, last_sequence: int) -> list[str]:
             return [f"its table search_index covers decisions that do not exist: {remedy}"]
         for leaf in range(state.leaves):
             start, end = leaf * size + 1, (leaf + 1) * size
-            decisions, source = await tables.read_decisions(range(start, end + 1)), _Decisions(tables, (), end)
+            decisions, source = await tables.read_decisions(range(start, end + 1)), _Decisions(tables)
             if len(decisions) < size:
                 return []  # The hash chain reports the gap.
+            source.add(decisions)
             expected = await _build_rows(tables, state.secret, leaf, decisions, source, {})
             ended = await list_ended_requests(source, decisions)
             if await tables.read_rows(expected) != expected or not await tables.has_requests(ended):
@@ -121,14 +122,23 @@ async def list_ended_requests(source: DecisionSource, decisions: Iterable[Decisi
 
 
 class _Decisions:
-    """Finds stored and ``recent`` decisions up to a sequence, so that a leaf does not depend on later ones."""
+    """Finds decisions up to the newest one that was added, so that a leaf does not depend on later decisions."""
 
-    def __init__(self, tables: SearchTables, recent: Sequence[Decision], until: int) -> None:
-        self._tables, self._recent, self._until = tables, recent, until
+    def __init__(self, tables: SearchTables) -> None:
+        self._tables, self._until = tables, 0
+        self._added: list[Decision] = []
         self._by_key: dict[IdempotencyKey, Decision] = {}
 
+    def add(self, decisions: Sequence[Decision]) -> None:
+        """Add the decisions of a leaf, which the database may not contain yet."""
+        self._added += decisions
+        self._until = decisions[-1].sequence
+
     async def load_decisions(self, keys: Collection[IdempotencyKey]) -> dict[IdempotencyKey, Decision]:
-        self._by_key = self._by_key or {decision.transaction.key: decision for decision in self._recent}
+        """Return the decisions under those of the idempotency keys that have one."""
+        # Only now, because a leaf of plain payments needs no lookup.
+        self._by_key |= {decision.transaction.key: decision for decision in self._added}
+        self._added = []
         found = {key: self._by_key[key] for key in keys if key in self._by_key}
         found |= await self._tables.load_decisions({key for key in keys if key not in found})
         return {key: decision for key, decision in found.items() if decision.sequence <= self._until}
