@@ -592,11 +592,18 @@ class StatementList(Page[Statement]):
 
 
 class PaymentList(Page[PaymentDetails]):
-    """Transactions, newest first. The last page has no cursor. With a filter, an earlier one can be empty."""
+    """Transactions, newest first. The last page has no cursor.
+
+    Every other page is full, unless the list combines two or more of `counterparty`, `end_to_end_id`, `request_id`
+    and `mandate_id`.
+    """
 
 
 class PaymentRequestList(Page[PaymentRequestResource]):
-    """Payment requests, newest first. The last page has no cursor, and an earlier one can be empty."""
+    """Payment requests, newest first. The last page has no cursor.
+
+    Every other page is full, unless the list combines `status` and `end_to_end_id`.
+    """
 
 
 class MandateList(Page[MandateDetails]):

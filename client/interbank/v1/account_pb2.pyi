@@ -150,7 +150,7 @@ class ListAccountsRequest(google.protobuf.message.Message):
     user: builtins.str
     status: interbank.v1.payment_pb2.AccountStatus.ValueType
     page_size: builtins.int
-    """How many accounts to examine: 1,000 by default and at most. Ignored if `user` is set."""
+    """How many accounts to examine at a time: 1,000 by default and at most. Ignored if `user` is set."""
     page_token: builtins.str
     """The next_page_token of the previous page."""
     def __init__(
@@ -177,7 +177,9 @@ class ListAccountsResponse(google.protobuf.message.Message):
     """Empty on the last page."""
     @property
     def accounts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.payment_pb2.Balance]:
-        """With a filter on the status, a page may be empty although more follow."""
+        """With a filter on the status, a call continues until it has found an account. The page is empty
+        with a next_page_token only if the call has used half of its deadline, or 30 seconds.
+        """
 
     @property
     def unavailable_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:

@@ -634,7 +634,9 @@ class ListPaymentRequestsResponse(google.protobuf.message.Message):
     PAYMENT_REQUESTS_FIELD_NUMBER: builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
     next_page_token: builtins.str
-    """As in ListPaymentsResponse: a page that is short or empty need not be the last."""
+    """Empty on the last page. Every other page is full, unless both status and end_to_end_id are set.
+    A call then examines at most 2,500 requests with that end-to-end id.
+    """
     @property
     def payment_requests(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___PaymentRequest]: ...
     def __init__(

@@ -94,8 +94,7 @@ class ListEventsRequest(google.protobuf.message.Message):
     user: builtins.str
     @property
     def types(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
-        """Only events of these types, such as payment.committed; empty for all. A call then examines at
-        most 500 events, so a page that is short or empty need not be the last. The cursor of
+        """Only events of these types, such as payment.committed; empty for all. The cursor of
         a page remembers the types, and other types fail with INVALID_ARGUMENT. That of an event does not.
         """
 
@@ -121,7 +120,7 @@ class ListEventsResponse(google.protobuf.message.Message):
     cursor: builtins.str
     """Continues after this page. Never empty."""
     has_more: builtins.bool
-    """Whether further events exist already, of any type."""
+    """Whether further events of the requested types may exist already. If so, this page is full."""
     @property
     def events(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Event]: ...
     def __init__(

@@ -186,8 +186,9 @@ class OperatorServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def SearchPayments(self, request, context):
-        """Lists the decisions that meet all given conditions, newest first. One call reads a bounded
-        number of decisions, so a page may be short or empty although older ones match.
+        """Lists the decisions that meet all given conditions, newest first. Every page but the last is
+        full, unless amount_minor is combined with user or end_to_end_id. One call then reads a bounded
+        part of the index, so a page may be short or empty although older decisions match.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -234,8 +235,9 @@ class OperatorServiceServicer(object):
 
     def SearchAuditLog(self, request, context):
         """Lists records of the audit log, newest first. Each replica has a log of its own, and responds
-        from that once the leader has authorized the call. One call reads a bounded part of the log,
-        so a page may be short or empty although older records match.
+        from that once the leader has authorized the call. The log has no index. A call continues
+        until it has found a record, so a page may be short. It is empty with a next_page_token only if
+        the call has used half of its deadline, or 30 seconds.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -390,8 +390,9 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
     """
 
     SearchPayments: _OperatorServiceSearchPaymentsType
-    """Lists the decisions that meet all given conditions, newest first. One call reads a bounded
-    number of decisions, so a page may be short or empty although older ones match.
+    """Lists the decisions that meet all given conditions, newest first. Every page but the last is
+    full, unless amount_minor is combined with user or end_to_end_id. One call then reads a bounded
+    part of the index, so a page may be short or empty although older decisions match.
     """
 
     CreateSnapshot: _OperatorServiceCreateSnapshotType
@@ -417,8 +418,9 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
 
     SearchAuditLog: _OperatorServiceSearchAuditLogType
     """Lists records of the audit log, newest first. Each replica has a log of its own, and responds
-    from that once the leader has authorized the call. One call reads a bounded part of the log,
-    so a page may be short or empty although older records match.
+    from that once the leader has authorized the call. The log has no index. A call continues
+    until it has found a record, so a page may be short. It is empty with a next_page_token only if
+    the call has used half of its deadline, or 30 seconds.
     """
 
     CollectTotals: _OperatorServiceCollectTotalsType
@@ -503,8 +505,9 @@ class OperatorServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.operator_pb2.SearchPaymentsRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.operator_pb2.SearchPaymentsResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.SearchPaymentsResponse]]:
-        """Lists the decisions that meet all given conditions, newest first. One call reads a bounded
-        number of decisions, so a page may be short or empty although older ones match.
+        """Lists the decisions that meet all given conditions, newest first. Every page but the last is
+        full, unless amount_minor is combined with user or end_to_end_id. One call then reads a bounded
+        part of the index, so a page may be short or empty although older decisions match.
         """
 
     @abc.abstractmethod
@@ -560,8 +563,9 @@ class OperatorServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.operator_pb2.SearchAuditLogResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.SearchAuditLogResponse]]:
         """Lists records of the audit log, newest first. Each replica has a log of its own, and responds
-        from that once the leader has authorized the call. One call reads a bounded part of the log,
-        so a page may be short or empty although older records match.
+        from that once the leader has authorized the call. The log has no index. A call continues
+        until it has found a record, so a page may be short. It is empty with a next_page_token only if
+        the call has used half of its deadline, or 30 seconds.
         """
 
     @abc.abstractmethod

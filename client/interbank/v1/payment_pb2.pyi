@@ -1488,8 +1488,9 @@ class ListPaymentsResponse(google.protobuf.message.Message):
     PAYMENTS_FIELD_NUMBER: builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
     next_page_token: builtins.str
-    """Empty on the last page. A call examines at most 2,500 transactions, so with a filter, or for a
-    merchant, a page that is short or empty need not be the last.
+    """Empty on the last page. Every other page is full, unless the filter has two or more of
+    counterparty, end_to_end_id, request_id and mandate_id. A call then examines at most 2,500
+    transactions, so a page that is short or empty need not be the last.
     """
     @property
     def payments(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Payment]: ...
