@@ -12,7 +12,7 @@ PROTO_PY := .venv-proto/bin/python
 COMPILE = uv pip compile --universal --generate-hashes --python-version 3.11 --no-header --no-annotate \
 	--no-emit-index-url --no-emit-find-links --quiet $(if $(NEWEST),--upgrade)
 
-.PHONY: help setup check test test-ci test-all test-tools simulate mutants power-loss torture soak handshakes bench-peers bench-against bench-history bench-console matrix coverage proto lock wheel clean login-timing fuzz fuzz-guided
+.PHONY: help setup check test test-ci test-all test-tools simulate mutants power-loss torture soak handshakes bench-peers bench-against bench-growth matrix coverage proto lock wheel clean login-timing fuzz fuzz-guided
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-19s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -102,19 +102,12 @@ bench-peers: .venv-bench/.stamp ## compare with two-phase commit on PostgreSQL; 
 bench-against: setup ## CPU time and rate, compared with another checkout; CHECKOUT=path, OPTIONS="--rounds 5"
 	$(PY) -m tests.benchmarks.checkouts $(CHECKOUT) $(OPTIONS)
 
-bench-history: setup ## rate and memory with 10,000,000 payments on record; OPTIONS="--payments 100000"
-	$(PY) -m tests.benchmarks.history $(OPTIONS)
-
-.PHONY: bench-disk
-bench-disk: setup ## the disk space of a payment, once the logs are compressed; OPTIONS="--seconds 10"
-	$(PY) -m tests.benchmarks.disk $(OPTIONS)
+bench-growth: setup ## what a history of 2,000,000 payments costs; OPTIONS="--keep DIR --only search --publish"
+	$(PY) -m tests.benchmarks.growth $(OPTIONS)
 
 .PHONY: bench-commit-log
 bench-commit-log: setup ## what the commit log adds to a payment's CPU time, latency and disk; OPTIONS="--load 64"
 	$(PY) -m tests.benchmarks.commit_log $(OPTIONS)
-
-bench-console: setup ## the time of each page with 1,000,000 payments, and what an open console costs; OPTIONS=--help
-	$(PY) -m tests.benchmarks.console $(OPTIONS)
 
 bench-replicas: setup ## takeover times, rolling restarts, and the rate on PostgreSQL; OPTIONS="--only rate"
 	$(PY) -m tests.benchmarks.replicas $(OPTIONS)

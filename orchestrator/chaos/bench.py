@@ -42,7 +42,7 @@ from orchestrator.supervisor.process import module_command
 
 _PAYERS = 4
 _PAYEES = 1000
-_OPENING_BALANCE = "10,000,000,000.00"
+_OPENING_BALANCE = "1,000,000,000,000.00"
 _MIN_WARM_UP_S = 0.5
 _IN_DOUBT_TIMEOUT_S = 30.0
 _FSYNC_SAMPLES = 50

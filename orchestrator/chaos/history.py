@@ -43,9 +43,10 @@ NEEDLE_END_TO_END_ID = "NEEDLE-0001"
 NEEDLE_AMOUNT_MINOR = 7_777_777
 """The idempotency key, the reference and the amount of the only payment that the last customer makes directly."""
 NEEDLE_REQUEST_KEY = "needle-request"
-"""The merchant's key for a request whose authorization ends with the history's only void."""
-NEEDLE_GRANT_KEY = "needle-grant"
-"""The last customer's key for the approval of a mandate, which is charged once."""
+NEEDLE_VOID_KEY = "needle-void"
+"""The merchant's keys for a request, and for the void of its authorization, which is the history's only void."""
+NEEDLE_CHARGE_KEY = "needle-charge"
+"""The merchant's key for the only charge of the last customer's mandate."""
 NEEDLE_DECLINE_KEY = "needle-decline"
 """The merchant's key for a refund, which is the only transaction of the merchant that is declined."""
 
@@ -105,9 +106,9 @@ class History:
         request = self._request(NEEDLE_REQUEST_KEY, at_us, is_manual_capture=True)
         authorization = _approve(request, "needle-authorization", customer, at_us)
         offer = self._mandate_request("needle-offer", at_us)
-        grant = _approve(offer, NEEDLE_GRANT_KEY, customer, at_us)
-        void = _keyed(void_of(authorization, b"", authorization.payee), "needle-void")
-        charge = _keyed(charge_of(grant, b"", 49_900, at_us), "needle-charge")
+        grant = _approve(offer, "needle-grant", customer, at_us)
+        void = _keyed(void_of(authorization, b"", authorization.payee), NEEDLE_VOID_KEY)
+        charge = _keyed(charge_of(grant, b"", 49_900, at_us), NEEDLE_CHARGE_KEY)
         excess = _keyed(refund_of(payment, b"", 100), NEEDLE_DECLINE_KEY)
         for step, committed in enumerate([(payment, request, offer), (authorization, grant), (void, charge)]):
             yield Batch(at_us + step, [(transaction, Reason.NONE) for transaction in committed])

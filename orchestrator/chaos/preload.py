@@ -5,7 +5,7 @@ the banks' rules, as in a rebuild, and through the nodes' stores and logs. The f
 have the small chain entries, the peer checkpoints and the settlement windows of a real cluster. Only the database
 transactions are much larger, for speed.
 
-The first customer in users.json is the merchant. Each customer uses the first of their accounts.
+The first customer in users.json is the merchant. Each customer uses one of their accounts.
 """
 
 import asyncio
@@ -159,7 +159,10 @@ async def _plan(
     store: GatewayStore, customers: Sequence[DeclaredUser], currency: str, payments: int, now_us: int
 ) -> tuple[int, Iterator[Batch]]:
     """Return the time at which the new payments begin, and their batches."""
-    merchant, *others = [(customer.name, next(iter(customer.accounts))) for customer in customers]
+    merchant, *others = [
+        (customer.name, [*customer.accounts][number % len(customer.accounts)])
+        for number, customer in enumerate(customers)
+    ]
     if last_sequence := (await store.chain_head()).last_sequence:
         [newest] = await store.read_decisions(last_sequence - 1, last_sequence)
         size = min(OLD_PAYMENTS_MAX, payments // 20)

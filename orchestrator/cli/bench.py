@@ -50,7 +50,7 @@ _UP_TIMEOUT_S = 30.0
     "histories",
     type=click.IntRange(1, 10**8),
     multiple=True,
-    default=(1_000_000,),
+    default=(200_000,),
     help="Number of earlier payments in history; may be repeated.",
 )
 @click.option("--postgres", "replicas", flag_value=1, type=int, help="Run each node on PostgreSQL.")

@@ -19,9 +19,9 @@ from orchestrator.chaos.harness.cluster import ClusterHandle, poll
 from orchestrator.chaos.harness.generator import CallStyle
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY
-from tests.benchmarks.disk import compressed_size
 from tests.benchmarks.slices import System, alternate, audit, errors_as_messages, median, median_ratio, node_pids
 from tests.benchmarks.table import format_table, judge
+from tests.support.cluster_files import compressed_size
 
 _LOADS = {
     "one": ("1 caller", BenchLoad("one", CallStyle.UNARY, callers=1)),

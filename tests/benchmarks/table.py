@@ -5,7 +5,6 @@ from typing import NamedTuple
 
 from tests.benchmarks.slices import Slice, median, median_ratio
 
-BEGIN, END = "<!-- bench-peers -->", "<!-- /bench-peers -->"
 OURS, FAIR, BARE, EMPTY = "this project", "fair peer", "bare peer", "empty server"
 
 
@@ -64,10 +63,11 @@ def format_peers(rows: Sequence[Row]) -> str:
     return format_table([title, OURS, FAIR, "ratio", *rows[0].bounds, "CPU µs, ours / fair"], lines)
 
 
-def put_between_marks(text: str, table: str) -> str:
-    """Return a document with the table in place of what was between `BEGIN` and `END`."""
-    before, begin, rest = text.partition(BEGIN)
-    _, end, after = rest.partition(END)
-    if not (begin and end):
-        raise ValueError(f"there is no {BEGIN} and, after it, {END}")
-    return f"{before}{BEGIN}\n{table}\n{END}{after}"
+def put_between_marks(text: str, table: str, name: str = "bench-peers") -> str:
+    """Return a document with the table in place of what was between ``<!-- name -->`` and ``<!-- /name -->``."""
+    begin, end = f"<!-- {name} -->", f"<!-- /{name} -->"
+    before, has_begin, rest = text.partition(begin)
+    _, has_end, after = rest.partition(end)
+    if not (has_begin and has_end):
+        raise ValueError(f"there is no {begin} and, after it, {end}")
+    return f"{before}{begin}\n{table}\n{end}{after}"

@@ -53,10 +53,12 @@ def test_a_checkout_is_compared_with_another():
     assert run(sys.executable, "checkouts", ". --load batch-64 --slice 0.3")[0] == ["batches of 64"]
 
 
-def test_a_history_is_compared_with_none_and_each_node_has_its_peak_memory():
-    titles, messages = run(sys.executable, "history", "--payments 1000")
-    assert titles == ["payments/s", "peak MB, gateway", "peak MB, BANK01", "peak MB, BANK02"]
-    assert messages.count("money OK") == 2
+def test_every_section_of_the_growth_benchmark_passes_its_checks():
+    if not HAS_POSTGRES:
+        skip_for_lack_of("PostgreSQL")
+    titles, messages = run(sys.executable, "growth", "--payments 1000")
+    assert messages.count(": done") == messages.count(": started") > 1
+    assert {"finding an old payment by `counterparty`, ms", "restore of both backups, peak MB"} <= set(titles)
 
 
 def test_a_gateway_with_a_commit_log_is_compared_with_one_that_writes_none():
@@ -76,12 +78,6 @@ def test_postgresql_is_compared_with_sqlite_with_and_without_replicas():
 def test_http_is_compared_with_grpc():
     titles, messages = run(sys.executable, "http_api", "")
     assert titles == ["HTTP", "HTTP, API key", "gRPC", "key to gRPC", "key to token"]
-    assert "money OK" in messages
-
-
-def test_every_screen_of_the_console_is_timed_and_left_open_beside_a_paying_client():
-    titles, messages = run(sys.executable, "console", "--payments 1000")
-    assert {"/overview as operator", "/payments/ID as payer-0", "batches of 1,024"} <= set(titles)
     assert "money OK" in messages
 
 

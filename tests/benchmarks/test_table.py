@@ -6,7 +6,9 @@ import pytest
 
 from tests.benchmarks.chart import draw_chart
 from tests.benchmarks.slices import Slice
-from tests.benchmarks.table import BARE, BEGIN, EMPTY, END, FAIR, OURS, Row, format_peers, judge, put_between_marks
+from tests.benchmarks.table import BARE, EMPTY, FAIR, OURS, Row, format_peers, judge, put_between_marks
+
+BEGIN, END = "<!-- bench-peers -->", "<!-- /bench-peers -->"
 
 
 def make_row(ours, is_latency=False):

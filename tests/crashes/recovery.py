@@ -8,7 +8,6 @@ truncates the commit log, to show that the same checks notice a loss.
 import json
 import os
 import signal
-import subprocess
 import sys
 import time
 from collections import Counter
@@ -27,10 +26,8 @@ from interbank import ClientError, OutcomeUnknown, Unavailable
 from orchestrator.chaos.harness import checker
 from orchestrator.chaos.harness.checker import Verdict, verdict
 from orchestrator.chaos.harness.cluster import ClusterHandle, TempCluster, poll
-from orchestrator.config.cluster_yaml import role_name
 from orchestrator.output.errors import FAILED, OK, CommandError
 from orchestrator.proxy.addresses import GATEWAY
-from orchestrator.supervisor.process import module_command
 from tests.benchmarks.slices import errors_as_messages
 from tests.crashes.recovery_load import (
     ACCESS_KINDS,
@@ -43,6 +40,7 @@ from tests.crashes.recovery_load import (
     connect,
     find_lost,
 )
+from tests.support.cluster_files import lose_database
 
 _CLAIMS = {
     "exact": "each recovery is exact, and leaves no payment unknown",
@@ -92,7 +90,7 @@ class _Proof:
         """Lose and recover the database of the running cluster, and check what this round has acknowledged."""
         mark = self._begin_round()
         self._kill_under_load()
-        self._lose_database()
+        lose_database(self._cluster, GATEWAY)
         result = json.loads(self._cluster.run(*_RECOVER, timeout_s=10 * _TIMEOUT_S).stdout)
         expected: dict[str, Any] = {"uncertain": None, "unknown": [], "previous_file": None}
         findings = [
@@ -122,7 +120,7 @@ class _Proof:
                 if stream.kind is not Login:
                     stream.withdraw_oldest(clients)
         self._kill(GATEWAY)
-        self._lose_database()
+        lose_database(self._cluster, GATEWAY)
         for segment, size in sizes.items():
             os.truncate(segment, min(size, segment.stat().st_size))
         refusal = self._cluster.run(*_RECOVER, check=False, timeout_s=10 * _TIMEOUT_S)
@@ -176,20 +174,6 @@ class _Proof:
             worker.result()
         if missing:
             raise CommandError(f"there were no {' and no '.join(sorted(missing))} within {_TIMEOUT_S:g} s")
-
-    def _lose_database(self) -> None:
-        """Stop the cluster, and delete the gateway's SQLite files or replace its database with an empty one."""
-        self._cluster.down()
-        folder, name = self._cluster.folder, role_name(GATEWAY)
-        if self._cluster.config.postgres is None:
-            for file in folder.state.glob(f"{folder.database(GATEWAY).name}*"):
-                file.unlink()
-            return
-        command = module_command("orchestrator.supervisor.postmaster", data=folder.postgres_data, do="sql")
-        script = f"SET exit_on_error = on\nDROP DATABASE {name}\nCREATE DATABASE {name} OWNER {name}\n"
-        done = subprocess.run(command, input=script, capture_output=True, text=True, check=False)
-        if done.returncode:
-            raise CommandError(f"the gateway's database could not be dropped: {done.stderr.strip()}")
 
     def _check(self, mark: _Mark) -> list[_Finding]:
         """Ask the gateway about everything that was acknowledged since ``mark``, and about the access in force."""

@@ -1,61 +1,221 @@
-"""The cluster under test: a merchant and its customers, with a synthetic history (`orchestrator.chaos.history`)."""
+"""The cluster under test: a merchant and its customers with a synthetic history (`orchestrator.chaos.history`).
+
+A history is written once and is never started again. Each section of the benchmark works on a copy of it.
+"""
 
 import json
+import os
+import shutil
+import ssl
 import subprocess
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from datetime import date
 from pathlib import Path
+from typing import Any
 
+import apsw
+import httpx
+import psycopg
+from psycopg.conninfo import make_conninfo
+
+from interbank.names import transaction_id_from_key
 from nodes.security.passwords import hash_password
 from orchestrator.chaos.harness.cluster import ClusterHandle
+from orchestrator.chaos.history import NEEDLE_KEY
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import assign_free_ports
 from orchestrator.output.errors import CommandError
-from orchestrator.supervisor.process import module_command
+from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.supervisor import postgres
+from orchestrator.supervisor.process import Lifeline, module_command
+from orchestrator.supervisor.up import prepare
 
+SQLITE, POSTGRESQL = "sqlite", "postgresql"
 PASSWORD = "growth-benchmark"
 MERCHANT, MERCHANT_BANK = "shop", "HDFC"
+MERCHANT_ACCOUNT = f"{MERCHANT}@{MERCHANT_BANK}"
 RARE_CUSTOMER, RARE_BANK = "needle", "COOP"
 """The payer of the needles, who is the only customer of that bank."""
+NEEDLE_ID = transaction_id_from_key(NEEDLE_KEY, RARE_CUSTOMER)
 OPERATOR, AUDITOR = "operator", "auditor"
 BUSY_BANKS = (MERCHANT_BANK, "ICICI", "SBI")
+TIMEOUT_S = 4 * 3600.0
+"""For any one command, download or catch-up."""
 
-_CUSTOMERS_MAX = 2000
+_CUSTOMERS_MIN, _CUSTOMERS_MAX = 20, 2000
 _OPENING_BALANCE = "1,000,000,000.00"
+_MANIFEST = "history.json"
+_POLL_INTERVAL_S = 0.5
+# The loads saturate the machine. A slow one should show as latency, not as takeovers and declines.
 _CONFIG = """\
 name: growth.local
 demo: true
-gateway:
-  address: localhost:1
-  payment_timeout: 30s
+gateway: {{address: localhost:1, payment_timeout: 30s{database}}}
 banks:
-  HDFC:
-    address: localhost:2
-  ICICI:
-    address: localhost:3
-  SBI:
-    address: localhost:4
-  COOP:
-    address: localhost:5
-api:
-  address: localhost:6
-  webhooks: {allow: [127.0.0.0/8, "::1/128"]}
-console:
-  address: localhost:7
-liveness: {hung_after: 5m}
+  HDFC: {{address: localhost:2{database}}}
+  ICICI: {{address: localhost:3{database}}}
+  SBI: {{address: localhost:4{database}}}
+  COOP: {{address: localhost:5{database}}}
+api: {{address: localhost:6, webhooks: {{allow: [127.0.0.0/8, "::1/128"]}}}}
+console: {{address: localhost:7}}
+liveness: {{hung_after: 5m}}
 """
+_POSTGRES = "postgres: {address: localhost:8}\n"
 
 
 def customer(number: int) -> tuple[str, str]:
-    """Return the name and the bank of a customer."""
+    """Return the name and the bank of a customer. Every history has at least 20 customers."""
     return f"customer-{number}", BUSY_BANKS[number % len(BUSY_BANKS)]
 
 
-def create(root: Path, payments: int) -> ClusterHandle:
-    """Write a stopped cluster with ``payments`` on record into the new folder ``root``."""
+class Shop(ClusterHandle):
+    """A cluster with a history. The methods raise `CommandError`."""
+
+    def start(self) -> float:
+        """Run `cluster up`, and return the seconds until it has reported that all nodes serve."""
+        started_s = time.monotonic()
+        self.run("up", timeout_s=TIMEOUT_S)
+        return time.monotonic() - started_s
+
+    def serve(self) -> None:
+        """Start the cluster, and wait until the gateway has no background work that would disturb a figure."""
+        self.start()
+        self.wait_for_commit_log()
+
+    def wait_for_commit_log(self) -> None:
+        """Wait until the gateway's commit log has all commits."""
+        deadline_s = time.monotonic() + TIMEOUT_S
+        while self.leader_status(GATEWAY).commit_log_lag_ms:
+            if time.monotonic() > deadline_s:
+                raise CommandError("the gateway's commit log has not caught up")
+            time.sleep(_POLL_INTERVAL_S)
+
+    def add_payments(self, payments: int) -> None:
+        """Extend the history of the stopped cluster."""
+        options = {"config": self.folder.config, "payments": payments, "lifeline_fd": self.lifeline_fd}
+        assert self.lifeline_fd is not None
+        command = module_command("orchestrator.chaos.preload", **options)
+        if subprocess.run(command, pass_fds=[self.lifeline_fd], check=False).returncode:
+            raise CommandError(f"cannot write {payments:,} payments")
+
+    def execute(self, node: str, statement: str) -> Any:
+        """Run SQL on a database of the stopped cluster, and return the first value of the result, if any."""
+        if isinstance(location := self.config.database(node), Path):
+            with closing(apsw.Connection(str(location))) as file:
+                return file.execute(statement).get
+        assert location.password_file is not None
+        login = {"password": location.password_file.read_text(), "options": "-c search_path=interbank"}
+        with postgres.running(self.config), psycopg.connect(make_conninfo(location.url, **login)) as connection:
+            cursor = connection.execute(statement.encode())
+            return next(cursor)[0] if cursor.description else None
+
+    def database_size(self, node: str) -> int:
+        """Return the bytes in a database of the stopped cluster."""
+        if isinstance(location := self.config.database(node), Path):
+            return location.stat().st_size
+        return int(self.execute(node, "SELECT pg_database_size(current_database())"))
+
+    def merchant_balance_minor(self) -> int:
+        """Return the merchant's balance, which depends on most of the history."""
+        with self.connect(MERCHANT, retry=True) as client:
+            [balance] = client.balances().balances
+        return balance.posted_minor
+
+    @contextmanager
+    def api(self, user: str) -> Iterator[httpx.Client]:
+        """Provide a client of the HTTP API that is logged in."""
+        tls = ssl.create_default_context(cafile=self.tls_files.ca)
+        tls.load_cert_chain(self.tls_files.certificate, self.tls_files.key)
+        assert self.config.api is not None
+        url = f"https://{self.config.api.address}/v1"
+        with httpx.Client(base_url=url, verify=tls, timeout=TIMEOUT_S, trust_env=False) as client:
+            session = client.post("/sessions", json={"user": user, "password": PASSWORD}).raise_for_status()
+            client.headers["Authorization"] = f"Bearer {session.json()['token']}"
+            yield client
+
+    @contextmanager
+    def browser(self, user: str) -> Iterator[httpx.Client]:
+        """Provide a client of the console that is logged in."""
+        assert self.config.console is not None
+        url = f"http://{self.config.console.address}"
+        with httpx.Client(base_url=url, timeout=TIMEOUT_S, trust_env=False) as client:
+            client.post("/login", data={"user": user, "password": PASSWORD})
+            yield client
+
+
+@dataclass(frozen=True)
+class History:
+    """A stopped cluster in ``root`` with ``payments`` on record. Its copies are made in ``scratch``."""
+
+    root: Path
+    scratch: Path
+    store: str
+    payments: int
+    needle_day: str
+    """The day of the needles in ISO format, which is also the first day of the history."""
+    balance_minor: int
+    """The merchant's balance."""
+
+    @property
+    def first_day(self) -> date:
+        """The day of the needles."""
+        return date.fromisoformat(self.needle_day)
+
+    @contextmanager
+    def copy(self) -> Iterator[Shop]:
+        """Provide a stopped copy on free ports, and remove it afterwards."""
+        with tempfile.TemporaryDirectory(prefix="growth-", dir=self.scratch) as folder:
+            root = Path(folder) / "cluster"
+            # Unlike shutil, cp preserves the owner of PostgreSQL's files.
+            subprocess.run(["cp", "-a", "--reflink=auto", self.root, root], check=True)
+            os.sync()  # Otherwise the first fsyncs of the nodes would wait for the copy.
+            with _control(root) as shop:
+                yield shop
+
+    @contextmanager
+    def serving(self) -> Iterator[Shop]:
+        """Provide a copy that serves."""
+        with self.copy() as shop:
+            shop.serve()
+            yield shop
+
+
+def obtain_history(folder: Path, scratch: Path, store: str, payments: int) -> History:
+    """Return the history of this store and size in ``folder``. Write it if it is missing or incomplete."""
+    root = folder / f"{store}-{payments}"
+    if not (root / _MANIFEST).exists():
+        shutil.rmtree(root, ignore_errors=True)
+        _declare(root, store, payments)
+        with _control(root) as shop:
+            prepare(shop.config)
+            shop.add_payments(payments)
+            shop.serve()
+            with shop.connect(MERCHANT, retry=True) as client:
+                decided_at = client.payment(NEEDLE_ID).decided_at
+            assert decided_at is not None
+            facts = {"needle_day": str(decided_at.date()), "balance_minor": shop.merchant_balance_minor()}
+        (root / _MANIFEST).write_text(json.dumps(facts))
+    return History(root, scratch, store, payments, **json.loads((root / _MANIFEST).read_text()))
+
+
+def require(condition: object, problem: str) -> None:
+    """Fail the current section with ``problem`` unless ``condition`` holds."""
+    if not condition:
+        raise CommandError(problem)
+
+
+def _declare(root: Path, store: str, payments: int) -> None:
     root.mkdir(parents=True)
-    cluster = ClusterHandle(ClusterFolder(root), PASSWORD)
-    cluster.folder.config.write_text(_CONFIG)
-    assign_free_ports(cluster.folder.config, always=True)
-    customers = map(customer, range(min(_CUSTOMERS_MAX, 20 + payments // 10)))
+    if store == POSTGRESQL:
+        config = _CONFIG.format(database=", database: supervised, lease_duration: 10s") + _POSTGRES
+    else:
+        config = _CONFIG.format(database="")
+    ClusterFolder(root).config.write_text(config)
+    customers = map(customer, range(min(_CUSTOMERS_MAX, _CUSTOMERS_MIN + payments // 100)))
     login = {"password_hash": hash_password(PASSWORD)}
     users: list[dict[str, object]] = [
         {"name": name, "role": "customer", **login, "accounts": {bank: _OPENING_BALANCE}}
@@ -65,12 +225,23 @@ def create(root: Path, payments: int) -> ClusterHandle:
     users += [{"name": role, "role": role, **login} for role in (OPERATOR, AUDITOR)]
     (root / "users.json").touch(mode=0o600)
     (root / "users.json").write_text(json.dumps({"users": users}))
-    add_payments(cluster, payments)
-    return cluster
 
 
-def add_payments(cluster: ClusterHandle, payments: int) -> None:
-    """Extend the history of a stopped cluster."""
-    command = module_command("orchestrator.chaos.preload", config=cluster.folder.config, payments=payments)
-    if subprocess.run(command, check=False).returncode:
-        raise CommandError(f"cannot write {payments:,} payments")
+def declare_postgres(shop: Shop) -> None:
+    """Add a supervised PostgreSQL server to the cluster.yaml of a stopped cluster on SQLite."""
+    shop.folder.config.write_text(shop.folder.config.read_text() + _POSTGRES)
+    assign_free_ports(shop.folder.config, always=True)
+    vars(shop).pop("config", None)
+
+
+@contextmanager
+def _control(root: Path) -> Iterator[Shop]:
+    """Provide a handle whose cluster is on free ports, and stops when the block or this process ends."""
+    folder = ClusterFolder(root)
+    assign_free_ports(folder.config, always=True)
+    with closing(Lifeline()) as lifeline:
+        shop = Shop(folder, PASSWORD, lifeline.read_fd)
+        try:
+            yield shop
+        finally:
+            shop.down()

@@ -1,0 +1,170 @@
+"""Runs the sections of the benchmark, and prints their figures as one table."""
+
+import json
+import tempfile
+import time
+import traceback
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from threading import Lock
+from typing import NamedTuple
+
+import click
+import psutil
+
+from orchestrator.chaos.bench import describe_machine
+from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
+from tests.benchmarks.growth import operating, paying, reading, sizing
+from tests.benchmarks.growth.figures import Figure, Settings, format_figures
+from tests.benchmarks.growth.shop import POSTGRESQL, SQLITE, History, obtain_history
+from tests.benchmarks.slices import errors_as_messages
+
+_Measure = Callable[[Sequence[History], Settings], Iterable[Figure]]
+_MeasureOne = Callable[[History, Settings], Iterable[Figure]]
+
+
+def _at_every_size(measure: _MeasureOne) -> _Measure:
+    return lambda histories, settings: (figure for history in histories for figure in measure(history, settings))
+
+
+def _at_largest_size(measure: _MeasureOne) -> _Measure:
+    return lambda histories, settings: measure(histories[-1], settings)
+
+
+class Section(NamedTuple):
+    """``measure`` gets the histories, smallest first. A section that uses one core may run beside another."""
+
+    measure: _Measure
+    needs_idle_machine: bool = False
+
+
+SECTIONS = {
+    "rate": Section(paying.measure_rate, needs_idle_machine=True),
+    "readers": Section(_at_largest_size(paying.measure_readers), needs_idle_machine=True),
+    "console": Section(_at_largest_size(paying.measure_open_console), needs_idle_machine=True),
+    "webhooks": Section(_at_largest_size(paying.measure_webhooks), needs_idle_machine=True),
+    "start": Section(_at_every_size(operating.measure_start), needs_idle_machine=True),
+    "search": Section(_at_every_size(reading.measure_searches), needs_idle_machine=True),
+    "pages": Section(_at_largest_size(reading.measure_pages), needs_idle_machine=True),
+    # The longest come first, so that the parallel jobs end at about the same time.
+    "backup": Section(_at_every_size(operating.measure_backup)),
+    "recover-gateway": Section(_at_every_size(operating.measure_gateway_recovery)),
+    "migrate": Section(_at_every_size(operating.measure_migration)),
+    "recover-bank": Section(_at_every_size(operating.measure_bank_recovery)),
+    "statements": Section(_at_largest_size(reading.measure_statements)),
+    "audit": Section(_at_every_size(operating.measure_audit)),
+    "upgrade": Section(_at_every_size(operating.measure_upgrade)),
+    "disk": Section(_at_largest_size(operating.measure_disk)),
+}
+
+
+class Results:
+    """The figures of each section. They are saved to ``path`` after each section, with those of earlier runs."""
+
+    def __init__(self, path: Path) -> None:
+        saved = json.loads(path.read_text()) if path.exists() else {}
+        self._figures = {name: [Figure(*fields) for fields in figures] for name, figures in saved.items()}
+        self._path, self._lock = path, Lock()
+        self.failures: dict[str, str] = {}
+
+    def run(self, histories: Sequence[History], settings: Settings, name: str) -> None:
+        """Run a section. If it fails, keep the figures that it has measured, and note the failure."""
+        figures, started_s = [], time.monotonic()
+        click.echo(f"{name}: started", err=True)
+        try:
+            for figure in SECTIONS[name].measure(histories, settings):
+                figures.append(figure)
+        except Exception as error:  # The other sections must still run.
+            if not isinstance(error, CommandError):
+                traceback.print_exc()
+            self.failures[name] = str(error) or repr(error)
+        outcome = f"failed: {self.failures[name]}" if name in self.failures else "done"
+        click.echo(f"{name}: {outcome} ({time.monotonic() - started_s:,.0f} s)", err=True)
+        with self._lock:
+            self._figures[name] = figures
+            self._path.write_text(json.dumps(self._figures))
+
+    def figures(self, names: Iterable[str]) -> list[Figure]:
+        """Return the figures of these sections."""
+        return [figure for name in names for figure in self._figures.get(name, ())]
+
+
+def _run_in_parallel(run: Callable[[str], None], names: Sequence[str], jobs: int) -> None:
+    with ThreadPoolExecutor(jobs) as threads:
+        try:
+            list(threads.map(run, names))
+        except KeyboardInterrupt:
+            # A thread cannot be interrupted, but its section fails once its command or its cluster has ended.
+            for child in psutil.Process().children(recursive=True):
+                with suppress(psutil.NoSuchProcess):
+                    child.terminate()
+            raise
+
+
+@click.command(context_settings={"show_default": True})
+@click.option(
+    "--payments",
+    "sizes",
+    type=click.IntRange(1000),
+    multiple=True,
+    default=(20_000, 2_000_000),
+    help="The payments in a history; may be repeated.",
+)
+@click.option("--store", type=click.Choice([SQLITE, POSTGRESQL]), default=SQLITE, help="The nodes' databases.")
+@click.option("--only", type=click.Choice(list(SECTIONS)), multiple=True, help="A section; may be repeated.")
+@click.option(
+    "--keep",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="A folder in which the histories and the figures are kept, and reused by later runs.",
+)
+@click.option("--jobs", type=click.IntRange(1), default=2, help="How many long commands are measured at once.")
+@click.option("--rounds", type=click.IntRange(1), default=5, help="The slices of a load, and repeats of a read.")
+@click.option("--slice", "slice_s", type=click.FloatRange(0.1), default=1.0, help="The seconds in a slice.")
+@click.option("--statement-rows", type=click.IntRange(1), default=500_000, help="The length of the statement.")
+@click.option("--scratch", type=click.Path(path_type=Path), default="/var/tmp", help="Where to put the clusters.")
+@click.option("--publish", is_flag=True, help="Write the figures, also the kept ones, into docs/sizing.md.")
+@errors_as_messages()
+def main(
+    *,
+    sizes: tuple[int, ...],
+    store: str,
+    only: tuple[str, ...],
+    keep: Path | None,
+    jobs: int,
+    rounds: int,
+    slice_s: float,
+    statement_rows: int,
+    scratch: Path,
+    publish: bool,
+) -> None:
+    """Measure what a long history costs, check each result, and print a table in Markdown."""
+    machine, names = describe_machine(scratch), [name for name in SECTIONS if name in (only or SECTIONS)]
+    with sigterm_as_ctrl_c(), tempfile.TemporaryDirectory(prefix="growth-", dir=scratch) as temporary:
+        folder = (keep or Path(temporary)).absolute()
+        histories = [obtain_history(folder, Path(temporary), store, size) for size in sorted(set(sizes))]
+        results = Results(folder / f"{store}-{'-'.join(str(history.payments) for history in histories)}.json")
+        run = partial(results.run, histories, Settings(rounds, slice_s, statement_rows))
+        for name in names:
+            if SECTIONS[name].needs_idle_machine:
+                run(name)
+        _run_in_parallel(run, [name for name in names if not SECTIONS[name].needs_idle_machine], jobs)
+    conditions = (
+        f"Measured on {machine['at'][:10]} with {machine['cores']} cores, {machine['memory_bytes'] / 2**30:.0f} GB"
+        f" of memory, Python {machine['python']} and an fsync of {machine['fsync_ms']:.2f} ms."
+        f" Long commands ran {jobs} at a time."
+    )
+    click.echo(f"{format_figures(results.figures(names))}\n\n{conditions}")
+    if publish:
+        guide = sizing.GUIDE.read_text(encoding="utf-8")
+        sizing.GUIDE.write_text(
+            sizing.publish(guide, store, results.figures(SECTIONS), conditions), encoding="utf-8"
+        )
+    if results.failures:
+        raise CommandError("\n".join(f"{name} failed: {error}" for name, error in results.failures.items()))
+
+
+if __name__ == "__main__":
+    main()

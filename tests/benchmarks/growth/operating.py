@@ -1,0 +1,222 @@
+"""The sections about operations: starts, upgrades, disk space, audits, backups, recoveries and migration."""
+
+import shutil
+import time
+from collections.abc import Iterator
+from datetime import timedelta
+from pathlib import Path
+
+from nodes.telemetry.archives import list_logs
+from orchestrator.proxy.addresses import GATEWAY
+from tests.benchmarks.growth.figures import Figure, Settings
+from tests.benchmarks.growth.memory import Cost, NodeMemory, describe_largest, run_command
+from tests.benchmarks.growth.paying import make_orders
+from tests.benchmarks.growth.shop import (
+    MERCHANT,
+    MERCHANT_BANK,
+    NEEDLE_ID,
+    SQLITE,
+    History,
+    Shop,
+    customer,
+    declare_postgres,
+    require,
+)
+from tests.support.cluster_files import compressed_size, lose_database
+
+START = "start"
+UPGRADE = "first start after an upgrade from release 1.1"
+COMMIT_LOG_CATCH_UP = "writing the commit log in the background after that"
+AUDIT, AUDIT_OF_FILES = "full audit of the running cluster", "full audit of the files"
+INCREMENTAL_AUDIT = "audit of 1 % new records"
+BACKUP, INCREMENTAL_BACKUP = "full backup of the running cluster", "backup of 1 % new records"
+RESTORE = "restore of both backups"
+RECOVER_BANK, RECOVER_GATEWAY = "recovery of the merchant's bank", "recovery of the gateway"
+MIGRATE = "migration of the gateway to PostgreSQL"
+"""The operations. The figure of each one's duration has the title that `duration_title` returns."""
+
+GATEWAY_DISK = "gateway's database"
+BUSY_BANK_DISK, OTHER_BANKS_DISK = "database of the merchant's bank", "databases of the other banks together"
+COMMIT_LOG_DISK, TRANSACTION_LOG_DISK, AUDIT_LOG_DISK = "commit log", "transactions.json", "gateway's audit log"
+BACKUP_DISK = "full backup"
+"""What takes disk space. The figure of each has the title that `disk_title` returns."""
+
+_MEMORY_TARGET_MB, _INCREMENT_TARGET = 400, 0.1
+_AUDITED_PAYMENTS = 2000
+_EMPTY_DERIVED_TABLES = (
+    "DELETE FROM search_index; DELETE FROM ended_request;"
+    " DELETE FROM turnover; UPDATE turnover_progress SET sequence = 0"
+)
+"""Leaves the gateway's database as its migrations from release 1.1 do."""
+
+
+def duration_title(operation: str) -> str:
+    """Return the title of the figure for the duration of an operation."""
+    return f"{operation}, s"
+
+
+def disk_title(files: str) -> str:
+    """Return the title of the figure for the disk space of some files."""
+    return f"{files}, bytes per payment"
+
+
+def _cost_figures(operation: str, history: History, cost: Cost, note: str = "") -> Iterator[Figure]:
+    yield Figure(duration_title(operation), history.payments, cost.duration_s)
+    yield Figure(f"{operation}, peak MB", history.payments, cost.peak_mb, note, at_most=_MEMORY_TARGET_MB)
+
+
+def _require_history(shop: Shop, balance_minor: int) -> None:
+    """Start the cluster, and check the oldest payment and the sum of the merchant's payments."""
+    shop.start()
+    with shop.connect(MERCHANT, retry=True) as client:
+        require(client.payment(NEEDLE_ID).outcome == "committed", "the oldest payment is not committed")
+    found_minor = shop.merchant_balance_minor()
+    require(found_minor == balance_minor, f"the merchant has {found_minor:,} minor units, not {balance_minor:,}")
+
+
+# -- starts ---------------------------------------------------------------------------
+
+
+def measure_start(history: History, _: Settings) -> Iterator[Figure]:
+    """Time `cluster up` and the first statement after it. Then time a start without logs, as on a new machine."""
+    with history.copy() as shop:
+        yield Figure(duration_title(START), history.payments, shop.start())
+        with shop.connect(MERCHANT, retry=True) as client:
+            # In the middle, the opening balance is as far as possible from both ends of the history.
+            day, started_s = history.first_day + timedelta(days=365), time.monotonic()
+            [statement] = client.statements(day, day)
+        duration_ms, note = (time.monotonic() - started_s) * 1000, f"{len(statement.movements):,} rows"
+        yield Figure("first statement of one day after the start, ms", history.payments, duration_ms, note)
+        shop.down()
+        shutil.rmtree(shop.folder.logs)
+        shutil.rmtree(shop.folder.root / shop.config.gateway.commit_log)
+        yield Figure(duration_title("start without logs"), history.payments, shop.start())
+
+
+def measure_upgrade(history: History, _: Settings) -> Iterator[Figure]:
+    """Remove what release 1.1 did not have, and time how long the gateway takes to build it."""
+    with history.copy() as shop:
+        shop.execute(GATEWAY, _EMPTY_DERIVED_TABLES)
+        for location in shop.config.commit_logs():
+            location.delete_heads()
+            shutil.rmtree(location.folder)
+        yield Figure(duration_title(UPGRADE), history.payments, shop.start())
+        started_s = time.monotonic()
+        shop.wait_for_commit_log()
+        yield Figure(duration_title(COMMIT_LOG_CATCH_UP), history.payments, time.monotonic() - started_s)
+
+
+# -- disk -----------------------------------------------------------------------------
+
+
+def _folder_size(folder: Path) -> int:
+    return sum(path.stat().st_size for path in folder.rglob("*") if path.is_file())
+
+
+def measure_disk(history: History, _: Settings) -> Iterator[Figure]:
+    """Measure the files of the history, with all logs compressed. Real calls add the lines of the audit log."""
+    with history.copy() as shop:
+        folder, banks = shop.folder, shop.config.banks
+        [commit_log] = (path for path in list_logs(shop.config.commit_log(GATEWAY)) if path.suffix == ".log")
+        audit_log_before = compressed_size(folder.audit_log(GATEWAY))
+        databases = {node: shop.database_size(node) for node in (GATEWAY, *banks)}
+        sizes = {
+            GATEWAY_DISK: databases[GATEWAY],
+            BUSY_BANK_DISK: databases[MERCHANT_BANK],
+            OTHER_BANKS_DISK: sum(databases[bank] for bank in banks if bank != MERCHANT_BANK),
+            COMMIT_LOG_DISK: compressed_size(commit_log),
+            TRANSACTION_LOG_DISK: compressed_size(folder.transaction_log(GATEWAY)),
+        }
+        per_payment = {files: size / history.payments for files, size in sizes.items()}
+        shop.serve()
+        with shop.connect(customer(1)[0], retry=True) as client:
+            client.pay_many(make_orders(1, _AUDITED_PAYMENTS))
+        status = shop.leader_status(GATEWAY).gateway
+        shop.down()
+        # Each decision has a line, and a payment of the history has more than one decision.
+        line_bytes = (compressed_size(folder.audit_log(GATEWAY)) - audit_log_before) / _AUDITED_PAYMENTS
+        decisions = status.committed + status.declined - _AUDITED_PAYMENTS
+        per_payment[AUDIT_LOG_DISK] = line_bytes * decisions / history.payments
+    for files, size in per_payment.items():
+        yield Figure(disk_title(files), history.payments, size)
+    yield Figure(disk_title("all of these"), history.payments, sum(per_payment.values()))
+
+
+# -- audits and backups ---------------------------------------------------------------
+
+
+def _add_one_percent(shop: Shop, history: History) -> None:
+    shop.down()
+    shop.add_payments(max(1, history.payments // 100))
+    shop.serve()
+
+
+def _run_online(shop: Shop, *args: str) -> tuple[Cost, str]:
+    """Run a command that reads the running nodes. Also return a remark on the memory of those nodes."""
+    nodes = NodeMemory(shop)
+    return run_command(shop, *args), f"meanwhile {describe_largest(nodes.peaks_mb())}"
+
+
+def _increment_figures(operation: str, history: History, increment: Cost, full: Cost) -> Iterator[Figure]:
+    yield Figure(duration_title(operation), history.payments, increment.duration_s)
+    ratio = increment.duration_s / full.duration_s
+    yield Figure(f"{operation}, relative to a full one", history.payments, ratio, at_most=_INCREMENT_TARGET)
+
+
+def measure_audit(history: History, _: Settings) -> Iterator[Figure]:
+    """Audit the running cluster in full, and then from that checkpoint."""
+    with history.serving() as shop:
+        command = "audit", "--checkpoint", str(shop.folder.root.with_name("checkpoint"))
+        full, note = _run_online(shop, *command)
+        yield from _cost_figures(AUDIT, history, full, note)
+        _add_one_percent(shop, history)
+        yield from _increment_figures(INCREMENTAL_AUDIT, history, run_command(shop, *command), full)
+
+
+def measure_backup(history: History, _: Settings) -> Iterator[Figure]:
+    """Back up the running cluster in full and incrementally, lose all databases, and restore both backups."""
+    with history.serving() as shop:
+        first, second = (shop.folder.root.with_name(name) for name in ("full", "incremental"))
+        full, note = _run_online(shop, "backup", str(first))
+        yield from _cost_figures(BACKUP, history, full, note)
+        yield Figure(disk_title(BACKUP_DISK), history.payments, _folder_size(first) / history.payments)
+        _add_one_percent(shop, history)
+        increment = run_command(shop, "backup", str(second), "--since", str(first))
+        yield from _increment_figures(INCREMENTAL_BACKUP, history, increment, full)
+        balance_minor = shop.merchant_balance_minor()
+        for node in (GATEWAY, *shop.config.banks):
+            lose_database(shop, node)
+        yield from _cost_figures(RESTORE, history, run_command(shop, "restore", str(second)))
+        yield from _cost_figures(
+            AUDIT_OF_FILES, history, run_command(shop, "audit", "--files"), "of the restored cluster"
+        )
+        _require_history(shop, balance_minor)
+
+
+# -- recovery and migration -----------------------------------------------------------
+
+
+def _measure_recovery(node: str, operation: str, history: History) -> Iterator[Figure]:
+    with history.copy() as shop:
+        lose_database(shop, node)
+        yield from _cost_figures(operation, history, run_command(shop, "recover", node, "--reason", "benchmark"))
+        _require_history(shop, history.balance_minor)
+
+
+def measure_bank_recovery(history: History, _: Settings) -> Iterator[Figure]:
+    """Rebuild the largest ledger from the gateway's decisions."""
+    return _measure_recovery(MERCHANT_BANK, RECOVER_BANK, history)
+
+
+def measure_gateway_recovery(history: History, _: Settings) -> Iterator[Figure]:
+    """Rebuild the gateway's database from its commit log."""
+    return _measure_recovery(GATEWAY, RECOVER_GATEWAY, history)
+
+
+def measure_migration(history: History, _: Settings) -> Iterator[Figure]:
+    """Move the largest database to PostgreSQL. A history on PostgreSQL has nothing to move."""
+    if history.store == SQLITE:
+        with history.copy() as shop:
+            declare_postgres(shop)
+            yield from _cost_figures(MIGRATE, history, run_command(shop, "migrate", GATEWAY, "--to", "supervised"))
+            _require_history(shop, history.balance_minor)

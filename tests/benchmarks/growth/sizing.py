@@ -1,0 +1,73 @@
+"""Writes the measured figures, and their extrapolation to larger histories, into the sizing guide."""
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from tests.benchmarks.growth import operating
+from tests.benchmarks.growth.figures import Figure, by_title, format_figures, format_number
+from tests.benchmarks.table import format_table, put_between_marks
+
+GUIDE = Path(__file__).parents[3] / "docs" / "sizing.md"
+
+_SIZES = {"1 million": 10**6, "10 million": 10**7, "100 million": 10**8, "1 billion": 10**9}
+_FILES = (
+    operating.GATEWAY_DISK,
+    operating.BUSY_BANK_DISK,
+    operating.OTHER_BANKS_DISK,
+    operating.COMMIT_LOG_DISK,
+    operating.TRANSACTION_LOG_DISK,
+    operating.AUDIT_LOG_DISK,
+    operating.BACKUP_DISK,
+)
+_OPERATIONS = (
+    operating.UPGRADE,
+    operating.COMMIT_LOG_CATCH_UP,
+    operating.AUDIT,
+    operating.AUDIT_OF_FILES,
+    operating.BACKUP,
+    operating.RESTORE,
+    operating.RECOVER_BANK,
+    operating.RECOVER_GATEWAY,
+    operating.MIGRATE,
+)
+"""The operations that read the whole history."""
+
+
+def extrapolate_s(by_size: Mapping[int, Figure], payments: int) -> float:
+    """Return the duration on the line through the smallest and the largest size, or in proportion to one size."""
+    small, large = by_size[min(by_size)], by_size[max(by_size)]
+    if small is large:
+        return large.value * payments / large.payments
+    per_payment_s = max(0, large.value - small.value) / (large.payments - small.payments)
+    return large.value + per_payment_s * (payments - large.payments)
+
+
+def _format_bytes(size: float) -> str:
+    unit, scale = next((pair for pair in (("TB", 1e12), ("GB", 1e9)) if size >= pair[1]), ("MB", 1e6))
+    return f"{format_number(float(f'{size / scale:.2g}'))} {unit}"
+
+
+def _format_duration(duration_s: float) -> str:
+    units = ("days", 86_400), ("h", 3600), ("min", 60)
+    unit, scale = next((pair for pair in units if duration_s >= 2 * pair[1]), ("s", 1))
+    return f"{format_number(float(f'{duration_s / scale:.2g}'))} {unit}"
+
+
+def format_extrapolation(figures: Sequence[Figure]) -> str:
+    """Return the disk space and the durations for 1 million to 1 billion payments, to two significant digits."""
+    measured, lines = by_title(figures), []
+    for files in _FILES:
+        if by_size := measured.get(operating.disk_title(files)):
+            lines.append([files, *(_format_bytes(by_size[max(by_size)].value * size) for size in _SIZES.values())])
+    for operation in _OPERATIONS:
+        if by_size := measured.get(operating.duration_title(operation)):
+            lines.append(
+                [operation, *(_format_duration(extrapolate_s(by_size, size)) for size in _SIZES.values())]
+            )
+    return format_table(["extrapolated", *_SIZES], lines)
+
+
+def publish(guide: str, store: str, figures: Sequence[Figure], conditions: str) -> str:
+    """Return the text of the guide with the two tables of ``store`` replaced."""
+    guide = put_between_marks(guide, f"{conditions}\n\n{format_figures(figures)}", f"measured-{store}")
+    return put_between_marks(guide, format_extrapolation(figures), f"extrapolated-{store}")

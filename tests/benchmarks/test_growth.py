@@ -1,0 +1,50 @@
+"""The growth benchmark keeps its figures apart from their extrapolation, and survives a failed section."""
+
+import pytest
+
+from orchestrator.output.errors import CommandError
+from tests.benchmarks.growth import __main__ as growth
+from tests.benchmarks.growth import operating, sizing
+from tests.benchmarks.growth.figures import Figure, Settings, format_figures
+
+RESTORE_S = operating.duration_title(operating.RESTORE)
+FIGURES = [
+    Figure(RESTORE_S, 20_000, 3.2),
+    Figure(RESTORE_S, 2_000_000, 23.0),
+    Figure(operating.disk_title(operating.GATEWAY_DISK), 2_000_000, 430),
+]
+
+
+def test_a_target_is_judged_at_the_largest_size():
+    figures = [Figure("peak, MB", 2000, 401, "large", at_most=400), Figure("peak, MB", 10, 0.5, at_most=400)]
+    assert format_figures(figures).splitlines()[2] == "| peak, MB | 0.5 | 401 | ≤ 400: **missed** | large |"
+
+
+def test_disk_is_extrapolated_in_proportion_and_time_without_multiplying_its_fixed_part():
+    assert sizing.format_extrapolation(FIGURES).splitlines()[2:] == [
+        "| gateway's database | 430 MB | 4.3 GB | 43 GB | 430 GB |",
+        "| restore of both backups | 13 s | 100 s | 17 min | 2.8 h |",
+    ]
+
+
+@pytest.mark.parametrize(("store", "other"), [("sqlite", "postgresql"), ("postgresql", "sqlite")])
+def test_publishing_replaces_only_the_tables_of_its_store(store, other):
+    guide = sizing.publish(sizing.GUIDE.read_text(encoding="utf-8"), other, FIGURES, "The other store.")
+    once = sizing.publish(guide, store, FIGURES, "Measured today.")
+    assert "The other store." in once
+    assert "Measured today." in once
+    assert sizing.publish(once, store, FIGURES, "Measured today.") == once
+
+
+def test_a_failed_section_loses_no_figure_and_a_later_run_finds_them_all(tmp_path, monkeypatch):
+    def fail(*_):
+        yield FIGURES[0]
+        raise CommandError("the needle was not found")
+
+    sections = {"failing": growth.Section(fail), "passing": growth.Section(lambda *_: FIGURES[1:])}
+    monkeypatch.setattr(growth, "SECTIONS", sections)
+    results = growth.Results(tmp_path / "figures.json")
+    for name in sections:
+        results.run([], Settings(1, 1, 1), name)
+    assert results.failures == {"failing": "the needle was not found"}
+    assert growth.Results(tmp_path / "figures.json").figures(sections) == FIGURES

@@ -1,0 +1,36 @@
+"""Changes to the files of a whole cluster, for the long proofs and the benchmarks."""
+
+import subprocess
+from contextlib import closing
+from pathlib import Path
+
+from nodes.telemetry.archives import Archiver, list_archives
+from orchestrator.chaos.harness.cluster import ClusterHandle, poll
+from orchestrator.config.cluster_yaml import role_name
+from orchestrator.output.errors import CommandError
+from orchestrator.supervisor.process import module_command
+
+_COMPRESSION_TIMEOUT_S = 120.0
+
+
+def compressed_size(log: Path) -> int:
+    """Archive the rest of a stopped node's log, as the node would once it is full. Return the archives' bytes."""
+    with closing(Archiver(log)) as archiver:
+        archiver.rotate()
+        poll(lambda: not any(archive.exists() for archive in list_archives(log)), _COMPRESSION_TIMEOUT_S)
+    return sum(path.stat().st_size for path in log.parent.glob(f"{log.name}.*"))
+
+
+def lose_database(cluster: ClusterHandle, node: str) -> None:
+    """Stop the cluster, and delete a node's SQLite files or replace its database with an empty one."""
+    cluster.down()
+    folder, name = cluster.folder, role_name(node)
+    if cluster.config.postgres is None:
+        for file in folder.state.glob(f"{folder.database(node).name}*"):
+            file.unlink()
+        return
+    command = module_command("orchestrator.supervisor.postmaster", data=folder.postgres_data, do="sql")
+    script = f'SET exit_on_error = on\nDROP DATABASE "{name}"\nCREATE DATABASE "{name}" OWNER "{name}"\n'
+    done = subprocess.run(command, input=script, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise CommandError(f"the database of {node} could not be dropped: {done.stderr.strip()}")
