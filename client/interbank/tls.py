@@ -74,8 +74,6 @@ _CHANNEL_OPTIONS: list[tuple[str, Any]] = [
     # A web proxy from the environment would see who is called, and could drop every connection.
     ("grpc.enable_http_proxy", 0),
 ]
-_FIXED_WINDOW_OPTIONS = [("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 512 * 1024)]
-"""For the gateway's streams. By default the window grows, and a slow reader would buffer a whole statement."""
 REPLICA_PING_TIMEOUT_S = 1.0
 """Only pings detect a frozen replica. A single server gets more time, because no other can take its calls."""
 _HEALTH_CHECK_OPTION = ("grpc.service_config", '{"healthCheckConfig": {"serviceName": ""}}')
@@ -212,8 +210,6 @@ def _channel_arguments(
     options = [*_CHANNEL_OPTIONS, ("grpc.ssl_target_name_override", name)]
     # Despite its name, this is the time allowed for a handshake.
     options.append(("grpc.min_reconnect_backoff_ms", int(deadlines.connect_s * 1000)))
-    if peer.kind is PeerKind.GATEWAY:
-        options += _FIXED_WINDOW_OPTIONS
     if target.is_replicated:
         options += [("grpc.lb_policy_name", "round_robin"), *fast_ping_options(REPLICA_PING_TIMEOUT_S)]
         # Not for a bank, which must be reachable before it is ready.
