@@ -63,10 +63,12 @@ class Connection(HttpToolsProtocol):
             self.current.message_event.set()
         if self._head_timer:
             self._head_timer.cancel()
-        self.app_state.pop("cut_off", None)  # It refers to this object.
         self.pipeline.clear()
         self._unparsed.clear()
         super().connection_lost(exc)
+        # These refer to this object. The garbage collector runs rarely, and TLS has 256 KiB for each connection.
+        self.app_state, self.current = {}, None
+        self.cycle = self.scope = None  # type: ignore[assignment]
         self.closed.set()
 
     def data_received(self, data: bytes) -> None:

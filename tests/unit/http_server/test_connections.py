@@ -1,6 +1,7 @@
 """What one connection or one source can make an HTTP server keep is bounded, in size and in time."""
 
 import asyncio
+import gc
 import re
 import ssl
 import tracemalloc
@@ -145,3 +146,24 @@ async def test_unfinished_handshakes_displace_no_client_at_their_address(serve, 
     flood = [await connect(port) for _ in range(10)]
     await until_closed(flood[6][0])
     assert await is_served(client)
+
+
+async def test_a_closed_connection_frees_its_tls_buffers_without_the_garbage_collector(serve, connect, authority):
+    def count_tls_connections():
+        return sum(
+            type(found) is asyncio.sslproto.SSLProtocol and found._server_side for found in gc.get_objects()
+        )
+
+    port, tls = await serve("tls"), ssl.create_default_context(cafile=authority.ca)
+    tls.check_hostname = False
+    gc.collect()
+    gc.disable()
+    try:
+        for end in "close", "abort":
+            connection = await connect(port, ssl=tls)
+            assert await is_served(connection)
+            assert count_tls_connections() == 1
+            getattr(connection[1].transport, end)()
+            await until(lambda: not count_tls_connections())
+    finally:
+        gc.enable()
