@@ -8,7 +8,7 @@ from itertools import islice
 import grpc
 import pytest
 
-from interbank import AsyncClient, InvalidArgument, PaymentOrder
+from interbank import AsyncClient, InvalidArgument, PaymentOrder, statements_to_csv
 from interbank.names import PeerKind
 from interbank.v1 import feed_pb2, feed_pb2_grpc
 from tests.integration.nodes.test_client import connect
@@ -127,6 +127,10 @@ async def test_statements_run_from_the_banks_opening_balances_to_their_present_o
         await eve.login("eve", "eve123")
         options = {"time_zone": "Asia/Kolkata", "bank": "icici", "user": "alice"}
         assert await eve.statements("2020-01-01", "2999-12-31", **options) == [found[1]]
+        parts = [part async for part in eve.statement_parts("2020-01-01", "2999-12-31", **options)]
+    assert tuple(movement for part in parts for movement in part.movements) == found[1].movements
+    exported = b"".join(alice.export_statements("2020-01-01", "2999-12-31", time_zone="Asia/Kolkata"))
+    assert exported == statements_to_csv(found).encode()
 
 
 def watch(channel, user, after="now"):
