@@ -45,6 +45,8 @@ from orchestrator.supervisor.restart_policy import (
 
 _LAST_LINES = 10
 _POSTGRES_CHECK_INTERVAL_S = 0.1
+_WARM_UP_CPU_SHARE = 0.25
+"""Far more than a node uses while it only waits for its database or its peers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,6 +189,8 @@ class ManagedNode:
         self._is_killed_by_chaos = False
         self._activity = Activity()
         """Since the process started or last responded."""
+        self._warm_up: Activity | None = Activity()
+        """Until the process is first ready. On PostgreSQL, a gateway responds while it builds its indexes."""
 
     @property
     def is_down(self) -> bool:
@@ -262,6 +266,8 @@ class ManagedNode:
             self._activity = Activity()
             self._health = Health(is_responding=True, **result["health"])
             self._apply(CheckPassed())
+            if self.is_ready:
+                self._warm_up = None
             if self.is_ready != was_ready:
                 self.sample()
                 _record_readiness(self._record, self.spec.name, self.is_ready, self._health.reason)
@@ -276,6 +282,8 @@ class ManagedNode:
         self._usage = self._process.usage() if self._process else ProcessUsage()
         if self._process and self.is_starting:
             self._observe(self._process)  # on a slow machine, the health checker is still starting too
+        elif self._process and self._warm_up:
+            self._warm_up.add(_now_s(), self._process.read_cpu())
         trim_output(self._output)
 
     def describe(self) -> Message:
@@ -288,7 +296,7 @@ class ManagedNode:
             "state": node.state.value,
             "is_ready": self.is_ready,
             # Not after a failure, or `up` would wait for a crash loop without end.
-            "is_progressing": self.is_starting and not node.failures and self._activity.is_busy,
+            "is_progressing": not node.failures and self._is_busy_starting(),
             "reason": self._reason(),
             "pid": process.pid if process else None,
             "started_at": started_at if process else None,
@@ -311,6 +319,12 @@ class ManagedNode:
         if self._process is None:
             raise CommandError(f"{self.spec.name} is not running (it is {self._node.state})")
         return self._process
+
+    def _is_busy_starting(self) -> bool:
+        if self.is_starting:
+            return self._activity.is_busy
+        warm_up = self._warm_up
+        return warm_up is not None and warm_up.is_busy and warm_up.mean_cpu_share > _WARM_UP_CPU_SHARE
 
     def _observe(self, process: ChildProcess) -> None:
         self._activity.add(_now_s(), process.read_cpu())
@@ -372,7 +386,7 @@ class ManagedNode:
         self._last_lines = self._require_process().last_lines(_LAST_LINES)
         message = self._last_lines[-1].strip() if self._last_lines and code > 0 else ""
         event = Exited(code, message, self._is_killed_by_chaos)
-        self._process, self._activity = None, Activity()
+        self._process, self._activity, self._warm_up = None, Activity(), Activity()
         self._health = Health()
         self._pause_reason = ""
         self._is_killed_by_chaos = False

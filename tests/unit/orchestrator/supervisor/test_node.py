@@ -68,8 +68,8 @@ class Rig:
     def unwatch(self, name):
         self.instance = None
 
-    def respond(self, responder=None):
-        health = {"is_ready": True, "version": "0.1.0"}
+    def respond(self, responder=None, *, is_ready=True):
+        health = {"is_ready": is_ready, "version": "0.1.0"}
         self.node.on_health_check(
             {"instance": self.instance, "responder": responder or self.instance, "health": health}
         )
@@ -180,6 +180,23 @@ async def test_a_start_counts_as_progress_unless_it_follows_a_crash(monkeypatch,
         rig.time_out(0.01, cpu_share=1.0)
         assert rig.node.describe()["is_progressing"] == expected
         await rig.crash()
+
+
+@pytest.mark.parametrize(
+    ("was_ready", "cpu_share", "expected"), [(False, 0.8, True), (False, 0.1, False), (True, 0.8, False)]
+)
+async def test_a_node_that_responds_while_it_builds_an_index_makes_progress(
+    monkeypatch, tmp_path, was_ready, cpu_share, expected
+):
+    rig = Rig(monkeypatch, tmp_path)
+    rig.node.start()
+    rig.respond(is_ready=was_ready)
+    for _ in range(3):
+        rig.respond(is_ready=False)
+        rig.skipped_s += 10
+        rig.processes[-1].cpu_s += 10 * cpu_share
+        rig.node.sample()
+    assert rig.node.describe()["is_progressing"] == expected
 
 
 async def test_only_the_injected_kill_is_attributed_to_chaos(rig):
