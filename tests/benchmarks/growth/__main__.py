@@ -5,7 +5,7 @@ import tempfile
 import time
 import traceback
 from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -94,14 +94,17 @@ class Results:
 
 def _run_in_parallel(run: Callable[[str], None], names: Sequence[str], jobs: int) -> None:
     with ThreadPoolExecutor(jobs) as threads:
+        sections = [threads.submit(run, name) for name in names]
         try:
-            list(threads.map(run, names))
-        except KeyboardInterrupt:
+            for section in sections:
+                section.result()
+        finally:
             # A thread cannot be interrupted, but its section fails once its command or its cluster has ended.
-            for child in psutil.Process().children(recursive=True):
-                with suppress(psutil.NoSuchProcess):
-                    child.terminate()
-            raise
+            running = [section for section in sections if not section.cancel()]
+            while wait(running, timeout=0.5).not_done:
+                for child in psutil.Process().children(recursive=True):
+                    with suppress(psutil.NoSuchProcess):
+                        child.terminate()
 
 
 @click.command(context_settings={"show_default": True})
