@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from interbank.models import EVENT_TYPES
 from interbank.names import format_transaction_id
@@ -240,6 +241,16 @@ async def test_each_filter_and_each_pair_finds_what_a_plain_filter_finds(gateway
         await check_events(gateway, random, user)
     await check_search(gateway, random)
     assert await audit_errors(gateway) == []
+
+
+async def test_a_search_by_date_finds_every_decision_although_the_clock_went_back(gateway, monkeypatch):
+    monkeypatch.setattr(tree, "FANOUT", 4)
+    random, log = Random(0), random_log(5, 150)
+    await gateway.write([replace(it, decided_at_us=it.sequence + random.randrange(100)) for it in log])
+    for at_us in range(1, 250, 7):
+        found = await read_all(gateway.search, "", 50, {"decided_from_us": at_us, "decided_before_us": at_us + 7})
+        expected = [it for it in reversed(gateway.log) if at_us <= it.decided_at_us < at_us + 7]
+        assert found == [format_transaction_id(*decision.transaction.key) for decision in expected]
 
 
 async def audit_errors(gateway):
