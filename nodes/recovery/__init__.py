@@ -5,7 +5,6 @@ bank            rebuilds a bank's ledger from the gateway's decisions
 replay          reads the commit logs, and finds out how far each can be trusted
 access          keeps withdrawn access from returning, after a recovery and after a restore
 rules           the pure rules by which one node's records follow from the other nodes' records
-external_sort   sorts the records of a missing tail on disk
 
 Both recoveries write a staging database, audit it, and only then swap it in. A recovery is recorded in the
 gateway's hash chain, and every later audit shows it.

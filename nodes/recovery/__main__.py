@@ -37,7 +37,6 @@ _PATH = click.Path(path_type=Path)
 @click.option("--password-file", type=(str, _PATH), multiple=True, metavar="NODE FILE", help="For PostgreSQL.")
 @click.option("--require-standby", multiple=True, metavar="NODE", help="Refuse a PostgreSQL without a standby.")
 @click.option("--cluster-id", default="", help="The id that the PostgreSQL databases have recorded.")
-@click.option("--scratch", type=_PATH, default=".", help="Where to sort, if the gateway's database is no file.")
 @click.option("--time-zone", type=parse_time_zone, metavar="NAME", default="UTC", help="Of calendar days (IANA).")
 @click.option(
     "--commit-log",
@@ -67,7 +66,6 @@ def main(  # noqa: PLR0913 - one for each option
     password_file: tuple[tuple[str, Path], ...],
     require_standby: tuple[str, ...],
     cluster_id: str,
-    scratch: Path,
     time_zone: ZoneInfo,
     commit_logs: tuple[tuple[Path, Path], ...],
     choice: str | None,
@@ -101,7 +99,6 @@ def main(  # noqa: PLR0913 - one for each option
             order = GatewayRecovery(
                 actor=actor,
                 reason=reason,
-                scratch=gateway.parent if isinstance(gateway, Path) else scratch,
                 heads=Heads([LogLocation(*folders) for folders in commit_logs]),
                 choice=AccessChoice(choice) if choice else None,
                 declared=msgpack.decode(declared_users.read(), type=list[DeclaredUser]) if declared_users else (),

@@ -11,15 +11,15 @@ A log never overrules a ledger. Nothing changes until the new database is comple
 copy is kept under another name, and no log is modified.
 """
 
+import pickle
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, nullcontext
 from datetime import UTC, tzinfo
 from itertools import chain
-from operator import attrgetter
-from pathlib import Path
+from typing import Any
 
-from msgspec import Struct
+from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from nodes.audit.checks import audit, check_journal
@@ -43,7 +43,6 @@ from nodes.core.validation import ProtocolError, format_payment_id
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
 from nodes.gateway.batch import cancelled_debts
 from nodes.recovery.access import AccessChoice, UncertainAccess, prepare_new_timeline, review_uncertain_access
-from nodes.recovery.external_sort import ExternalSort
 from nodes.recovery.replay import (
     Heads,
     TrustedLog,
@@ -56,12 +55,12 @@ from nodes.recovery.replay import (
 from nodes.recovery.rules import (
     RebuiltRecords,
     RecoveryError,
-    Trace,
     rebuild_decisions,
     recover_windows,
     settle_again,
     trace_journals,
 )
+from nodes.storage import Grouping
 from nodes.storage.copy import copy_gateway, pages
 from nodes.storage.gateway_tables import with_serial
 from nodes.storage.interface import Database, GatewayChanges, GatewayStore, RowChange
@@ -73,8 +72,6 @@ class GatewayRecovery(Struct, frozen=True, kw_only=True):
 
     actor: str
     reason: str
-    scratch: Path
-    """The folder in which the banks' records of the missing transactions are sorted."""
     heads: Heads
     choice: AccessChoice | None = None
     declared: Sequence[DeclaredUser] = ()
@@ -145,8 +142,8 @@ async def recover_gateway(
                     await copy_gateway(start.copy, store, order.time_zone)
             if start.log:
                 await replay_log(start.log, store, order.time_zone)
-            with closing(ExternalSort[Decision](order.scratch, attrgetter("sequence"))) as tail:
-                rebuilt = await _infer_tail(store, ledgers, tail, order.scratch)
+            with closing(Grouping()) as tail:
+                rebuilt = await _infer_tail(store, ledgers, tail)
                 result = await _finish(store, start, rebuilt, ledgers, order)
         _audit_result(staged, ledgers, start)
         result.previous_file = None if order.dry_run else database.replace_with(staged)
@@ -167,24 +164,33 @@ def _choose_start(old: GatewayRecords | None, heads: Heads, ledgers: Sequence[Ba
     return _Start(position, known, old, None, logs)
 
 
-async def _infer_tail(
-    store: GatewayStore, ledgers: Sequence[BankRecords], tail: ExternalSort[Decision], scratch: Path
-) -> RebuiltRecords:
+async def _infer_tail(store: GatewayStore, ledgers: Sequence[BankRecords], tail: Grouping) -> RebuiltRecords:
     """Infer the decisions that the banks imply and ``store`` lacks, and sort them in ``tail``."""
 
     def sort(decisions: Iterable[Decision]) -> Iterable[Decision]:
-        tail.add(decisions)
-        return tail
+        for page in pages(decisions):
+            tail.add([(b"", decision.sequence, pickle.dumps(decision)) for decision in page])
+        return _unpickle(tail)
 
-    with closing(ExternalSort[Trace](scratch, attrgetter("key"))) as missing:
+    with closing(Grouping()) as missing:
+        count = 0
         with Progress("comparing with the banks' ledgers", sum(ledger.count for ledger in ledgers)) as progress:
             for traces in progress.track(pages(trace_journals(ledgers))):
                 known = await store.load_decisions({trace.key for trace in traces})
-                missing.add(trace for trace in traces if trace.key not in known)
+                unknown = [trace for trace in traces if trace.key not in known]
+                missing.add(
+                    [(msgpack.encode(trace.key), trace.position, pickle.dumps(trace)) for trace in unknown]
+                )
+                count += len(unknown)
         last_sequence = (await store.chain_head()).last_sequence
-        with Progress("inferring the missing transactions", len(missing)) as progress:
-            by_key = chain.from_iterable(progress.track(pages(missing)))
+        with Progress("inferring the missing transactions", count) as progress:
+            by_key = chain.from_iterable(progress.track(pages(_unpickle(missing))))
             return rebuild_decisions(by_key, last_sequence, ledgers, sort)
+
+
+def _unpickle(grouping: Grouping) -> Iterator[Any]:
+    # This process wrote the values, and no other process can open their file.
+    return (pickle.loads(value) for _, values in grouping.groups() for value in values)  # noqa: S301
 
 
 async def _finish(

@@ -110,9 +110,9 @@ def rebuild_decisions(
 ) -> RebuiltRecords:
     """Return the gateway's records of the transactions that it has lost. Raises `RecoveryError`.
 
-    ``traces`` are all traces of those transactions, ordered by key and then by position. ``last_sequence`` is that
-    of the gateway's newest decision. ``sort`` must read all of the decisions that it is given, which may not fit
-    into memory, and return them ordered by sequence.
+    ``traces`` are all traces of those transactions, grouped by key in order of position. ``last_sequence`` is
+    that of the gateway's newest decision. ``sort`` must read all of the decisions that it is given, which may not
+    fit into memory, and return them ordered by sequence.
     """
     currencies = _currencies(banks)
     ended, unknown, epochs = Counter[Outcome](), list[Contradiction](), {0}

@@ -497,7 +497,6 @@ def recover_node(  # noqa: PLR0913 - one for each option
         *module_command("nodes.recovery"),
         node,
         f"--cluster-id={folder.read_cluster_id()}",
-        f"--scratch={folder.state}",
         f"--time-zone={config.time_zone}",
     ]
     command += [f"--by={actor}", f"--reason={reason}", *(["--dry-run"] if dry_run else [])]

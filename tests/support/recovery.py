@@ -79,8 +79,7 @@ def rebuild_gateway(paths: Mapping[str, Path], *logs: LogLocation, **options: An
     """Have eve recover the gateway from its ``logs`` and the other ``paths``. Without logs, all access stays."""
     banks = {node: database_at(path) for node, path in paths.items()}
     options = {"choice": None if logs else AccessChoice.KEEP} | options
-    scratch = paths["gateway"].parent
-    order = GatewayRecovery(actor="eve", reason="disk lost", scratch=scratch, heads=Heads(logs), **options)
+    order = GatewayRecovery(actor="eve", reason="disk lost", heads=Heads(logs), **options)
     return asyncio.run(recover_gateway(banks.pop("gateway"), banks, order))
 
 

@@ -5,7 +5,7 @@ tables             inserts and selects records
 gateway, bank      the stores; `store` has what they share
 executor           runs the SQL of the API's store
 reader             reads the file of a stopped node
-grouping           sorts rows in a temporary file, for an audit
+grouping           sorts rows in a temporary file, for audits and recoveries
 """
 
 from collections.abc import Collection, Iterator

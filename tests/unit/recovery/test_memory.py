@@ -19,12 +19,11 @@ ROUNDS = 30, 120
 DECISIONS_PER_ROUND = 3
 SMALL_BUFFERS = {
     "RECORDS_PAGE": 8,
-    "_RUN_LENGTH": 8,
-    "_PAGE_LENGTH": 1,
-    "_FAN_IN": 2,
     "_RECORDS_MAX": 8,
     "_ENTRIES_MAX": 8,
     "_MERGE_THRESHOLD": 8,
+    "BUFFERED_MAX": 8,
+    "FANOUT": 2,
 }
 
 clear_interpreter_caches = getattr(sys, "_clear_internal_caches", None) or sys._clear_type_cache
