@@ -103,7 +103,7 @@ class FollowupChecker:
 
     def _add_earlier(self, payment_ids: Iterable[bytes]) -> dict[IdempotencyKey, MandateTerms]:
         """Add the decisions before the checkpoint that concern the ids, and return the terms of their mandates."""
-        terms_of = {}
+        terms_of: dict[IdempotencyKey, MandateTerms] = {}
         for some_ids in pages(payment_ids):
             for earlier in pages(self._gateway.find_earlier(some_ids)):
                 self._add(earlier)

@@ -61,8 +61,8 @@ async def copy_gateway(records: GatewayRecords, store: GatewayStore, time_zone: 
         for decisions in progress.track(records.decisions()):
             await store.commit(GatewayChanges(decisions))
             totals.replay(decisions, time_zone)
-        for page in chain_pages(records.chain, progress):
-            await store.commit(GatewayChanges(chain=page))
+    for page in chain_pages(records.chain):
+        await store.commit(GatewayChanges(chain=page))
     for files in pages(records.files):
         await store.commit(GatewayChanges(files=files))
     others = records.contradictions, _after(start, records.resolutions), _after(start, records.recoveries)
@@ -94,8 +94,8 @@ async def copy_bank(records: BankRecords, store: BankStore) -> None:
     with Progress(f"copying the records of {records.name}", records.count) as progress:
         for entries in progress.track(records.entries()):
             await store.commit(LedgerChanges(entries=entries), ChainPage())
-        for page in chain_pages(records.chain, progress):
-            await store.commit(LedgerChanges(), page)
+    for page in chain_pages(records.chain):
+        await store.commit(LedgerChanges(), page)
     stored = await store.outbox()
     changes = LedgerChanges(
         records.accounts,
@@ -106,14 +106,11 @@ async def copy_bank(records: BankRecords, store: BankStore) -> None:
     await store.commit(changes, ChainPage())
 
 
-def chain_pages(records: Chain, progress: Progress) -> Iterator[ChainPage]:
+def chain_pages(records: Chain) -> Iterator[ChainPage]:
     """Yield the entries of a hash chain, and then its peer checkpoints, in pages for one commit each."""
-    for page in chain(
-        (ChainPage(entries=entries) for entries in pages(records.entries())),
-        (ChainPage(checkpoints=checkpoints) for checkpoints in pages(records.checkpoints())),
-    ):
-        yield page
-        progress.advance()
+    with Progress("copying the hash chain") as progress:
+        yield from (ChainPage(entries=entries) for entries in progress.track(pages(records.entries())))
+        yield from (ChainPage(checkpoints=page) for page in progress.track(pages(records.checkpoints())))
 
 
 def pages(items: Iterable[Item]) -> Iterator[list[Item]]:

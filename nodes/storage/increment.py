@@ -83,7 +83,7 @@ def write_increment(records: GatewayRecords | BankRecords, path: Path) -> None:
     with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
         with zstd.open(file, "wb") as compressing, Progress(f"writing {path.name}", records.count) as progress:
             first = _select_fields(records, state)
-            for line in chain([first], progress.track(pages), chain_pages(records.chain, progress)):
+            for line in chain([first], progress.track(pages), chain_pages(records.chain)):
                 compressing.write(json.encode(line) + b"\n")
         file.flush()
         fsync(file.fileno())

@@ -46,15 +46,7 @@ async def gateway_records(connection: Connection, after: ChainHead | None) -> Ga
     resolutions = await tables.RESOLUTION.select(connection, "ORDER BY entry")
     recoveries = await tables.RECOVERY.select(connection, "ORDER BY entry")
     windows, errors = gateway_rows.windows_from_rows(await connection.execute(gateway_rows.READ_WINDOWS))
-    if not after and not await connection.value(_COUNTERS_ARE_RIGHT):
-        errors.append("its table counters does not match the decisions")
-    if not after and await connection.value(gateway_rows.COUNT_WRONG_DUE_ROWS):
-        errors.append(gateway_rows.WRONG_DUE_ROWS)
-    if await connection.value(turnover.COUNT_WRONG_TURNOVER):
-        errors.append(turnover.WRONG_TURNOVER)
-    if not after:
-        last_sequence = await connection.value("SELECT coalesce(max(sequence), 0) FROM decision")
-        errors += await check_index(read_search_tables(connection), last_sequence)
+    errors += [] if after else await _check_derived_tables(connection)
     changes, change_errors = decode_changes(text for (text,) in await connection.execute(READ_CHANGES))
     passwords = {row.user: row.password for row in await tables.GATEWAY_TABLES["password"].select(connection, "")}
 
@@ -113,6 +105,18 @@ async def _begin_snapshot(connection: Connection, node: str) -> str:
     await connection.execute(begin, prepare=False)
     connection.timeout_s = schema.LONG_TIMEOUT_S
     return owner
+
+
+async def _check_derived_tables(connection: Connection) -> list[str]:
+    """Compare the tables that derive from the decisions with all of the decisions."""
+    errors = []
+    if not await connection.value(_COUNTERS_ARE_RIGHT):
+        errors.append("its table counters does not match the decisions")
+    if await connection.value(gateway_rows.COUNT_WRONG_DUE_ROWS):
+        errors.append(gateway_rows.WRONG_DUE_ROWS)
+    if await connection.value(turnover.COUNT_WRONG_TURNOVER):
+        errors.append(turnover.WRONG_TURNOVER)
+    return errors + await check_index(read_search_tables(connection), await _count(connection, "decision", None))
 
 
 async def _count(connection: Connection, table: str, after: ChainHead | None) -> int:

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequen
 from itertools import count
 from typing import NamedTuple
 
+from nodes.common.progress import Progress
 from nodes.core.kinds import APPROVALS, REQUEST_ENDINGS
 from nodes.core.models import Decision, IdempotencyKey, Kind
 from nodes.storage.interface import CorruptDatabase
@@ -86,16 +87,18 @@ async def check_index(tables: SearchTables, last_sequence: int) -> list[str]:
         state, size = await tables.read_state(), tree.node_size(0)
         if state.last_sequence > last_sequence:
             return [f"its table search_index covers decisions that do not exist: {remedy}"]
-        for leaf in range(state.leaves):
-            start, end = leaf * size + 1, (leaf + 1) * size
-            decisions, source = await tables.read_decisions(range(start, end + 1)), _Decisions(tables)
-            if len(decisions) < size:
-                return []  # The hash chain reports the gap.
-            source.add(decisions)
-            expected = await _build_rows(tables, state.secret, leaf, decisions, source, {})
-            ended = await list_ended_requests(source, decisions)
-            if await tables.read_rows(expected) != expected or not await tables.has_requests(ended):
-                return [f"its table search_index does not match the decisions {start} to {end}: {remedy}"]
+        with Progress("checking the search index", state.leaves) as progress:
+            for leaf in range(state.leaves):
+                start, end = leaf * size + 1, (leaf + 1) * size
+                decisions, source = await tables.read_decisions(range(start, end + 1)), _Decisions(tables)
+                if len(decisions) < size:
+                    return []  # The hash chain reports the gap.
+                source.add(decisions)
+                expected = await _build_rows(tables, state.secret, leaf, decisions, source, {})
+                ended = await list_ended_requests(source, decisions)
+                if await tables.read_rows(expected) != expected or not await tables.has_requests(ended):
+                    return [f"its table search_index does not match the decisions {start} to {end}: {remedy}"]
+                progress.advance(1)
     except CorruptDatabase as error:
         return [str(error)]
     return []

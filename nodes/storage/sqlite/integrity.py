@@ -97,10 +97,11 @@ def check_derived_tables(connection: apsw.Connection) -> list[str]:
         errors.append(WRONG_DUE_ROWS)
     if connection.execute(COUNT_WRONG_TURNOVER).get:
         errors.append(WRONG_TURNOVER)
-    return errors + _check_search_index(connection)
+    return errors
 
 
-def _check_search_index(connection: apsw.Connection) -> list[str]:
+def check_search_index(connection: apsw.Connection) -> list[str]:
+    """Compare the gateway's search index with all of its decisions."""
     last_sequence = connection.execute("SELECT coalesce(max(sequence), 0) FROM decision").get
     try:
         check_index(read_search_tables(connection), last_sequence).send(None)

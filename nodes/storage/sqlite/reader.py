@@ -28,7 +28,12 @@ from nodes.storage.registry import READ_CHANGES
 from nodes.storage.sqlite import tables
 from nodes.storage.sqlite.database import connect_unmodified, copy_database, wal_path
 from nodes.storage.sqlite.holds import read_holds
-from nodes.storage.sqlite.integrity import check_counters, check_derived_tables, check_integrity
+from nodes.storage.sqlite.integrity import (
+    check_counters,
+    check_derived_tables,
+    check_integrity,
+    check_search_index,
+)
 from nodes.storage.sqlite.schema import Schema, check_schema, migrate, pending_migrations
 from nodes.storage.sqlite.tables import Table
 
@@ -70,7 +75,10 @@ def read(path: Path, schema: Schema, load: Callable[[apsw.Connection, Path], Rec
 def gateway_records(connection: apsw.Connection, path: Path, after: ChainHead | None = None) -> GatewayRecords:
     """Return the records of the gateway's database. See `nodes.storage.interface.Database.read_gateway`."""
     chain = _chain(connection, path, GATEWAY, after)
-    damage = check_counters(connection) if after else _check_file(connection, path, check_derived_tables)
+    if after:
+        damage = check_counters(connection)
+    else:
+        damage = _check_file(connection, path, check_derived_tables) + check_search_index(connection)
     resolutions = tables.RESOLUTION.select(connection, "ORDER BY entry")
     recoveries = tables.RECOVERY.select(connection, "ORDER BY entry")
     windows, window_errors = windows_from_rows(connection.execute(READ_WINDOWS))
