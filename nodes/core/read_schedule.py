@@ -28,11 +28,11 @@ from typing import Generic, NamedTuple, TypeVar
 SHARE_WHILE_PAYING = 0.2
 SHARE_WHILE_IDLE = 0.9
 """The remainder is for accepting calls and sending responses, and lets the first payment after a lull in."""
-PAYING_S = 0.1
+PAYING_S = 0.5
 """How long after a payment's arrival the next one is expected."""
 SLICE_S = 0.005
 """A turn that takes at least this long is expensive."""
-DEBT_MAX_S = 0.2
+DEBT_MAX_S = 0.5
 """Only a stall, such as that of a paused process, costs more. It must not stop all reads for minutes."""
 WAIT_MAX_S = 3.0
 """A call that would wait longer behind its own lane is refused, because it could miss a client's deadline."""

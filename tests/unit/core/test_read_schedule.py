@@ -77,6 +77,16 @@ def test_a_flood_of_reads_gets_its_share_and_no_more(users, cost_s, is_paying, s
     assert loop.run(5) == pytest.approx(share, rel=0.1)
 
 
+@pytest.mark.parametrize("cost_s", [LOOKUP_S, PAGE_S])
+def test_reads_speed_up_soon_after_the_last_payment(cost_s):
+    loop = Loop(is_paying=True)
+    loop.flood(users=1, cost_s=cost_s)
+    loop.run(1)
+    loop.is_paying = False
+    loop.run(2 * PAYING_S)
+    assert loop.run(1) == pytest.approx(SHARE_WHILE_IDLE, rel=0.1)
+
+
 def test_cheap_reads_that_overtake_neither_enlarge_the_share_nor_starve_expensive_ones():
     loop = Loop(is_paying=True)
     loop.flood(users=1)
@@ -138,8 +148,8 @@ def test_a_lane_runs_in_order_and_no_wider_than_its_width():
     ("paid_at_s", "cost_s", "delay_s"),
     [
         (10, 0.01, 0.01 / SHARE_WHILE_PAYING),
-        (10 - PAYING_S, 0.01, 0.01 / SHARE_WHILE_IDLE),
-        (10, 0.1, PAYING_S),  # Reads may speed up then.
+        (10 - 2 * PAYING_S, 0.01, 0.01 / SHARE_WHILE_IDLE),
+        (10, DEBT_MAX_S, PAYING_S),  # Reads may speed up then.
         (0, 3600, DEBT_MAX_S / SHARE_WHILE_IDLE),
     ],
 )
