@@ -35,7 +35,7 @@ from nodes.common.process import spawn_or_die
 from nodes.common.tasks import cancel_all
 from nodes.http_api.schemas import event_to_json
 from nodes.http_api.webhook_client import WebhookClient
-from nodes.http_api.webhook_slots import REQUESTS_PER_USER, RequestSlots
+from nodes.http_api.webhook_slots import REQUESTS_PER_ENDPOINT, RequestSlots
 from nodes.http_server.gateway import Gateway
 from nodes.storage.interface import DatabaseError
 from nodes.storage.webhooks import Attempt, Delivery, Endpoint, WebhookStore
@@ -255,12 +255,14 @@ class Sender(Webhooks):
             if not (endpoint := await self.store.endpoint(endpoint_id)):
                 return
             sleep_s = None
-            pending = [] if endpoint.disabled_reason else await self.store.pending(endpoint_id, REQUESTS_PER_USER)
+            pending = (
+                [] if endpoint.disabled_reason else await self.store.pending(endpoint_id, REQUESTS_PER_ENDPOINT)
+            )
             for delivery in pending:
                 if (due_in_s := (delivery.next_attempt_at or 0) - clock.now_s()) > 0:
                     sleep_s = due_in_s
                     break
-                if delivery.event_id not in in_flight and len(in_flight) < REQUESTS_PER_USER:
+                if delivery.event_id not in in_flight and len(in_flight) < REQUESTS_PER_ENDPOINT:
                     task = in_flight[delivery.event_id] = asyncio.create_task(
                         self._attempt(endpoint.user, delivery)
                     )

@@ -6,7 +6,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 REQUESTS_MAX = 512
-REQUESTS_PER_USER = 64
+REQUESTS_PER_ENDPOINT = 64
+REQUESTS_PER_USER = 2 * REQUESTS_PER_ENDPOINT
+"""One slow endpoint must leave slots for the other endpoints of its user."""
 _ASSURED_PER_USER = 8
 """A user gets more slots than these only while at least half of all slots are free."""
 

@@ -75,7 +75,7 @@ def test_the_previous_secret_signs_until_it_expires():
 
 @pytest.fixture
 async def backlog(tmp_path, monkeypatch):
-    """Run a sender with 80 deliveries of mallory and one of bob. Receivers answer once ``answer`` is set."""
+    """Run a sender with 160 deliveries of mallory and one of bob. Receivers answer once ``answer`` is set."""
     monkeypatch.setattr(webhook_sender, "_RECONNECT_S", 0.01)
     fake = Mock(sent=[], answer=asyncio.Event(), store=WebhookStore(tmp_path / "api.db"))
 
@@ -88,7 +88,7 @@ async def backlog(tmp_path, monkeypatch):
     fake.feed.WatchUserEvents.side_effect = Unavailable("no feed")
     fake.webhooks.CheckEndpoint = AsyncMock(return_value=CheckEndpointResponse(grant=Grant(credential_digest="d")))
     async with aclosing(fake.store) as store:
-        for number, (user, count) in enumerate([("bob", 1), *[("mallory", 8)] * 10]):
+        for number, (user, count) in enumerate([("bob", 1), *[("mallory", 16)] * 10]):
             await store.add_endpoint(endpoint := Endpoint(f"we_{number}", user, "", new_secret(), "", number))
             events = ({"id": f"evt_{each}", "type": "a.b", "data": {}} for each in range(count))
             await store.enqueue(endpoint.id, [new_delivery(endpoint.id, each) for each in events])
@@ -119,13 +119,13 @@ async def test_thirty_stalling_users_leave_slots_for_another_who_also_gets_those
             await asyncio.Event().wait()
 
     for user in [*map(str, range(30)), "bob"]:
-        tasks += [asyncio.create_task(stall(user)) for _ in range(100)]
+        tasks += [asyncio.create_task(stall(user)) for _ in range(150)]
         await run_ready_tasks()
-    assert (held["0"], held["29"], held["bob"]) == (64, 8, 8)
+    assert (held["0"], held["29"], held["bob"]) == (128, 8, 8)
     assert held.total() <= 512
-    await cancel_all(*tasks[100:3000])
+    await cancel_all(*tasks[150:-150])
     await run_ready_tasks()
-    assert held["bob"] == 64
+    assert held["bob"] == 128
     await cancel_all(*tasks)
 
 
@@ -136,4 +136,4 @@ async def test_nothing_is_sent_while_the_gateway_cannot_be_asked(backlog):
     await until(lambda: check.call_count > calls + 200)
     assert len(backlog.sent) == REQUESTS_PER_USER + 1
     check.side_effect = None
-    await until(lambda: len(backlog.sent) == 81)
+    await until(lambda: len(backlog.sent) == 161)
