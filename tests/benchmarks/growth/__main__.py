@@ -144,6 +144,8 @@ def main(
     publish: bool,
 ) -> None:
     """Measure what a long history costs, check each result, and print a table in Markdown."""
+    if publish and len(set(sizes)) < 2:
+        raise click.UsageError("--publish needs two sizes, to tell a command's fixed time from its growth")
     machine, names = describe_machine(scratch), [name for name in SECTIONS if name in (only or SECTIONS)]
     with sigterm_as_ctrl_c(), tempfile.TemporaryDirectory(prefix="growth-", dir=scratch) as temporary:
         folder = (keep or Path(temporary)).absolute()

@@ -34,10 +34,8 @@ _OPERATIONS = (
 
 
 def extrapolate_s(by_size: Mapping[int, Figure], payments: int) -> float:
-    """Return the duration on the line through the smallest and the largest size, or in proportion to one size."""
+    """Return the duration on the line through the smallest and the largest of at least two sizes."""
     small, large = by_size[min(by_size)], by_size[max(by_size)]
-    if small is large:
-        return large.value * payments / large.payments
     per_payment_s = max(0, large.value - small.value) / (large.payments - small.payments)
     return large.value + per_payment_s * (payments - large.payments)
 
@@ -60,7 +58,7 @@ def format_extrapolation(figures: Sequence[Figure]) -> str:
         if by_size := measured.get(operating.disk_title(files)):
             lines.append([files, *(_format_bytes(by_size[max(by_size)].value * size) for size in _SIZES.values())])
     for operation in _OPERATIONS:
-        if by_size := measured.get(operating.duration_title(operation)):
+        if len(by_size := measured.get(operating.duration_title(operation), {})) > 1:
             lines.append(
                 [operation, *(_format_duration(extrapolate_s(by_size, size)) for size in _SIZES.values())]
             )
