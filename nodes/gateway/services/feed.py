@@ -67,6 +67,8 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         """Return a page of the user's events, oldest first."""
         user = resolve_subject(self._audit, request.user)
         size = min(request.page_size, _PAGE_SIZE_MAX) if request.page_size > 0 else _PAGE_SIZE_DEFAULT
+        if not EVENT_TYPES.issuperset(request.types):  # Before sorting them, because there can be thousands.
+            raise invalid_fields(("types", EVENT_TYPE_RULE))
         where = resume_filter(request.after, pb.ListEventsRequest(types=sorted(set(request.types))), "after")
         if not (types := frozenset(where.types)) <= EVENT_TYPES:
             raise invalid_fields(("types", EVENT_TYPE_RULE))

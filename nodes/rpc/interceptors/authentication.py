@@ -17,6 +17,7 @@ import asyncio
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 
 from google.protobuf.message import Message
 
@@ -26,7 +27,7 @@ from interbank.names import Identity, PeerKind
 from interbank.tls import Tls
 from nodes.common.clock import clock
 from nodes.rpc.context import FORWARDED_FOR_KEY, Caller, Metadata, Principal, forwarded_host, peer_host
-from nodes.rpc.errors import RETRY_AFTER_S, PermissionDenied, Unauthenticated, Unavailable
+from nodes.rpc.errors import RETRY_AFTER_S, PermissionDenied, RpcError, Unauthenticated, Unavailable
 from nodes.rpc.interceptors.access_control import DENY_ALL, AccessRule
 from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
 from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, Peer, read_forwarded_peer
@@ -41,6 +42,7 @@ _TIMELESS_SERVICES = (
 )
 """The calls that ReplicaService carries are checked one by one."""
 _HOST_MAX = 64
+_TOKEN_CHECK_INTERVAL_S = 5.0
 _CALLER_REMEMBERED_S = 24 * 3600
 
 Authenticate = Callable[[str, str], Principal]
@@ -125,15 +127,32 @@ class AuthenticationInterceptor(Interceptor):
         }
 
     async def _proceed_until_revoked(self, call: Call, proceed: Proceed) -> Message | None:
+        # A stream of requests checks its token with each request, and must still report the outcomes in flight.
+        is_watched = call.requests is None and call.authenticated_caller.principal is not None
+        watcher = asyncio.create_task(self._watch_token(call)) if is_watched else None
         try:
-            # A timeout without a deadline is a cancel scope, which `update` can expire.
+            # A timeout without a deadline is a cancel scope, which `update` and `_watch_token` can expire.
             async with asyncio.timeout(None) as self._streams[call]:
                 return await proceed(call)
         except TimeoutError:
-            self.verify_certificate(call)
-            raise
+            if not self._streams[call].expired():
+                raise
         finally:
             del self._streams[call]
+            if watcher:
+                watcher.cancel()
+        # Outside the handler, so that the error does not keep the method's data alive while its status is stuck.
+        (self.reauthenticate if is_watched else self.verify_certificate)(call)
+        raise Unavailable("the call's credentials could not be verified for a moment; retry", (), RETRY_AFTER_S)
+
+    async def _watch_token(self, call: Call) -> None:
+        """End a stream whose token has ended. The check before each response misses a client that never reads."""
+        with suppress(RpcError):
+            while True:
+                await asyncio.sleep(_TOKEN_CHECK_INTERVAL_S)
+                self.reauthenticate(call)
+        if not (scope := self._streams[call]).expired():
+            scope.reschedule(0)
 
     def _identify(self, call: Call, identity: Identity) -> Caller:
         revoked_before, host = self._tls.revoked.get(identity, 0), peer_host(call.context)

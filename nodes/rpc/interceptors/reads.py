@@ -2,7 +2,8 @@
 
 A method only reads if it declares ``idempotency_level = NO_SIDE_EFFECTS``, or streams the responses to a single
 request. Such a call takes a turn for each use of the engine, and is charged for all the time that it keeps the
-loop, including that for serializing its response. A call that does not use the engine takes a turn at its end.
+loop, including that for serializing its response. A call that does not use the engine, or that fails
+before it does, takes a turn at its end.
 
 A call may wait for seconds, so its credentials are checked again just before each response.
 """
@@ -96,10 +97,18 @@ class ReadsInterceptor(Interceptor):
         return response
 
     async def _read(self, reader: Reader, call: Call, proceed: Proceed) -> Message | None:
-        response = await proceed(call)
-        if not reader.has_had_turn:
-            reader.finish(await reader.wait_for_turn(LOOKUP), 0.0)
+        try:
+            response = await proceed(call)
+        except RpcError:  # Rejecting a large request takes time too.
+            await _take_missing_turn(reader)
+            raise
+        await _take_missing_turn(reader)
         return response
+
+
+async def _take_missing_turn(reader: Reader) -> None:
+    if not reader.has_had_turn:
+        reader.finish(await reader.wait_for_turn(LOOKUP), 0.0)
 
 
 def _owner_of(call: Call) -> str:

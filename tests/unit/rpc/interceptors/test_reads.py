@@ -34,6 +34,7 @@ class Gateway:
 
     def __init__(self):
         self.reads, self.revoked, self.ran, self.building_s = ReadScheduler(), set(), 0, 0.0
+        self.session_error = None
 
     def authenticate(self, token, _):
         if token in self.revoked:
@@ -53,6 +54,8 @@ class Gateway:
         raise NotFound("there is no such payment")
 
     async def _list_sessions(self, request, context):
+        if self.session_error:
+            raise self.session_error
         return payment_pb2.ListSessionsResponse()
 
     async def _watch(self, request, context):
@@ -170,6 +173,23 @@ async def test_a_read_that_waits_during_a_revocation_returns_nothing(gateway, me
         )
     unblock()
     assert (await failure).code() == code
+
+
+async def test_a_stream_that_sends_nothing_ends_with_its_token(gateway, monkeypatch):
+    monkeypatch.setattr("nodes.rpc.interceptors.authentication._TOKEN_CHECK_INTERVAL_S", 0.01)
+    stream = gateway.watch("alice")
+    await stream.read()
+    gateway.revoked.add("alice")
+    assert (await fails(stream.read())).code() == CODE.UNAUTHENTICATED
+
+
+async def test_a_read_that_fails_before_it_uses_the_engine_takes_a_turn(gateway):
+    unblock = await gateway.block("alice", LOOKUP)
+    gateway.session_error = NotFound("there is no such user")
+    failure = asyncio.create_task(fails(gateway.call("ListSessions", "alice")))
+    await gateway.wait_for_queue("alice", 1, LOOKUP)
+    unblock()
+    assert (await failure).code() == CODE.NOT_FOUND
 
 
 async def test_building_a_response_is_charged_to_its_user(gateway, monkeypatch):
