@@ -226,7 +226,10 @@ def parse_period(request: pb.GetStatementsRequest, default_zone: tzinfo) -> Peri
         zone = parse_time_zone(request.time_zone) if request.time_zone else default_zone
     except ValueError:
         raise invalid_fields(("time_zone", "must be an IANA name, such as Asia/Kolkata")) from None
-    if request.first_date or request.last_date:
+    if bool(request.first_date) != bool(request.last_date):
+        missing = "last_date" if request.first_date else "first_date"
+        raise invalid_fields((missing, "must be given too: a period needs its first day and its last day"))
+    if request.first_date:
         first, last = _parse_date("first_date", request.first_date), _parse_date("last_date", request.last_date)
     else:
         first = datetime.fromtimestamp(clock.now_s(), zone).date().replace(day=1)
