@@ -11,6 +11,9 @@ from nodes.audit.record_types import AccountStatus, Entry
 from nodes.core.hash_chain import ChainHead
 from nodes.core.models import IdempotencyKey, Record, Transaction
 
+CHECKPOINT_KIND = "audit checkpoint"
+"""How a file that contains one identifies itself."""
+
 
 class LedgerCheckpoint(Record, frozen=True):
     """The state of the audit of one bank. Amounts are in minor units, by account."""

@@ -88,6 +88,8 @@ class Reconciliation:
         journal = chain([since.undecided], self._progress.track(bank.entries()))
         for entry in (each for page in journal for each in page if each.key in self._keys):
             key = entry.key
+            if entry.attempt in ended and entry.outcome != Outcome.COMMITTED:
+                self._report("exactly once", bank.name, key, f"ended more than once in epoch {entry.epoch}")
             ended.add(entry.attempt)
             if entry.outcome == Outcome.COMMITTED:
                 if key in posted:

@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from interbank.names import fold_node
+from interbank.sanitize import escape_unprintable
 from orchestrator.cli.options import (
     bank_files_option,
     by_option,
@@ -36,7 +37,7 @@ _uncertain_access_option = click.option(
 @click.option(
     "--since",
     metavar="PREVIOUS",
-    type=click.Path(path_type=Path, exists=True, file_okay=False),
+    type=click.Path(path_type=Path, file_okay=False),
     help="Take an incremental backup, with only the records since this backup. If PREVIOUS is a folder of backups,"
     " the newest one in it is used.",
 )
@@ -138,8 +139,8 @@ def restore(
     from orchestrator.ops.restore import restore_backup
 
     require_here(ctx, folder, "`cluster init` creates one for a new cluster; to replace")
-    contents, chain, previous_files, includes_configuration, previous_databases, access = restore_backup(
-        folder, source, actor, AccessChoice(choice) if choice else None
+    contents, chain, previous_files, includes_configuration, previous_databases, access, unrestored = (
+        restore_backup(folder, source, actor, AccessChoice(choice) if choice else None)
     )
     what = "databases, configuration and certificates" if includes_configuration else "databases"
     payments = pluralize(contents.decisions, "transaction")
@@ -162,6 +163,11 @@ def restore(
             f" {_first_names(access.reopened_accounts)}. Repeat `cluster account freeze` for each."
         )
     lines += _access_notes(to_builtins(access))
+    lines += (
+        f"{bank} reported records that no database accepts ({escape_unprintable(reason)}), so its ledger is empty."
+        f" Before you start the cluster, run `cluster recover {bank} --reason WHY`, and investigate that bank."
+        for bank, reason in unrestored.items()
+    )
     lines += map(_reconciliation_note, contents.own_ledgers)
     if ClusterFolder(source).database(API).exists():
         lines.append("Webhook endpoints are those of the backup: users must repeat later deletions and rotations.")
@@ -176,6 +182,7 @@ def restore(
     print_result(
         output,
         "\n".join(lines),
+        unrestored_banks=unrestored,
         verified_backups=list(map(str, chain)),
         previous_files=str(previous_files),
         previous_databases=previous_databases,

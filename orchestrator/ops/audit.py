@@ -13,7 +13,7 @@ from msgspec.structs import asdict, fields
 from interbank import ClientError, Outbox, OutboxState, PaymentOrder
 from interbank.money import format_amount
 from interbank.sanitize import escape_unprintable
-from nodes.audit.checkpoint import AuditCheckpoint
+from nodes.audit.checkpoint import CHECKPOINT_KIND, AuditCheckpoint
 from nodes.audit.checks import AuditReport, audit
 from nodes.audit.reconcile import Finding
 from nodes.audit.remote import read_snapshot
@@ -30,7 +30,7 @@ from orchestrator.config.lock import cluster_read_lock
 from orchestrator.ops.admin_client import connect_bank, connect_gateway
 from orchestrator.ops.checked_files import read_checked, write_checked
 from orchestrator.ops.drift import check_drift
-from orchestrator.ops.manifest import Contents
+from orchestrator.ops.manifest import MANIFEST, Contents
 from orchestrator.ops.reconcile import audit_own_ledger
 from orchestrator.ops.status import describe_nodes, is_down
 from orchestrator.output.errors import CommandError
@@ -151,13 +151,13 @@ def audit_with_checkpoint(path: Path, run: Callable[[AuditCheckpoint | None], Au
         raise CommandError(
             f"cannot write the checkpoint into {path.parent}: choose an existing folder of your own"
         )
-    since = read_checked(path, AuditCheckpoint, "an audit checkpoint", advice)[0] if path.exists() else None
+    since = read_checked(path, AuditCheckpoint, CHECKPOINT_KIND, advice)[0] if path.exists() else None
     try:
         report = run(since)
     except CheckpointMismatch as error:
         raise CommandError(f"{path} does not match this cluster: {error}. To go on, {advice}") from error
     if report.checkpoint and not report.findings:
-        write_checked(path, report.checkpoint)
+        write_checked(path, report.checkpoint, CHECKPOINT_KIND)
     return report
 
 
@@ -170,6 +170,17 @@ def audit_stopped(
     config: ClusterConfig, bank_files: Mapping[str, Path], outbox: Path, since: AuditCheckpoint | None = None
 ) -> AuditReport:
     """Audit a stopped cluster, and keep it from starting meanwhile. See `bank_databases` for ``bank_files``."""
+    folder = config.folder
+    if folder.increment(GATEWAY).exists():
+        raise CommandError(
+            f"{folder.root} is an incremental backup, which has no databases: restore it in a new folder,"
+            " and audit that"
+        )
+    if (folder.root / MANIFEST).exists() and folder.database(GATEWAY).exists():
+        # A backup has a file for every node, although its cluster.yaml may name the live cluster's servers.
+        require_known_banks(config, bank_files)
+        files = {name: bank_files.get(name) or folder.database(name) for name in config.banks}
+        return audit_files(folder.database(GATEWAY), files, read_receipts(outbox), since)
     refuse_stale_files(config)
     with cluster_read_lock(config.folder.state), postgres.running(config):
         banks = bank_databases(config, bank_files)

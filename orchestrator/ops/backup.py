@@ -70,7 +70,10 @@ def take_backup(config: ClusterConfig, target: Path, previous: Backup | None = N
     """
     _require_unused(target)
     since = previous.read_checkpoint() if previous else None
-    target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with suppress(OSError):
+        target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if not (target.parent.is_dir() and os.access(target.parent, os.W_OK)):
+        raise CommandError(f"cannot write a backup into {target.parent}: choose a folder that this user may write")
     # The name is random, so that neither a concurrent backup nor another user's symlink can interfere.
     with (
         sigterm_as_ctrl_c(),

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from nodes.audit.checkpoint import AuditCheckpoint
+from nodes.audit.checkpoint import CHECKPOINT_KIND, AuditCheckpoint
 from nodes.audit.checks import AuditReport, MoneyTotals
 from nodes.common.clock import clock
 from nodes.common.progress import Progress
@@ -24,8 +24,10 @@ from orchestrator.ops.checked_files import read_checked, write_checked
 from orchestrator.output.errors import CommandError
 
 MANIFEST = "backup.json"
+_KIND = "backup manifest"
 _CHECKPOINT = "backup-checkpoint.json"
 _CHUNK_BYTES = 1024 * 1024
+_RESTORE_ANOTHER = "restore another copy of this backup, or an earlier backup"
 _TAKE_FULL = "take a full backup, without --since"
 
 
@@ -59,6 +61,8 @@ class Manifest(Struct, frozen=True):
     """Where the hash chain of each node ends."""
     files: Mapping[str, str]
     """The SHA-256 of each file in state/, by its name."""
+    keys: Mapping[str, str]
+    """The SHA-256 of each file in certs/, by its path in there."""
     checkpoint_sha256: str
     previous: Previous | None = None
 
@@ -73,7 +77,7 @@ class Backup(NamedTuple):
     def read_checkpoint(self) -> AuditCheckpoint:
         """Return the checkpoint from which the next backup continues. Raises `CommandError`."""
         path = self.path / _CHECKPOINT
-        checkpoint, digest = read_checked(path, AuditCheckpoint, "an audit checkpoint", _TAKE_FULL)
+        checkpoint, digest = read_checked(path, AuditCheckpoint, CHECKPOINT_KIND, _TAKE_FULL)
         if digest != self.manifest.checkpoint_sha256:
             raise CommandError(f"{path} does not belong to this backup: {_TAKE_FULL}")
         return checkpoint
@@ -86,11 +90,17 @@ def write_manifest(backup: ClusterFolder, report: AuditReport, previous: Backup 
     with Progress("computing the checksums", sum(path.stat().st_size for path in paths)) as progress:
         files = {path.name: _hash_file(path, progress) for path in paths}
     link = Previous(os.path.relpath(previous.path, target.parent.resolve()), previous.sha256) if previous else None
-    checkpoint_sha256 = write_checked(backup.root / _CHECKPOINT, report.checkpoint)
+    checkpoint_sha256 = write_checked(backup.root / _CHECKPOINT, report.checkpoint, CHECKPOINT_KIND)
     manifest = Manifest(
-        clock.wall_us(), Contents.of(report), report.checkpoint.heads, files, checkpoint_sha256, link
+        clock.wall_us(),
+        Contents.of(report),
+        report.checkpoint.heads,
+        files,
+        _hash_keys(backup),
+        checkpoint_sha256,
+        link,
     )
-    write_checked(backup.root / MANIFEST, manifest)
+    write_checked(backup.root / MANIFEST, manifest, _KIND)
 
 
 def find_newest(path: Path) -> Backup:
@@ -100,13 +110,13 @@ def find_newest(path: Path) -> Backup:
     if newest := max(_backups_in(path), key=lambda backup: backup.manifest.created_at_us, default=None):
         return newest
     raise CommandError(
-        f"{path} has no {MANIFEST}, so it is not a backup, or it is one of an earlier release: {_TAKE_FULL}"
+        f"there is no backup in {path} to continue, or only one of an earlier release: {_TAKE_FULL}"
     )
 
 
 def find_chain(path: Path) -> list[Backup]:
     """Return the backups that a restore of the one at ``path`` needs, oldest first. Raises `CommandError`."""
-    chain = [_read(path, "restore another copy of this backup, or an earlier backup")]
+    chain = [_read(path, _RESTORE_ANOTHER)]
     while previous := chain[-1].manifest.previous:
         chain.append(_find_previous(chain[-1].path, previous))
     return chain[::-1]
@@ -115,10 +125,25 @@ def find_chain(path: Path) -> list[Backup]:
 def verify_file(backup: Backup, name: str, digest: str) -> None:
     """Raise `CommandError` unless ``digest`` is the SHA-256 that the file ``name`` had when it was audited."""
     if digest != backup.manifest.files[name]:
-        advice = "restore another copy of this backup, or an earlier backup"
+        advice = _RESTORE_ANOTHER
         if not backup.manifest.previous:
             advice += f"; if you have started a cluster in that folder, delete its {MANIFEST} to have it audited"
         raise CommandError(f"{backup.path / 'state' / name} was changed after the backup was taken: {advice}")
+
+
+def verify_keys(backup: Backup, copy: ClusterFolder) -> None:
+    """Raise `CommandError` unless ``copy`` has the certificates and keys that the backup was taken with."""
+    found = _hash_keys(copy)
+    if wrong := sorted(name for name, digest in backup.manifest.keys.items() if found.get(name) != digest):
+        raise CommandError(
+            f"{ClusterFolder(backup.path).certs / wrong[0]} is missing, or was changed after the backup was taken:"
+            f" {_RESTORE_ANOTHER}"
+        )
+
+
+def _hash_keys(folder: ClusterFolder) -> dict[str, str]:
+    paths = sorted(path for path in folder.certs.rglob("*") if path.is_file())
+    return {str(path.relative_to(folder.certs)): sha256(path.read_bytes()).hexdigest() for path in paths}
 
 
 def _find_previous(path: Path, previous: Previous) -> Backup:
@@ -148,7 +173,7 @@ def _backups_in(folder: Path) -> Iterator[Backup]:
 
 
 def _read(path: Path, advice: str) -> Backup:
-    manifest, digest = read_checked(path / MANIFEST, Manifest, "the manifest of a backup", advice)
+    manifest, digest = read_checked(path / MANIFEST, Manifest, _KIND, advice)
     if any(Path(name).name != name or name == ".." for name in (*manifest.files, *manifest.heads)):
         raise CommandError(f"{path / MANIFEST} names a file outside the backup: {advice}")
     return Backup(path.resolve(), manifest, digest)

@@ -43,7 +43,7 @@ from nodes.recovery.access import (
 )
 from nodes.recovery.replay import Heads, describe_position, examine_earlier_logs, examine_later_logs, next_timeline
 from nodes.recovery.rules import RecoveryError
-from nodes.storage import database_at
+from nodes.storage import STORE_FAILURES, database_at
 from nodes.storage.commit_log import LogDamaged
 from nodes.storage.copy import copy_node, read_node
 from nodes.storage.gateway_tables import with_serial
@@ -65,7 +65,7 @@ from orchestrator.config.paths import API, ClusterFolder
 from orchestrator.config.users import read_users
 from orchestrator.ops.audit import bank_databases
 from orchestrator.ops.backup import audit_copy, copy_configuration, copy_file, relative_users_path, require_clean
-from orchestrator.ops.manifest import MANIFEST, Backup, Contents, find_chain, verify_file
+from orchestrator.ops.manifest import MANIFEST, Backup, Contents, find_chain, verify_file, verify_keys
 from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor import postgres
@@ -100,6 +100,8 @@ class RestoreResult(NamedTuple):
     previous_databases: dict[str, str]
     """Where the replaced contents of PostgreSQL databases are kept, by node."""
     access: RestoredAccess
+    unrestored_banks: Mapping[str, str]
+    """The banks whose records no database accepts, with the reasons. `recover_node` must rebuild their ledgers."""
 
 
 class _RestoreOrder(NamedTuple):
@@ -132,7 +134,8 @@ def restore_backup(
     chain = find_chain(backup.root) if (backup.root / MANIFEST).exists() else []
     if not (backup.config.is_file() and (chain or backup.database(GATEWAY).is_file())):
         raise CommandError(
-            f"{path} is not a backup of a cluster: {backup.config_name}, {MANIFEST} or state/gateway.db is missing"
+            f"{path} is not a backup of a cluster: {backup.config_name}, {MANIFEST} or state/gateway.db is"
+            " missing; if this is a folder of backups, name one of them"
         )
     config = load_config(backup.config)
     with stopped(folder), ExitStack() as server:
@@ -156,14 +159,12 @@ def restore_backup(
             gateway = None if current.deployment and not current.gateway.database else current.database(GATEWAY)
         staging = ClusterFolder(folder.state / "restored", folder.config_name)
         try:
-            shutil.rmtree(staging.root, ignore_errors=True)
-            staging.state.mkdir(mode=0o700, parents=True)
+            _clear(staging)
             if is_new:
-                config = _stage_configuration(config, staging)
+                config = _stage_configuration(config, staging, chain[-1] if chain else None)
                 _require_empty_servers(config, folder, backup)
-            contents = (
-                _stage_chain(chain, staging, config) if chain else _stage_unverified(backup, staging, config)
-            )
+            unrestored = _stage_chain(chain, staging, config) if chain else {}
+            contents = chain[-1].manifest.contents if chain else _stage_unverified(backup, staging, config)
             asyncio.run(_prepare_databases(staging, config.banks))
             settings = config if is_new else current
             heads, declared = Heads(settings.commit_logs(folder)), _read_declared(settings)
@@ -186,7 +187,9 @@ def restore_backup(
         finally:
             shutil.rmtree(staging.root, ignore_errors=True)
     verified = [link.path for link in chain]
-    return RestoreResult(contents, verified, previous, includes_configuration, previous_databases, access)
+    return RestoreResult(
+        contents, verified, previous, includes_configuration, previous_databases, access, unrestored
+    )
 
 
 def _require_current_schema(folder: ClusterFolder, banks: Iterable[str]) -> None:
@@ -219,6 +222,11 @@ def _require_empty_servers(saved: ClusterConfig, folder: ClusterFolder, backup: 
             )
 
 
+def _clear(staging: ClusterFolder) -> None:
+    shutil.rmtree(staging.root, ignore_errors=True)
+    staging.state.mkdir(mode=0o700, parents=True)
+
+
 def _stage_unverified(backup: ClusterFolder, staging: ClusterFolder, config: ClusterConfig) -> Contents:
     """Copy and audit a backup of an earlier release, or the folder of a stopped cluster."""
     paths = [*backup.state.glob("*.db"), *backup.state.glob("*.db-wal")]
@@ -230,10 +238,11 @@ def _stage_unverified(backup: ClusterFolder, staging: ClusterFolder, config: Clu
     return Contents.of(report)
 
 
-def _stage_chain(chain: Sequence[Backup], staging: ClusterFolder, config: ClusterConfig) -> Contents:
+def _stage_chain(chain: Sequence[Backup], staging: ClusterFolder, config: ClusterConfig) -> dict[str, str]:
     """Copy the databases of the full backup, and add the records of the incremental backups to them.
 
     Every file has passed an audit, so its checksum is enough. The copies are verified, not the originals.
+    Returns `RestoreResult.unrestored_banks`.
     """
     full, last = chain[0], chain[-1]
     if last.manifest.heads.keys() != {GATEWAY, *config.banks}:
@@ -251,11 +260,24 @@ def _stage_chain(chain: Sequence[Backup], staging: ClusterFolder, config: Cluste
         (last, path) for path in (staging.database(API), staging.outbox) if path.name in last.manifest.files
     ]
     _copy_verified(copies)
+    unrestored = {}
     for node, start in full.manifest.heads.items() if parts else ():
         read = read_gateway_increments if node == GATEWAY else read_bank_increments
         records = read([part.increment(node) for part in parts], start)
-        asyncio.run(copy_node(records, database_at(staging.database(node)), ZoneInfo(config.time_zone)))
-    return last.manifest.contents
+        try:
+            asyncio.run(copy_node(records, database_at(staging.database(node)), ZoneInfo(config.time_zone)))
+        except (OSError, DatabaseError, *STORE_FAILURES):
+            raise
+        except Exception as error:
+            if node == GATEWAY:
+                raise CommandError(
+                    f"the gateway's records cannot be stored: {error}; restore an earlier backup"
+                ) from error
+            # A dishonest bank can report a record that passes an incremental audit, but violates a constraint
+            # together with an older one. That must not make the backups of all other nodes useless.
+            unrestored[node] = str(error)
+            staging.database(node).unlink()
+    return unrestored
 
 
 def _copy_verified(copies: Sequence[tuple[Backup, Path]]) -> None:
@@ -375,12 +397,14 @@ async def _open_and_close(database: Database, bank: str) -> None:
     await (await database.open_bank(bank)).close()
 
 
-def _stage_configuration(config: ClusterConfig, staging: ClusterFolder) -> ClusterConfig:
+def _stage_configuration(config: ClusterConfig, staging: ClusterFolder, verified: Backup | None) -> ClusterConfig:
     """Copy the backup's configuration, and validate the copy.
 
     The backup chooses the path of its users file. Unless that file is validated, it could overwrite a program.
     """
     copy_configuration(config, staging)
+    if verified:
+        verify_keys(verified, staging)
     staged = load_config(staging.config)
     if relative_users_path(staged):
         read_users(staged)

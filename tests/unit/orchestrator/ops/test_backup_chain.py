@@ -4,14 +4,21 @@ import shutil
 import signal
 import sqlite3
 from contextlib import closing
+from unittest.mock import patch
 
+import apsw
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
 from nodes.core.followups import refund_of
+from nodes.core.hash_chain import HashChain
+from nodes.core.ledger import LedgerChanges
 from nodes.core.records import StoredPassword
+from nodes.storage import database_at
 from nodes.storage.interface import GatewayChanges, RowChange
 from nodes.storage.registry import RegistryWrites
+from nodes.storage.sqlite.bank import SqliteBankStore
 from orchestrator.cli.backup import backup as backup_command
 from orchestrator.cli.ledger import audit as audit_command
 from orchestrator.config.cluster_yaml import load_config
@@ -26,7 +33,8 @@ from orchestrator.supervisor.preflight import require_databases
 from tests.support.checkout import charge, grant
 from tests.support.databases import alter
 from tests.support.every_kind import assert_behaves_like, close, new_id, payment, settle, write_history
-from tests.support.in_process_cluster import BANKS, InProcessCluster
+from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
+from tests.support.recovery import rebuild_bank
 from tests.unit.orchestrator.ops.test_backup import CONFIG, at_gateway, folder, pay, restore_backup
 
 __all__ = ["folder"]
@@ -63,8 +71,8 @@ def restore_elsewhere(backup, root):
     for node in ("gateway", *BANKS):
         with closing(sqlite3.connect(new.database(node))) as database:
             for (table,) in database.execute("SELECT name FROM sqlite_schema WHERE type = 'table'").fetchall():
-                # A batch of holds has a number that depends on how it was written, and the audit has read them.
-                if table not in ("hold_batch", "recent_commit"):
+                # These tables depend on how a database was written. The audit has checked the holds.
+                if table not in ("hold_batch", "recent_commit", "search_secret"):
                     rows[node, table] = sorted(database.execute(f"SELECT * FROM {table}"), key=str)
     return rows
 
@@ -171,6 +179,44 @@ def test_a_broken_chain_is_refused_and_nothing_is_changed(folder, chain, damage,
     assert read_files(folder.state) == before
 
 
+def test_a_new_machine_does_not_take_damaged_keys_from_a_backup(chain, tmp_path):
+    ClusterFolder(chain[-1]).ca_key.write_text("")
+    with pytest.raises(CommandError, match=r"ca\.key is missing, or was changed after the backup"):
+        restore_elsewhere(chain[-1], tmp_path / "new")
+    assert not ClusterFolder(tmp_path / "new").has_certificates
+
+
+def test_a_bank_that_repeats_an_old_abort_does_not_spoil_the_backups_of_the_other_nodes(folder):
+    def report_abort_again(times):
+        alter(folder.database("HDFC"), "DROP INDEX IF EXISTS journal_by_transaction")
+        with database_at(folder.database("HDFC")).read_bank("HDFC") as ledger:
+            *_, [*_, abort] = ledger.entries()
+            chain = HashChain(ledger.chain.newest())
+        repeats = [replace(abort, sequence=abort.sequence + 1 + number) for number in range(times)]
+        chain.append(repeats, 1)
+        with closing(apsw.Connection(str(folder.database("HDFC")))) as connection:
+            complete(SqliteBankStore(connection).commit(LedgerChanges(entries=repeats), chain.take_changes()))
+
+    cluster = InProcessCluster(folder.state)
+    cluster.pay(10**6)
+    cluster.stop()
+    save(folder, "monday")
+    honest = folder.database("HDFC").read_bytes()
+    # A running bank does not show its schema.
+    with patch("nodes.storage.sqlite.reader.check_schema", return_value=[]):
+        report_abort_again(2)
+        with pytest.raises(CommandError, match="ended more than once in epoch"):
+            save(folder, "tuesday", since="monday")
+        folder.database("HDFC").write_bytes(honest)
+        report_abort_again(1)
+        backup = save(folder, "tuesday", since="monday")
+    assert list(restore_backup(folder, backup).unrestored_banks) == ["HDFC"]
+    paths = {node: folder.database(node) for node in ("gateway", *BANKS)}
+    rebuild_bank(paths, "HDFC", dict.fromkeys(("alice", "bob"), OPENING_MINOR))
+    report = audit_stopped(load_config(folder.config), {}, folder.outbox)
+    assert (report.findings, report.decisions) == ([], 2)
+
+
 def test_an_interrupted_backup_leaves_the_chain_as_it_was(folder, chain, monkeypatch):
     pay(folder)
     before = read_files(folder.root / "backups")
@@ -205,7 +251,9 @@ def test_an_altered_new_record_stops_an_incremental_backup(folder, chain):
 
 
 def test_a_backup_stays_valid_when_an_auditor_reads_it(folder, chain):
+    """The audit reads the backup's files, and not the servers that its settings name."""
     saved = ClusterFolder(chain[0])
+    saved.config.write_text(f"gateway:\n  database: postgresql://node@localhost:1/live\n{CONFIG}")
     assert audit_stopped(load_config(saved.config), {}, saved.outbox).findings == []
     assert restore_backup(folder, chain[-1]).contents.decisions == 3
 
@@ -221,7 +269,7 @@ def test_a_folder_of_backups_stands_for_the_newest_one(folder, chain, monkeypatc
     output = CliRunner().invoke(backup_command, ["--since", "backups"], catch_exceptions=False).output
     assert f"continues {chain[-1]} to 4 transactions" in output
     assert "incremental audit of 1 decision and 2 entries: all new records agree" in output
-    with pytest.raises(CommandError, match="not a backup, or it is one of an earlier release"):
+    with pytest.raises(CommandError, match=r"no backup in .* to continue"):
         find_newest(folder.state)
 
 
@@ -242,3 +290,9 @@ def test_the_checkpoint_of_an_audit_advances_only_while_audits_pass(folder, monk
     checkpoint = folder.root / "audited.json"
     checkpoint.write_text(checkpoint.read_text().replace('"bob":1200', '"bob":1201'))
     assert "audited.json was changed after it was written" in str(audit().exception)
+
+
+def test_a_manifest_is_not_taken_for_a_checkpoint(folder, chain, monkeypatch):
+    monkeypatch.chdir(folder.root)
+    result = CliRunner().invoke(audit_command, ["--files", "--checkpoint", str(chain[0] / MANIFEST)])
+    assert "backup.json is no audit checkpoint" in str(result.exception)
