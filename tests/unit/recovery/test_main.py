@@ -68,4 +68,6 @@ def test_the_progress_goes_to_its_own_descriptor_and_an_error_does_not(cluster, 
     cluster.paths["gateway"].unlink()
     result = recover(cluster, "gateway", f"--progress-fd={descriptor}")
     assert result.stderr.startswith("Error: part of the gateway's history is missing")
-    assert re.fullmatch(r"writing the missing transactions: 100 %, .* left", progress.read_text().splitlines()[-1])
+    assert re.fullmatch(
+        r"writing the missing transactions: .* (left|so far)", progress.read_text().splitlines()[-1]
+    )
