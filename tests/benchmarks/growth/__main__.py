@@ -125,7 +125,7 @@ def _run_in_parallel(run: Callable[[str], None], names: Sequence[str], jobs: int
 )
 @click.option("--jobs", type=click.IntRange(1), default=2, help="How many long commands are measured at once.")
 @click.option("--rounds", type=click.IntRange(1), default=5, help="The slices of a load, and repeats of a read.")
-@click.option("--slice", "slice_s", type=click.FloatRange(0.1), default=1.0, help="The seconds in a slice.")
+@click.option("--slice", "slice_s", type=click.FloatRange(0.1), default=2.0, help="The seconds in a slice.")
 @click.option("--statement-rows", type=click.IntRange(1), default=500_000, help="The length of the statement.")
 @click.option("--scratch", type=click.Path(path_type=Path), default="/var/tmp", help="Where to put the clusters.")
 @click.option("--publish", is_flag=True, help="Write the figures, also the kept ones, into docs/sizing.md.")
