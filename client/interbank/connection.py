@@ -144,7 +144,7 @@ class Connection:
         self._interceptors = interceptors
         self._peer = peer or Identity(tls.identity.cluster, PeerKind.GATEWAY)
         self._peer_name = self._peer.name or GATEWAY
-        self._locks: dict[tuple[str, int], threading.Lock] = {}
+        self._holders: dict[tuple[str, int], object] = {}
 
     def __enter__(self) -> Self:
         return self
@@ -161,14 +161,16 @@ class Connection:
     @contextmanager
     def _exclusive(self, purpose: str) -> Iterator[None]:
         """Exclude other threads and greenlets. Each process has its own lock: one copied by a fork may be held."""
-        lock = self._locks.setdefault((purpose, os.getpid()), threading.Lock())
-        # A lock from before gevent's monkey-patching would block the greenlet that holds it, too.
-        while not lock.acquire(blocking=False):
-            time.sleep(_LOCK_POLL_S)
+        holders, key, token = self._holders, (purpose, os.getpid()), object()
+        # Not a threading.Lock: Ctrl-C just after acquiring one would leave it taken, and a lock from before
+        # gevent's monkey-patching would also block the greenlet that holds it.
         try:
+            while holders.setdefault(key, token) is not token:
+                time.sleep(_LOCK_POLL_S)
             yield
         finally:
-            lock.release()
+            if key in holders and holders[key] is token:  # Without a call, after which Ctrl-C could arrive.
+                del holders[key]
 
     def _open(self) -> None:
         # A previous channel is not closed: other threads may have calls in flight. It ends with the last of them.
