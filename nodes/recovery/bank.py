@@ -108,7 +108,8 @@ async def recover_bank(
         if records.file_errors:
             raise RecoveryError(f"the gateway's database is damaged: {records.file_errors[0]}")
         async with await staged.open_bank(bank.name) as store:
-            result = await _rebuild(bank, store, records, checkpoint)
+            with store.bulk_load():
+                result = await _rebuild(bank, store, records, checkpoint)
             head = await store.chain_head()
         _audit_result(bank.name, staged, records)
         if dry_run:

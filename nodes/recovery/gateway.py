@@ -136,13 +136,13 @@ async def recover_gateway(
         async with await staged.open_gateway() as store:
             if database.exists():
                 await _copy_addresses(database, store)
-            with database.read_gateway() if database.exists() else nullcontext(None) as old:
-                start = _choose_start(old, order.heads, ledgers)
-                if start.copy:
-                    await copy_gateway(start.copy, store, order.time_zone)
-            if start.log:
-                await replay_log(start.log, store, order.time_zone)
-            with closing(Grouping()) as tail:
+            with store.bulk_load(), closing(Grouping()) as tail:
+                with database.read_gateway() if database.exists() else nullcontext(None) as old:
+                    start = _choose_start(old, order.heads, ledgers)
+                    if start.copy:
+                        await copy_gateway(start.copy, store, order.time_zone)
+                if start.log:
+                    await replay_log(start.log, store, order.time_zone)
                 rebuilt = await _infer_tail(store, ledgers, tail)
                 result = await _finish(store, start, rebuilt, ledgers, order)
         _audit_result(staged, ledgers, start)

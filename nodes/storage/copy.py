@@ -37,13 +37,18 @@ def read_node(database: Database, node: str) -> AbstractContextManager[GatewayRe
 
 
 async def copy_node(records: GatewayRecords | BankRecords, database: Database, time_zone: tzinfo = UTC) -> None:
-    """Write the records of any node into ``database``. ``time_zone`` is the cluster's."""
+    """Write the records of any node into ``database``, which must be discarded if this fails or is interrupted.
+
+    ``time_zone`` is the cluster's.
+    """
     if isinstance(records, GatewayRecords):
         async with await database.open_gateway() as gateway:
-            await copy_gateway(records, gateway, time_zone)
+            with gateway.bulk_load():
+                await copy_gateway(records, gateway, time_zone)
     else:
         async with await database.open_bank(records.name) as bank:
-            await copy_bank(records, bank)
+            with bank.bulk_load():
+                await copy_bank(records, bank)
 
 
 async def copy_gateway(records: GatewayRecords, store: GatewayStore, time_zone: tzinfo = UTC) -> None:

@@ -15,7 +15,7 @@ the holder reads first, writes or calls `Store.fence` second, and responds last.
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Self
 
 from nodes.common.errors import ConfigError, TransientError
@@ -202,6 +202,13 @@ class Store(ABC):
     @abstractmethod
     async def newest_checkpoint(self, node: str) -> PeerCheckpoint | None:
         """Return the checkpoint of a peer that was stored last, or None if there is none."""
+
+    def bulk_load(self) -> AbstractContextManager[None]:
+        """Allow the writes in the block to become durable only when the block ends without an error.
+
+        A crash within the block can corrupt the database, so use this only for a copy that is not in place yet.
+        """
+        return nullcontext()
 
     @abstractmethod
     def discard_cache(self) -> None:

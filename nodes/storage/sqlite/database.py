@@ -188,6 +188,20 @@ def _checkpoint_if_due(connection: apsw.Connection, _: str, wal_pages: int) -> i
     return apsw.SQLITE_OK
 
 
+@contextmanager
+def without_wal(connection: apsw.Connection) -> Iterator[None]:
+    """Write straight to the file, and fsync it only once, when the block ends without an error.
+
+    Text idempotency keys become random ids, so each commit of a copy changes thousands of pages of an index. With
+    a WAL, all of them would reach the disk twice for every commit, which adds up to many times the file's size.
+    """
+    connection.pragma("journal_mode", "MEMORY")
+    connection.pragma("synchronous", "OFF")
+    yield
+    connection.pragma("synchronous", "FULL")
+    connection.pragma("journal_mode", "WAL")  # This commits a change of the header, and so syncs the whole file.
+
+
 def copy_database(connection: apsw.Connection, path: Path) -> None:
     """Copy an open database, including the commits in its WAL, to ``path``, which must not exist."""
     os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))

@@ -1,5 +1,6 @@
 """What the stores of the gateway and of a bank have in common."""
 
+from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
 
@@ -9,7 +10,7 @@ from nodes.common.file_watch import FileWatch
 from nodes.core.hash_chain import ChainHead, ChainPage, PeerCheckpoint, genesis_head
 from nodes.storage.columns import CheckpointRow
 from nodes.storage.interface import Store
-from nodes.storage.sqlite.database import copy_database
+from nodes.storage.sqlite.database import copy_database, without_wal
 from nodes.storage.sqlite.swap import guard_database
 from nodes.storage.sqlite.tables import CHAIN_ENTRY, PEER_CHECKPOINT
 
@@ -56,6 +57,9 @@ class SqliteStore(Store):
         # It must use the primary key: the table grows without bound, and every handshake needs this row.
         newest = PEER_CHECKPOINT.select(self._connection, "WHERE node = ? ORDER BY entry DESC LIMIT 1", node)
         return newest[0].checkpoint if newest else None
+
+    def bulk_load(self) -> AbstractContextManager[None]:
+        return without_wal(self._connection)
 
     def discard_cache(self) -> None:
         self._connection.release_memory()

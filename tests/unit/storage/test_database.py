@@ -19,11 +19,12 @@ from tests.support.processes import DROP_CAPABILITIES
 
 
 class SyncCounter(apsw.VFS):
-    """A file system that counts how often a write-ahead log is synced."""
+    """A file system that counts how often a write-ahead log is synced, and how often another file is."""
 
     def __init__(self) -> None:
         super().__init__("counting", "", makedefault=True)
-        self.wal_syncs = 0
+        self.wal_syncs = self.other_syncs = 0
+        self.has_unsynced_writes = False
 
     def xOpen(self, name, flags):
         return _CountedFile(self, name, flags)
@@ -34,10 +35,17 @@ class _CountedFile(apsw.VFSFile):
         super().__init__("unix", name, flags)
         self._counter = counter
         self._is_wal = bool(flags[0] & apsw.SQLITE_OPEN_WAL)
+        self._is_database = bool(flags[0] & apsw.SQLITE_OPEN_MAIN_DB)
 
     def xSync(self, flags):
         self._counter.wal_syncs += self._is_wal
+        self._counter.other_syncs += not self._is_wal
+        self._counter.has_unsynced_writes &= not self._is_database
         return super().xSync(flags)
+
+    def xWrite(self, data, offset):
+        self._counter.has_unsynced_writes |= self._is_database
+        return super().xWrite(data, offset)
 
 
 @pytest.fixture
@@ -81,6 +89,19 @@ def test_each_counted_commit_is_one_fsync_of_the_wal(tmp_path, syncs):
     connection.execute("SELECT count(*) FROM item").fetchall()
     assert store.commits == 20
     assert syncs.wal_syncs - before == 20
+    connection.close()
+
+
+def test_a_bulk_load_is_synced_only_at_its_end_and_later_commits_are_durable_again(tmp_path, syncs):
+    connection = open_with_items(tmp_path / "item.db")
+    with SqliteBankStore(connection).bulk_load():
+        before = syncs.wal_syncs, syncs.other_syncs
+        for number in range(20):
+            connection.execute("INSERT INTO item VALUES (?)", (number,))
+        assert (syncs.wal_syncs, syncs.other_syncs, syncs.has_unsynced_writes) == (*before, True)
+    assert not syncs.has_unsynced_writes
+    connection.execute("INSERT INTO item VALUES (20)")
+    assert syncs.wal_syncs > before[0]
     connection.close()
 
 
