@@ -1,5 +1,6 @@
 """The commands that copy and rebuild databases: `backup`, `restore`, `recover` and `migrate`."""
 
+import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
@@ -19,6 +20,7 @@ from orchestrator.cli.options import (
 )
 from orchestrator.config.paths import API, ClusterFolder
 from orchestrator.output.console import print_result
+from orchestrator.output.errors import FAILED
 from orchestrator.output.formats import pluralize
 from orchestrator.proxy.addresses import GATEWAY
 
@@ -178,7 +180,8 @@ def restore(
         for bank in config.remote_banks
         if not config.banks[bank].database
     )
-    lines.append(f"The previous files are in {previous_files}. {_next_step(folder)}")
+    next_step = "Next: `cluster recover`." if unrestored else _next_step(folder)
+    lines.append(f"The previous files are in {previous_files}. {next_step}")
     print_result(
         output,
         "\n".join(lines),
@@ -192,6 +195,8 @@ def restore(
         access=to_builtins(access),
         own_ledgers=contents.own_ledgers,
     )
+    if unrestored:
+        sys.exit(FAILED)
 
 
 @click.command()

@@ -20,6 +20,7 @@ from nodes.storage.interface import GatewayChanges, RowChange
 from nodes.storage.registry import RegistryWrites
 from nodes.storage.sqlite.bank import SqliteBankStore
 from orchestrator.cli.backup import backup as backup_command
+from orchestrator.cli.backup import restore as restore_command
 from orchestrator.cli.ledger import audit as audit_command
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
@@ -210,7 +211,11 @@ def test_a_bank_that_repeats_an_old_abort_does_not_spoil_the_backups_of_the_othe
         folder.database("HDFC").write_bytes(honest)
         report_abort_again(1)
         backup = save(folder, "tuesday", since="monday")
-    assert list(restore_backup(folder, backup).unrestored_banks) == ["HDFC"]
+    result = CliRunner().invoke(
+        restore_command, [str(backup), "--file", str(folder.config), "--uncertain-access=keep"]
+    )
+    assert "run `cluster recover HDFC --reason WHY`" in result.output
+    assert result.exit_code == 1
     paths = {node: folder.database(node) for node in ("gateway", *BANKS)}
     rebuild_bank(paths, "HDFC", dict.fromkeys(("alice", "bob"), OPENING_MINOR))
     report = audit_stopped(load_config(folder.config), {}, folder.outbox)
