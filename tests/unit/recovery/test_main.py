@@ -17,6 +17,7 @@ from tests.support.recovery import declare_in_file
 def cluster(tmp_path):
     cluster = InProcessCluster(tmp_path)
     cluster.pay()
+    cluster.pay()
     cluster.stop()
     declare_in_file(cluster.paths["gateway"], {"alice": 1000, "bob": 1000})
     return cluster
@@ -32,7 +33,7 @@ def recover(cluster, node, *options, banks=BANKS):
 @pytest.mark.parametrize("node", ["gateway", "HDFC"])
 def test_the_result_is_printed_as_json(cluster, node):
     cluster.paths[node].unlink()
-    assert json.loads(recover(cluster, node, "--uncertain-access=keep").stdout)["committed"] == 1
+    assert json.loads(recover(cluster, node, "--uncertain-access=keep").stdout)["committed"] == 2
 
 
 def test_an_error_is_one_line(cluster):
@@ -64,10 +65,10 @@ def test_an_older_database_is_refused_and_left_unchanged(cluster, tmp_path, node
 
 def test_the_progress_goes_to_its_own_descriptor_and_an_error_does_not(cluster, tmp_path, monkeypatch):
     monkeypatch.setattr("nodes.common.progress._DELAY_S", 0)
+    monkeypatch.setattr("nodes.common.progress._LOG_INTERVAL_S", 0)
+    monkeypatch.setattr("nodes.storage.copy.RECORDS_PAGE", 1)  # An estimate needs at least two pages.
     descriptor = os.open(progress := tmp_path / "progress", os.O_WRONLY | os.O_CREAT)
     cluster.paths["gateway"].unlink()
     result = recover(cluster, "gateway", f"--progress-fd={descriptor}")
     assert result.stderr.startswith("Error: part of the gateway's history is missing")
-    assert re.fullmatch(
-        r"writing the missing transactions: .* (left|so far)", progress.read_text().splitlines()[-1]
-    )
+    assert re.fullmatch(r"writing the missing transactions: 100 %, .* left", progress.read_text().splitlines()[-1])
