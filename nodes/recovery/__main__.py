@@ -13,6 +13,7 @@ from msgspec import json, msgpack
 from interbank.names import is_user_name, parse_time_zone
 from nodes.common.errors import ConfigError
 from nodes.common.location import LogLocation, PostgresLocation, parse_database
+from nodes.common.process import exit_with_parent
 from nodes.core.heuristic import JUSTIFICATION_MAX, is_valid_justification
 from nodes.core.records import GATEWAY
 from nodes.core.registry import DeclaredUser
@@ -56,6 +57,7 @@ _PATH = click.Path(path_type=Path)
 @click.option("--by", "actor", required=True, help="The operator's name; recorded permanently.")
 @click.option("--reason", "reason", required=True, help="The reason; recorded permanently.")
 @click.option("--own-ledger/--built-in-ledger", default=None, help="Which the bank has.  [default: inferred]")
+@click.option("--lifeline-fd", type=int, help="A pipe; this program exits when it closes.")
 @click.option("--progress-fd", type=int, help="The file descriptor that gets the progress.  [default: stderr]")
 @click.option("--dry-run", is_flag=True, help="Show the result without changing anything.")
 def main(  # noqa: PLR0913 - one for each option
@@ -73,10 +75,12 @@ def main(  # noqa: PLR0913 - one for each option
     actor: str,
     reason: str,
     own_ledger: bool | None,
+    lifeline_fd: int | None,
     progress_fd: int | None,
     dry_run: bool,
 ) -> None:
     """Rebuild the database of NODE, which is `gateway` or a bank's name, and print the result as JSON."""
+    exit_with_parent(lifeline_fd)  # The parent holds the lock that keeps the cluster stopped.
     if not is_user_name(actor):
         raise click.UsageError("--by must be a name")
     if not is_valid_justification(reason):

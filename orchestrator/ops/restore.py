@@ -543,14 +543,17 @@ def recover_node(  # noqa: PLR0913 - one for each option
                 command += ["--password-file", name, str(location.password_file)] if location.password_file else []
                 command += ["--require-standby", name] if location.require_standby else []
         # The process reports its error on its own stderr, and its progress on a duplicate of this command's.
+        read_end, write_end = os.pipe()
         with (
+            os.fdopen(read_end, "rb") as lifeline,
+            os.fdopen(write_end, "wb"),
             os.fdopen(os.dup(_STDERR), "wb") as progress,
             Popen(  # noqa: S603 - our own program
-                [*command, f"--progress-fd={progress.fileno()}"],
+                [*command, f"--lifeline-fd={lifeline.fileno()}", f"--progress-fd={progress.fileno()}"],
                 stdin=PIPE,
                 stdout=PIPE,
                 stderr=PIPE,
-                pass_fds=[progress.fileno()],
+                pass_fds=[lifeline.fileno(), progress.fileno()],
             ) as process,
         ):
             try:

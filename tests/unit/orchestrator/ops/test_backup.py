@@ -36,6 +36,7 @@ from orchestrator.ops.manifest import MANIFEST, Contents
 from orchestrator.ops.restore import recover_node
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.preflight import require_databases
+from orchestrator.supervisor.process import module_command
 from tests.support.checkout import (
     assert_checkout_behaves_like,
     charge,
@@ -45,7 +46,10 @@ from tests.support.checkout import (
 )
 from tests.support.databases import alter
 from tests.support.every_kind import assert_behaves_like, write_history
-from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
+from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
+from tests.support.processes import command_line, is_alive
+from tests.support.recovery import declare_in_file
+from tests.support.timing import wait_until
 
 CONFIG = "banks:\n" + "".join(
     f"  {bank}:\n    address: localhost:{port}\n" for port, bank in enumerate(BANKS, 7000)
@@ -521,3 +525,21 @@ def test_a_terminated_recovery_stops_its_process(folder, monkeypatch):
     with pytest.raises(KeyboardInterrupt):
         recover_node(load_config(folder.config), "gateway", {}, actor="eve", reason="lost", dry_run=False)
     assert not psutil.pid_exists(int(pid_file.read_text()))
+
+
+def test_a_killed_recovery_replaces_no_database_afterwards(folder):
+    """Its lock is gone, so the cluster or another recovery may have started."""
+    declare_in_file(folder.database("gateway"), dict.fromkeys(("alice", "bob"), OPENING_MINOR))
+    folder.database("HDFC").unlink()
+    command = [*module_command("orchestrator"), "recover", "HDFC", "--reason=lost", f"--file={folder.config}"]
+    with psutil.Popen(command) as parent:
+        wait_until(
+            lambda: any("nodes.recovery" in command_line(child) for child in parent.children()), "its worker"
+        )
+        [worker] = parent.children()
+        worker.suspend()
+        parent.kill()
+    with suppress(psutil.NoSuchProcess):
+        worker.resume()
+    wait_until(lambda: not is_alive(worker), "the end of the worker")
+    assert not folder.database("HDFC").exists()
