@@ -33,7 +33,6 @@ from orchestrator.output.local_time import load_zone
 from orchestrator.supervisor.control import (
     PROGRAM_CHANGED,
     Nodes,
-    all_ready,
     has_program_changed,
 )
 
@@ -109,7 +108,8 @@ def up(
     what `cluster apply` does, starts banks that are new in cluster.yaml, and restarts FATAL nodes.
     Any other change to cluster.yaml is listed; `down` and `up` apply it.
 
-    The exit code is that of `cluster status`, ignoring unavailable remote banks, or 1 if nothing was started.
+    The exit code is that of `cluster status`, or 1 if nothing was started. It ignores unavailable remote banks,
+    and logs that are still catching up, as they do after a restore.
 
     \b
     Examples:
@@ -221,16 +221,11 @@ def _show_outcome(config: "ClusterConfig", nodes: Nodes, wait_s: float, output: 
     """Print the status and whatever needs an operator, and return the exit code."""
     from orchestrator.config.cluster_yaml import export_hint
     from orchestrator.ops.drift import check_drift
-    from orchestrator.ops.status import BANK_DOWN, exit_code, print_status
+    from orchestrator.ops.status import exit_code_of_start, print_status
     from orchestrator.proxy.addresses import CLIENT, GATEWAY
     from orchestrator.supervisor.up import format_last_output, is_settled
 
-    # Replicas on other hosts may be started later. So may a bank, whose accounts are pending until then.
-    counted = [n for n in nodes if n["state"] != "REMOTE" or n["is_responding"] or n["name"] == n["node"]]
-    pending = tuple(f"{bank} will open its new accounts" for bank in config.remote_banks)
-    code = exit_code([{**n, "warnings": [w for w in n["warnings"] if not w.startswith(pending)]} for n in counted])
-    if all_ready([node for node in nodes if node["state"] != "REMOTE"]):
-        code &= ~BANK_DOWN
+    code = exit_code_of_start(nodes, config.remote_banks)
     print_status(nodes, output, code, client_address=config.address_for(CLIENT, GATEWAY))
     for node in nodes:
         if node["state"] == "FATAL":

@@ -4,7 +4,7 @@ import json
 import re
 import shutil
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from typing import Any
 
@@ -101,6 +101,26 @@ def exit_code(nodes: Nodes) -> int:
         NEEDS_ATTENTION: any(any(_node_warnings(node, nodes)) for node in nodes),
     }
     return sum(code for code, is_present in problems.items() if is_present)
+
+
+def exit_code_of_start(nodes: Nodes, remote_banks: Iterable[str]) -> int:
+    """Like `exit_code`, but ignore what is normal just after a start.
+
+    Replicas and banks on other hosts may be started later. After a restore or an upgrade of a long history, the
+    gateway serves while it writes its logs again.
+    """
+    pending = tuple(f"{bank} will open its new accounts" for bank in remote_banks)
+
+    def is_expected(warning: str) -> bool:
+        return warning.startswith(pending) or " has been catching up for " in warning
+
+    counted = [
+        {**node, "warnings": [warning for warning in node["warnings"] if not is_expected(warning)]}
+        for node in nodes
+        if node["state"] != "REMOTE" or node["is_responding"] or node["name"] == node["node"]
+    ]
+    code = exit_code(counted)
+    return code & ~BANK_DOWN if all_ready([node for node in nodes if node["state"] != "REMOTE"]) else code
 
 
 def list_warnings(nodes: Nodes) -> list[str]:

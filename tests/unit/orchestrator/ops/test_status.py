@@ -6,7 +6,16 @@ from datetime import UTC, datetime, timedelta
 import click
 import pytest
 
-from orchestrator.ops.status import exit_code, hint, leaders, list_warnings, render_status, status_rows, summarize
+from orchestrator.ops.status import (
+    exit_code,
+    exit_code_of_start,
+    hint,
+    leaders,
+    list_warnings,
+    render_status,
+    status_rows,
+    summarize,
+)
 from tests.unit.orchestrator.described import node, stopped
 
 NOW = datetime(2026, 3, 1, 12, 0, 0, tzinfo=UTC)
@@ -344,3 +353,10 @@ def test_a_bank_to_which_the_gateway_has_no_connection_is_down_although_it_serve
 def test_a_link_is_not_broken_if_it_is_connected_or_newer_than_the_gateways_report(is_connected, connected_at):
     nodes = linked(is_connected=is_connected, connected_at=connected_at)
     assert (exit_code(nodes), list_warnings(nodes)) == (0, [])
+
+
+def test_a_start_succeeds_while_the_commit_log_catches_up_but_not_if_it_cannot_be_written():
+    behind = [node("gateway", warnings=["its commit log has been catching up for 14 s, and has reached ..."])]
+    assert (exit_code(behind), exit_code_of_start(behind, [])) == (16, 0)
+    failed = [node("gateway", warnings=["the disk is full; it lacks the changes of the last 14 s"])]
+    assert exit_code_of_start(failed, []) == 16
