@@ -3,15 +3,16 @@
 import json
 import os
 import signal
+import ssl
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
+import httpx
 import psutil
 import psycopg
 import pytest
 from playwright.sync_api import expect
 
-from nodes.http_api.accounts import list_statements
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.admin_client import connect_bank
@@ -192,8 +193,12 @@ def test_people_see_no_balance_that_is_not_known_and_are_told_why(tmp_path, open
         expect(page.get_by_text("This bank has its own ledger")).to_have_count(1)
         expect(page.get_by_text("Opening balance")).to_have_count(1)
         assert_accessible(page)
-        with cluster.client("alice") as client:
-            listed = list_statements(client.statements()).model_dump()
+        certs = cluster.folder / "certs"
+        context = ssl.create_default_context(cafile=certs / "ca/ca.crt")
+        context.load_cert_chain(certs / "client/shell.crt", certs / "client/shell.key")
+        with httpx.Client(base_url=f"{cluster.api_url}/v1", verify=context, trust_env=False, timeout=30) as api:
+            token = api.post("/sessions", json={"user": "alice", "password": "alice123"}).json()["token"]
+            listed = api.get("/statements", headers={"Authorization": f"Bearer {token}"}).json()
         assert [each["account"] for each in listed["data"]] == ["alice@ICICI"]
         assert [set(each) for each in listed["without_balances"][0]["movements"]] == [{"payment", "change_minor"}]
         sql(cluster, "DELETE FROM transfers")
