@@ -482,7 +482,8 @@ def test_an_operator_finds_an_account_and_a_deposit_sent_again_is_made_once(clus
         confirm(page, HOSTILE)
     expect(page.locator("#receipt")).to_have_text("Deposited ₹12.50 into charlie@SBI")
     form = dict(parse_qsl(sent.value.post_data))
-    assert "Deposited" in page.request.post(sent.value.url, form=form).text()
+    # Playwright reuses the connection of an earlier test, which the console may be closing as idle just now.
+    assert "Deposited" in page.request.post(sent.value.url, form=form, max_retries=1).text()
     assert "sent before" in page.request.post(sent.value.url, form=form | {"amount": "99"}).text()
     deposits = [each for each in api("charlie", "/payments")["data"] if each["kind"] == "deposit"]
     assert [(each["amount_minor"], each["memo"]) for each in deposits] == [("1250", HOSTILE)]
