@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.benchmarks.growth.__main__ import SECTIONS
 from tests.support.running_cluster import ROOT, environment
 from tests.support.tools import skip_for_lack_of
 
@@ -53,12 +54,15 @@ def test_a_checkout_is_compared_with_another():
     assert run(sys.executable, "checkouts", ". --load batch-64 --slice 0.3")[0] == ["batches of 64"]
 
 
-def test_every_section_of_the_growth_benchmark_passes_its_checks():
+@pytest.mark.parametrize("sections", [list(SECTIONS)[start::3] for start in range(3)], ids=" ".join)
+def test_every_section_of_the_growth_benchmark_passes_its_checks(sections):
+    """Together the sections start more clusters than a busy machine can within the timeout of one test."""
     if not HAS_POSTGRES:
         skip_for_lack_of("PostgreSQL")
-    titles, messages = run(sys.executable, "growth", "--payments 1000")
-    assert messages.count(": done") == messages.count(": started") > 1
-    assert {"finding an old payment by `counterparty`, ms", "restore of both backups, peak MB"} <= set(titles)
+    titles, messages = run(sys.executable, "growth", " --only ".join(["--payments 1000", *sections]))
+    assert messages.count(": done") == len(sections)
+    assert ("finding an old payment by `counterparty`, ms" in titles) == ("search" in sections)
+    assert ("restore of both backups, peak MB" in titles) == ("backup" in sections)
 
 
 def test_a_gateway_with_a_commit_log_is_compared_with_one_that_writes_none():
