@@ -67,7 +67,8 @@ async def test_both_clients_filter_across_pages_and_while_they_follow(nodes, log
     wanted = alice.pay("alice@ICICI", "bob@HDFC", "1", "INR", end_to_end_id="INV-17").payment_id
     pay(alice, 2600)
     refund = bob.refund(wanted).payment_id
-    assert not bob.history_page(end_to_end_id="INV-17", kind="payment").payments, "it is beyond the first call"
+    first_page = bob.history_page(end_to_end_id="INV-17", kind="payment")
+    assert ([each.payment_id for each in first_page.payments], first_page.next_page_token) == ([wanted], "")
     assert [each.payment_id for each in bob.history(end_to_end_id="INV-17", kind="payment")] == [wanted]
     assert ids(bob.events(start, types="refund.committed")) == [refund]
     assert ids(islice(bob.events(start, follow=True, types=["refund.committed"]), 1)) == [refund]
@@ -197,6 +198,9 @@ def test_a_cursor_whose_event_a_restore_has_lost_is_refused(nodes, log_in, tmp_p
     shutil.copytree(tmp_path, nodes.folder, dirs_exist_ok=True)
     nodes.spawn("gateway")
     nodes.status("gateway")
+    alice = log_in(
+        "alice"
+    )  # The banks reject this gateway, so they may never confirm its clock for older sessions.
     assert list(alice.events(kept)) == []
     with pytest.raises(InvalidArgument, match=r"restored.*read the feed from the beginning"):
         next(alice.events(lost.cursor, follow=True))
