@@ -95,6 +95,7 @@ _RESOLVE = file_pb2.ResolveAccountsRequest(
     accounts=["bob@HDFC", "bob@bic:HDFCINBB", "iban:DE89370400440532013000"]
 )
 _FIND_OUTCOMES = file_pb2.FindOutcomesRequest(payments=[{"payment_id": "00000000-0000-7000-8000-000000000001"}])
+_FIND_RECORDS = audit_pb2.FindRecordsRequest(payment_ids=[bytes(16)], until=100)
 _REGISTER_FILE = file_pb2.RegisterFileRequest(name="salaries", sha256=bytes(32))
 _SECRET = history.SECRET.memo.encode()
 ROOT = Path(__file__).parents[3]
@@ -434,6 +435,7 @@ def all_targets() -> list[Target]:
         RpcTarget("AccountService/ChangeAccount", OPERATOR, _change_account),
         RpcTarget("AccountService/VoidAuthorization", OPERATOR, _void_authorization),
         RpcTarget("AccountService/ListAccounts", OPERATOR, lambda _: account_pb2.ListAccountsRequest(page_size=3)),
+        RpcTarget("AuditService/FindRecords", OPERATOR, lambda _: _FIND_RECORDS),
         RpcTarget("AdminService/ApplyUsers", OPERATOR, _apply_users),
         RpcTarget("AdminService/ApplyBanks", OPERATOR, _apply_banks),
         RpcTarget("AdminService/AddUser", CONSOLE, _add_user),
@@ -542,7 +544,6 @@ def all_targets() -> list[Target]:
 _AT_EVERY_NODE: list[tuple[str, Callable[[random.Random], Message]]] = [
     ("AuditService/ReadSnapshot", lambda _: audit_pb2.ReadSnapshotRequest(snapshot_number=1)),
     ("AuditService/ReadRecords", lambda _: audit_pb2.ReadRecordsRequest(until=100)),
-    ("AuditService/FindRecords", lambda _: audit_pb2.FindRecordsRequest(payment_ids=[bytes(16)], until=100)),
     ("AuditService/ReadChain", lambda _: audit_pb2.ReadChainRequest(until=100)),
     ("NodeService/GetStatus", lambda _: operator_pb2.GetStatusRequest()),
     ("CertificateService/GetCertificate", lambda _: certificate_pb2.GetCertificateRequest()),

@@ -41,7 +41,7 @@ def test_every_rpc_of_every_node_is_fuzzed():
         for name in load_access_rules(services)
         if not name.endswith("Health/List")  # not implemented
     }
-    assert offered == fuzzed
+    assert offered - {("bank", "AuditService/FindRecords")} == fuzzed  # Only the gateway implements it.
 
 
 def _keep_holds(store, changes, chain, commit=SqliteBankStore.commit):
