@@ -111,6 +111,10 @@ class GatewaySubject(_Stored):
         self._rules = self._state.coordinator
         self._rules.connected.update(HDFC=True, ICICI=True)
 
+    def rows(self) -> list[Any]:
+        """Leave out the value of the search index's secret, which is random in each newly created database."""
+        return [(name, len(rows) if name == "search_secret" else rows) for name, rows in super().rows()]
+
     def step(self, random: Random) -> None:
         """Process a batch of requests and votes, or store a bank, a session or a user."""
         if random.random() < 0.1:
