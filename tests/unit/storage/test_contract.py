@@ -878,7 +878,9 @@ async def create_first_version(node, new_database, tamper, tables):
         for table in (*tables, "node")
     )
     rebuild = "ALTER SCHEMA interbank RENAME TO new; CREATE SCHEMA interbank AUTHORIZATION node; SET ROLE node;"
-    tamper(source, f"{rebuild} {common.read_text()} {first.read_text()} {rows} UPDATE node SET schema_version = 1")
+    # The next test that reuses this database renames its schema too.
+    finish = "UPDATE node SET schema_version = 1; RESET ROLE; DROP SCHEMA new CASCADE"
+    tamper(source, f"{rebuild} {common.read_text()} {first.read_text()} {rows} {finish}")
     return source
 
 
