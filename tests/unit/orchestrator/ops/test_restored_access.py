@@ -121,7 +121,10 @@ def test_the_commit_log_keeps_a_disabled_user_an_old_password_and_an_old_role_ou
 
 
 def damage_segments(segments):
-    wait_until(lambda: not any(path.exists() for path in segments), "the segments are compressed")
+    # A closed log may leave a segment uncompressed, or may still be compressing it.
+    for path in segments:
+        path.unlink(missing_ok=True)
+    wait_until(lambda: not any(segments[0].parent.glob(".*.part")), "the end of the compression")
     for path in segments:
         path.with_name(f"{path.name}.zst").write_bytes(b"not a segment")
 
