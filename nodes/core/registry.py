@@ -170,6 +170,8 @@ class RegistryChange(Record, frozen=True):
     """Of all amounts in the registry. It is set together with ``banks``."""
     providers: tuple[Provider, ...] = ()
     """All OpenID providers from now on. They are set together with ``banks``."""
+    second_approver: bool = False
+    """Whether operators at the console need a second approver from now on. It is set together with ``banks``."""
 
     @property
     def action(self) -> str:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from zoneinfo import ZoneInfo
 
 import click
+from google.protobuf.message import Message
 
 from interbank.connection import REQUEST_BYTES_MAX
 from interbank.deadlines import scale_deadlines
@@ -29,6 +30,7 @@ from interbank.v1 import (
     operator_pb2,
     operator_pb2_grpc,
     payment_pb2_grpc,
+    proposal_pb2_grpc,
     registry_pb2_grpc,
     settlement_pb2_grpc,
     webhook_pb2_grpc,
@@ -58,6 +60,7 @@ from nodes.gateway.commit_log import CommitLog
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.expiry import follow_up_due
 from nodes.gateway.registry import Registry
+from nodes.gateway.second_approver import ApprovalGate
 from nodes.gateway.services.accounts import AccountService
 from nodes.gateway.services.admin import AdminService
 from nodes.gateway.services.api_keys import ApiKeyService
@@ -68,6 +71,7 @@ from nodes.gateway.services.files import FileService
 from nodes.gateway.services.oidc import OidcService
 from nodes.gateway.services.operator import OperatorService
 from nodes.gateway.services.payments import PaymentService
+from nodes.gateway.services.proposals import ProposalService
 from nodes.gateway.services.registry import RegistryService
 from nodes.gateway.services.settlement import SettlementService
 from nodes.gateway.services.transactions import Submitter
@@ -79,7 +83,7 @@ from nodes.replica.node import Node, Term
 from nodes.rpc.clock_service import GET_TIME
 from nodes.rpc.context import Principal
 from nodes.rpc.errors import Unauthenticated, Unavailable
-from nodes.rpc.interceptors.base import current_call
+from nodes.rpc.interceptors.base import Call, Proceed, current_call
 from nodes.rpc.interceptors.limits import Limits
 from nodes.rpc.server import NodeServer
 from nodes.security.certificate_store import CertificateStore
@@ -116,6 +120,7 @@ _SERVICES = (
     oidc_pb2_grpc.add_OidcServiceServicer_to_server,
     settlement_pb2_grpc.add_SettlementServiceServicer_to_server,
     operator_pb2_grpc.add_OperatorServiceServicer_to_server,
+    proposal_pb2_grpc.add_ProposalServiceServicer_to_server,
     audit_pb2_grpc.add_AuditServiceServicer_to_server,
 )
 
@@ -222,6 +227,7 @@ class Gateway(Node[GatewayStore]):
         tls = certificates.load()
         self._issuer = TokenIssuer(load_token_keys(options.token_key), tls.identity.cluster)
         self._sessions: SessionManager | None = None
+        self._proposals: ProposalService | None = None
         log = open_event_log(options.log, "gateway")
         self._tracer = _create_tracer(tls.identity.cluster, log)
         self._transaction_log = TransactionLog(options.transactions, options.retention_days)
@@ -239,6 +245,7 @@ class Gateway(Node[GatewayStore]):
             on_console_call=lambda call, rule: self._audit.record_console_call(call, is_read=rule.is_read_only),
             limits=Limits(options.max_concurrent_calls, options.rate_limit, _EXEMPT_FROM_LIMITS),
             reads=self._reads,
+            gate=ApprovalGate(self._run_or_propose),
             max_message_bytes=REQUEST_BYTES_MAX,
         )
         server.watch.add(self._reload_token_keys, options.token_key, retired_keys_path(options.token_key))
@@ -287,6 +294,7 @@ class Gateway(Node[GatewayStore]):
         )
         access = Access(engine, registry, banks, self._issuer, self._options.currency)
         self._sessions = sessions = access.sessions
+        self._proposals = proposals = ProposalService(engine, audit, access)
         submitter = Submitter(engine, audit, self._issuer)
         payments = PaymentService(sessions, engine, audit, submitter)
         feed = FeedService(sessions, engine, audit, time_zone, registry, base_url)
@@ -310,6 +318,7 @@ class Gateway(Node[GatewayStore]):
             OidcService(audit, access),
             SettlementService(engine, audit, submitter),
             OperatorService(engine, audit),
+            proposals,
             GatewayAuditService(engine.read, audit),
         )
         log.info("started", epoch=engine.epoch, decisions=state.coordinator.last_sequence)
@@ -369,11 +378,17 @@ class Gateway(Node[GatewayStore]):
     def _end_term(self, access: Access) -> None:
         access.close()
         self._sessions, self._server.on_renewal = None, lambda _old, _new: None
+        self._proposals = None
 
     def _require_sessions(self) -> SessionManager:
         if self._sessions is None:
             raise Unavailable("this replica is no longer the leader")
         return self._sessions
+
+    async def _run_or_propose(self, call: Call, proceed: Proceed) -> Message | None:
+        if self._proposals is None:
+            raise Unavailable("this replica is no longer the leader")
+        return await self._proposals.run_or_propose(call, proceed)
 
     async def _admit_api_key(self, secret: str, host: str) -> None:
         await self._require_sessions().api_keys.admit(secret, host)
@@ -393,6 +408,8 @@ class Gateway(Node[GatewayStore]):
         status.certificate.token_key = self._issuer.key_id
         self._transaction_log.describe(status)
         self._commit_log.describe(status)
+        if self._proposals and status.HasField("gateway"):
+            self._proposals.describe(status)
 
     def _reload_token_keys(self) -> None:
         self._issuer.use_keys(load_token_keys(self._options.token_key))

@@ -32,6 +32,7 @@ class Registry:
         """Whether a user's name followed by 123 is a wrong password, whatever the stored hash."""
         self.banks: Mapping[str, Bank] = {}
         self.providers: Mapping[str, Provider] = {}
+        self.second_approver = False
         self.currency = ""
         """Empty until the first apply has been completed."""
         self.is_open = False
@@ -41,10 +42,11 @@ class Registry:
         self._start_id = start_id
 
     async def load(self, reader: RegistryReader) -> None:
-        """Read the admitted banks and the providers, and whether the awaited apply has been completed."""
+        """Read the banks, the providers and the settings, and whether the awaited apply has been completed."""
         if change := await reader.newest_banks():
             self.banks, self.currency = {bank.name: bank for bank in change.banks or ()}, change.currency
             self.providers = {provider.name: provider for provider in change.providers}
+            self.second_approver = change.second_approver
             self.is_open = not self._start_id or bool(await reader.note(start_note(self._start_id)))
             self._audit.mark_served()
 
@@ -120,7 +122,15 @@ class Registry:
         """Store the admitted banks and the providers of ``change``. Call it in a query, and then `load`."""
         for name, description in descriptions.items():
             self._audit.record(caller, "change_bank", bank=name, change=description, actor=change.actor)
+        if change.second_approver != self.second_approver:
+            setting = describe_second_approver(is_required=change.second_approver)
+            self._audit.record(caller, "change_second_approver", change=setting, actor=change.actor)
         await store_registry_change(state.store, state.chain, replace(change, at_us=clock.now_us()))
+
+
+def describe_second_approver(*, is_required: bool) -> str:
+    """Describe a change of the setting, for people."""
+    return "required" if is_required else "no longer required"
 
 
 def start_note(start_id: str) -> str:

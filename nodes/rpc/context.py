@@ -52,6 +52,8 @@ class Caller(NamedTuple):
     """The entry of its identity in the revocation list, or 0."""
     host: str = ""
     """Its IP address, as `peer_host` returns it."""
+    approver: "Caller | None" = None
+    """The second operator, if the call is a proposal of this caller that has been accepted."""
 
     @property
     def binding(self) -> str:
@@ -69,6 +71,8 @@ class Caller(NamedTuple):
         if self.principal is not None:
             credential = "api_key" if self.principal.api_key_id else "session"
             fields |= {"user": self.principal.user, credential: self.principal.token_id}
+        if self.approver and self.approver.principal:
+            fields["approver"] = self.approver.principal.user
         if self.host:
             fields["host"] = self.host
         return fields

@@ -4,6 +4,7 @@ import math
 from collections.abc import Sequence
 
 import grpc
+from google.protobuf.message import Message
 from google.rpc.error_details_pb2 import BadRequest, RetryInfo
 from google.rpc.status_pb2 import Status
 
@@ -24,6 +25,8 @@ class RpcError(Exception):
     """
 
     code = grpc.StatusCode.INTERNAL
+    details: Sequence[Message] = ()
+    """Further messages that the caller receives as error details."""
 
     def __init__(
         self,
@@ -56,6 +59,8 @@ class RpcError(Exception):
             retry_info = RetryInfo()
             retry_info.retry_delay.FromMilliseconds(math.ceil(self.retry_after_s * 1000))
             status.details.add().Pack(retry_info)
+        for detail in self.details:
+            status.details.add().Pack(detail)
         return status
 
 

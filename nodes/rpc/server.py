@@ -62,7 +62,7 @@ class NodeServer:
     ``authenticate`` verifies bearer tokens, and is required if any method needs a session. ``admit_api_key``
     precedes it for an API key. ``denied`` is called for each call that fails authentication or access control, and
     ``on_console_call`` as `AccessControlInterceptor` describes. With ``reads``, the calls that only read take
-    turns. A request larger than ``max_message_bytes`` fails with
+    turns. ``gate`` is the last interceptor before a method. A request larger than ``max_message_bytes`` fails with
     RESOURCE_EXHAUSTED. ``tls`` is reloaded from ``store``, by default from its own files. With
     ``ping_timeout_s``, the connection of a silent caller is closed as `fast_ping_options` describes.
     """
@@ -80,6 +80,7 @@ class NodeServer:
         on_console_call: Callable[[Call, AccessRule], None] = lambda _call, _rule: None,
         limits: Limits | None = None,
         reads: ReadScheduler | None = None,
+        gate: Interceptor | None = None,
         max_message_bytes: int = _MESSAGE_BYTES_MAX,
         ping_timeout_s: float | None = None,
     ) -> None:
@@ -101,6 +102,7 @@ class NodeServer:
         self._on_console_call = on_console_call
         self._logging = LoggingInterceptor(log, _MONITORING_METHODS)
         self._reads = reads
+        self._gate = gate
         self.limits = LimitsInterceptor(limits or Limits())
         self._options = dict(server_options(max_message_bytes))
         self._options.update(fast_ping_options(ping_timeout_s) if ping_timeout_s else ())
@@ -140,6 +142,8 @@ class NodeServer:
             interceptors.append(
                 ReadsInterceptor(self._reads, self._authentication.reauthenticate, self.rejections)
             )
+        if self._gate is not None:
+            interceptors.append(self._gate)
         server = grpc.aio.server(
             handlers=self._services.handlers,
             interceptors=interceptors,

@@ -465,6 +465,8 @@ class ClusterConfig(_Section):
     console: ConsoleConfig | None = None
     staff_oidc: OidcConfig | None = None
     """Where the operators and auditors who have a subject log in."""
+    second_approver: bool = False
+    """Whether an operator's change at the console waits until another operator accepts it."""
     clients: tuple[ClientName, ...] = ()
     users: Annotated[Path, BeforeValidator(_validate_path)] = Path("users.json")
     retention: Annotated[int | None, BeforeValidator(_parse_retention)] = None

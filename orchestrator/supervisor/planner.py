@@ -62,12 +62,12 @@ def make_plan(config: ClusterConfig) -> Plan:
 
 
 def cluster_settings(config: ClusterConfig) -> dict[str, Any]:
-    """Return the cluster-wide settings by key of cluster.yaml, without addresses, caps, BICs and providers."""
+    """Return the cluster-wide settings by key of cluster.yaml, without addresses and what `apply` sends."""
     settings = config.model_dump(
         mode="json",
         exclude={"banks": True, "clients": True, "gateway": {"address", "listen"}, API: True, CONSOLE: True},
     )
-    del settings["staff_oidc"]
+    del settings["staff_oidc"], settings["second_approver"]
     for name, server in config.web.items():
         settings[name] = server.model_dump(mode="json", exclude=None if server.replicas else {"address", "listen"})
     for name, bank in config.banks.items():

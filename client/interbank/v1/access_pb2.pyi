@@ -127,8 +127,13 @@ class AccessRule(google.protobuf.message.Message):
     SCOPES_FIELD_NUMBER: builtins.int
     APPROVAL_ROLES_FIELD_NUMBER: builtins.int
     ONLY_THROUGH_API_FIELD_NUMBER: builtins.int
+    ONE_OPERATOR_SUFFICES_FIELD_NUMBER: builtins.int
     only_through_api: builtins.bool
     """If true, the call is accepted only from the HTTP API, which makes it on behalf of such a caller."""
+    one_operator_suffices: builtins.bool
+    """Where a second approver is required (proposal.proto), an RPC that an operator's token may call and an
+    auditor's may not needs approval, unless this is true. Set it only if no call moves money or grants access.
+    """
     @property
     def peers(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___PeerKind.ValueType]:
         """The kinds of peer that may call. Empty only if `console` is present."""
@@ -162,9 +167,10 @@ class AccessRule(google.protobuf.message.Message):
         scopes: collections.abc.Iterable[Global___Scope.ValueType] | None = ...,
         approval_roles: collections.abc.Iterable[Global___Role.ValueType] | None = ...,
         only_through_api: builtins.bool = ...,
+        one_operator_suffices: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["console", b"console"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["approval_roles", b"approval_roles", "console", b"console", "only_through_api", b"only_through_api", "peers", b"peers", "roles", b"roles", "scopes", b"scopes"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["approval_roles", b"approval_roles", "console", b"console", "one_operator_suffices", b"one_operator_suffices", "only_through_api", b"only_through_api", "peers", b"peers", "roles", b"roles", "scopes", b"scopes"]) -> None: ...
 
 Global___AccessRule: typing_extensions.TypeAlias = AccessRule
 

@@ -359,12 +359,15 @@ class ApplyBanksRequest(google.protobuf.message.Message):
     ACTOR_FIELD_NUMBER: builtins.int
     START_ID_FIELD_NUMBER: builtins.int
     PROVIDERS_FIELD_NUMBER: builtins.int
+    SECOND_APPROVER_FIELD_NUMBER: builtins.int
     currency: builtins.str
     """Of all amounts. It must be the gateway's, and cannot change once there are accounts."""
     dry_run: builtins.bool
     actor: builtins.str
     start_id: builtins.str
     """Releases a gateway that was started with this --await-apply."""
+    second_approver: builtins.bool
+    """Whether operators at the console need a second approver (proposal.proto). If absent, the setting stays."""
     @property
     def banks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___DeclaredBank]:
         """All banks. A missing one is removed, unless it is connected or has taken part in a payment."""
@@ -384,8 +387,11 @@ class ApplyBanksRequest(google.protobuf.message.Message):
         actor: builtins.str = ...,
         start_id: builtins.str = ...,
         providers: collections.abc.Iterable[Global___DeclaredProvider] | None = ...,
+        second_approver: builtins.bool | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "banks", b"banks", "currency", b"currency", "dry_run", b"dry_run", "providers", b"providers", "start_id", b"start_id"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_second_approver", b"_second_approver", "second_approver", b"second_approver"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_second_approver", b"_second_approver", "actor", b"actor", "banks", b"banks", "currency", b"currency", "dry_run", b"dry_run", "providers", b"providers", "second_approver", b"second_approver", "start_id", b"start_id"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_second_approver", b"_second_approver"]) -> typing.Literal["second_approver"] | None: ...
 
 Global___ApplyBanksRequest: typing_extensions.TypeAlias = ApplyBanksRequest
 
@@ -397,10 +403,13 @@ class ApplyBanksResponse(google.protobuf.message.Message):
     USERS_DIGEST_FIELD_NUMBER: builtins.int
     NOTES_FIELD_NUMBER: builtins.int
     ACCOUNTS_OPENING_FIELD_NUMBER: builtins.int
+    SECOND_APPROVER_FIELD_NUMBER: builtins.int
     users_digest: builtins.str
     """The digest of the users that were last applied in full; empty if there is none."""
     accounts_opening: builtins.int
     """The number of accounts that connected banks have yet to open."""
+    second_approver: builtins.bool
+    """Whether a second approver is required after this request. Release 1.1 ignores the setting, and says false."""
     @property
     def changes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___AppliedChange]: ...
     @property
@@ -414,8 +423,9 @@ class ApplyBanksResponse(google.protobuf.message.Message):
         users_digest: builtins.str = ...,
         notes: collections.abc.Iterable[builtins.str] | None = ...,
         accounts_opening: builtins.int = ...,
+        second_approver: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accounts_opening", b"accounts_opening", "changes", b"changes", "notes", b"notes", "users_digest", b"users_digest"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accounts_opening", b"accounts_opening", "changes", b"changes", "notes", b"notes", "second_approver", b"second_approver", "users_digest", b"users_digest"]) -> None: ...
 
 Global___ApplyBanksResponse: typing_extensions.TypeAlias = ApplyBanksResponse
 

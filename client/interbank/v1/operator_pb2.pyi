@@ -385,6 +385,8 @@ class GatewayStatus(google.protobuf.message.Message):
     DECLINED_BY_USER_LIMIT_FIELD_NUMBER: builtins.int
     DECLINED_BY_CAP_FIELD_NUMBER: builtins.int
     OPENING_BANKS_FIELD_NUMBER: builtins.int
+    SECOND_APPROVER_FIELD_NUMBER: builtins.int
+    WAITING_PROPOSALS_FIELD_NUMBER: builtins.int
     epoch: builtins.int
     committed: builtins.int
     """The number of decisions on record."""
@@ -409,6 +411,9 @@ class GatewayStatus(google.protobuf.message.Message):
     declined_by_user_limit: builtins.int
     """The requests that the limits of users, and the caps of banks, have declined in this epoch."""
     declined_by_cap: builtins.int
+    second_approver: builtins.bool
+    """Whether a second approver is required, and how many proposals are waiting for one."""
+    waiting_proposals: builtins.int
     @property
     def banks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankConnectionStatus]: ...
     @property
@@ -457,8 +462,10 @@ class GatewayStatus(google.protobuf.message.Message):
         declined_by_user_limit: builtins.int = ...,
         declined_by_cap: builtins.int = ...,
         opening_banks: collections.abc.Iterable[builtins.str] | None = ...,
+        second_approver: builtins.bool = ...,
+        waiting_proposals: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["balance_check", b"balance_check", "balance_check_age_ms", b"balance_check_age_ms", "balance_check_error", b"balance_check_error", "balance_check_failed", b"balance_check_failed", "banks", b"banks", "committed", b"committed", "currency", b"currency", "daily_limits", b"daily_limits", "declined", b"declined", "declined_by_cap", b"declined_by_cap", "declined_by_user_limit", b"declined_by_user_limit", "diverged_banks", b"diverged_banks", "durations", b"durations", "durations_sum_us", b"durations_sum_us", "epoch", b"epoch", "in_flight", b"in_flight", "net_debit_caps", b"net_debit_caps", "opening_banks", b"opening_banks", "users_near_daily_limit", b"users_near_daily_limit"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["balance_check", b"balance_check", "balance_check_age_ms", b"balance_check_age_ms", "balance_check_error", b"balance_check_error", "balance_check_failed", b"balance_check_failed", "banks", b"banks", "committed", b"committed", "currency", b"currency", "daily_limits", b"daily_limits", "declined", b"declined", "declined_by_cap", b"declined_by_cap", "declined_by_user_limit", b"declined_by_user_limit", "diverged_banks", b"diverged_banks", "durations", b"durations", "durations_sum_us", b"durations_sum_us", "epoch", b"epoch", "in_flight", b"in_flight", "net_debit_caps", b"net_debit_caps", "opening_banks", b"opening_banks", "second_approver", b"second_approver", "users_near_daily_limit", b"users_near_daily_limit", "waiting_proposals", b"waiting_proposals"]) -> None: ...
 
 Global___GatewayStatus: typing_extensions.TypeAlias = GatewayStatus
 

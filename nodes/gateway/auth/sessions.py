@@ -244,7 +244,9 @@ class SessionManager:
         """Raise `Unauthenticated` if the caller's session or API key has ended since the call began.
 
         Call it just before a change that outlasts the session, with nothing that suspends in between.
+        An accepted proposal depends on its approver's session, because the proposer may have logged out.
         """
+        caller = caller.approver or caller
         if caller.principal:
             self.authenticate(caller.token, caller.binding)
 

@@ -35,7 +35,7 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
     async def ChangeAccount(self, request: pb.ChangeAccountRequest, context: Context) -> pb.ChangeAccountResponse:
         """Deposit into an account, withdraw from it, or change its status."""
         request.actor = actor_of(current_caller(), request.actor)
-        answer = await self._submitter.order(_parse_change(request))
+        answer = await self._submitter.order(parse_change(request))
         if not isinstance(answer, Decided):
             raise rejection_error(replace(answer, field="account") if isinstance(answer, BankUnknown) else answer)
         decided = payment_to_proto(answer.decision, BY_OPERATOR)
@@ -97,7 +97,7 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
         return page
 
 
-def _parse_change(request: pb.ChangeAccountRequest) -> Transaction:
+def parse_change(request: pb.ChangeAccountRequest) -> Transaction:
     """Return the transaction that a request describes. A bank would end its stream over a malformed one."""
     if int(request.kind) not in FUNDING | STATUS_CHANGES:
         *others, last = (kind.name for kind in sorted(FUNDING | STATUS_CHANGES))

@@ -37,7 +37,8 @@ from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.checkout_codec import parse_mandate_id
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.registry import secret_note, start_note
+from nodes.gateway.registry import describe_second_approver, secret_note, start_note
+from nodes.gateway.second_approver import is_protective, refuse_operator_change
 from nodes.gateway.services.checkout import find_grant, list_mandates
 from nodes.gateway.services.revocations import Revoker
 from nodes.gateway.services.transactions import Submitter, actor_of
@@ -53,8 +54,6 @@ _APPLY = "cluster apply"
 _LAST_NAME = "~"
 """Follows every user name."""
 _ACCOUNTS_PAGE = 1000
-_PROTECTIVE_FIELDS = frozenset({"name", "actor", "reason", "idempotency_key", "end_sessions", "remove_merchant"})
-"""A `ChangeUserRequest` that has only these, or also disables the user, gives nobody any access."""
 
 
 class AdminService(admin_pb2_grpc.AdminServiceServicer):
@@ -156,6 +155,14 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             response.changes.extend(
                 pb.AppliedChange(name=name, description=text) for name, text in descriptions.items()
             )
+            is_required = (
+                request.second_approver if request.HasField("second_approver") else registry.second_approver
+            )
+            response.second_approver = is_required
+            if is_required != registry.second_approver:
+                response.changes.add(
+                    name="second approver", description=describe_second_approver(is_required=is_required)
+                )
             if request.dry_run:
                 response.notes.extend(self._access.opener.warnings())
                 response.accounts_opening = self._access.opener.remaining
@@ -168,10 +175,17 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             secrets |= {secret_note(providers[each.name]): each.client_secret for each in request.providers}
             if secrets:
                 await state.store.commit(GatewayChanges(registry=RegistryWrites(notes=secrets)))
-            if descriptions or not registry.currency:
+            if response.changes or not registry.currency:
                 ordered = tuple(bank for _, bank in sorted(banks.items()))
                 change = RegistryChange(
-                    0, actor, _APPLY, 0, banks=ordered, currency=self._currency, providers=(*providers.values(),)
+                    0,
+                    actor,
+                    _APPLY,
+                    0,
+                    banks=ordered,
+                    currency=self._currency,
+                    providers=(*providers.values(),),
+                    second_approver=is_required,
                 )
                 await registry.commit_banks(state, caller, change, descriptions)
             if request.start_id:
@@ -251,8 +265,11 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         return pb.AddUserResponse(user=await self._query(add))
 
     async def _authenticate_afresh(self, caller: Caller, password: str, context: Context) -> None:
-        """Check a person at the console. The operator's certificate has no session that could be stolen."""
-        if caller.principal:
+        """Check a person at the console. The operator's certificate has no session that could be stolen.
+
+        The proposer of an accepted proposal was checked when the proposal was made.
+        """
+        if caller.principal and not caller.approver:
             await self._access.sessions.authenticate_afresh(caller, password, peer_host(context))
 
     def _require_staff_provider(self, old: User | None, new: User) -> None:
@@ -334,7 +351,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         if request.HasField("password_hash"):
             password_hashes[name] = codec.parse_password_hash(request.password_hash)
             fields["password_digest"] = rules.digest_password(request.password_hash)
-        if not _is_protective(request):
+        if not is_protective(request):
             await self._authenticate_afresh(caller, request.operator_password, context)
         await self._require_openable(name, accounts)
 
@@ -354,6 +371,8 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             new = rules.set_disabled(new, request.is_disabled) if request.HasField("is_disabled") else new
             if new == old and not password_hashes:
                 return old
+            if caller.approver:  # The user may have become an operator since the proposal was checked.
+                refuse_operator_change(request, old)
             if caller.principal:  # the operator's certificate is the way back in when the provider fails
                 self._require_staff_provider(old, new)
             self._access.sessions.require_current(caller)
@@ -480,11 +499,6 @@ async def _load_user(name: str, state: GatewayState) -> User:
     if (user := (await state.store.registry.load_users([name])).get(name)) is None:
         raise NotFound(f"there is no user {name}: `cluster user ls` lists them")
     return user
-
-
-def _is_protective(request: pb.ChangeUserRequest) -> bool:
-    others = {field.name for field, _ in request.ListFields()} - _PROTECTIVE_FIELDS
-    return not others or (others == {"is_disabled"} and request.is_disabled)
 
 
 def _parse_why(request: pb.AddUserRequest | pb.ChangeUserRequest | pb.SecureUserRequest) -> tuple[str, str]:

@@ -198,7 +198,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
     async def RetryInDoubt(self, request: pb.RetryInDoubtRequest, context: Context) -> pb.RetryInDoubtResponse:
         """Make a bank send an inquiry."""
         parse_id("payment_id", request.payment_id)
-        _validate_reason(request.reason)
+        validate_justification(request.reason)
         if request.bank not in self._engine.banks.connections:
             raise NotFound(f"there is no bank {request.bank[:40]!r}")
         about = {"bank": request.bank, "payment_id": request.payment_id, "reason": request.reason}
@@ -217,7 +217,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         request.actor = actor_of(current_caller(), request.actor)
         if not is_user_name(request.actor):
             raise invalid_fields(("actor", "must be a user name"))
-        _validate_reason(request.reason)
+        validate_justification(request.reason)
         try:
             await self._resolve(request, key)
         except (NotFound, FailedPrecondition, Unavailable):
@@ -256,26 +256,34 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
 
     async def _participant_records(self, bank: str, key: AttemptKey) -> dict[str, bank_pb2.BankTransaction | None]:
         """Return each participant's record of an attempt that ``bank`` has prepared."""
-        if bank not in self._engine.banks.connections:
-            raise NotFound(f"there is no bank {bank[:40]!r}")
-        prepared = await self._bank_record(bank, key)
-        if prepared is None or prepared.state != bank_pb2.TRANSACTION_STATE_PREPARED:
-            raise NotFound(f"this transaction is not in doubt at {bank}")
+        prepared = await find_prepared(self._engine, bank, key)
         others = filter(None, map(counterparty_bank, (prepared.debit_account, prepared.credit_account)))
-        return {bank: prepared} | {other: await self._bank_record(other, key) for other in others}
-
-    async def _bank_record(self, bank: str, key: AttemptKey) -> bank_pb2.BankTransaction | None:
-        try:
-            if bank not in self._engine.banks.connections:
-                raise ConnectionError(f"{bank} has never registered")
-            response = await self._engine.banks.connections[bank].get_transactions(key.payment_id)
-        except ConnectionError as error:
-            message = f"the records of every bank in this payment are required, but {error}"
-            raise Unavailable(message, retry_after_s=_RETRY_AFTER_S) from error
-        return next((record for record in response.transactions if key_from_proto(record.key) == key), None)
+        return {bank: prepared} | {other: await _bank_record(self._engine, other, key) for other in others}
 
 
-def _validate_reason(reason: str) -> None:
+async def find_prepared(engine: PaymentEngine, bank: str, key: AttemptKey) -> bank_pb2.BankTransaction:
+    """Return a bank's record of an attempt that is in doubt there. Raises `NotFound` or `Unavailable`."""
+    if bank not in engine.banks.connections:
+        raise NotFound(f"there is no bank {bank[:40]!r}")
+    prepared = await _bank_record(engine, bank, key)
+    if prepared is None or prepared.state != bank_pb2.TRANSACTION_STATE_PREPARED:
+        raise NotFound(f"this transaction is not in doubt at {bank}")
+    return prepared
+
+
+async def _bank_record(engine: PaymentEngine, bank: str, key: AttemptKey) -> bank_pb2.BankTransaction | None:
+    try:
+        if bank not in engine.banks.connections:
+            raise ConnectionError(f"{bank} has never registered")
+        response = await engine.banks.connections[bank].get_transactions(key.payment_id)
+    except ConnectionError as error:
+        message = f"the records of every bank in this payment are required, but {error}"
+        raise Unavailable(message, retry_after_s=_RETRY_AFTER_S) from error
+    return next((record for record in response.transactions if key_from_proto(record.key) == key), None)
+
+
+def validate_justification(reason: str) -> None:
+    """Raise `InvalidArgument` unless ``reason`` can be recorded with an action on an in-doubt attempt."""
     if not is_valid_justification(reason):
         raise invalid_fields(("reason", f"must be one line of 1 to {JUSTIFICATION_MAX} characters"))
 

@@ -50,8 +50,9 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
 
     async def CloseWindow(self, request: pb.CloseWindowRequest, context: Context) -> pb.CloseWindowResponse:
         """Close a window, unless it is closed."""
-        _attribute_and_validate(request)
         caller = current_caller()
+        request.actor = actor_of(caller, request.actor)
+        _validate_number_and_actor(request)
 
         async def close(state: GatewayState) -> tuple[Window, bool]:
             if (window := await find_window(state, request.number)).closed_at_us:
@@ -72,13 +73,8 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
         Only the decision log says which are left, so calls may overlap or be interrupted, and a bank cannot keep
         a claim by voting that it is already settled.
         """
-        _attribute_and_validate(request)
-        try:
-            validate_memo(request.reference)
-        except ValueError as error:
-            raise invalid_fields(("reference", str(error))) from error
-        if not request.reference.strip():
-            raise invalid_fields(("reference", "must identify the transfers that the banks have made"))
+        request.actor = actor_of(current_caller(), request.actor)
+        validate_settlement(request)
         caller, actor, reference = current_caller(), request.actor, request.reference
 
         async def settle(state: GatewayState) -> tuple[Window, bool, list[Debt]]:
@@ -112,9 +108,18 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
         return decided.decision.reason.name.lower().replace("_", " ")
 
 
-def _attribute_and_validate(request: pb.CloseWindowRequest | pb.SettleWindowRequest) -> None:
-    """Set the request's actor, and validate it and the number."""
-    request.actor = actor_of(current_caller(), request.actor)
+def validate_settlement(request: pb.SettleWindowRequest) -> None:
+    """Raise `InvalidArgument` unless the number, the actor and the reference are well formed."""
+    _validate_number_and_actor(request)
+    try:
+        validate_memo(request.reference)
+    except ValueError as error:
+        raise invalid_fields(("reference", str(error))) from error
+    if not request.reference.strip():
+        raise invalid_fields(("reference", "must identify the transfers that the banks have made"))
+
+
+def _validate_number_and_actor(request: pb.CloseWindowRequest | pb.SettleWindowRequest) -> None:
     if not request.number:
         raise invalid_fields(("number", "must be the number of a window"))
     if not is_user_name(request.actor):

@@ -45,6 +45,7 @@ from interbank.v1 import (
     oidc_pb2_grpc,
     operator_pb2_grpc,
     payment_pb2_grpc,
+    proposal_pb2_grpc,
     registry_pb2_grpc,
     settlement_pb2_grpc,
     webhook_pb2_grpc,
@@ -73,6 +74,7 @@ from nodes.gateway.banks.stream import Batch
 from nodes.gateway.batch import GatewayState, Tick
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry import Registry
+from nodes.gateway.second_approver import ApprovalGate
 from nodes.gateway.services.accounts import AccountService
 from nodes.gateway.services.admin import AdminService
 from nodes.gateway.services.api_keys import ApiKeyService
@@ -83,6 +85,7 @@ from nodes.gateway.services.files import FileService
 from nodes.gateway.services.oidc import OidcService
 from nodes.gateway.services.operator import OperatorService
 from nodes.gateway.services.payments import PaymentService
+from nodes.gateway.services.proposals import ProposalService
 from nodes.gateway.services.registry import RegistryService
 from nodes.gateway.services.settlement import SettlementService
 from nodes.gateway.services.transactions import Submitter
@@ -162,6 +165,7 @@ SERVICES = {
         "interbank.v1.OidcService",
         "interbank.v1.OperatorService",
         "interbank.v1.SettlementService",
+        "interbank.v1.ProposalService",
         *_COMMON_SERVICES,
     ],
     "bank": ["interbank.v1.BankService", *_COMMON_SERVICES],
@@ -575,6 +579,8 @@ class FuzzCluster:
         operator_pb2_grpc.add_OperatorServiceServicer_to_server(operator, services)
         settlement = SettlementService(self.gateway, audit_log, submitter)
         settlement_pb2_grpc.add_SettlementServiceServicer_to_server(settlement, services)
+        self.proposals = ProposalService(self.gateway, audit_log, self._access)
+        proposal_pb2_grpc.add_ProposalServiceServicer_to_server(self.proposals, services)
         audit = GatewayAuditService(self.gateway.read, audit_log)
         audit_pb2_grpc.add_AuditServiceServicer_to_server(audit, services)
         status = GatewayStatusReporter(
@@ -604,6 +610,7 @@ class FuzzCluster:
             AuthenticationInterceptor(tls, rules, self._authenticate),
             AccessControlInterceptor(rules),
             LimitsInterceptor(Limits()),
+            *([ApprovalGate(self.proposals.run_or_propose)] if node == "gateway" else []),
         ]
 
         async def find_handler(details: Any) -> Any:

@@ -40,6 +40,7 @@ from interbank.v1 import (
     oidc_pb2,
     operator_pb2,
     payment_pb2,
+    proposal_pb2,
     registry_pb2,
     settlement_pb2,
     webhook_pb2,
@@ -331,6 +332,35 @@ class Settlements(RpcTarget):
         return cluster
 
 
+class Decisions(RpcTarget):
+    """AcceptProposal or RejectProposal, with the id of a proposal that the caller has withdrawn."""
+
+    def __init__(self, method: str) -> None:
+        request = getattr(proposal_pb2, f"{method}Request")
+        super().__init__(f"ProposalService/{method}", CONSOLE, lambda _: request(id=self._id))
+        self._id = ""
+
+    async def _current_cluster(self) -> FuzzCluster:
+        cluster = await super()._current_cluster()
+        if self._used == 1:
+
+            async def call(rpc: str, request: Message, peer: Identity = CONSOLE) -> CallResult:
+                return await cluster.call("gateway", rpc, request.SerializeToString(), peer, OPERATOR_USER)
+
+            await call("AdminService/ApplyBanks", banks_request(ADMITTED, second_approver=True), OPERATOR)
+            deposit = account_pb2.ChangeAccountRequest(
+                payment_id="00000000-0000-7000-8000-00000000abcd",
+                kind="TRANSACTION_KIND_DEPOSIT",
+                account="alice@HDFC",
+                amount_minor=1,
+                currency="INR",
+                memo="cash",
+            )
+            self._id = (await call("AccountService/ChangeAccount", deposit)).details.split()[-1]
+            await call("ProposalService/RejectProposal", proposal_pb2.RejectProposalRequest(id=self._id))
+        return cluster
+
+
 class Logins(RpcTarget):
     """CompleteLogin, with the ticket of a login that has just been begun."""
 
@@ -510,6 +540,9 @@ def all_targets() -> list[Target]:
         RpcTarget("SettlementService/GetWindow", OPERATOR, lambda _: settlement_pb2.GetWindowRequest(number=1)),
         RpcTarget("SettlementService/CloseWindow", OPERATOR, lambda _: _CLOSE),
         Settlements("SettlementService/SettleWindow", OPERATOR, lambda _: _SETTLE),
+        RpcTarget("ProposalService/ListProposals", CONSOLE, lambda _: proposal_pb2.ListProposalsRequest()),
+        Decisions("AcceptProposal"),
+        Decisions("RejectProposal"),
         Transactions(),
         RpcTarget("BankService/CompareHeads", GATEWAY, _compare_heads, node="bank"),
         RpcTarget(

@@ -1,0 +1,104 @@
+"""Which calls of an operator need a second approver, and the gate through which those calls pass.
+
+the call                                                    with a second approver
+is made with the operator's certificate                     runs
+is one that an auditor may make too                         runs
+has ``one_operator_suffices`` in its access rule            runs
+only freezes an account, or only withdraws a user's access  runs
+could let the caller log in as another operator             is refused (`refuse_operator_change`)
+is any other, including one of a new method                 waits (`nodes.gateway.services.proposals`)
+"""
+
+from collections.abc import Awaitable, Callable
+from functools import cache
+
+import grpc
+from google.protobuf.message import Message
+
+from interbank.v1 import access_pb2
+from interbank.v1.account_pb2 import ChangeAccountRequest
+from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest
+from interbank.v1.payment_pb2 import TRANSACTION_KIND_FREEZE
+from nodes.core.registry import User
+from nodes.core.roles import Role
+from nodes.rpc.errors import FailedPrecondition
+from nodes.rpc.interceptors.base import Call, Interceptor, MethodHandler, Proceed, find_method, require_decoded
+
+_PROTECTIVE_FIELDS = frozenset({"name", "actor", "reason", "idempotency_key", "end_sessions", "remove_merchant"})
+"""A `ChangeUserRequest` that has only these, or also disables the user, gives nobody any access."""
+_FIELDS_WITHOUT_CREDENTIALS = frozenset(
+    {"operator_password", "role", "limits", "remove_per_payment_limit", "remove_per_day_limit", "accounts"}
+)
+"""The other fields of a `ChangeUserRequest` that may concern an operator. A new field is refused by default."""
+
+
+@cache
+def may_need_approval(method: str) -> bool:
+    """Return whether the access rule of ``/package.Service/Method`` makes some of its calls need approval."""
+    rule = find_method(method).GetOptions().Extensions[access_pb2.access]
+    return not rule.one_operator_suffices and any(
+        access_pb2.ROLE_OPERATOR in roles and access_pb2.ROLE_AUDITOR not in roles
+        for roles in (rule.roles, rule.console.roles)
+    )
+
+
+def needs_approval(call: Call) -> bool:
+    """Return whether an authenticated call needs a second operator in a cluster that requires one."""
+    principal = call.authenticated_caller.principal
+    if principal is None or principal.role != Role.OPERATOR or not may_need_approval(call.method):
+        return False
+    return not is_protective(require_decoded(call.request))
+
+
+def is_protective(request: Message) -> bool:
+    """Return whether a request only freezes an account, or only withdraws a user's access."""
+    if isinstance(request, ChangeAccountRequest):
+        return request.kind == TRANSACTION_KIND_FREEZE
+    return isinstance(request, ChangeUserRequest) and not _unprotective_fields(request)
+
+
+def _unprotective_fields(request: ChangeUserRequest) -> set[str]:
+    fields = {field.name for field, _ in request.ListFields()} - _PROTECTIVE_FIELDS
+    return fields - {"is_disabled"} if request.is_disabled else fields
+
+
+def refuse_operator_change(request: AddUserRequest | ChangeUserRequest, user: User | None) -> None:
+    """Raise `FailedPrecondition` if a request creates, promotes or enables an operator, or sets their credentials.
+
+    ``user`` is the present record of the request's user. Approval does not help here: the proposer would know the
+    new password, and could accept their own proposals from then on.
+    """
+    is_refused = request.role == access_pb2.ROLE_OPERATOR
+    if isinstance(request, ChangeUserRequest) and user and user.role == Role.OPERATOR:
+        is_refused |= not _unprotective_fields(request) <= _FIELDS_WITHOUT_CREDENTIALS
+    if is_refused:
+        raise FailedPrecondition(
+            "this cluster requires a second approver, so the console cannot create, promote or enable an operator,"
+            " or change an operator's credentials: use `cluster user` with the operator's certificate"
+        )
+
+
+class ApprovalGate(Interceptor):
+    """Passes each call that `needs_approval` to ``handle``, whether or not the cluster requires a second approver.
+
+    It is the last interceptor, so ``proceed`` runs only the method.
+    """
+
+    def __init__(self, handle: Callable[[Call, Proceed], Awaitable[Message | None]]) -> None:
+        super().__init__()
+        self._handle = handle
+
+    async def intercept_service(
+        self,
+        continuation: Callable[[grpc.HandlerCallDetails], Awaitable["MethodHandler | None"]],
+        handler_call_details: grpc.HandlerCallDetails,
+    ) -> "MethodHandler | None":
+        """Wrap only the methods that may need approval, so that a payment costs no more."""
+        inner = await continuation(handler_call_details)
+        if inner is None or not may_need_approval(handler_call_details.method):
+            return inner
+        return await super().intercept_service(continuation, handler_call_details)
+
+    async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
+        """Run a call, or pass it to ``handle``."""
+        return await (self._handle(call, proceed) if needs_approval(call) else proceed(call))

@@ -1,0 +1,190 @@
+"""What the second approver reads: every field of a request that takes effect, in words.
+
+The text is built from the values as the method will parse them, such as a name in lower case. A request that the
+method would find invalid is therefore refused before anybody is asked to approve it.
+"""
+
+from collections.abc import Iterator
+from functools import partial
+from typing import NamedTuple
+
+from google.protobuf.message import Message
+
+from interbank.money import format_money
+from interbank.names import format_transaction_id
+from interbank.v1.account_pb2 import ChangeAccountRequest
+from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest
+from interbank.v1.operator_pb2 import ResolveInDoubtRequest
+from interbank.v1.settlement_pb2 import SettleWindowRequest
+from nodes.core.kinds import FROM_BANK
+from nodes.core.ledger import counterparty_bank
+from nodes.core.models import Kind
+from nodes.core.registry import NO_LIMITS, User
+from nodes.core.roles import Role
+from nodes.gateway import admin_codec as codec
+from nodes.gateway.codec import keys_from_request
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.accounts import parse_change
+from nodes.gateway.services.operator import find_prepared, validate_justification
+from nodes.gateway.services.settlement import find_window, validate_settlement
+from nodes.rpc.errors import FailedPrecondition, NotFound
+from nodes.wire.codec import hold_from_proto
+
+_Detail = tuple[str, str]
+
+_ACCOUNT_CHANGES = {
+    Kind.DEPOSIT: ("Deposit {amount} into {account}", "The owner can spend the money at once."),
+    Kind.WITHDRAWAL: ("Withdraw {amount} from {account}", "The money is taken from the available balance."),
+    Kind.UNFREEZE: ("Unfreeze {account}", "The account can pay and receive again."),
+    Kind.CLOSE: ("Close {account}", "The account can never pay or receive again. This cannot be undone."),
+}
+_ROLES = {
+    Role.CUSTOMER: "customer, who pays from their own accounts",
+    Role.OPERATOR: "operator, who changes users and accounts",
+    Role.AUDITOR: "auditor, who reads every user, account and payment",
+}
+
+
+class Description(NamedTuple):
+    """A summary of a request, and a label and a text for each of its effects."""
+
+    title: str
+    details: list[_Detail]
+
+
+async def describe_request(
+    request: Message, user: User | None, engine: PaymentEngine, currency: str
+) -> Description:
+    """Describe a request whose ``actor`` is the proposer. ``user`` is the record that it changes, if any.
+
+    Raises `RpcError` if the request is invalid or has no description.
+    """
+    match request:
+        case ChangeAccountRequest():
+            return _describe_account_change(request)
+        case AddUserRequest():
+            return _describe_new_user(request, user, currency)
+        case ChangeUserRequest():
+            return _describe_user_change(request, user, currency)
+        case SettleWindowRequest():
+            return await _describe_settlement(request, engine)
+        case ResolveInDoubtRequest():
+            return await _describe_resolution(request, engine)
+    raise FailedPrecondition("this request cannot be shown to a second approver: use the operator's certificate")
+
+
+def _describe_account_change(request: ChangeAccountRequest) -> Description:
+    change = parse_change(request)
+    is_credit = change.kind in FROM_BANK
+    account = f"{change.payee}@{change.payee_bank}" if is_credit else f"{change.payer}@{change.payer_bank}"
+    amount = format_money(change.amount_minor, change.currency)
+    title, effect = _ACCOUNT_CHANGES[change.kind]
+    details = [("Account", account), *([("Amount", amount)] if change.amount_minor else []), ("Effect", effect)]
+    details += [("Transaction", format_transaction_id(*change.key)), ("Reason", change.memo)]
+    return Description(title.format(amount=amount, account=account), details)
+
+
+def _describe_new_user(request: AddUserRequest, known: User | None, currency: str) -> Description:
+    name, role = codec.parse_name(request.name), codec.parse_role(request.role)
+    if known:
+        raise FailedPrecondition(f"there is already a user {name}, and a name is never given to somebody else")
+    codec.check_field("subject", not (request.subject and request.password_hash), "takes the place of a password")
+    login = _describe_subject(request.subject) if request.subject else _describe_password(request)
+    details = [("User", name), ("Role", _ROLES[role]), login, *_describe_common_fields(request, None, currency)]
+    return Description(f"Add the {role.name.lower()} {name}", details)
+
+
+def _describe_user_change(request: ChangeUserRequest, user: User | None, currency: str) -> Description:
+    if user is None:
+        raise NotFound(f"there is no user {codec.parse_name(request.name)}: `cluster user ls` lists them")
+    details = [("User", user.name)]
+    if request.HasField("role"):
+        details.append(("New role", _ROLES[codec.parse_role(request.role)]))
+    if request.HasField("is_disabled"):
+        status = "Disabled: the user cannot log in." if request.is_disabled else "Enabled: the user can log in."
+        details.append(("Status", status))
+    if request.HasField("password_hash"):
+        details.append(_describe_password(request))
+        mandates = "stay in force" if request.keep_mandates else "are revoked"
+        details.append(("Mandates", f"The mandates that the user has granted {mandates}."))
+    if request.HasField("subject"):
+        details.append(_describe_subject(request.subject))
+    if request.end_sessions:
+        details.append(("Sessions", "The user is logged out everywhere."))
+    if request.remove_merchant:
+        details.append(("Merchant", "Removed: the user can no longer ask others for money."))
+    details += _describe_common_fields(request, user, currency)
+    subjects = ", ".join(dict.fromkeys(label.lower() for label, _ in details[1:-1])) or "nothing"
+    return Description(f"Change the {user.role.name.lower()} {user.name}: {subjects}", details)
+
+
+def _describe_password(request: AddUserRequest | ChangeUserRequest) -> _Detail:
+    codec.parse_password_hash(request.password_hash)
+    return "Password", f"Chosen by {request.actor}, who can log in as this user until the user changes it."
+
+
+def _describe_subject(subject: str) -> _Detail:
+    if not subject:
+        return "Login", "The user no longer logs in at the provider for staff, and needs a new password."
+    return "Login", f"Whoever has the subject {codec.parse_subject(subject)} at the provider for staff."
+
+
+def _describe_common_fields(
+    request: AddUserRequest | ChangeUserRequest, user: User | None, currency: str
+) -> Iterator[_Detail]:
+    """Describe the accounts, the limits and the merchant, and last the reason."""
+
+    def format_limit(minor: int | None) -> str:
+        return "none" if minor is None else format_money(minor, currency)
+
+    for account in codec.accounts_from_proto(request.accounts):
+        codec.check_field("accounts", not account.iban, "get their IBANs from users.json")
+        balance = format_money(account.opening_minor, currency)
+        yield "New account", f"At {account.bank}, with an opening balance of {balance}"
+    requested, present = codec.limits_from_proto(request.limits) or NO_LIMITS, (user and user.limits) or NO_LIMITS
+    for period in ("payment", "day"):
+        field = f"per_{period}_minor"
+        if getattr(requested, field) is not None or getattr(request, f"remove_per_{period}_limit", False):
+            before = f" (before: {format_limit(getattr(present, field))})" if user else ""
+            yield f"Limit per {period}", format_limit(getattr(requested, field)) + before
+    if merchant := codec.merchant_from_proto(request):
+        yield "Merchant name", merchant.name
+        yield "Merchant sites", f"Payers can be sent back to {', '.join(merchant.origins) or 'no site'}"
+    codec.check_field("idempotency_key", codec.is_key(request.idempotency_key), codec.KEY_RULE)
+    yield "Reason", codec.parse_reason(request.reason)
+
+
+async def _describe_settlement(request: SettleWindowRequest, engine: PaymentEngine) -> Description:
+    validate_settlement(request)
+    window = await engine.query(partial(find_window, number=request.number))
+    if not window.closed_at_us:  # Its debts could grow after the approver has read them.
+        raise FailedPrecondition(f"window {window.number} is open; close it first")
+    details = [
+        ("Debt", f"{debt.debtor} has paid {debt.creditor} {format_money(debt.amount_minor, debt.currency)}")
+        for debt in window.debts()
+    ] or [("Debts", "None")]
+    details.append(("Effect", "The debts count as paid outside the cluster. This cannot be undone."))
+    return Description(f"Settle window {window.number}", [*details, ("Reference", request.reference)])
+
+
+async def _describe_resolution(request: ResolveInDoubtRequest, engine: PaymentEngine) -> Description:
+    [attempt] = keys_from_request([request.transaction])
+    validate_justification(request.reason)
+    hold = hold_from_proto(await find_prepared(engine, request.bank, attempt))
+
+    def name_side(account: str) -> str:
+        # A bank knows only its own customer. The other side is an account such as @HDFC/INR.
+        return counterparty_bank(account) or request.bank if account[:1] == "@" else f"{account}@{request.bank}"
+
+    amount = format_money(hold.amount_minor, hold.currency)
+    verb, effect = ("Commit", "takes effect") if request.commit else ("Abort", "is declined")
+    details = [
+        ("Transaction", f"{format_transaction_id(*attempt.key)}, attempted in epoch {attempt.epoch}"),
+        ("In doubt at", request.bank),
+        ("From", name_side(hold.debit_account)),
+        ("To", name_side(hold.credit_account)),
+        ("Amount", amount),
+        ("Effect", f"The transaction {effect} at every bank that takes part. This cannot be undone."),
+        ("Reason", request.reason),
+    ]
+    return Description(f"{verb} an in-doubt {hold.kind.name.lower()} of {amount}", details)

@@ -1,0 +1,284 @@
+"""Proposals: the calls that wait for a second operator (`nodes.gateway.second_approver`).
+
+    WAITING -> RUNNING -> DONE | REFUSED | UNCONFIRMED      another operator accepts the proposal
+    WAITING -> REJECTED | EXPIRED | CANCELLED
+
+No state is entered twice, so a request runs at most once. A proposal is only in the leader's memory. Its request
+keeps its idempotency key, so proposing the request again after a crash cannot repeat its effect.
+"""
+
+import secrets
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from hashlib import sha256
+from typing import Any
+
+from google.protobuf.message import Message
+
+from interbank.names import format_transaction_id
+from interbank.v1 import proposal_pb2 as pb
+from interbank.v1 import proposal_pb2_grpc
+from interbank.v1.account_pb2 import ChangeAccountRequest, ChangeAccountResponse
+from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest
+from interbank.v1.operator_pb2 import GetStatusResponse
+from interbank.v1.payment_pb2 import OUTCOME_COMMITTED
+from interbank.v1.settlement_pb2 import SettleWindowResponse
+from nodes.common.clock import clock
+from nodes.core.models import Reason
+from nodes.core.registry import User
+from nodes.gateway.access import Access
+from nodes.gateway.admin_codec import parse_name
+from nodes.gateway.audit_log import PaymentAuditLog
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.second_approver import refuse_operator_change
+from nodes.gateway.services.accounts import parse_change
+from nodes.gateway.services.proposal_text import describe_request
+from nodes.rpc.context import Caller, Context, current_caller, current_principal, peer_host
+from nodes.rpc.errors import (
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    PermissionDenied,
+    RpcError,
+    Unauthenticated,
+)
+from nodes.rpc.interceptors.base import Call, Proceed, current_call, require_decoded
+
+LIFETIME_S = 3600
+"""How long a proposal waits, and how long it is listed after it has ended."""
+WAITING_PER_OPERATOR_MAX = 20
+_ENDED_MAX = 100
+_REFUSALS = InvalidArgument, FailedPrecondition, NotFound, PermissionDenied, Unauthenticated
+"""The errors after which a request has had no effect."""
+
+
+class AwaitingApproval(FailedPrecondition):
+    """The call has not run, and waits as ``proposal``, which the caller receives as an error detail."""
+
+    def __init__(self, proposal: pb.Proposal) -> None:
+        super().__init__(f"this change waits for a second operator to accept it, as proposal {proposal.id}")
+        self.details = [proposal]
+
+
+@dataclass(slots=True)
+class _Held:
+    """A proposal, and the call that it holds. ``user`` is the record that the request changes, if any."""
+
+    proposal: pb.Proposal
+    method: str
+    request: Message
+    proposer: Caller
+    proceed: Proceed
+    fingerprint: bytes
+    user: User | None
+    deadline_s: float
+    """The monotonic time at which the proposal expires or, once it has ended, is forgotten."""
+
+    @property
+    def is_waiting(self) -> bool:
+        return self.proposal.state == pb.PROPOSAL_STATE_WAITING
+
+    @property
+    def has_ended(self) -> bool:
+        return self.proposal.state not in (pb.PROPOSAL_STATE_WAITING, pb.PROPOSAL_STATE_RUNNING)
+
+
+class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
+    """Implements proposal.proto for one term. ``monotonic`` returns seconds that never go back."""
+
+    def __init__(
+        self,
+        engine: PaymentEngine,
+        audit: PaymentAuditLog,
+        access: Access,
+        monotonic: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._engine = engine
+        self._audit = audit
+        self._registry = access.registry
+        self._sessions = access.sessions
+        self._currency = access.currency
+        self._monotonic = monotonic
+        self._held: dict[str, _Held] = {}
+        """By id, oldest first."""
+        self._registry.on_changed.append(self._cancel_outdated)
+
+    async def run_or_propose(self, call: Call, proceed: Proceed) -> Message | None:
+        """Handle a call that needs approval, for `ApprovalGate`. Raises `AwaitingApproval` if it has to wait."""
+        if not self._registry.second_approver:
+            return await proceed(call)
+        caller, request = call.authenticated_caller, _attribute(call)
+        user, transaction_id = None, ""
+        if isinstance(request, ChangeAccountRequest):
+            key = parse_change(request).key
+            # A decision is final, so the method can only report it, or refuse the reuse of its id.
+            if await self._engine.query(lambda state: state.store.load_decisions([key])):
+                return await proceed(call)
+            transaction_id = format_transaction_id(*key)
+        if isinstance(request, AddUserRequest | ChangeUserRequest):
+            # Now and not at the acceptance, so that the proposal need not keep the proposer's password.
+            await self._sessions.authenticate_afresh(caller, request.operator_password, peer_host(call.context))
+            request.ClearField("operator_password")
+            name = parse_name(request.name)
+            user = (await self._engine.query(lambda state: state.store.registry.load_users([name]))).get(name)
+            refuse_operator_change(request, user)
+        title, details = await describe_request(request, user, self._engine, self._currency)
+        proposal = pb.Proposal(title=title, transaction_id=transaction_id)
+        proposal.details.extend(pb.Proposal.Detail(label=label, text=text) for label, text in details)
+        fingerprint, deadline_s = _fingerprint(call.method, request), self._monotonic() + LIFETIME_S
+        held = _Held(proposal, call.method, request, caller, proceed, fingerprint, user, deadline_s)
+        raise AwaitingApproval(self._add(held))
+
+    def _add(self, held: _Held) -> pb.Proposal:
+        """Make a proposal wait and return it, or return the unfinished proposal of the same request."""
+        assert held.proposer.principal is not None
+        self._sessions.require_current(held.proposer)  # From here on, `_cancel_outdated` sees each change.
+        self._expire()
+        proposal, name = held.proposal, held.proposer.principal.user
+        own = [other for other in self._held.values() if other.proposal.proposer == name and not other.has_ended]
+        if same := next((other for other in own if other.fingerprint == held.fingerprint), None):
+            return same.proposal
+        if len(own) >= WAITING_PER_OPERATOR_MAX:
+            raise FailedPrecondition(
+                f"{name} has {len(own)} proposals waiting, which is the limit: have another operator accept some,"
+                " or withdraw some"
+            )
+        proposal.id, proposal.proposer, proposal.state = secrets.token_hex(16), name, pb.PROPOSAL_STATE_WAITING
+        proposal.proposed_at.FromMicroseconds(clock.now_us())
+        proposal.expires_at.FromSeconds(proposal.proposed_at.seconds + LIFETIME_S)
+        effects = [f"{detail.label}: {detail.text}" for detail in proposal.details]
+        self._audit.record(held.proposer, "propose", proposal=proposal.id, change=proposal.title, effects=effects)
+        self._held[proposal.id] = held
+        return proposal
+
+    async def ListProposals(self, request: pb.ListProposalsRequest, context: Context) -> pb.ListProposalsResponse:
+        """Return all proposals, newest first."""
+        await self._engine.confirm_lease()
+        self._expire()
+        proposals = [held.proposal for held in reversed(self._held.values())]
+        return pb.ListProposalsResponse(proposals=proposals, second_approver=self._registry.second_approver)
+
+    async def AcceptProposal(
+        self, request: pb.AcceptProposalRequest, context: Context
+    ) -> pb.AcceptProposalResponse:
+        """Run another operator's request, unless the proposal is no longer waiting."""
+        approver, held = current_caller(), self._find(request.id)
+        if held.is_waiting and held.proposal.proposer == current_principal().user:
+            raise PermissionDenied("you cannot accept your own proposal: ask another operator")
+        # No record changes when the proposer's login provider is withdrawn, so `_cancel_outdated` misses that.
+        proposer = await self._engine.query(partial(self._registry.load_enabled, held.proposal.proposer))
+        self._sessions.require_current(approver)
+        self._expire()
+        if held.is_waiting and proposer is None:
+            self._end(held, pb.PROPOSAL_STATE_CANCELLED, f"{held.proposal.proposer} can no longer log in")
+        if held.is_waiting:
+            await self._run(held, approver)
+        return pb.AcceptProposalResponse(proposal=held.proposal)
+
+    async def _run(self, held: _Held, approver: Caller) -> None:
+        """Run a waiting request as its proposer. The state changes before anything suspends."""
+        self._record_decision(held, "accept_proposal")
+        held.proposal.state = pb.PROPOSAL_STATE_RUNNING
+        caller = held.proposer._replace(approver=approver)
+        call = replace(current_call.get(), method=held.method, request=held.request, caller=caller)
+        outcome = pb.PROPOSAL_STATE_UNCONFIRMED, "the request was interrupted"
+        try:
+            outcome = _judge(await held.proceed(call))
+        except RpcError as error:
+            is_refused = isinstance(error, _REFUSALS)
+            outcome = pb.PROPOSAL_STATE_REFUSED if is_refused else pb.PROPOSAL_STATE_UNCONFIRMED, error.message
+        finally:
+            self._end(held, *outcome)
+
+    async def RejectProposal(
+        self, request: pb.RejectProposalRequest, context: Context
+    ) -> pb.RejectProposalResponse:
+        """End a proposal, unless it is no longer waiting."""
+        held = self._find(request.id)
+        if held.is_waiting:
+            self._record_decision(held, "reject_proposal")
+            self._end(held, pb.PROPOSAL_STATE_REJECTED)
+        return pb.RejectProposalResponse(proposal=held.proposal)
+
+    def describe(self, status: GetStatusResponse) -> None:
+        """Add the setting and the number of waiting proposals to the status."""
+        self._expire()
+        status.gateway.second_approver = self._registry.second_approver
+        status.gateway.waiting_proposals = sum(held.is_waiting for held in self._held.values())
+
+    def _find(self, proposal_id: str) -> _Held:
+        self._expire()
+        if proposal_id not in self._held:
+            raise NotFound("there is no such proposal: it ended over an hour ago, or the gateway has restarted")
+        return self._held[proposal_id]
+
+    def _record_decision(self, held: _Held, action: str) -> None:
+        proposal = held.proposal
+        about = {"proposal": proposal.id, "proposer": proposal.proposer, "change": proposal.title}
+        self._audit.record(current_caller(), action, **about)
+        proposal.decided_by = current_principal().user
+
+    def _end(self, held: _Held, state: pb.ProposalState.ValueType, explanation: str = "") -> None:
+        held.proposal.state, held.proposal.explanation = state, explanation
+        held.deadline_s = min(held.deadline_s, self._monotonic()) + LIFETIME_S
+        # The request may contain a password hash. Do not clear it: an interrupted call may still read it.
+        held.request = type(held.request)()
+
+    def _expire(self) -> None:
+        """End the proposals that can no longer wait, and forget those that ended long ago."""
+        now_s = self._monotonic()
+        for held in self._held.values():
+            if held.is_waiting and held.deadline_s <= now_s:
+                self._end(held, pb.PROPOSAL_STATE_EXPIRED)
+            elif held.is_waiting and not self._registry.second_approver:
+                self._end(held, pb.PROPOSAL_STATE_CANCELLED, "the cluster no longer requires a second approver")
+        ended = sorted((held for held in self._held.values() if held.has_ended), key=lambda held: -held.deadline_s)
+        for rank, held in enumerate(ended):
+            if rank >= _ENDED_MAX or held.deadline_s <= now_s:
+                del self._held[held.proposal.id]
+
+    def _cancel_outdated(self, users: Sequence[User]) -> None:
+        """End the proposals of changed operators, and those that describe a user with another role."""
+        roles = {user.name: user.role for user in users}
+        for held in self._held.values():
+            if held.is_waiting and held.proposal.proposer in roles:
+                self._end(held, pb.PROPOSAL_STATE_CANCELLED, f"{held.proposal.proposer} was disabled or changed")
+            elif held.is_waiting and held.user and roles.get(held.user.name, held.user.role) != held.user.role:
+                self._end(held, pb.PROPOSAL_STATE_CANCELLED, f"the role of {held.user.name} has changed")
+
+
+def _attribute(call: Call) -> Message:
+    """Return a copy of a call's request, without unknown fields and with the caller as any ``actor``."""
+    principal, received = call.authenticated_caller.principal, require_decoded(call.request)
+    assert principal is not None
+    request: Any = type(received)()
+    request.CopyFrom(received)
+    request.DiscardUnknownFields()
+    if "actor" in received.DESCRIPTOR.fields_by_name:
+        request.actor = principal.user
+    return request  # type: ignore[no-any-return]
+
+
+def _fingerprint(method: str, request: Message) -> bytes:
+    """Identify a request. A password's hash has a new salt in each repeat, which has the same idempotency key."""
+    if (
+        isinstance(request, AddUserRequest | ChangeUserRequest)
+        and request.idempotency_key
+        and request.password_hash
+    ):
+        request = type(request).FromString(request.SerializeToString())
+        request.ClearField("password_hash")
+    return sha256(method.encode() + request.SerializeToString(deterministic=True)).digest()
+
+
+def _judge(response: Message | None) -> tuple[pb.ProposalState.ValueType, str]:
+    """Return the state and the explanation of a proposal whose method has returned ``response``."""
+    if isinstance(response, ChangeAccountResponse) and response.payment.outcome != OUTCOME_COMMITTED:
+        reason = Reason(response.payment.reason).name.lower().replace("_", " ")
+        return pb.PROPOSAL_STATE_REFUSED, f"the transaction was declined ({reason})"
+    if isinstance(response, SettleWindowResponse) and response.remaining:
+        debts = "; ".join(f"{debt.debtor} to {debt.creditor} ({debt.error})" for debt in response.remaining)
+        return pb.PROPOSAL_STATE_UNCONFIRMED, f"these debts are not recorded as paid yet: {debts}"
+    return pb.PROPOSAL_STATE_DONE, ""

@@ -1,0 +1,482 @@
+"""Where a second approver is required, no operator at the console moves money or grants access alone."""
+
+import asyncio
+import pkgutil
+from functools import partial
+from importlib import import_module
+from unittest.mock import AsyncMock
+from uuid import uuid4
+
+import pytest
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.json_format import ParseDict
+from google.protobuf.message_factory import GetMessageClass
+
+from interbank import v1
+from interbank.v1 import access_pb2, admin_pb2, bank_pb2
+from interbank.v1 import proposal_pb2 as pb
+from interbank.v1.payment_pb2 import (
+    TRANSACTION_KIND_DEPOSIT,
+    TRANSACTION_KIND_FREEZE,
+    TRANSACTION_KIND_PAYMENT,
+    TRANSACTION_KIND_WITHDRAWAL,
+)
+from nodes.core.models import Reason, Vote, VoteKind
+from nodes.core.roles import Role
+from nodes.gateway.second_approver import ApprovalGate, may_need_approval
+from nodes.gateway.services.accounts import AccountService
+from nodes.gateway.services.operator import OperatorService
+from nodes.gateway.services.proposals import (
+    LIFETIME_S,
+    WAITING_PER_OPERATOR_MAX,
+    AwaitingApproval,
+    ProposalService,
+)
+from nodes.gateway.services.settlement import SettlementService
+from nodes.rpc.context import set_caller
+from nodes.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from nodes.rpc.interceptors.base import Call, current_call
+from nodes.wire.codec import votes_to_proto
+from tests.support.registry import banks_request
+from tests.support.timing import Clock
+from tests.unit.gateway.administered import BANKS, hash_cheaply
+from tests.unit.gateway.enrolling import CONSOLE, CONTEXT
+from tests.unit.gateway.services.test_takeover import Switch
+from tests.unit.gateway.support import OPERATOR, settle
+
+METHODS = {
+    method.name: method
+    for module in pkgutil.iter_modules(v1.__path__)
+    if module.name.endswith("_pb2")
+    for service in import_module(f"interbank.v1.{module.name}").DESCRIPTOR.services_by_name.values()
+    for method in service.methods
+}
+KNOWN_HASH = hash_cheaply("known")
+DEPOSIT = {
+    "payment_id": str(uuid4()),
+    "kind": TRANSACTION_KIND_DEPOSIT,
+    "account": "bob@HDFC",
+    "amount_minor": 50_000,
+    "currency": "INR",
+    "memo": "cash",
+}
+AS_DAVE = {"reason": "why", "operator_password": "dave123"}
+
+
+def path_of(name):
+    return f"/{METHODS[name].containing_service.full_name}/{name}"
+
+
+class Desk:
+    """The operators dave and olga at the console. Their calls pass the gate, and then reach the real services."""
+
+    def __init__(self, enrolling):
+        self.enrolling, self.gateway, self.monotonic = enrolling, enrolling.administered, Clock()
+
+    async def open(self):
+        """Create the services of the gateway's newest start, and log both operators in."""
+        gateway = self.gateway
+        await Switch(self.enrolling).connect()
+        self.proposals = ProposalService(gateway.engine, gateway.audit, gateway.access, self.monotonic)
+        self.services = [
+            self.proposals,
+            gateway.admin,
+            AccountService(gateway.engine, gateway.submitter),
+            SettlementService(gateway.engine, gateway.audit, gateway.submitter),
+            OperatorService(gateway.engine, gateway.audit),
+        ]
+        self.dave, self.olga = await self.log_in("dave"), await self.log_in("olga")
+
+    async def log_in(self, name, password=""):
+        token = (await self.gateway.sessions.log_in(name, password or f"{name}123", CONSOLE)).token
+        return Switch(self.enrolling).as_token(token)
+
+    async def require(self, **setting):
+        return await self.gateway.call("ApplyBanks", banks_request(BANKS, **setting))
+
+    async def call(self, caller, method, request=None, /, **fields):
+        handler = next(getattr(service, method) for service in self.services if hasattr(service, method))
+
+        async def proceed(call):
+            set_caller(call.caller)
+            return await handler(call.request, call.context)
+
+        request = request or GetMessageClass(METHODS[method].input_type)(**fields)
+        call = Call(path_of(method), CONTEXT, None, (), False, request, None, caller=caller)
+        current_call.set(call)
+        return await ApprovalGate(self.proposals.run_or_propose).intercept(call, proceed)
+
+    async def propose(self, method, request=None, /, **fields):
+        with pytest.raises(AwaitingApproval) as raised:
+            await self.call(self.dave, method, request, **fields)
+        proposal = pb.Proposal()
+        assert raised.value.to_status().details[0].Unpack(proposal)
+        return proposal
+
+    async def begin(self, call):
+        """Return the task of a call, once the call has ended or waits for a vote."""
+        task = asyncio.create_task(call)
+        while not (task.done() or self.gateway.engine.coordinator.in_flight):
+            await settle(self.gateway.engine)
+        return task
+
+    async def finish(self, task, vote=VoteKind.YES, reason=Reason.NONE):
+        engine = self.gateway.engine
+        votes = [Vote(*key, engine.epoch, vote, reason) for key in engine.coordinator.in_flight]
+        engine.bank_responded("HDFC", bank_pb2.TransactResponse(votes=votes_to_proto(votes)))
+        return await task
+
+    async def accept(self, proposal, *vote):
+        task = await self.begin(self.call(self.olga, "AcceptProposal", id=proposal.id))
+        return (await self.finish(task, *vote)).proposal
+
+    async def states(self):
+        return [proposal.state for proposal in (await self.call(self.olga, "ListProposals")).proposals]
+
+    async def transactions(self):
+        decisions = await self.gateway.engine.query(lambda state: state.store.read_decisions(0, 100))
+        return [decision.transaction for decision in decisions if decision.is_committed]
+
+
+@pytest.fixture
+async def desk(enrolling):
+    desk = Desk(enrolling)
+    await enrolling.declare(staff=None)
+    await desk.gateway.add("bob", accounts=[{"bank": "HDFC"}])
+    await desk.gateway.add("olga", role=Role.OPERATOR)
+    await desk.gateway.add("eve", role=Role.AUDITOR)
+    await desk.require(second_approver=True)
+    await desk.open()
+    return desk
+
+
+# -- what waits -----------------------------------------------------------------
+
+
+def test_these_are_all_the_changes_that_one_operator_can_make_alone():
+    def roles_of(method):
+        rule = method.GetOptions().Extensions[access_pb2.access]
+        return {*rule.roles, *rule.console.roles}
+
+    changes = {
+        name
+        for name, method in METHODS.items()
+        if access_pb2.ROLE_OPERATOR in roles_of(method) and access_pb2.ROLE_AUDITOR not in roles_of(method)
+    }
+    assert {name for name in changes if not may_need_approval(path_of(name))} == {
+        *("SecureUser", "RevokeUserMandate", "RevokeUserApiKey", "CloseWindow", "RetryInDoubt", "AuthorizeChaos"),
+        *("AcceptProposal", "RejectProposal"),
+    }
+
+
+async def test_a_deposit_runs_once_as_proposed_and_under_both_names(desk):
+    proposal = await desk.propose("ChangeAccount", **DEPOSIT | {"account": "BOB@hdfc", "actor": "olga"})
+    assert (proposal.title, proposal.proposer) == ("Deposit ₹500.00 into bob@HDFC", "dave")
+    assert await desk.transactions() == []
+    first = await desk.begin(desk.call(desk.olga, "AcceptProposal", id=proposal.id))
+    meanwhile = await desk.call(desk.olga, "AcceptProposal", id=proposal.id)
+    assert meanwhile.proposal.state == pb.PROPOSAL_STATE_RUNNING
+    accepted = (await desk.finish(first)).proposal
+    assert (accepted.state, accepted.decided_by) == (pb.PROPOSAL_STATE_DONE, "olga")
+    assert await desk.accept(proposal) == accepted
+    [deposit], [recorded] = await desk.transactions(), desk.gateway.audit.record_request.call_args_list
+    assert (deposit.payee, deposit.amount_minor, deposit.actor) == ("bob", 50_000, "dave")
+    assert {"user": "dave", "approver": "olga"}.items() <= recorded.args[0].audit_fields.items()
+
+
+async def test_a_proposer_cannot_accept_from_any_session_but_can_withdraw(desk):
+    proposal = await desk.propose("ChangeAccount", **DEPOSIT)
+    for session in (desk.dave, await desk.log_in("DAVE", "dave123")):
+        with pytest.raises(PermissionDenied, match="your own proposal"):
+            await desk.call(session, "AcceptProposal", id=proposal.id)
+    await desk.call(desk.dave, "RejectProposal", id=proposal.id)
+    assert (await desk.accept(proposal)).state == pb.PROPOSAL_STATE_REJECTED
+    assert await desk.transactions() == []
+
+
+async def test_protective_changes_and_the_certificate_need_nobody_else(desk):
+    freeze = DEPOSIT | {"payment_id": str(uuid4()), "kind": TRANSACTION_KIND_FREEZE, "amount_minor": 0}
+    for caller, order in ((desk.dave, freeze), (OPERATOR, DEPOSIT | {"actor": "root"})):
+        await desk.finish(await desk.begin(desk.call(caller, "ChangeAccount", **order)))
+    await desk.call(desk.dave, "ChangeUser", name="olga", is_disabled=True, end_sessions=True, reason="why")
+    await desk.call(desk.dave, "SecureUser", name="bob", reason="why")
+    users = await desk.gateway.users()
+    assert (len(await desk.transactions()), users["olga"].is_disabled, users["bob"].needs_password) == (
+        2,
+        True,
+        True,
+    )
+
+
+@pytest.mark.parametrize(
+    "hidden",
+    [
+        {"password_hash": KNOWN_HASH},
+        {"role": Role.AUDITOR},
+        {"accounts": [{"bank": "ICICI", "opening_minor": 10**9}]},
+        {"limits": {"per_day_minor": 10**9}},
+        {"remove_per_day_limit": True},
+        {"merchant": {"name": "The Tax Office"}},
+        {"subject": ""},
+        {"is_disabled": False},
+    ],
+    ids=lambda fields: next(iter(fields)),
+)
+async def test_a_protective_request_that_also_does_something_else_waits_as_a_whole(desk, hidden):
+    before = await desk.gateway.users()
+    await desk.propose("ChangeUser", name="bob", **{"is_disabled": True, "end_sessions": True} | hidden, **AS_DAVE)
+    assert await desk.gateway.users() == before
+
+
+async def test_unknown_fields_neither_make_another_proposal_nor_reach_the_method(desk):
+    request = admin_pb2.ChangeUserRequest(name="bob", is_disabled=False, **AS_DAVE)
+    padded = admin_pb2.ChangeUserRequest.FromString(request.SerializeToString() + b"\xf8\x7f\x01")
+    assert await desk.propose("ChangeUser", padded) == await desk.propose("ChangeUser", request)
+
+
+async def test_an_invalid_request_or_a_wrong_password_makes_no_proposal(desk):
+    for error, method, fields in (
+        (InvalidArgument, "ChangeAccount", DEPOSIT | {"amount_minor": -1}),
+        (InvalidArgument, "ChangeAccount", DEPOSIT | {"memo": "one\ntwo"}),
+        (NotFound, "ChangeUser", {"name": "nobody", "is_disabled": False, **AS_DAVE}),
+        (PermissionDenied, "ChangeUser", {"name": "bob", "is_disabled": False, "reason": "why"}),
+        (
+            PermissionDenied,
+            "ChangeUser",
+            {"name": "bob", "is_disabled": False, **AS_DAVE, "operator_password": "x"},
+        ),
+        (FailedPrecondition, "SettleWindow", {"number": 1, "reference": "while its debts can grow"}),
+    ):
+        with pytest.raises(error):
+            await desk.call(desk.dave, method, **fields)
+    assert await desk.states() == []
+
+
+# -- one operator tries to become two -------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("method", "fields"),
+    [
+        ("AddUser", {"name": "twin", "role": Role.OPERATOR, "password_hash": KNOWN_HASH}),
+        ("AddUser", {"name": "twin", "role": Role.OPERATOR, "subject": "mine"}),
+        ("ChangeUser", {"name": "eve", "role": Role.OPERATOR}),
+        ("ChangeUser", {"name": "OLGA", "password_hash": KNOWN_HASH}),
+        ("ChangeUser", {"name": "olga", "password_hash": KNOWN_HASH, "is_disabled": True}),
+        ("ChangeUser", {"name": "olga", "password_hash": KNOWN_HASH, "role": Role.AUDITOR}),
+        ("ChangeUser", {"name": "olga", "subject": "mine"}),
+        ("ChangeUser", {"name": "olga", "subject": ""}),
+        ("ChangeUser", {"name": "olga", "is_disabled": False}),
+    ],
+)
+async def test_the_console_cannot_even_propose_to_make_an_operator_or_to_set_their_credentials(
+    desk, method, fields
+):
+    with pytest.raises(FailedPrecondition, match="with the operator's certificate"):
+        await desk.call(desk.dave, method, **fields, **AS_DAVE)
+    assert await desk.states() == []
+
+
+async def test_a_password_reset_ends_when_its_user_is_promoted(desk):
+    proposal = await desk.propose("ChangeUser", name="eve", password_hash=KNOWN_HASH, **AS_DAVE)
+    await desk.gateway.change("eve", role=Role.OPERATOR)
+    assert (await desk.accept(proposal)).state == pb.PROPOSAL_STATE_CANCELLED
+    assert await desk.log_in("eve")
+
+
+async def test_a_password_reset_is_refused_if_its_user_is_promoted_while_it_runs(desk, monkeypatch):
+    async def promote(*_):
+        monkeypatch.undo()
+        await asyncio.create_task(desk.gateway.change("eve", role=Role.OPERATOR))
+
+    proposal = await desk.propose("ChangeUser", name="eve", password_hash=KNOWN_HASH, **AS_DAVE)
+    monkeypatch.setattr(desk.gateway.admin, "_require_openable", promote)
+    assert (await desk.accept(proposal)).state == pb.PROPOSAL_STATE_REFUSED
+    assert await desk.log_in("eve")
+
+
+@pytest.mark.parametrize("change", [{"is_disabled": True}, {"password_hash": KNOWN_HASH}, {"role": Role.AUDITOR}])
+async def test_a_proposal_ends_when_its_proposer_is_changed_even_if_that_is_undone(desk, change):
+    proposal = await desk.propose("ChangeAccount", **DEPOSIT)
+    await desk.gateway.change("dave", **change)
+    await desk.gateway.change("dave", is_disabled=False, role=Role.OPERATOR)
+    assert (await desk.accept(proposal)).state == pb.PROPOSAL_STATE_CANCELLED
+    assert await desk.transactions() == []
+
+
+async def test_a_proposal_ends_when_its_proposers_provider_is_withdrawn(desk):
+    await desk.enrolling.declare()
+    await desk.gateway.change("dave", subject="d")
+    desk.dave = Switch(desk.enrolling).as_token(await desk.enrolling.log_in("staff", "d"))
+    proposal = await desk.propose("ChangeAccount", **DEPOSIT)
+    await desk.enrolling.declare(staff=None)
+    assert (await desk.accept(proposal)).state == pb.PROPOSAL_STATE_CANCELLED
+
+
+# -- the life of a proposal -----------------------------------------------------
+
+
+async def test_a_form_sent_twice_makes_one_proposal_which_outlasts_its_session(desk):
+    reset = partial(desk.propose, "ChangeUser", name="bob", idempotency_key="form", **AS_DAVE)
+    first, second = [await reset(password_hash=hash_cheaply("new")) for _ in range(2)]
+    assert first == second
+    assert not any(secret in str(first) for secret in ("argon2", "dave123"))
+    await desk.gateway.sessions.log_out(desk.dave.principal)
+    assert (await desk.accept(first)).state == pb.PROPOSAL_STATE_DONE
+    assert await desk.log_in("bob", "new")
+
+
+async def test_a_proposal_expires_after_an_hour_and_is_forgotten_after_another(desk):
+    proposal = await desk.propose("ChangeAccount", **DEPOSIT)
+    desk.monotonic.now_s += LIFETIME_S
+    assert (await desk.accept(proposal)).state == pb.PROPOSAL_STATE_EXPIRED
+    desk.monotonic.now_s += LIFETIME_S
+    with pytest.raises(NotFound):
+        await desk.accept(proposal)
+    assert await desk.transactions() == []
+
+
+async def test_one_operators_limit_leaves_room_for_the_others(desk):
+    for _ in range(WAITING_PER_OPERATOR_MAX):
+        await desk.propose("ChangeAccount", **DEPOSIT | {"payment_id": str(uuid4())})
+    with pytest.raises(FailedPrecondition, match="which is the limit"):
+        await desk.call(desk.dave, "ChangeAccount", **DEPOSIT)
+    with pytest.raises(AwaitingApproval):
+        await desk.call(desk.olga, "ChangeAccount", **DEPOSIT)
+
+
+async def test_a_decline_is_reported_as_a_refusal(desk):
+    proposal = await desk.accept(
+        await desk.propose("ChangeAccount", **DEPOSIT), VoteKind.NO, Reason.ACCOUNT_CLOSED
+    )
+    assert proposal.state == pb.PROPOSAL_STATE_REFUSED
+    assert proposal.explanation == "the transaction was declined (account closed)"
+
+
+async def test_after_an_interruption_and_a_restart_the_same_request_gets_its_outcome_and_no_other_does(desk):
+    proposal = await desk.propose("ChangeAccount", **DEPOSIT)
+    task = await desk.begin(desk.call(desk.olga, "AcceptProposal", id=proposal.id))
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await desk.finish(task)
+    assert await desk.states() == [pb.PROPOSAL_STATE_UNCONFIRMED]
+    await desk.enrolling.start()
+    await desk.open()
+    with pytest.raises(NotFound):
+        await desk.accept(proposal)
+    assert (await desk.call(desk.dave, "ChangeAccount", **DEPOSIT)).replayed
+    with pytest.raises(FailedPrecondition):
+        await desk.call(desk.dave, "ChangeAccount", **DEPOSIT | {"amount_minor": 10**9})
+    assert (await desk.states(), len(await desk.transactions())) == ([], 1)
+
+
+async def test_only_an_apply_that_says_so_turns_the_setting_off_which_cancels_the_proposals(desk):
+    await desk.propose("ChangeAccount", **DEPOSIT)
+    assert not (await desk.require()).changes  # as release 1.1 applies
+    await desk.require(second_approver=False, dry_run=True)
+    assert await desk.states() == [pb.PROPOSAL_STATE_WAITING]
+    [change] = (await desk.require(second_approver=False)).changes
+    assert (change.name, change.description) == ("second approver", "no longer required")
+    assert await desk.states() == [pb.PROPOSAL_STATE_CANCELLED]
+    await desk.call(desk.dave, "AddUser", name="twin", role=Role.OPERATOR, password_hash=KNOWN_HASH, **AS_DAVE)
+
+
+# -- what the approver reads ----------------------------------------------------
+
+WITHOUT_EFFECT = {"actor", "operator_password", "idempotency_key", "is_pending"}
+"""The gateway replaces the actor, drops the password, and only compares the key. It ignores the last."""
+REFUSED = object()
+_USER_VARIANTS = {
+    "role": Role.AUDITOR,
+    "accounts.bank": "HDFC",
+    "accounts.opening_minor": 7,
+    "accounts.iban": REFUSED,
+    "limits.per_payment_minor": 7,
+    "limits.per_day_minor": 7,
+    "merchant.name": "Another shop",
+    "merchant.origins": ["https://shop.example"],
+    "reason": "another",
+    "subject": "mine",
+}
+_USER = {"password_hash": KNOWN_HASH, "accounts": [{"bank": "ICICI"}], "merchant": {"name": "Shop"}, **AS_DAVE}
+EXAMPLES = {
+    "ChangeAccount": (
+        DEPOSIT,
+        {
+            "payment_id": str(uuid4()),
+            "kind": TRANSACTION_KIND_WITHDRAWAL,
+            "account": "bob@ICICI",
+            "amount_minor": 50_001,
+            "currency": "USD",
+            "memo": "another",
+        },
+    ),
+    "AddUser": (
+        _USER | {"name": "new", "role": Role.CUSTOMER},
+        _USER_VARIANTS | {"name": "newer", "password_hash": None},
+    ),
+    "ChangeUser": (
+        _USER | {"name": "bob"},
+        _USER_VARIANTS
+        | {"name": "alice", "password_hash": None, "is_disabled": False}
+        | dict.fromkeys(("end_sessions", "keep_mandates", "remove_merchant"), True)
+        | dict.fromkeys(("remove_per_payment_limit", "remove_per_day_limit"), True),
+    ),
+    "SettleWindow": ({"number": 1, "reference": "RTGS 1"}, {"number": 2, "reference": "RTGS 2"}),
+    "ResolveInDoubt": (
+        {"bank": "HDFC", "transaction": {"payment_id": "A" * 22, "payer": "bob", "epoch": 1}, "reason": "why"},
+        {
+            "bank": "ICICI",
+            "transaction.payment_id": "B" * 21 + "A",
+            "transaction.payer": "alice",
+            "transaction.epoch": 2,
+            "commit": True,
+            "reason": "another",
+        },
+    ),
+}
+"""For each method, a request in JSON, and another value for each of its fields."""
+
+
+def list_fields(message, prefix=""):
+    for field in message.fields:
+        if field.type == FieldDescriptor.TYPE_MESSAGE:
+            yield from list_fields(field.message_type, f"{prefix}{field.name}.")
+        elif field.name not in WITHOUT_EFFECT:
+            yield prefix + field.name
+
+
+def with_field(fields, path, value):
+    if isinstance(fields, list):
+        return [with_field(fields[0], path, value)]
+    name, _, rest = path.partition(".")
+    return fields | {name: with_field(fields.get(name, {}), rest, value) if rest else value}
+
+
+@pytest.mark.parametrize("method", [name for name in METHODS if may_need_approval(path_of(name))])
+async def test_every_field_that_takes_effect_changes_what_the_approver_reads(desk, method, monkeypatch):
+    usual, variants = EXAMPLES[method]
+    input_type = METHODS[method].input_type
+    assert set(list_fields(input_type)) == set(variants), "describe the field in proposal_text.py, and add it here"
+    for number in (1, 2):
+        await desk.call(desk.dave, "CloseWindow", number=number)
+    hold = bank_pb2.BankTransaction(
+        debit_account="bob", credit_account="@ICICI/INR", amount_minor=5, currency="INR"
+    )
+    hold.kind = TRANSACTION_KIND_PAYMENT
+    monkeypatch.setattr("nodes.gateway.services.proposal_text.find_prepared", AsyncMock(return_value=hold))
+
+    async def read(fields):
+        proposal = await desk.propose(method, ParseDict(fields, GetMessageClass(input_type)()))
+        await desk.call(desk.dave, "RejectProposal", id=proposal.id)
+        return proposal.title, list(proposal.details)
+
+    for path, value in variants.items():
+        fields = with_field(usual, path, "DE89370400440532013000" if value is REFUSED else value)
+        if method == "AddUser" and path in ("subject", "password_hash"):  # each takes the place of the other
+            fields |= {"subject": "mine", "password_hash": None}
+        if value is REFUSED:
+            with pytest.raises(InvalidArgument):
+                await read(fields)
+        else:
+            assert await read(fields) != await read(usual), path
