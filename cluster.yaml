@@ -83,6 +83,8 @@ console:
   # trusted_proxies: [127.0.0.1/32]
   # Payment links begin with public_url, or else with the address. On the internet, serve only `customers`.
   # audience: everyone
+  # A user who does not click, type or scroll for this long is logged out. A session lasts an hour at most.
+  # idle_timeout: 15m
 
 # Programs that pay, such as [till, webshop]. `up` or `cluster certs renew` issues a certificate for each: copy
 # certs/client/till.crt and till.key to where the program runs. To lock one out, run `cluster certs revoke till`;

@@ -59,6 +59,7 @@ SUPERVISED = "supervised"
 """The value of ``database`` for a node that uses the PostgreSQL server that the supervisor runs."""
 _DEFAULT_CURRENCY = "INR"
 _DURATION_MAX_S = 3600.0
+IDLE_TIMEOUT_DEFAULT_S = 900.0
 _WILDCARD_HOSTS = ("0.0.0.0", "::")  # noqa: S104 - compared with, not bound
 _LOCAL_HOST = re.compile(r"localhost|127\..*|0\.0\.0\.0|::1?")
 _LOOPBACK_HOST = re.compile(r"localhost|127(\.[0-9]+){3}|::1", re.IGNORECASE)
@@ -76,6 +77,13 @@ def _parse_duration(value: object) -> float:
 def _parse_clock_offset(value: object) -> float:
     if (seconds := _parse_duration(value)) < 1:
         raise ValueError("must be at least 1s")
+    return seconds
+
+
+def _parse_idle_timeout(value: object) -> float:
+    # A page reports its user's activity at most every five seconds, and a session lasts an hour in any case.
+    if not 10 <= (seconds := parse_duration(value)) <= _DURATION_MAX_S:
+        raise ValueError("must be from 10s to 1h, such as 15m")
     return seconds
 
 
@@ -382,6 +390,8 @@ class ConsoleConfig(_WebConfig):
     replicas: tuple[Annotated[ConsoleReplicaConfig, BeforeValidator(_expand_replica)], ...] = ()
     audience: Audience = "everyone"
     """With ``customers``, it has no screens for operators and auditors, and refuses their logins."""
+    idle_timeout: Annotated[float, BeforeValidator(_parse_idle_timeout)] = IDLE_TIMEOUT_DEFAULT_S
+    """The seconds for which a session stays valid without any action of its user."""
     public_url: Annotated[str, AfterValidator(_parse_public_url)] = ""
     """Where browsers reach the proxy."""
     trusted_proxies: tuple[Annotated[str, AfterValidator(_parse_network)], ...] = ()

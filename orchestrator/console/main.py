@@ -12,14 +12,14 @@ import click
 
 from interbank.names import PeerKind
 from nodes.common.clock import clock
-from nodes.common.process import FILE, exit_with_parent, run_node
+from nodes.common.process import FILE, exit_with_parent, parse_duration, run_node
 from nodes.common.startup import quick_imports
 from nodes.http_server.gateway import Gateway
 from nodes.http_server.server import WebOptions, WebServer, web_options
-from orchestrator.config.cluster_yaml import ClusterConfig, load_config
+from orchestrator.config.cluster_yaml import IDLE_TIMEOUT_DEFAULT_S, ClusterConfig, load_config
 from orchestrator.portal.app import serve_customers
 
-_Serve = Callable[[ClusterConfig, WebServer, Gateway, asyncio.Event], Awaitable[None]]
+_Serve = Callable[[ClusterConfig, WebServer, Gateway, float, asyncio.Event], Awaitable[None]]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,6 +29,7 @@ class ConsoleOptions(WebOptions):
     file: Path
     tls: bool
     customers_only: bool
+    idle_timeout: float
     public_url: str
     trusted_proxies: tuple[str, ...]
 
@@ -38,6 +39,14 @@ class ConsoleOptions(WebOptions):
 @click.option("--file", type=FILE, required=True, help="cluster.yaml.")
 @click.option("--tls", is_flag=True, help="Serve HTTPS. Only loopback may do without.")
 @click.option("--customers-only", is_flag=True, help="Refuse operators and auditors, and omit their screens.")
+@click.option(
+    "--idle-timeout",
+    type=parse_duration,
+    metavar="DURATION",
+    show_default=True,
+    default=f"{IDLE_TIMEOUT_DEFAULT_S:g}s",
+    help="How long a session stays valid without any action of its user.",
+)
 @click.option("--public-url", default="", metavar="https://HOST", help="Where browsers reach a reverse proxy.")
 @click.option(
     "--trusted-proxy",
@@ -73,4 +82,4 @@ async def _run(options: ConsoleOptions, serve: _Serve, stop: asyncio.Event) -> N
         options.trusted_proxies,
     )
     async with aclosing(Gateway(options.gateway, lambda: server.tls)) as gateway:
-        await serve(config, server, gateway, stop)
+        await serve(config, server, gateway, options.idle_timeout, stop)

@@ -23,7 +23,9 @@ ALL_SCREENS = (_STAFF_SCREENS, CUSTOMER_SCREENS)
 """In this order, because the customers' route /payments/{name} would also match /payments/export."""
 
 
-async def serve_everyone(config: ClusterConfig, server: WebServer, gateway: Gateway, stop: asyncio.Event) -> None:
+async def serve_everyone(
+    config: ClusterConfig, server: WebServer, gateway: Gateway, idle_timeout_s: float, stop: asyncio.Event
+) -> None:
     """Serve all screens and monitor the cluster, until ``stop`` is set."""
     async with AsyncExitStack() as stack:
 
@@ -42,6 +44,7 @@ async def serve_everyone(config: ClusterConfig, server: WebServer, gateway: Gate
             gateway,
             demo_users,
             is_customers_only=False,
+            idle_timeout_s=idle_timeout_s,
             replicas=replicas,
             monitor=monitor,
             load=load,

@@ -34,9 +34,13 @@ CUSTOMER_SCREENS = Screens(
 )
 
 
-async def serve_customers(config: ClusterConfig, server: WebServer, gateway: Gateway, stop: asyncio.Event) -> None:
+async def serve_customers(
+    config: ClusterConfig, server: WebServer, gateway: Gateway, idle_timeout_s: float, stop: asyncio.Event
+) -> None:
     """Serve only the pages for payers and customers, until ``stop`` is set."""
-    console = Console(config, server, gateway, demo_users=[], is_customers_only=True)
+    console = Console(
+        config, server, gateway, demo_users=[], is_customers_only=True, idle_timeout_s=idle_timeout_s
+    )
     await server.serve(create_app(console, stop, [CUSTOMER_SCREENS]), stop)
 
 

@@ -20,10 +20,10 @@ from interbank.models import Balances, describe_role, new_payment_id, require_kn
 from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import payment_pb2
 from nodes.core.providers import STAFF
-from nodes.http_server.problems import to_problem
+from nodes.http_server.problems import Problem, to_problem
 from nodes.rpc.context import FORWARDED_FOR_KEY
 from orchestrator.portal import attempts
-from orchestrator.portal.cookies import APPROVAL_PATH
+from orchestrator.portal.cookies import APPROVAL_PATH, has_timed_out
 from orchestrator.portal.demo_users import working_demo_users
 from orchestrator.portal.pages import page, redirect
 from orchestrator.portal.sessions import (
@@ -32,6 +32,7 @@ from orchestrator.portal.sessions import (
     current_session,
     end_session,
     list_providers,
+    report_activity,
     source_address,
     start_session,
 )
@@ -61,6 +62,16 @@ async def status(request: Request, console: CurrentConsole, link: _Link) -> Resp
     """Tell an open page whether the request is still open. It may have been paid on a phone."""
     checkout = await _read_checkout(request, console, link)
     return PlainTextResponse("open" if checkout.status == _OPEN else "closed")
+
+
+@router.get("/activity")
+@router.post("/activity")
+async def activity(request: Request, console: CurrentConsole) -> Response:
+    """Like the console's /activity, for the cookie of this page. An error leads to no page."""
+    try:
+        return await report_activity(request, console, await current_session(request, console))
+    except (ClientError, Problem) as error:
+        return Response(status_code=to_problem(error).status)
 
 
 @router.post("")
@@ -134,7 +145,8 @@ async def show_login(
     working = await working_demo_users(console.gateway, console.demo_users)
     offered = [each.name for each in working if describe_role(each.role) == "customer" and each.name != payee]
     context = {"offered": offered[:_DEMO_USERS_MAX], "has_attempt": attempts.may_have_attempt(request, link)}
-    return _page(request, "login", link, checkout, code, **form, **context)
+    is_idle = has_timed_out(request, console.server.tls, APPROVAL_PATH)
+    return _page(request, "login", link, checkout, code, is_idle=is_idle, **form, **context)
 
 
 async def _show_to_customer(request: Request, console: Console, session: Session, link: str) -> Response:

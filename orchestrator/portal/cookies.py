@@ -1,7 +1,10 @@
 """The session cookie and the CSRF token, neither of which can be made from a token without a key of the console.
 
-The cookie is the token, signed by the replica that served the login, with that replica's certificate. Any replica
-can verify it, so they share no secret. It survives a restart and a renewal, but not that certificate's revocation.
+The cookie contains the token, the CSRF token and the idle deadline. One replica signs it with its certificate, and
+any replica can verify it, so they share no secret. It survives a restart and a renewal, but not a revocation.
+
+The idle timeout needs no state on any server. A cookie is refused after its deadline, and only a cookie that is
+still valid can be exchanged for one with a later deadline. Once the newest has expired, so has every copy.
 
 The console's cookie is SameSite=Strict, so a browser withholds it when it follows a shop's link. The approval page
 therefore has a second, Lax cookie. A login to the console sets both, and one on that page only the second.
@@ -9,7 +12,6 @@ The second cookie always contains an approval token, which the gateway accepts o
 """
 
 import hashlib
-import hmac
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from typing import Literal, NamedTuple
 
@@ -19,6 +21,7 @@ from google.protobuf.message import DecodeError
 from interbank import Unauthenticated
 from interbank.tls import Tls
 from interbank.v1.certificate_pb2 import Proof
+from nodes.common.clock import clock
 from nodes.security.proofs import prove, verify_proof
 from nodes.security.tokens import LIFETIME_S_MAX
 from orchestrator.portal import cookie_jar
@@ -29,38 +32,59 @@ _Kind = Literal["session", "checkout"]
 """The console's cookie, or the approval page's."""
 
 
+class IdleTimeout(Unauthenticated):
+    """The request's cookie is past its idle deadline."""
+
+
 class Cookie(NamedTuple):
-    """An access token, and the console's signature of it, which only the browser keeps."""
+    """An access token, the value that each form of its session must have, and the idle deadline in Unix time."""
 
     token: str
-    proof: Proof
+    csrf_token: str
+    idle_deadline_s: int
 
     @property
-    def csrf_token(self) -> str:
-        """The value that each form of the session must have."""
-        return hmac.digest(self.proof.signature, b"console csrf", "sha256").hex()
+    def remaining_s(self) -> float:
+        """The seconds until the idle deadline; not positive once it has passed."""
+        return self.idle_deadline_s - clock.now_s()
 
 
-def write_cookie(request: Request, response: Response, tls: Tls, token: str, page: str) -> Cookie:
-    """Give the browser ``token`` in the signed cookie that the page with the path ``page`` reads."""
-    kind = _kind_for(page)
-    proof = prove(tls, _statement(kind, token))
-    value = f"{token}.{urlsafe_b64encode(proof.SerializeToString()).decode().rstrip('=')}"
+def write_cookie(request: Request, response: Response, tls: Tls, cookie: Cookie, page: str) -> None:
+    """Sign ``cookie``, and give it to the browser for the page with the path ``page``."""
+    kind, content = _kind_for(page), f"{cookie.token}.{cookie.csrf_token}.{cookie.idle_deadline_s}"
+    proof = prove(tls, _statement(kind, content))
+    value = f"{content}.{urlsafe_b64encode(proof.SerializeToString()).decode().rstrip('=')}"
     same_site: Literal["strict", "lax"] = "strict" if kind == "session" else "lax"
     cookie_jar.set_cookie(request, response, _name(kind, tls), value, same_site=same_site)
-    return Cookie(token, proof)
 
 
-def read_cookie(request: Request, tls: Tls) -> Cookie:
-    """Return the request's cookie. Raises `Unauthenticated` unless `write_cookie` made that, at any replica."""
-    kind = _kind_for(request.url.path)
-    token, _, encoded = cookie_jar.get_cookie(request, _name(kind, tls)).rpartition(".")
+def read_cookie(request: Request, tls: Tls, page: str) -> Cookie:
+    """Return the request's cookie for the page with the path ``page``.
+
+    Raises `IdleTimeout`, or else `Unauthenticated` unless `write_cookie` made the cookie, at any replica.
+    """
+    kind = _kind_for(page)
+    content, _, encoded = cookie_jar.get_cookie(request, _name(kind, tls)).rpartition(".")
     try:
+        token, csrf_token, deadline = content.rsplit(".", 2)
+        cookie = Cookie(token, csrf_token, int(deadline))
+        # Checked first, so that a person who returns after the signature has expired gets the same explanation.
+        if cookie.remaining_s <= 0:
+            raise IdleTimeout("this session has ended because it was idle: log in again")
         proof = Proof.FromString(urlsafe_b64decode(f"{encoded}=="))
-        verify_proof(proof, _statement(kind, token), tls.identity, tls, lifetime_s=LIFETIME_S_MAX)
-    except (ValueError, DecodeError):
+        verify_proof(proof, _statement(kind, content), tls.identity, tls, lifetime_s=LIFETIME_S_MAX)
+    except (ValueError, OverflowError, DecodeError):
         raise Unauthenticated("log in first") from None
-    return Cookie(token, proof)
+    return cookie
+
+
+def has_timed_out(request: Request, tls: Tls, page: str) -> bool:
+    """Return whether the request's cookie for ``page`` is past its idle deadline. The cookie may be forged."""
+    try:
+        read_cookie(request, tls, page)
+    except Unauthenticated as error:
+        return isinstance(error, IdleTimeout)
+    return False
 
 
 def delete_cookie(request: Request, response: Response, tls: Tls) -> None:
@@ -74,10 +98,10 @@ def _kind_for(page: str) -> _Kind:
     return "checkout" if page.startswith(APPROVAL_PATH) else "session"
 
 
-def _statement(kind: _Kind, token: str) -> bytes:
+def _statement(kind: _Kind, content: str) -> bytes:
     # The kind is signed, so a renamed cookie is invalid. Release 1.1 signed "session TOKEN" for both kinds,
     # so its cookies must not match either.
-    return f"{kind} cookie {token}".encode()
+    return f"{kind} cookie {content}".encode()
 
 
 def _name(kind: _Kind, tls: Tls) -> str:

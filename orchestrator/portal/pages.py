@@ -67,8 +67,9 @@ def load_templates(*packages: str) -> jinja2.Environment:
 
 
 def render(request: Request, template: str, **context: object) -> str:
-    """Render a template, which also sees ``config``, ``demo_users``, ``path`` and any ``session``."""
+    """Render a template, which also sees ``config``, ``demo_users``, ``path``, ``session`` and ``cookie``."""
     console, session = request.app.state.console, getattr(request.state, "session", None)
+    context["cookie"] = getattr(request.state, "cookie", None)
     templates: jinja2.Environment = request.app.state.templates
     return templates.get_template(template).render(
         config=console.config, demo_users=console.demo_users, path=request.url.path, session=session, **context
@@ -110,7 +111,8 @@ async def live(
     """Respond with server-sent events: the fragment whenever it changes, for as long as the session is valid.
 
     The macro ``live`` receives them. While the fragment raises `ClientError`, the last one stays, marked as stale.
-    Raises `PermissionDenied` if the gateway refuses the first.
+    The stream ends at the idle deadline of the request's cookie. Raises `PermissionDenied` if the gateway refuses
+    the first fragment.
     """
 
     async def render_or_fail() -> str | ClientError:
@@ -123,6 +125,8 @@ async def live(
     async def events(current: str | ClientError) -> AsyncIterator[str]:
         previous = None
         while not isinstance(current, Unauthenticated):
+            if request.state.cookie.remaining_s <= 0:
+                return  # the browser connects again, which succeeds only if it has a newer cookie
             if isinstance(current, ClientError):
                 yield _event("stale", current.message)
             else:

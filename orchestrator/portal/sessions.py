@@ -7,6 +7,7 @@ undoing of a fault (`Session.authorize`).
 """
 
 import asyncio
+import math
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Collection
@@ -18,6 +19,7 @@ from urllib.parse import urlencode
 
 from cachetools import LRUCache
 from fastapi import APIRouter, Depends, Form, Request, Response
+from fastapi.responses import PlainTextResponse
 from google.protobuf.message import Message
 
 from interbank import ClientError, OutcomeUnknown, Unauthenticated, Unavailable
@@ -141,12 +143,13 @@ def source_address(request: Request) -> str:
 
 async def current_session(request: Request, console: CurrentConsole) -> Session:
     """Return the request's session. Raises `ClientError`, or `Problem` for a form without its CSRF token."""
-    session = _find_session(cookies.read_cookie(request, console.server.tls))
+    cookie = cookies.read_cookie(request, console.server.tls, request.url.path)
+    session = _find_session(cookie)
     session.host = source_address(request)
     await session.confirm(console)
     if console.is_customers_only and session.role != "customer":  # the cookie is from another replica
         raise Unauthenticated("log in first")
-    request.state.session = session
+    request.state.session, request.state.cookie = session, cookie
     if request.method != "GET":
         presented = str((await request.form()).get("csrf_token", ""))
         if not secrets.compare_digest(presented.encode(errors="replace"), session.csrf_token.encode()):
@@ -184,9 +187,35 @@ def adopt_session(
         del tokens["/"]
     for page_path, token in tokens.items():
         if token:  # a gateway of release 1.1 issues no approval token
-            session = _find_session(cookies.write_cookie(request, response, console.server.tls, token, page_path))
+            cookie = cookies.Cookie(token, secrets.token_hex(32), _idle_deadline_s(console))
+            cookies.write_cookie(request, response, console.server.tls, cookie, page_path)
+            session = _find_session(cookie)
             session.user, session.role = started.user, describe_role(started.role)
             session.expires_at = started.expires_at.seconds
+    return response
+
+
+def _idle_deadline_s(console: Console) -> int:
+    return math.ceil(clock.now_s() + console.idle_timeout_s)
+
+
+@router.get("/activity")
+@router.post("/activity")
+async def report_activity(request: Request, console: CurrentConsole, _: CurrentSession) -> Response:
+    """Respond with the seconds until the session's idle deadline. A POST also postpones that deadline.
+
+    No other request extends a session, so a page that refreshes itself need not be marked in any way.
+    activity.js sends the POST when a person clicks, types or scrolls.
+    """
+    response = PlainTextResponse(str(request.state.cookie.remaining_s))
+    if request.method == "POST":
+        # Work in the console keeps the approval page's cookie valid too, but not the other way round.
+        is_approval = request.url.path.startswith(cookies.APPROVAL_PATH)
+        for path in [cookies.APPROVAL_PATH] if is_approval else ["/", cookies.APPROVAL_PATH]:
+            with suppress(Unauthenticated):
+                cookie = cookies.read_cookie(request, console.server.tls, path)
+                extended = cookie._replace(idle_deadline_s=_idle_deadline_s(console))
+                cookies.write_cookie(request, response, console.server.tls, extended, path)
     return response
 
 
@@ -222,7 +251,8 @@ async def login_page(
         offered = {each.name: describe_role(each.role) for each in working}
     query = urlencode({"next": allowed_target(target)}) if target else ""
     context = {"offered": offered, "providers": providers, "query": query}
-    return page(request, "login.html.j2", status, error=error, user=user, **context)
+    is_idle = cookies.has_timed_out(request, console.server.tls, "/")
+    return page(request, "login.html.j2", status, error=error, user=user, is_idle=is_idle, **context)
 
 
 @router.post("/login")

@@ -22,6 +22,8 @@ class Console:
     """The result of `read_demo_users` at the start."""
     is_customers_only: bool
     """Whether it lacks the screens of operators and auditors, and refuses their sessions."""
+    idle_timeout_s: float
+    """How long a session stays valid without any action of its user."""
 
 
 async def current_console(request: Request) -> Console:

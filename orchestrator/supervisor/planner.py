@@ -188,6 +188,7 @@ def _web_command(
         allowed = [word for network in config.api.webhooks.allow for word in ("--webhook-allow", network)]
         return module_command("nodes.http_api", **flags) + allowed + hosts
     assert config.console is not None
+    flags["idle_timeout"] = f"{config.console.idle_timeout:g}s"
     options = ["--tls"] if config.console.has_tls else []
     options += ["--customers-only"] if config.console.audience_of(member.name) == "customers" else []
     options += ["--public-url", config.console.public_url] if config.console.public_url else []

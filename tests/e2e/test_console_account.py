@@ -142,7 +142,9 @@ def test_every_route_refuses_other_roles_and_a_missing_csrf_token(cluster, user,
         for method, path in guarded_routes():
             if method != "GET":
                 assert client.request(method, path).json()["code"] == "csrf", path
-            if not path.startswith(("/logout", "/security")) and not re.match(allowed, f"{method} {path}"):
+            if not path.startswith(("/logout", "/security", "/activity")) and not re.match(
+                allowed, f"{method} {path}"
+            ):
                 with client.stream(method, path, data=form) as response:
                     assert response.status_code == 403, path
                     assert b"permission_denied" in response.read(), path

@@ -315,12 +315,12 @@ def test_nothing_that_a_bank_receives_opens_the_gateway_the_api_or_the_console(c
                     assert response.status_code in (401, 403)
     [(cookie_name, cookie)] = (each for each in bob.cookies.items() if each[0].startswith("session-"))
     thief = visit()
-    own_token, _, signature = cookie.rpartition(".")
+    own_token, *rest = cookie.rsplit(".", 3)
     with dial(cluster, "shell") as channel:
         assert call(channel, "PaymentService/ListSessions", token=own_token) is CODE.UNAUTHENTICATED
     with dial(cluster, "console") as channel:
         for token in (*tokens, log_in(channel, "bob")):  # not even a real token is a cookie
-            for forged in token, f"{token}.{signature}":
+            for forged in token, ".".join([token, *rest]):
                 thief.cookies = {cookie_name: forged}
                 assert thief.get("/security").status_code == 401
     assert bob.get("/security").is_success

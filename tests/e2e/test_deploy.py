@@ -107,6 +107,7 @@ def exported(tmp_path_factory):
     source = Source(tmp_path_factory.mktemp("source"))
     source.config["gateway"]["database"] += "?application_name=a%20$b"
     source.config["console"]["listen"] = "0.0.0.0"  # so that all three exports have the same certificate
+    source.config["console"]["idle_timeout"] = "5m"
     for target in TARGETS:
         source.export(target)
     return source.folder
@@ -479,6 +480,11 @@ def files_by_node(exported, target):
 def test_the_gateway_gets_the_url_at_which_payers_reach_the_console(exported, file):
     address = yaml.safe_load((exported / "cluster.yaml").read_text())["console"]["address"]
     assert re.search(rf"--checkout-url\W+https://{address}\b", next(exported.glob(file)).read_text())
+
+
+@pytest.mark.parametrize("file", ["systemd/console/*.service", "compose/compose.yaml", "kubernetes/nodes.yaml"])
+def test_the_console_gets_its_idle_timeout(exported, file):
+    assert re.search(r"--idle-timeout\W+300s\b", next(exported.glob(file)).read_text())
 
 
 @pytest.mark.parametrize("target", TARGETS)

@@ -30,7 +30,7 @@ from orchestrator.ops.admin_client import connect_member, load_operator_tls
 from orchestrator.ops.certificate_client import CallFailed, CertificateClient
 from orchestrator.ops.certificates import ask_processes
 from orchestrator.pki import certificates
-from orchestrator.portal.cookies import write_cookie
+from orchestrator.portal.cookies import Cookie, write_cookie
 from tests.support.running_cluster import DEADLINE_S, RunningCluster, call, environment
 from tests.support.timing import wait_until
 
@@ -243,8 +243,9 @@ def test_a_console_session_alternates_between_replicas_across_a_rotation_and_end
         return load_tls(files, kind=PeerKind.CLIENT)
 
     def sign_again(cookie, tls):
-        token, response = cookie.partition("=")[2].rpartition(".")[0], Response()
-        write_cookie(Request({"type": "http", "path": "/", "headers": []}), response, tls, token, "/")
+        token, csrf_token, deadline, _ = cookie.partition("=")[2].rsplit(".", 3)
+        content, response = Cookie(token, csrf_token, int(deadline)), Response()
+        write_cookie(Request({"type": "http", "path": "/", "headers": []}), response, tls, content, "/")
         return cookie_of(response)
 
     older, stolen, before = log_in(urls[0]), steal_key(), replicated.serials()

@@ -323,6 +323,12 @@ def test_the_public_url_is_normalized_as_browsers_do(read, written, origin):
     assert read(f"{MINIMAL}console: {{public_url: '{written}'}}").console.public_url == origin
 
 
+@pytest.mark.parametrize("timeout", ["9s", "61m"])
+def test_an_idle_timeout_out_of_range_is_refused_with_the_range(read, timeout):
+    with pytest.raises(ConfigError, match=r"console\.idle_timeout: must be from 10s to 1h"):
+        read(f"{MINIMAL}console: {{idle_timeout: {timeout}}}")
+
+
 @pytest.mark.parametrize(
     "url", ["a.org", "http://a.org", "https://a.org/pay", "https://u@a.org", "https://a.org?b", "https://"]
 )

@@ -1,0 +1,81 @@
+"""Open pages time out in a browser. tests/unit/orchestrator/portal/test_idle_timeout.py has the exact rules."""
+
+import httpx
+import pytest
+from playwright.sync_api import expect
+
+from tests.support.browser import assert_finished, button
+from tests.support.running_cluster import DEADLINE_S, RunningCluster
+from tests.support.timing import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+
+EXPLANATION = "You were logged out because you were inactive"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with RunningCluster(tmp_path_factory.mktemp("idle"), is_web=True, has_sbi=False) as cluster:
+        config = cluster.folder / "cluster.yaml"
+        config.write_text(config.read_text().replace("# idle_timeout: 15m", "idle_timeout: 12s"))
+        cluster.run("up")
+        yield cluster
+
+
+def read_form(page, selector):
+    return page.locator(selector).first.evaluate("form => Object.fromEntries(new FormData(form))")
+
+
+def count_payments(cluster, user):
+    with cluster.client(user) as client:
+        return len(list(client.history()))
+
+
+def test_a_page_that_updates_itself_times_out_and_its_late_form_pays_nothing(cluster, open_page):
+    before, page = count_payments(cluster, "alice"), open_page(cluster, "alice", "/account?kind=payment")
+    form = read_form(page, "form[action='/account/transactions']")
+    form |= {"action": "pay", "bank": "ICICI", "payee": "bob@HDFC", "amount": "1"}
+    expect(page.get_by_text(EXPLANATION)).to_be_visible()
+    assert page.request.post("/account/transactions", form=form).status == 401
+    assert count_payments(cluster, "alice") == before
+    assert_finished(page)
+
+    button(page, "Log in as alice").click()
+    expect(page).to_have_url("/account?kind=payment")
+    assert page.request.post("/account/transactions", form=form).status == 403
+    form |= read_form(page, "form[action='/logout']")  # the new session's CSRF token
+    assert all(page.request.post("/account/transactions", form=form).ok for _ in range(2))
+    assert count_payments(cluster, "alice") == before + 1
+
+
+def test_typing_in_one_tab_keeps_another_current_after_the_first_cookie_has_expired(cluster, open_page):
+    watching = open_page(cluster, "bob", "/account")
+    first = {cookie["name"]: cookie["value"] for cookie in watching.context.cookies()}
+    typing = watching.context.new_page()
+    typing.goto("/account")
+
+    def type_and_check(condition):
+        typing.get_by_label("Memo").press("x")
+        return condition()
+
+    with httpx.Client(base_url=cluster.console_url, cookies=first, trust_env=False, timeout=DEADLINE_S) as copy:
+        wait_until(lambda: type_and_check(lambda: copy.get("/activity").status_code == 401), "the copy to expire")
+    cluster.shell("charlie", "pay bob@HDFC 1 from ICICI memo later")
+    wait_until(lambda: type_and_check(watching.get_by_text("later").count), "the stream to show the payment")
+    assert typing.get_by_label("Memo").input_value().startswith("x")
+
+
+def test_the_approval_page_times_out_and_a_late_approval_pays_nothing(cluster, open_page):
+    with cluster.client("shop") as shop:
+        url = shop.create_payment_request("shop@HDFC", "250", "INR", description="Coffee").url
+    before, page = count_payments(cluster, "alice"), open_page(cluster, "alice", url)
+    form = read_form(page, "form.approval")
+    expect(page.get_by_text(EXPLANATION)).to_be_visible()
+    assert EXPLANATION in page.request.post(url, form=form).text()
+
+    button(page, "Log in as alice").click()
+    expect(page.get_by_role("heading", name="Choose an account")).to_be_visible()
+    assert count_payments(cluster, "alice") == before
+    button(page, "Pay ₹250.00").click()
+    expect(page.get_by_role("heading", name="You paid ₹250.00")).to_be_visible()
+    assert count_payments(cluster, "alice") == before + 1
