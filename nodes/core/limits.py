@@ -61,6 +61,11 @@ class Limiter:
         totals = self._totals
         return totals.spent.get(user, 0) + totals.reserved.get(user, 0) + self._paying.get(user, 0)
 
+    def api_key_left_minor(self, user: str, api_key_id: str) -> int:
+        """Return how much of an API key's daily limit is left. It may be negative after a clock was corrected."""
+        limit_minor = self.api_keys.get(user, {}).get(api_key_id, 0)
+        return limit_minor - self.used_today_minor(api_key_spender(user, api_key_id))
+
     def net_debit_minor(self, bank: str) -> int:
         """Return what counts towards a bank's cap. It is negative if the open window owes it more."""
         closed_credit_minor = self._windows.credit_minor.get(bank, 0)
@@ -98,7 +103,7 @@ class Limiter:
         if is_spending:
             self._paying[payer] = self._paying.get(payer, 0) + amount_minor
         if transaction.api_key_id:
-            spender = api_key_spender(transaction)
+            spender = api_key_spender(transaction.payer, transaction.api_key_id)
             self._paying[spender] = self._paying.get(spender, 0) + amount_minor
         return _NO_REASON
 
@@ -112,11 +117,11 @@ class Limiter:
             if transaction.kind in SPENDING:
                 self._paying[transaction.payer] -= transaction.amount_minor
             if transaction.api_key_id:
-                self._paying[api_key_spender(transaction)] -= transaction.amount_minor
+                spender = api_key_spender(transaction.payer, transaction.api_key_id)
+                self._paying[spender] -= transaction.amount_minor
 
     def _exceeds_api_key_limit(self, transaction: Transaction) -> bool:
-        limit_minor = self.api_keys.get(transaction.payer, {}).get(transaction.api_key_id, 0)
-        return self.used_today_minor(api_key_spender(transaction)) + transaction.amount_minor > limit_minor
+        return transaction.amount_minor > self.api_key_left_minor(transaction.payer, transaction.api_key_id)
 
     def _needed_minor(self, transaction: Transaction) -> int:
         """Return how much of the cap must be free. An authorization may not use the open window's net credit."""

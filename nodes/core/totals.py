@@ -79,7 +79,7 @@ class Totals(Struct):
         """Add a transaction that has committed."""
         kind, amount_minor = transaction.kind, transaction.amount_minor
         if transaction.api_key_id:
-            spender = api_key_spender(transaction)
+            spender = api_key_spender(transaction.payer, transaction.api_key_id)
             self.spent[spender] = self.spent.get(spender, 0) + amount_minor
         if kind is not _PAYMENT:
             if kind is Kind.AUTHORIZATION:
@@ -112,6 +112,6 @@ class Totals(Struct):
             self.net_debit[transaction.payer_bank] = self.net_debit.get(transaction.payer_bank, 0) + change_minor
 
 
-def api_key_spender(transaction: Transaction) -> str:
-    """Return the name under which the API key of a transaction is counted. No user can have it."""
-    return f"{transaction.payer}/{transaction.api_key_id}"
+def api_key_spender(user: str, api_key_id: str) -> str:
+    """Return the name under which the payments of an API key are counted. No user can have it."""
+    return f"{user}/{api_key_id}"

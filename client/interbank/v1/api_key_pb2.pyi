@@ -246,13 +246,21 @@ class CheckScopeResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     USER_FIELD_NUMBER: builtins.int
+    DAILY_LIMIT_LEFT_MINOR_FIELD_NUMBER: builtins.int
     user: builtins.str
+    daily_limit_left_minor: builtins.int
+    """For an API key and SCOPE_PAY: how much of the key's daily limit is left, in minor units.
+    Payments in flight count as paid. Absent otherwise, and before release 1.2.
+    """
     def __init__(
         self,
         *,
         user: builtins.str = ...,
+        daily_limit_left_minor: builtins.int | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["user", b"user"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_daily_limit_left_minor", b"_daily_limit_left_minor", "daily_limit_left_minor", b"daily_limit_left_minor"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_daily_limit_left_minor", b"_daily_limit_left_minor", "daily_limit_left_minor", b"daily_limit_left_minor", "user", b"user"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_daily_limit_left_minor", b"_daily_limit_left_minor"]) -> typing.Literal["daily_limit_left_minor"] | None: ...
 
 Global___CheckScopeResponse: typing_extensions.TypeAlias = CheckScopeResponse
 

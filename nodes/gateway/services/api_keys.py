@@ -79,12 +79,17 @@ class ApiKeyService(api_key_pb2_grpc.ApiKeyServiceServicer, api_key_pb2_grpc.Api
         return pb.RevokeApiKeyResponse(api_key=await self._engine.query(revoke))
 
     async def CheckScope(self, request: pb.CheckScopeRequest, context: Context) -> pb.CheckScopeResponse:
-        """Return the caller's name, unless the caller's key lacks the scope."""
+        """Return the caller's name and what its key may still pay today, unless the key lacks the scope."""
         check_field("scope", request.scope in SCOPES.values(), "must be a Scope")
         principal = current_principal()
         require_scope(principal, {request.scope}, "this request")
         await self._engine.confirm_lease()  # a deposed leader may not know of a revocation
-        return pb.CheckScopeResponse(user=principal.user)
+        response = pb.CheckScopeResponse(user=principal.user)
+        if principal.api_key_id and request.scope == access_pb2.SCOPE_PAY:
+            # The batch that confirmed the lease has also moved the totals to the current day.
+            left_minor = self._engine.coordinator.limiter.api_key_left_minor(principal.user, principal.api_key_id)
+            response.daily_limit_left_minor = max(0, left_minor)
+        return response
 
     async def ListUserApiKeys(
         self, request: pb.ListUserApiKeysRequest, context: Context

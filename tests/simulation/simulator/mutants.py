@@ -691,9 +691,9 @@ MUTANTS = [
     Mutant("charges a disabled payer", Limiter, "admit", "if payer in self.disabled and", "if False and"),
     # -- the daily limit of an API key
     Mutant("ignores the limit of an API key", Limiter, "admit", "if transaction.api_key_id and", "if False and"),
-    Mutant("omits payments in flight from the limit of an API key", Limiter, "_exceeds_api_key_limit", "self.used_today_minor(api_key_spender(transaction))", "self._totals.spent.get(api_key_spender(transaction), 0)"),
+    Mutant("omits payments in flight from the limit of an API key", Limiter, "api_key_left_minor", "self.used_today_minor(api_key_spender(user, api_key_id))", "self._totals.spent.get(api_key_spender(user, api_key_id), 0)"),
     Mutant("omits authorizations from the limit of an API key", Totals, "add", "if transaction.api_key_id:", "if transaction.api_key_id and kind is _PAYMENT:"),
-    Mutant("lets a revoked API key pay", Limiter, "_exceeds_api_key_limit", "api_key_id, 0)", "api_key_id, 10**6)"),
+    Mutant("lets a revoked API key pay", Limiter, "api_key_left_minor", "api_key_id, 0)", "api_key_id, 10**6)"),
     # -- requests and mandates at a bank
     Mutant("lets a bank accept a second approval", participant, "check_followup", "closed_reason(earlier.kind) if earlier else ", "closed_reason(earlier.kind) if earlier and False else "),
     Mutant("takes an approval for a plain payment", Participant, "_vote_first", " and transaction.reference is None", ""),
