@@ -34,6 +34,8 @@ Outages. An `Outbox` keeps payments on disk, and `OutboxSender` sends them in or
     outbox.save("alice", order)
     ended = interbank.OutboxSender(outbox, client, "alice").deliver_all()
 
+If the client's API key has ended or may not pay that much, it raises `DeliveryError`. The payments stay queued.
+
 Refunds and authorizations. `Client.refund`, `authorize`, `capture` and `void` have keys and errors like `pay`.
 
 Checkout. A merchant asks for money and gets a link, which the payer approves on the cluster's page. Such a

@@ -9,7 +9,7 @@ import secrets
 from hashlib import sha256
 from zlib import crc32
 
-from interbank.names import is_user_name
+from interbank.names import fold_user, is_user_name
 
 API_KEY_PREFIX = "ibk_"
 MISSPELLED = "the API key is misspelled or incomplete: copy it again"
@@ -31,6 +31,28 @@ def user_of_api_key(key: str) -> str:
     if match is None or not is_user_name(match[2]) or _checksum(match[1]) != match[3]:
         raise ValueError(MISSPELLED)
     return match[2]
+
+
+def as_api_key(user: str, secret: str) -> str | None:
+    """Return the key that ``user`` gave in place of a password, or None if ``secret`` does not look like a key.
+
+    Raises ValueError, which does not repeat the key, if it is malformed or belongs to another user.
+    """
+    if not _KEY_IN_TEXT.match(key := secret.strip()):
+        return None
+    if (owner := user_of_api_key(key)) != fold_user(user):
+        raise ValueError(f"this API key belongs to {owner}: log in as {owner}, or use a key of {user}")
+    return key
+
+
+def api_key_id(key: str) -> str:
+    """Return the public id of a key, which lists and the audit log show."""
+    return f"key_{digest_api_key(key)[:16]}"
+
+
+def contains_api_key(text: str) -> bool:
+    """Return whether ``text`` contains a key, or most of one."""
+    return _KEY_IN_TEXT.search(text) is not None
 
 
 def digest_api_key(key: str) -> str:

@@ -2,6 +2,9 @@
 
 Every attempt uses the same idempotency key, so a payment happens once, however often it is sent. Attempts are
 separated by capped exponential back-off with full jitter, and by at least the delay that the gateway asks for.
+
+An API key that has ended, lacks the scope ``pay`` or has too little left of its daily limit stops the delivery.
+The payments stay in the outbox, because another key or a session could still make them.
 """
 
 import fcntl
@@ -41,15 +44,24 @@ from interbank.errors import (
 )
 from interbank.failpoints import failpoint
 from interbank.models import PaymentResult
+from interbank.money import format_money
 from interbank.names import fold_user
 from interbank.outbox import Outbox, OutboxError, OutboxItem, OutboxState, PriorState
-from interbank.retry import wait_for_retry_info
+from interbank.retry import is_transient, wait_for_retry_info
 
 BACKOFF = wait_random_exponential(multiplier=0.2, max=5.0)
 
 _LOCK_POLL_S = 0.05
 _ENDED_UNSENT = "it ended before it was sent"
-_NOT_STARTED = (NotStarted, Unauthenticated, TlsError, ClientClosed)
+
+
+class _InsufficientKey(ClientError):
+    """The client's API key may not make this payment now. Nothing was started."""
+
+    may_have_moved = False
+
+
+_NOT_STARTED = (NotStarted, Unauthenticated, TlsError, ClientClosed, _InsufficientKey)
 """Errors after which an item returns to its prior state. If that is NEVER_SENT, it can be cancelled or expire."""
 
 
@@ -94,6 +106,19 @@ def _describe(answer: PaymentResult | ClientError) -> str:
     return answer.message if isinstance(answer, ClientError) else f"the payment is {answer.outcome}"
 
 
+@contextmanager
+def _checking_key() -> Iterator[None]:
+    """Convert the errors of queries about the API key, which say nothing about the payment's outcome."""
+    try:
+        yield
+    except Rejected as error:
+        raise _InsufficientKey(error.message) from error
+    except ClientError as error:
+        if is_transient(error):
+            raise NotStarted(error.message, error.retry_after_s) from error
+        raise
+
+
 def lock_path(outbox: Outbox, user: str) -> Path:
     """Return the lock file of a user's sender. Senders of different users run in parallel."""
     path = outbox.path.resolve()  # every symlink to the outbox must lead to the same lock
@@ -101,13 +126,15 @@ def lock_path(outbox: Outbox, user: str) -> Path:
 
 
 class OutboxSender:
-    """Sends one user's items through a client that is logged in as that user.
+    """Sends one user's items through a client that is logged in as that user, or has one of that user's API keys.
 
     A payment may need the funds of an earlier one, so later items wait while an item's bank is unavailable. Only
     an item that needs an operator (`DataLoss`) is skipped: it is returned as UNKNOWN and retried by the next call.
     Nothing is sent once another user logs in on the client.
 
     ``report`` is called with the item and a reason after each failed attempt, and when the item becomes final.
+    ``is_new`` says whether a person has only just ordered an item, and is waiting for its outcome. Such an item is
+    sent even if it exceeds the key's daily limit, so that the person gets a decline at once.
     """
 
     def __init__(
@@ -116,11 +143,14 @@ class OutboxSender:
         client: Client,
         user: str,
         report: Callable[[OutboxItem, str], None] = lambda *_: None,
+        *,
+        is_new: Callable[[OutboxItem], bool] = lambda _: False,
     ) -> None:
         self._outbox = outbox
         self._client = client
         self._user = fold_user(user)
         self._report = report
+        self._is_new = is_new
 
     def deliver_all(self, *, until: Event | None = None, patience_s: float = math.inf) -> list[OutboxItem]:
         """Send the waiting items in order, and return them with their new states.
@@ -168,7 +198,7 @@ class OutboxSender:
         failpoint("client.sender.after-mark-sent")
         answer: PaymentResult | ClientError
         try:
-            answer = self._client.send(item.request, as_user=item.user)
+            answer = self._send(item, earlier)
         except ClientError as error:
             answer = error
         failpoint("client.sender.before-record-outcome")
@@ -188,6 +218,31 @@ class OutboxSender:
             return item
         self._report(item, reason)
         raise _Retry(answer)
+
+    def _send(self, item: OutboxItem, earlier: PriorState) -> PaymentResult:
+        if self._client.api_key_id and not self._is_new(item):
+            self._require_daily_limit(item, earlier)
+        try:
+            return self._client.send(item.request, as_user=item.user)
+        except PermissionDenied:
+            if self._client.api_key_id:  # a refusal of the key is not a rejection of the payment
+                with _checking_key():
+                    self._client.daily_limit_left_minor()
+            raise
+
+    def _require_daily_limit(self, item: OutboxItem, earlier: PriorState) -> None:
+        """Hold back a payment that the key's limit would decline, because a decline is final for its id."""
+        order = item.request
+        with _checking_key():
+            left_minor = self._client.daily_limit_left_minor()
+            # The payment itself may have used up the limit. Repeating it then only returns its outcome.
+            if left_minor is None or order.amount_minor <= left_minor or self._client.has_outcome(order):
+                return
+        amount, left = (format_money(minor, order.currency) for minor in (order.amount_minor, left_minor))
+        cause = f"a queued payment of {amount} exceeds the {left} that the API key may still pay today"
+        if self._outbox.may_be_in_flight(earlier):
+            raise NotStarted(f"{cause}, but an earlier attempt is unanswered and may still have made it")
+        raise _InsufficientKey(f"{cause}: send it tomorrow, or with another key")
 
     def _check_prior_attempt(self, item: OutboxItem, earlier: PriorState, reason: str) -> Disposition:
         """Look up a rejected item whose earlier attempt may have been accepted, or may still arrive."""

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
-from interbank.api_key_format import user_of_api_key
+from interbank.api_key_format import api_key_id, user_of_api_key
 from interbank.errors import Unauthenticated, invalid_field
 from interbank.models import SessionInfo
 from interbank.names import fold_user
@@ -24,6 +24,8 @@ class Session:
     metadata: tuple[tuple[str, str], ...] = field(default=(), repr=False)
     password: str = field(default="", repr=False)
     is_logging_out: bool = False
+    api_key_id: str = ""
+    """The id of the API key that takes the place of the token, if any."""
 
     def password_change(self, password: str, new_password: str) -> pb.LoginRequest:
         """Return the request that changes the user's password."""
@@ -42,11 +44,18 @@ class SessionState:
 
     def __init__(self, api_key: str | None = None) -> None:
         self.current = Session()
-        if api_key is not None:
-            try:
-                self.current = Session(user_of_api_key(api_key), (("authorization", f"Bearer {api_key}"),))
-            except ValueError as error:
-                raise invalid_field("api_key", str(error)) from None
+        self.use_api_key(api_key)
+
+    def use_api_key(self, api_key: str | None) -> None:
+        """Replace the current session with a key, or with nothing. Raises `InvalidArgument` if it is malformed."""
+        if api_key is None:
+            self.current = Session()
+            return
+        try:
+            user = user_of_api_key(api_key)
+        except ValueError as error:
+            raise invalid_field("api_key", str(error)) from None
+        self.current = Session(user, (("authorization", f"Bearer {api_key}"),), api_key_id=api_key_id(api_key))
 
     def require(self, user: str) -> Session:
         """Return the current session. Raises `Unauthenticated` if ``user`` is given and is not its user."""

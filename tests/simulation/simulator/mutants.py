@@ -399,7 +399,7 @@ MUTANTS = [
     Mutant("sends before marking as sent", OutboxSender, "_attempt", "self._outbox.mark_sent(item)", "PriorState(item.state, None)"),
     Mutant("sends a cancelled payment", OutboxSender, "_attempt", "if earlier.state.is_final:", "if False:"),
     Mutant("skips the lookup after a rejection", OutboxSender, "_attempt", "if state is OutboxState.REJECTED and earlier.state is OutboxState.UNKNOWN:", "if False:"),
-    Mutant("retries under another id", OutboxSender, "_attempt", "self._client.send(item.request,", "self._client.send(item.request if earlier.state is OutboxState.NEVER_SENT else __import__('dataclasses').replace(item.request, payment_id=item.request.payment_id[:-1] + 'f'),"),
+    Mutant("retries under another id", OutboxSender, "_send", "self._client.send(item.request,", "self._client.send(item.request if earlier.state is OutboxState.NEVER_SENT else __import__('dataclasses').replace(item.request, payment_id=item.request.payment_id[:-1] + 'f'),"),
     Mutant("counts a payment that was not started as sent", OutboxSender, "_attempt", "isinstance(answer, _NOT_STARTED)", "False"),
     Mutant("counts an unauthenticated call as sent", OutboxSender, "_attempt", "isinstance(answer, _NOT_STARTED)", "isinstance(answer, NotStarted | TlsError)"),
     Mutant("counts a broken call as not sent", OutboxSender, "_attempt", "isinstance(answer, _NOT_STARTED)", "isinstance(answer, (*_NOT_STARTED, Unavailable))"),

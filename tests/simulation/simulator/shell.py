@@ -98,6 +98,8 @@ class RetryBudget(Event):
 class Shell(Client):
     """One user's shell, and the client that its sender uses."""
 
+    api_key_id = ""
+
     def __init__(self, user: str, world: "World") -> None:
         # No connection to a gateway is opened: only the methods below are called.
         self.user = user

@@ -44,6 +44,8 @@ PENDING = PaymentResult("id", "pending", "", replayed=False)
 class Gateway:
     """Answers each send with the next of the given answers."""
 
+    api_key_id = ""
+
     def __init__(self, *answers, looked_up=None):
         self.answers = list(answers)
         self.looked_up = looked_up
@@ -425,3 +427,74 @@ def test_an_outbox_takes_its_path_its_keys_and_its_users_as_text(tmp_path):
     item = outbox.save("Alice", PaymentOrder.create("Alice@icici", "bob@HDFC", "1", "INR", idempotency_key="tip"))
     assert outbox.find("alice", "tip") == outbox.find("ALICE", item.request.payment_id.upper()) == item
     assert outbox.cancel("Alice", "tip").state is OutboxState.CANCELLED
+
+
+class GatewayWithKey(Gateway):
+    """The client has an API key. Each query for its limit gets the next of ``left``, and the last one repeats."""
+
+    api_key_id = "key_0123456789abcdef"
+
+    def __init__(self, *answers, left, is_decided=False, **options):
+        super().__init__(*answers, **options)
+        self.left = list(left)
+        self.is_decided = is_decided
+
+    def daily_limit_left_minor(self):
+        return _give(self.left.pop(0) if self.left[1:] else self.left[0])
+
+    def has_outcome(self, _order):
+        return _give(self.is_decided)
+
+
+def states(outbox):
+    return [item.state for item in outbox.items("alice")]
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+@pytest.mark.parametrize("state", [OutboxState.NEVER_SENT, OutboxState.UNKNOWN])
+@pytest.mark.parametrize("refusal", [PermissionDenied("needs the scope pay"), Unauthenticated("was revoked")])
+def test_a_key_that_may_not_pay_leaves_the_items_as_they_were(outbox, refusal, state, is_new):
+    first, _ = save(outbox, 2)
+    if state is OutboxState.UNKNOWN:
+        outbox.mark_sent(first)
+    gateway = GatewayWithKey(refusal, left=[refusal], looked_up=NotFound("none"))
+    with pytest.raises(DeliveryError, match=refusal.message):
+        OutboxSender(outbox, gateway, "alice", is_new=lambda _: is_new).deliver_all(patience_s=0.0)
+    assert states(outbox) == [state, OutboxState.NEVER_SENT]
+
+
+def test_a_payment_that_a_sufficient_key_may_not_make_is_rejected(outbox):
+    save(outbox)
+    deliver(outbox, GatewayWithKey(PermissionDenied("not your account"), left=[100]))
+    assert states(outbox) == [OutboxState.REJECTED]
+
+
+def test_items_beyond_the_daily_limit_of_a_key_are_not_sent_to_be_declined(outbox):
+    first, _, _ = save(outbox, 3)
+    gateway = GatewayWithKey(COMMITTED, left=[100, 99])
+    with pytest.raises(DeliveryError, match=r"₹1\.00 exceeds the ₹0\.99"):
+        deliver(outbox, gateway)
+    assert gateway.sent == [first.request.payment_id]
+    assert states(outbox) == [OutboxState.COMMITTED, OutboxState.NEVER_SENT, OutboxState.NEVER_SENT]
+
+
+def test_an_item_that_used_up_the_limit_itself_gets_its_outcome(outbox):
+    outbox.mark_sent(*save(outbox))
+    gateway = GatewayWithKey(COMMITTED, left=[0])
+    assert deliver(outbox, gateway, patience_s=0.0) == [], "it is in flight, so the sender would try again"
+    assert (states(outbox), gateway.sent) == ([OutboxState.UNKNOWN], [])
+    gateway.is_decided = True
+    deliver(outbox, gateway)
+    assert states(outbox) == [OutboxState.COMMITTED]
+
+
+def test_an_unanswered_query_for_the_limit_does_not_make_an_item_count_as_sent(outbox):
+    save(outbox)
+    assert deliver(outbox, GatewayWithKey(left=[OutcomeUnknown("late")]), patience_s=0.0) == []
+    assert states(outbox) == [OutboxState.NEVER_SENT]
+
+
+def test_items_are_sent_to_an_older_gateway_that_does_not_report_the_limit(outbox):
+    save(outbox)
+    deliver(outbox, GatewayWithKey(COMMITTED, left=[None]))
+    assert states(outbox) == [OutboxState.COMMITTED]
