@@ -133,8 +133,10 @@ class Demo:
             client.login(payer, f"{payer}123")
         except Unauthenticated as error:
             if not self._cluster.password:
-                raise CommandError(f"{error} (if the password was changed, set CLUSTER_PASSWORD)") from error
-            client.login(payer, self._cluster.password)
+                raise CommandError(
+                    f"{error} (if the password was changed, set CLUSTER_PASSWORD to it or to an API key)"
+                ) from error
+            self._cluster.log_in(client, payer)
 
     def _pay_through_crash(self, client: Client) -> str:
         _, payer_bank, _, payee_bank = self._accounts

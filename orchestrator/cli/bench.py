@@ -96,7 +96,7 @@ def bench(
       history       the same, with --history earlier payments on record
     \b
     The last three loads need SQLite. `-o wide` shows each replica, and the CPU time of PostgreSQL.
-    With --here the user's password comes from CLUSTER_PASSWORD.
+    With --here the user's password, or an API key with the scope pay, comes from CLUSTER_PASSWORD.
     \b
     Examples:
       cluster bench
@@ -164,7 +164,8 @@ def demo(*, output: str, folder: ClusterFolder) -> None:
     Starts the cluster if it is not up. A customer of the first bank in cluster.yaml pays a customer of the
     second. The first bank votes yes and is killed with -9 before the decision; it restarts, asks the gateway,
     and posts the payment. At the end the ledgers of all banks are added up. Takes some seconds; exits with 1 if
-    any step fails. If the payer does not have the demo password, theirs is taken from CLUSTER_PASSWORD.
+    any step fails. If the payer does not have the demo password, theirs is taken from CLUSTER_PASSWORD,
+    which may also contain an API key with the scopes read and pay.
 
     If the gateway has replicas, its leader is killed instead, while the first bank holds the money. A follower
     takes over, and the payment completes exactly once.

@@ -460,8 +460,8 @@ def run(
     --report writes a page with charts, JUnit XML, the history, and the schedule.
 
     With --here the faults go into the running cluster, which must be a test cluster whose records agree. One of
-    its users pays between their own accounts, with the password in CLUSTER_PASSWORD. The cluster is stopped for
-    the checks, and started again.
+    its users pays between their own accounts, with the password or an API key in CLUSTER_PASSWORD. The cluster is
+    stopped for the checks, and started again.
 
     \b
     Kinds of faults: kill restart pause disk-full cut partition delay drop reset kill-all

@@ -10,6 +10,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from interbank.api_key_format import as_api_key
 from interbank.names import (
     TRANSACTION_ID_RULE,
     fold_bank,
@@ -173,11 +174,14 @@ def require_here(ctx: click.Context, folder: ClusterFolder, action: str) -> None
 
 
 def require_password(user: str) -> str:
-    """Return the password of ``user`` from the environment. Raises `CommandError` if it is not set."""
+    """Return the password or API key of ``user`` from the environment. Raises `CommandError`."""
     password = os.environ.get("CLUSTER_PASSWORD")
     if password is None:
         raise CommandError(f"set CLUSTER_PASSWORD to the password of {user}, or choose another --user")
-    return password
+    try:
+        return as_api_key(user, password) or password
+    except ValueError as error:
+        raise CommandError(f"CLUSTER_PASSWORD: {error}") from None
 
 
 def _read_password(_: click.Context, __: click.Parameter, file: Path | None) -> str | None:

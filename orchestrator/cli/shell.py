@@ -58,6 +58,7 @@ def shell(
     """Log in, pay, and see balances and history: interactively, with -e "...", or from a pipe.
 
     The shell asks for the password; without a terminal it comes from --password-file or CLUSTER_PASSWORD.
+    An API key is accepted in place of the password in all three, which is how a user with a passkey logs in.
     While the gateway is unavailable, payments are saved, and sent when it is back. `pay ... id KEY` pays
     once, however often it is run: use it in every script. A script is checked before its first line runs.
     If it ends early, running it again does not repeat the lines that were paid.
@@ -78,6 +79,7 @@ def shell(
       cluster shell -u alice
       cluster shell -u alice -e "balance HDFC" -e "pay bob@HDFC 1000 from ICICI"
       echo "history -n 5" | CLUSTER_PASSWORD=... cluster shell -u alice -o json
+      cluster shell -u alice --password-file alice.key -e balance
     """
     from interbank import Outbox
     from interbank.failpoints import set_failpoint_hook
@@ -130,7 +132,7 @@ def shell(
                 may_run = interpreter.check_script(script, config.banks)
             if may_run:
                 interpreter.run_lines(script, keep_going=keep_going)
-                session.finish()
+                interpreter.send_pending()
         finally:
             session.close()
     interpreter.end_script()

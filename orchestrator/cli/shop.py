@@ -41,7 +41,8 @@ def shop(*, port: int, output: str, folder: ClusterFolder) -> None:
 
     The cluster must be up. The command logs in as the demo merchant `shop`, and gives the shop an API key and a
     webhook endpoint. If that user does not have the demo password, set CLUSTER_PASSWORD; the shop does not get it.
-    Orders are kept in state/shop.sqlite.
+    CLUSTER_PASSWORD may instead contain an API key with the scopes requests, refunds, charge and webhooks, which
+    the shop then uses. Orders are kept in state/shop.sqlite.
 
     \b
     Examples:

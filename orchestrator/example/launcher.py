@@ -8,6 +8,7 @@ import shlex
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from interbank.api_key_format import as_api_key
 from interbank.names import PeerKind
 from interbank.tls import TlsFiles, load_tls
 from orchestrator.config.cluster_yaml import ClusterConfig
@@ -66,7 +67,7 @@ def check_cluster(config: ClusterConfig, origin: str) -> str:
 async def create_secrets(config: ClusterConfig, origin: str, password: str) -> tuple[str, str | None]:
     """Return a new API key and the webhook secret, which is None if webhooks may not go to ``origin``.
 
-    Raises `CommandError` and `ClientError`.
+    If ``password`` is itself an API key, that key is returned. Raises `CommandError` and `ClientError`.
     """
     folder, headers = config.folder, dict[str, str]()
     files = TlsFiles(folder.ca_certificate, folder.certificate("shell"), folder.key("shell"), folder.revoked)
@@ -79,13 +80,20 @@ async def create_secrets(config: ClusterConfig, origin: str, password: str) -> t
             raise _Refused(result or {"detail": f"HTTP {response.status_code}"})
         return result
 
+    name = f"example shop at {origin}"
+    try:
+        api_key = as_api_key(MERCHANT, password)
+    except ValueError as error:
+        raise CommandError(f"CLUSTER_PASSWORD: {error}") from None
+    if api_key is not None:  # no key can create another
+        headers["Authorization"] = f"Bearer {api_key}"
+        return api_key, await _renew_endpoint(call, name, f"{origin}/webhooks")
     try:
         session = await call("POST", "sessions", user=MERCHANT, password=password)
     except _Refused as error:
         error.add_note(f"if {MERCHANT} does not have its demo password, set CLUSTER_PASSWORD to its present one")
         raise
     headers["Authorization"] = f"Bearer {session['token']}"
-    name = f"example shop at {origin}"
     try:
         return await _replace_key(call, name, password), await _renew_endpoint(call, name, f"{origin}/webhooks")
     finally:

@@ -81,7 +81,9 @@ def execute(session: ShellSession, command: Command) -> Output:  # noqa: PLR0911
         case parser.LogIn(user):
             return rendering.render_login(user, *session.log_in(user))
         case Simple.LOG_OUT | Simple.LOG_OUT_EVERYWHERE:
-            return rendering.render_logout(*session.log_out(everywhere=command is Simple.LOG_OUT_EVERYWHERE))
+            api_key_id = session.api_key_id
+            user, pending = session.log_out(everywhere=command is Simple.LOG_OUT_EVERYWHERE)
+            return rendering.render_logout(user, pending, api_key_id)
         case Simple.CHANGE_PASSWORD:
             session.change_password()
             return rendering.render_password_change(session.user)
@@ -128,6 +130,28 @@ def _errors_with_key(key: str) -> Iterator[None]:
         yield
     except (NotFound, CannotCancel) as error:
         raise CommandError(str(error).replace(id_from_name(key), quote(key))) from error
+
+
+def _refuse_with_api_key(command: Command | None) -> None:
+    """Raise `CommandError` for a command that no API key allows, before it asks for a password."""
+    match command:
+        case parser.Approve():
+            raise CommandError("an API key cannot approve a payment request: open the link in a browser")
+        case parser.CreateKey() | parser.ListKeys() | parser.RevokeKey():
+            action = "create, list or revoke keys"
+        case Simple.LIST_SESSIONS | Simple.LOG_OUT_EVERYWHERE:
+            action = "list or end sessions"
+        case Simple.CHANGE_PASSWORD:
+            action = "change a password"
+        case _:
+            return
+    raise CommandError(f"an API key cannot {action}: use the console, or log in with a password if you have one")
+
+
+def _print_waiting(items: Sequence[OutboxItem], reason: str) -> None:
+    if reason and (waiting := sum(not item.state.is_final for item in items)):
+        order = ", to be sent in this order" if waiting > 1 else ""
+        click.echo(f"{waiting} still waiting{order}: {relabel_fields(reason)}", err=True)
 
 
 def _require_banks(known: Collection[str], *banks: str) -> None:
@@ -237,6 +261,8 @@ class Interpreter:
             self._unfinished = self._session.open_unfinished()
         try:
             command = self._read_command(line)
+            if self._session.api_key_id:
+                _refuse_with_api_key(command)
             return OK if command is None else self._run(command)
         except ParseError as error:
             return self._print_error(error, USAGE)
@@ -244,6 +270,11 @@ class Interpreter:
             return self._print_error(error, OUTCOME_UNKNOWN)
         except (CommandError, CannotCancel, ClientError, OutboxError) as error:
             return self._print_error(error, FAILED)
+
+    def send_pending(self) -> None:
+        """Send the pending payments after a script's last line, and say so if an API key holds them back."""
+        if self._session.finish() and self._session.api_key_id:
+            _print_waiting(self._session.pending.items, self._session.wait_reason)
 
     def end_script(self) -> None:
         """Print as JSON the outcomes of payments that were shown as pending, and finish a run that succeeded.
@@ -317,11 +348,9 @@ class Interpreter:
 
     def _send_outbox(self) -> int:
         output = execute(self._session, Simple.SEND_OUTBOX)
-        reason = relabel_fields(self._session.wait_reason)
+        reason = self._session.wait_reason
         code = self._print(output)
-        if reason and (waiting := sum(not item.state.is_final for item in output.payments)):
-            order = ", to be sent in this order" if waiting > 1 else ""
-            click.echo(f"{waiting} still waiting{order}: {reason}", err=True)
+        _print_waiting(output.payments, reason)
         return code
 
     # Payments

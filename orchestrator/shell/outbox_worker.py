@@ -23,7 +23,6 @@ from interbank import (
     OutboxState,
     OutcomeUnknown,
     PaymentOrder,
-    PermissionDenied,
     Unauthenticated,
     Unavailable,
 )
@@ -122,10 +121,11 @@ class PendingPayments:
 class OutboxWorker:
     """The thread that sends one user's payments. It continues if a waiting caller is interrupted.
 
-    ``renew_session`` is called on that thread. It logs in without prompting, and returns whether it succeeded.
+    Both functions are called on that thread. ``ping`` makes a read-only call with the user's credentials.
+    ``renew_session`` logs in without prompting, and returns whether it succeeded.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - keyword arguments
         self,
         outbox: Outbox,
         client: Client,
@@ -133,14 +133,17 @@ class OutboxWorker:
         pending: PendingPayments,
         *,
         is_logged_in: bool,
+        ping: Callable[[], None],
         renew_session: Callable[[], bool],
     ) -> None:
         self.user = user
         self.error = ""
         """Why payments are waiting. Empty while they are being sent."""
         self.needs_login = False
-        self._sender = OutboxSender(outbox, client, user, self._on_report)
-        self._client = client
+        self.newest_id = ""
+        """The id of the last `pay` command's payment, unless that payment was already queued."""
+        self._sender = OutboxSender(outbox, client, user, self._on_report, is_new=self._is_new)
+        self._ping = ping
         self._pending: PendingPayments | None = pending
         self._renew_session = renew_session
         self._changed = threading.Condition()
@@ -237,9 +240,8 @@ class OutboxWorker:
         self.error = ""
         self.needs_login = self._needs_probe = self._is_error_new = False
 
-    def _ping(self) -> None:
-        with suppress(PermissionDenied):  # the session is valid, though its role may not list payments
-            self._client.history_page(1)
+    def _is_new(self, item: OutboxItem) -> bool:
+        return item.request.payment_id == self._awaited_id == self.newest_id
 
     def _on_report(self, item: OutboxItem, reason: str) -> None:
         if not item.state.is_final:

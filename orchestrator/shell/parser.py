@@ -14,6 +14,7 @@ from functools import partial
 from itertools import takewhile
 from typing import Any, cast, get_args
 
+from interbank.api_key_format import contains_api_key
 from interbank.api_keys import SCOPES, SCOPES_RULE
 from interbank.checkout import RequestStatus
 from interbank.errors import InvalidArgument
@@ -33,7 +34,7 @@ from interbank.sanitize import quote
 from orchestrator.output.local_time import from_local
 
 HELP = """\
-login [USER]                                 log in; asks for the password
+login [USER]                                 asks for a password or an API key
 balance [BANK]                               your balance at one bank, or at all
 pay USER@BANK AMOUNT from BANK [memo "..."]  pay from your account at a bank
 pay ... id KEY                               pay once, however often it is run
@@ -392,6 +393,7 @@ Command = (
 def parse(line: str) -> Command | None:
     """Return the command in a line, or None for an empty line or a comment. Raises `ParseError`."""
     line = line.lstrip("\ufeff")  # the byte order mark of a file, or of each of several that were concatenated
+    _refuse_api_key(line)
     if line.lstrip().startswith("#"):
         return None  # elsewhere # is an ordinary character, as in the memo invoice#42
     try:
@@ -454,7 +456,17 @@ def parse_bank(text: str) -> str:
 
 def parse_user(text: str) -> str:
     """Return the canonical name of a user. Raises `ParseError`."""
+    _refuse_api_key(text)
     return _parse_name(normalize_user, text)
+
+
+def _refuse_api_key(text: str) -> None:
+    """Keep a key out of the history, error messages, memos and the gateway's log of user names."""
+    if contains_api_key(text):
+        raise ParseError(
+            "an API key is secret, and never part of a command: write `login USER`, and give the key in place of"
+            " the password; `key revoke` takes the key's id"
+        )
 
 
 def _parse_name(normalize: Callable[[str], str], text: str) -> str:

@@ -67,6 +67,10 @@ _FIELD_LABELS = {
     "time_zone": "time zone",
 }
 _FIELD = re.compile(rf"\b(?:{'|'.join(_FIELD_LABELS)})(?=:| differs)")
+_MISSING_SCOPE = re.compile(r"^[\w ]+ needs the scope ([\w ]+); the API key (\w+) has only .*create another key")
+_MISSING_SCOPE_WORDING = (
+    r"the API key \2 lacks the scope \1: create a key with it in the console, and log in again"
+)
 _UNAVAILABLE = re.compile(rf"({GATEWAY}|\b[A-Z][A-Z0-9]+) is unavailable")
 _RETRY_ADVICE = "; the payment was not started, retry with the same id"
 """The gateway's advice to a caller. The outbox follows it, so the user need not."""
@@ -81,12 +85,21 @@ class Output(NamedTuple):
     payments: Sequence[OutboxItem] = ()
 
 
+class KeyLogin(NamedTuple):
+    """A login with an API key that the gateway has accepted. ``may_pay`` is whether it has the scope ``pay``."""
+
+    user: str
+    api_key_id: str
+    may_pay: bool
+
+
 def relabel_fields(message: str) -> str:
-    """Replace the names of request fields in an error message by the words that the shell uses."""
+    """Replace the names of request fields and of RPCs in an error message by the words that the shell uses."""
+    message = _MISSING_SCOPE.sub(_MISSING_SCOPE_WORDING, message)
     return _FIELD.sub(lambda match: _FIELD_LABELS[match[0]], message)
 
 
-def render_login(user: str, info: SessionInfo | None, pending: Sequence[OutboxItem]) -> Output:
+def render_login(user: str, info: SessionInfo | KeyLogin | None, pending: Sequence[OutboxItem]) -> Output:
     """Render `login`. ``info`` is None if the gateway is unavailable."""
     if info is None:
         lines = [
@@ -94,15 +107,23 @@ def render_login(user: str, info: SessionInfo | None, pending: Sequence[OutboxIt
             f"Payments of {user} are saved here, and sent when it is back.",
         ]
         return Output(lines, {"user": user, "gateway": "unavailable"})
+    waiting = {"waiting": [*map(_item_fields, pending)]}
+    if isinstance(info, KeyLogin):
+        greeting = f"Logged in as {info.user} with the API key {info.api_key_id}."
+        what_next = "will be sent" if info.may_pay else "need a key with the scope pay"
+        return Output([greeting, *describe_pending(pending, what_next)], info._asdict() | waiting)
     greeting = f"Logged in as {info.user} ({info.role}) until {to_local(info.expires_at):%H:%M}."
-    fields = {**json_fields(info), "waiting": [*map(_item_fields, pending)]}
-    return Output([greeting, *describe_pending(pending, "will be sent")], fields)
+    return Output([greeting, *describe_pending(pending, "will be sent")], json_fields(info) | waiting)
 
 
-def render_logout(user: str, pending: Sequence[OutboxItem]) -> Output:
-    """Render `logout`."""
-    lines = [f"Logged out {user}.", *describe_pending(pending, f"are sent when {user} logs in again")]
-    return Output(lines, {"user": user, "logged_out": True, "waiting": [*map(_item_fields, pending)]})
+def render_logout(user: str, pending: Sequence[OutboxItem], api_key_id: str = "") -> Output:
+    """Render `logout`. ``api_key_id`` names the key that the shell has stopped using, if any."""
+    line = f"Logged out {user}."
+    fields = {"user": user, "logged_out": True, "waiting": [*map(_item_fields, pending)]}
+    if api_key_id:
+        line += f" This does not end the API key {api_key_id}: to end it, revoke it in the console."
+        fields["api_key_id"] = api_key_id
+    return Output([line, *describe_pending(pending, f"are sent when {user} logs in again")], fields)
 
 
 def render_password_change(user: str) -> Output:

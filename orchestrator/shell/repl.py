@@ -14,7 +14,7 @@ from prompt_toolkit.patch_stdout import patch_stdout
 from orchestrator.output.console import fit_terminal
 from orchestrator.shell.commands import Interpreter
 from orchestrator.shell.parser import MENU, ParseError, complete, parse
-from orchestrator.shell.rendering import describe_pending
+from orchestrator.shell.rendering import describe_pending, relabel_fields
 from orchestrator.shell.session import ShellSession
 
 
@@ -30,7 +30,7 @@ class _CommandCompleter(Completer):
 
 class _CommandHistory(FileHistory):
     def store_string(self, string: str) -> None:
-        # An invalid line is not stored: it may be a password, which many people type after `login alice`.
+        # An invalid line is not stored: it may contain an API key, or a password typed after `login alice`.
         with suppress(ParseError):
             parse(string)
             super().store_string(string)
@@ -77,7 +77,7 @@ def run_repl(interpreter: Interpreter, session: ShellSession, history: Path, ban
 
 def _status_line(session: ShellSession) -> str:
     user = session.user if session.is_logged_in else f"{session.user or 'nobody'} (not logged in)"
-    state = session.wait_reason or ("connected" if session.is_logged_in else "-")
+    state = relabel_fields(session.wait_reason) or ("connected" if session.is_logged_in else "-")
     if session.needs_login:
         state = f"log in to send what is queued: login {session.user}"
     return f" {user} | {state} | {len(session.pending.items)} queued"

@@ -2,6 +2,8 @@
 
 Every payment is saved in the outbox before it is sent, and an `OutboxWorker` retries it in the background. An
 expired session is renewed with the known password, or else the user is prompted.
+
+An API key is accepted wherever the password is asked for. It starts no session, so it is never renewed or ended.
 """
 
 import hashlib
@@ -28,12 +30,14 @@ from interbank import (
     Page,
     PaymentFile,
     PaymentOrder,
+    PermissionDenied,
     ResourceExhausted,
     SessionInfo,
     TransactionResult,
     Unauthenticated,
     new_payment_id,
 )
+from interbank.api_key_format import as_api_key, contains_api_key
 from interbank.failpoints import failpoint
 from interbank.models import PaymentFilter
 from interbank.money import parse_amount
@@ -46,10 +50,11 @@ from nodes.telemetry.logs import open_event_log
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.paths import require_certificates
 from orchestrator.output.errors import CommandError
+from orchestrator.output.formats import pluralize
 from orchestrator.proxy.addresses import CLIENT, GATEWAY
 from orchestrator.shell.outbox_worker import UNREACHABLE, OutboxWorker, PendingPayments
 from orchestrator.shell.parser import Authorize, FollowUp, Order, Pay
-from orchestrator.shell.rendering import describe_conflict
+from orchestrator.shell.rendering import KeyLogin, describe_conflict
 from orchestrator.shell.unfinished import UnfinishedLines
 
 _RECONNECT_INTERVAL_S = 0.5
@@ -57,6 +62,7 @@ _STOP_TIMEOUT_S = 1.0
 _RATE_LIMIT_WAIT_S = 5.0
 _DUPLICATE_WINDOW_S = 60.0
 _NO_PASSWORD = "there is no terminal to ask for the password: use --password-file, or set CLUSTER_PASSWORD"  # noqa: S105
+_PASSKEY_HINT = "if you have a passkey, give an API key in place of the password"
 NEVER_STARTED = (OutboxState.REJECTED, OutboxState.EXPIRED, OutboxState.CANCELLED)
 
 T = TypeVar("T")
@@ -86,7 +92,7 @@ def _wait_out_limits(call: Callable[[], T]) -> T:
 
 @dataclass
 class Passwords:
-    """The sources of passwords, which never include the command line.
+    """The sources of passwords, or of API keys in their place. They never include the command line.
 
     ``known`` is the password of ``owner``, or of whoever logs in if that is empty. ``prompt`` asks for a user's
     password and ``prompt_new`` for a new one; they are None if there is nobody to ask.
@@ -141,7 +147,13 @@ class ShellSession:
         self._has_flush_failed = False
         self._worker: OutboxWorker | None = None
         self._untried_password: str | None = None  # entered while the gateway was unavailable
+        self._pay_refusal = ""  # why the API key may not pay, once the gateway has said so
         self._login_lock = threading.Lock()
+
+    @property
+    def api_key_id(self) -> str:
+        """The id of the API key that is in use. Empty for a login with a password."""
+        return self._client.api_key_id
 
     @property
     def wait_reason(self) -> str:
@@ -153,11 +165,16 @@ class ShellSession:
         """Whether the pending payments cannot be sent until the user logs in."""
         return self._worker is not None and self._worker.needs_login
 
-    def finish(self) -> None:
-        """Send the pending payments before a non-interactive shell exits, unless that has just failed."""
-        if self._worker is not None and self.pending.items and not self._has_flush_failed:
-            with suppress(OutboxError):  # the next shell sends them
-                self._flush_all()
+    def finish(self) -> bool:
+        """Send the pending payments before a non-interactive shell exits, unless that has just failed.
+
+        Returns whether it tried to.
+        """
+        if self._worker is None or not self.pending.items or self._has_flush_failed:
+            return False
+        with suppress(OutboxError):  # the next shell sends them
+            self._flush_all()
+        return True
 
     def close(self) -> None:
         """Stop the worker. Pending payments stay in the outbox."""
@@ -169,8 +186,8 @@ class ShellSession:
 
     # Authentication
 
-    def log_in(self, user: str) -> tuple[SessionInfo | None, tuple[OutboxItem, ...]]:
-        """Log in; return the session and the payments that earlier shells left pending.
+    def log_in(self, user: str) -> tuple[SessionInfo | KeyLogin | None, tuple[OutboxItem, ...]]:
+        """Log in with a password or an API key; return the session and what earlier shells left pending.
 
         If the gateway is unavailable, the session is None. The user can then queue payments, and is logged in when
         the gateway is back.
@@ -181,14 +198,15 @@ class ShellSession:
         if password is None:
             raise CommandError(_NO_PASSWORD)
         try:
-            info = _wait_out_limits(partial(self._client.login, user, password, renew=False))
-        except Unauthenticated:
+            with self._login_lock:
+                info = self._authenticate(user, password)
+        except Unauthenticated as error:
             self._passwords.invalidate()
-            raise
+            raise Unauthenticated(self._explain_refusal(user, password, error)) from error
         except ResourceExhausted:
             raise
         except UNREACHABLE:
-            self._untried_password = password
+            self._untried_password = None if self.api_key_id else password
             self._start_worker(user).wake()
             return None, ()
         self.is_logged_in = True
@@ -198,7 +216,10 @@ class ShellSession:
         return info, pending
 
     def log_out(self, *, everywhere: bool) -> tuple[str, tuple[OutboxItem, ...]]:
-        """End this session, or all of the user's; return the user and the payments left pending."""
+        """End this session, or all of the user's; return the user and the payments left pending.
+
+        An API key is only forgotten.
+        """
         user = self._require_worker().user
         if everywhere and not self.is_logged_in:
             raise CommandError(f"log in first: login {user}")
@@ -208,6 +229,8 @@ class ShellSession:
             try:
                 if everywhere:
                     self._client.logout(everywhere=True)
+                elif self.api_key_id:
+                    self._client.use_api_key(None)
                 elif self.is_logged_in:
                     with suppress(Unauthenticated, *UNREACHABLE):  # the token is discarded and expires
                         self._client.logout()
@@ -241,14 +264,61 @@ class ShellSession:
                     f"{error}; your password may be the new one or the old one: try both"
                 ) from error
 
+    def _authenticate(self, user: str, secret: str) -> SessionInfo | KeyLogin:
+        """Present a password or an API key. While the gateway is unavailable, the client keeps the key."""
+        self._pay_refusal = ""
+        try:
+            api_key = as_api_key(user, secret)
+        except ValueError as error:
+            raise Unauthenticated(str(error)) from None
+        if api_key is None:
+            return _wait_out_limits(partial(self._client.login, user, secret, renew=False))
+        self._client.use_api_key(api_key)
+        try:
+            return self._check_api_key(user)
+        except BaseException as error:
+            if isinstance(error, ResourceExhausted) or not isinstance(error, UNREACHABLE):
+                self._client.use_api_key(None)
+            raise
+
+    def _check_api_key(self, user: str) -> KeyLogin:
+        """Ask the gateway whether the key is valid, and whether it may pay. Raises `Unauthenticated`."""
+        try:
+            _wait_out_limits(self._client.daily_limit_left_minor)
+        except PermissionDenied as error:  # only a valid key is told which scope it lacks
+            self._pay_refusal = error.message
+        return KeyLogin(user, self.api_key_id, may_pay=not self._pay_refusal)
+
+    def _explain_refusal(self, user: str, secret: str, error: Unauthenticated) -> str:
+        if not contains_api_key(secret):
+            return f"{error}; {_PASSKEY_HINT}"  # the gateway does not reveal whether the user has a passkey
+        waiting = len(self._outbox.waiting(user))
+        return f"{error}; the outbox keeps {pluralize(waiting, 'queued payment')}" if waiting else str(error)
+
+    def _ping(self, user: str) -> None:
+        """Make a read-only call that the credentials allow. It completes a login that an outage has put off."""
+        if not self.api_key_id:
+            with suppress(PermissionDenied):  # the session is valid, though its role may not list payments
+                self._client.history_page(1)
+            return
+        with self._login_lock:
+            if user == self.user:  # otherwise the user has logged out in the meantime
+                self._check_api_key(user)
+                self.is_logged_in = True
+
     def _start_worker(self, user: str) -> OutboxWorker:
         self.close()
         self.user = user
         self.pending.switch_user(user)
         self.pending.refresh()
-        renew = partial(self._renew_silently, user)
         self._worker = OutboxWorker(
-            self._outbox, self._client, user, self.pending, is_logged_in=self.is_logged_in, renew_session=renew
+            self._outbox,
+            self._client,
+            user,
+            self.pending,
+            is_logged_in=self.is_logged_in,
+            ping=partial(self._ping, user),
+            renew_session=partial(self._renew_silently, user),
         )
         return self._worker
 
@@ -261,16 +331,18 @@ class ShellSession:
         return self._renew(user, self._untried_password or self._passwords.get(user))
 
     def _renew_with_prompt(self) -> bool:
-        return self._renew(self.user, self._passwords.get_or_prompt(self.user))
+        return not self.api_key_id and self._renew(self.user, self._passwords.get_or_prompt(self.user))
 
     def _renew(self, user: str, password: str | None) -> bool:
         with self._login_lock:
             if user != self.user:
                 return False  # the user has logged out in the meantime
             self.is_logged_in = False
-            if password is not None:
+            if self.api_key_id:  # the key stays on the client, so that each error says why it has ended
+                self._passwords.invalidate()
+            elif password is not None:
                 try:
-                    _wait_out_limits(partial(self._client.login, user, password, renew=False))
+                    self._authenticate(user, password)
                     self.is_logged_in = True
                     failpoint("client.session.renewed")
                 except Unauthenticated:
@@ -326,7 +398,7 @@ class ShellSession:
             except (Unauthenticated, *UNREACHABLE):
                 time.sleep(_RECONNECT_INTERVAL_S)
                 with suppress(*UNREACHABLE):
-                    self.query(lambda client: client.sessions())  # renews the session if it has ended
+                    self.query(lambda client: client.events_page("now"))  # renews the session if it has ended
 
     # Payments
 
@@ -336,11 +408,16 @@ class ShellSession:
         Call ``pending.release_current`` once the result has been shown.
         """
         request = self._build_request(command)
-        if command.key and (known := self._outbox.find(self.user, request.payment_id)):
+        if self._pay_refusal:  # a queued payment would be sent by the next login that may pay
+            raise CommandError(self._pay_refusal)
+        known = self._outbox.find(self.user, request.payment_id) if command.key else None
+        if known:
             if self._is_resendable(known):
                 self._outbox.discard_unstarted(self.user, request.payment_id)
             elif known.request != request:
                 raise CommandError(describe_conflict(command.key, known))
+        is_queued = known is not None and not known.state.is_final
+        self._require_worker().newest_id = "" if is_queued else request.payment_id
         item = self.pending.save_current(request)
         try:
             if not item.state.is_final:
@@ -452,8 +529,11 @@ class ShellSession:
 
     def cancel(self, key: str) -> OutboxItem:
         """Cancel a payment that was never sent. Raises `CannotCancel`."""
-        self._require_worker()
-        return self.pending.cancel(id_from_name(key))
+        worker = self._require_worker()
+        item = self.pending.cancel(id_from_name(key))
+        if self.api_key_id and worker.error:
+            worker.wake()  # the payments behind this one may be within the key's daily limit
+        return item
 
     def outbox_items(self) -> list[OutboxItem]:
         """Return the user's recent and pending payments in the outbox, oldest first."""

@@ -269,6 +269,19 @@ def test_restarts_leave_one_key_with_the_least_scopes_and_one_endpoint(cluster, 
     assert [(each["url"], each["enabled"]) for each in endpoints] == [(f"{shop.url}/webhooks", True)]
 
 
+def test_the_shop_starts_with_an_api_key_in_place_of_the_password(cluster, shop, alice):
+    with logged_in(cluster, "shop") as merchant:
+        new = merchant.create_api_key("own", ["requests", "refunds", "charge", "webhooks"], password="shop123")
+    with shop.killed():
+        shop.start(password=new.secret)
+        try:
+            order, link = shop.order()
+            approve(alice, link)
+            wait_until(lambda: shop.stored_status(order) == "paid", "the webhook")
+        finally:
+            shop.kill()
+
+
 def test_the_command_says_what_keeps_the_shop_from_starting(cluster, shop):
     def error(port=shop.port, **options):
         return cluster.run("shop", "--port", str(port), expect=1, **options).stderr

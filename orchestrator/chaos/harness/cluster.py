@@ -21,6 +21,7 @@ from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from interbank import Client
+from interbank.api_key_format import as_api_key
 from interbank.names import PeerKind
 from interbank.tls import Tls, TlsFiles, load_tls
 from interbank.v1.operator_pb2 import GetStatusResponse
@@ -223,9 +224,21 @@ class ClusterHandle:
         with ExitStack() as on_error:
             client = on_error.enter_context(Client(self.address, self.load_tls(), retry=retry))
             if user is not None:
-                client.login(user, self.password, renew=renew)
+                self.log_in(client, user, renew=renew)
             on_error.pop_all()
         return client
+
+    def log_in(self, client: Client, user: str, *, renew: bool = True) -> None:
+        """Log in with ``password``, which may be an API key that can pay. Raises `ClientError`, `CommandError`."""
+        try:
+            api_key = as_api_key(user, self.password)
+        except ValueError as error:
+            raise CommandError(str(error)) from None
+        if api_key is None:
+            client.login(user, self.password, renew=renew)
+        else:
+            client.use_api_key(api_key)
+            client.daily_limit_left_minor()  # fails now if the key has ended or may not pay
 
     def require_payer(self, user: str) -> list[str]:
         """Return the banks between which ``user`` can pay in the running cluster.

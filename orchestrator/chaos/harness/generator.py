@@ -27,6 +27,7 @@ import grpc
 from uuid_utils import uuid7
 
 from interbank import AsyncClient, ClientError, PaymentOrder
+from interbank.api_key_format import as_api_key
 from interbank.names import Identity, PeerKind
 from interbank.tls import TlsFiles, dial, load_tls
 from interbank.v1 import payment_pb2 as pb
@@ -250,15 +251,17 @@ class _Callers:
     async def _log_in(self, payer: str, stack: AsyncExitStack) -> Callable[[], Coroutine[None, None, None]]:
         """Log a payer in; return the loop of a caller, which many callers can run at once."""
         config, pairs = self._config, self._config.account_pairs(payer)
+        token = as_api_key(payer, config.password)
         if config.style is CallStyle.CLIENT:
-            client = await stack.enter_async_context(AsyncClient(config.address, self._tls))
-            await client.login(payer, config.password)
+            client = await stack.enter_async_context(AsyncClient(config.address, self._tls, api_key=token))
+            if token is None:
+                await client.login(payer, config.password)
             requests = (PaymentOrder(str(uuid7()), *pair, 1, config.currency) for pair in pairs)
             return lambda: self._pay_singly(partial(self._pay_by_client, client), requests)
-        session = await self._stub.Login(
-            pb.LoginRequest(user=payer, password=config.password), timeout=_CALL_TIMEOUT_S
-        )
-        metadata = [("authorization", f"Bearer {session.token}")]
+        if token is None:
+            login = pb.LoginRequest(user=payer, password=config.password)
+            token = (await self._stub.Login(login, timeout=_CALL_TIMEOUT_S)).token
+        metadata = [("authorization", f"Bearer {token}")]
         messages = (
             pb.PayRequest(
                 payment_id=str(uuid7()),

@@ -119,7 +119,7 @@ def _send_payments(cluster: ClusterHandle, outbox: Outbox, user: str, saver: thr
         while saver.is_alive() or outbox.waiting(user):
             try:
                 if not is_logged_in:
-                    client.login(user, cluster.password)
+                    cluster.log_in(client, user)
                 is_logged_in = True
                 sender.deliver_all(until=threading.Event(), patience_s=_SEND_PATIENCE_S)
             except (ClientError, DeliveryError):

@@ -15,6 +15,7 @@ from interbank import (
     Unauthenticated,
     Unavailable,
 )
+from interbank.api_key_format import api_key_id, user_of_api_key
 from interbank.models import SessionInfo
 from interbank.names import split_transaction_id, transaction_id_from_key
 
@@ -34,9 +35,22 @@ class FakeGateway:
         self.is_down = False
         self.hold = threading.Event()
         self.hold.set()
+        self.api_keys = set()
+        self.api_key_id = ""
+        self._api_key = None
         self._user = ""
 
+    def use_api_key(self, api_key):
+        self._api_key, self.api_key_id = api_key, api_key_id(api_key) if api_key else ""
+        self._user = user_of_api_key(api_key) if api_key else ""
+
+    def daily_limit_left_minor(self):
+        self._require_session()
+        return 10**9
+
     def login(self, user, password, *, renew=True):
+        if self._api_key:
+            self.use_api_key(None)
         self._require_up()
         if password != self.passwords.get(user, f"{user}123"):
             raise Unauthenticated("user or password is wrong")
@@ -131,3 +145,5 @@ class FakeGateway:
         self._require_up()
         if not self._user:
             raise Unauthenticated("the session has expired")
+        if self._api_key and self._api_key not in self.api_keys:
+            raise Unauthenticated("the API key was revoked")

@@ -522,7 +522,11 @@ def test_watch_resumes_at_its_cursor_after_an_outage_and_after_its_session_has_e
             alice.gateway.expire()
         raise Unavailable("the gateway is unavailable")
 
-    alice.gateway.events, alice.gateway.events_page = events, lambda after: EventPage((), after, has_more=False)
+    def events_page(after):
+        alice.gateway.sessions()
+        return EventPage((), after, has_more=False)
+
+    alice.gateway.events, alice.gateway.events_page = events, events_page
     watching = alice.session.watch(DEADLINE_S)
     assert [next(watching).cursor for _ in range(3)] == ["now+", "now++", "now+++"]
 
