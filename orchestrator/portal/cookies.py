@@ -12,9 +12,12 @@ The second cookie always contains an approval token, which the gateway accepts o
 """
 
 import hashlib
+import ssl
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from typing import Literal, NamedTuple
 
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
 from fastapi import Request, Response
 from google.protobuf.message import DecodeError
 
@@ -53,6 +56,8 @@ def write_cookie(request: Request, response: Response, tls: Tls, cookie: Cookie,
     """Sign ``cookie``, and give it to the browser for the page with the path ``page``."""
     kind, content = _kind_for(page), f"{cookie.token}.{cookie.csrf_token}.{cookie.idle_deadline_s}"
     proof = prove(tls, _statement(kind, content))
+    # DER is shorter than PEM. A login sets both cookies, and nginx buffers only 4 KiB of headers.
+    proof.certificate = x509.load_pem_x509_certificate(proof.certificate).public_bytes(Encoding.DER)
     value = f"{content}.{urlsafe_b64encode(proof.SerializeToString()).decode().rstrip('=')}"
     same_site: Literal["strict", "lax"] = "strict" if kind == "session" else "lax"
     cookie_jar.set_cookie(request, response, _name(kind, tls), value, same_site=same_site)
@@ -72,6 +77,7 @@ def read_cookie(request: Request, tls: Tls, page: str) -> Cookie:
         if cookie.remaining_s <= 0:
             raise IdleTimeout("this session has ended because it was idle: log in again")
         proof = Proof.FromString(urlsafe_b64decode(f"{encoded}=="))
+        proof.certificate = ssl.DER_cert_to_PEM_cert(proof.certificate).encode()
         verify_proof(proof, _statement(kind, content), tls.identity, tls, lifetime_s=LIFETIME_S_MAX)
     except (ValueError, OverflowError, DecodeError):
         raise Unauthenticated("log in first") from None

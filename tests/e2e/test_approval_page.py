@@ -363,7 +363,7 @@ def test_the_approval_pages_cookie_opens_nothing_else_under_any_name(cluster, sh
     # Not even the console's own certificate gets more out of the token, here through the HTTP API.
     tls = ssl.create_default_context(cafile=config.folder.ca_certificate)
     tls.load_cert_chain(config.folder.certificate("console"), config.folder.key("console"))
-    bearer = {"authorization": f"Bearer {value.rpartition('.')[0]}"}
+    bearer = {"authorization": f"Bearer {value.rsplit('.', 3)[0]}"}
     with httpx.Client(
         base_url=cluster.api_url, verify=tls, headers=bearer, trust_env=False, timeout=DEADLINE_S
     ) as api:
