@@ -86,7 +86,7 @@ class PendingPayments:
         """Cancel a payment that was never sent. Raises `CannotCancel`."""
         with self._lock:
             item = self._outbox.cancel(self._user, payment_id)
-            self._items.pop(payment_id, None)
+            self._items.pop(item.request.payment_id, None)
         return item
 
     def save_current(self, request: PaymentOrder) -> OutboxItem:

@@ -593,3 +593,12 @@ def test_a_history_with_older_payments_mentions_them(alice):
         "There are older ones: `history -n COUNT` and `statement` show them."
     )
     assert "older" not in alice.text("history -n 2")
+
+
+def test_a_payment_that_is_cancelled_by_its_transaction_id_is_reported_only_once(alice):
+    alice.session.close()
+    item = alice.outbox.save("alice", PaymentOrder(new_payment_id(), "alice@ICICI", "bob@HDFC", 100, "INR"))
+    alice.session.pending.refresh()
+    alice.session.pending.cancel(item.transaction_id)
+    alice.session.pending.refresh()
+    assert alice.outcomes.empty()
