@@ -18,13 +18,13 @@ from copy import copy
 from typing import Any, Self, TypeVar
 
 import grpc
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from interbank.sanitize import escape_unprintable
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1.error_details_pb2 import BadRequest, RetryInfo, Status
 
-Detail = TypeVar("Detail", BadRequest, RetryInfo)
+Detail = TypeVar("Detail", bound=Message)
 
 GATEWAY = "the gateway"
 """How messages refer to the gateway. They refer to a bank by its name."""
@@ -185,7 +185,7 @@ def from_rpc_error(error: grpc.RpcError, peer: str = GATEWAY, address: str = "")
     """Convert the error of a call to ``peer`` at ``address``."""
     at = f" at {address}" if address else ""
     code, message = error.code(), escape_unprintable(error.details() or "")
-    retry_info, bad_request = _unpack_detail(error, RetryInfo), _unpack_detail(error, BadRequest)
+    retry_info, bad_request = unpack_detail(error, RetryInfo), unpack_detail(error, BadRequest)
     # A node's own UNAVAILABLE always has RetryInfo.
     if code is grpc.StatusCode.UNAVAILABLE and retry_info is None:
         return _from_connection_failure(message, peer, at)
@@ -239,12 +239,12 @@ def _from_connection_failure(message: str, peer: str, at: str) -> ClientError:
     return kind(f"{peer} is unavailable{at}" + (f" ({cause})" if cause else ""))
 
 
-def _unpack_detail(error: grpc.RpcError, kind: type[Detail]) -> Detail | None:
+def unpack_detail(error: grpc.RpcError, kind: type[Detail]) -> Detail | None:
     """Return the error's first detail of that type, or None."""
     metadata: tuple[tuple[str, Any], ...] = tuple(error.trailing_metadata() or ())  # type: ignore[arg-type]
     encoded = next((value for key, value in metadata if key == _DETAILS_KEY), b"")
     with suppress(DecodeError):
         for each in Status.FromString(encoded).details:
-            if each.TypeName() == f"google.rpc.{kind.DESCRIPTOR.name}":
+            if each.TypeName() in (kind.DESCRIPTOR.full_name, f"google.rpc.{kind.DESCRIPTOR.name}"):
                 return kind.FromString(each.value)
     return None

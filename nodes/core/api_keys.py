@@ -2,7 +2,8 @@
 
     active -> revoked | expired | invalidated        all final
 
-A key is invalidated by any change of its user's password, role or status, as a session is.
+A key is invalidated by any change of its user's password, role or status, and by the user's first passkey, as a
+session is.
 """
 
 from collections.abc import Sequence

@@ -12,6 +12,7 @@ users.json declares users, and `merge` applies it as ``kubectl apply`` does:
     an unchanged field                        left as the registry has it
     a removed user                            disabled; the name is never given to somebody else
     a user who was never in the file          left alone
+    a new password of a user with a passkey   ignored
 
 Source: Kubernetes, Declarative Management of Kubernetes Objects (the three-way merge).
 """
@@ -28,6 +29,7 @@ from interbank.money import format_amount
 from nodes.core.api_keys import ApiKey, KeyStatus, describe_keys, keep_revocations
 from nodes.core.limits import UserLimits
 from nodes.core.models import Record
+from nodes.core.passkeys import Passkey, describe_passkeys
 from nodes.core.providers import STAFF, Provider
 from nodes.core.roles import Role
 
@@ -44,6 +46,7 @@ ACCESS_FIELDS = (
     "identity",
     "is_unenrolled",
     "secured_at_us",
+    "passkeys",
 )
 
 
@@ -121,6 +124,8 @@ class User(Record, frozen=True):
     """Whether the bank that enrolled the user has removed them (`nodes.core.enrolment`)."""
     secured_at_us: int = 0
     """When an operator last secured the user (`secure`), or 0. No older webhook endpoint can be confirmed."""
+    passkeys: tuple[Passkey, ...] = ()
+    """In place of a password, oldest first."""
 
     @property
     def enrolled_by(self) -> str:
@@ -343,10 +348,11 @@ def merge(user: User, declared: DeclaredUser, pending: Sequence[str], actor: str
         _merge_field(had.per_day_minor, was.per_day_minor, now.per_day_minor),
     )
     is_status_set = (old.is_disabled, old.disabled_at) != (new.is_disabled, new.disabled_at)
+    password_digest = _merge_field(user.password_digest, old.password_digest, new.password_digest)
     merged = replace(
         user,
         role=_merge_field(user.role, old.role, new.role),
-        password_digest=_merge_field(user.password_digest, old.password_digest, new.password_digest),
+        password_digest="" if user.passkeys else password_digest,
         is_disabled=new.is_disabled if is_status_set else user.is_disabled,
         limits=None if limits == NO_LIMITS else limits,
         accounts=_merge_accounts(user, declared, pending, actor, currency),
@@ -402,6 +408,7 @@ def secure(user: User, now_us: int) -> User:
     return replace(
         user,
         password_digest="",
+        passkeys=(),
         is_disabled=user.is_disabled or user.identity is not None,
         secured_at_us=max(now_us, user.secured_at_us + 1),
     )
@@ -437,6 +444,11 @@ def check_user(user: User) -> User:
         raise RegistryError(
             f"{user.name} would have both a subject and {other}, but a subject is for an operator or an auditor"
             " without a password: see `cluster user set --help`"
+        )
+    if user.passkeys and user.password_digest:
+        raise RegistryError(
+            f"{user.name} logs in with a passkey, and so can have no password: if all passkeys are lost, run"
+            f" `cluster user passwd {user.name} --remove-passkeys`"
         )
     if user.merchant and user.role != Role.CUSTOMER:
         raise RegistryError(
@@ -493,8 +505,10 @@ def reconcile(one: User, other: User) -> User:
     fields["api_keys"] = keep_revocations(last.api_keys, earlier.api_keys)
     accounts = (*newer.accounts, *(each for each in older.accounts if not newer.account_at(each.bank)))
     user = replace(newer, **fields, accounts=accounts, set_at_us={**newer.set_at_us, **later})
-    # The identity and the password may come from different records, and so may the role and the merchant.
-    user = replace(user, password_digest="") if user.identity else user
+    # The identity, the passkeys and the password may come from different records, and so may the role and the
+    # merchant.
+    user = replace(user, passkeys=()) if user.identity else user
+    user = replace(user, password_digest="") if user.identity or user.passkeys else user
     return user if user.role == Role.CUSTOMER else replace(user, merchant=None)
 
 
@@ -506,7 +520,8 @@ def declare_as(user: User, declared: Declaration | None) -> User:
 def _credentials(user: User) -> tuple[object, ...]:
     # A new ``disabled_at`` is all that shows a user was disabled and enabled while the cluster was down.
     disabled_at = user.declared.disabled_at if user.declared else ""
-    return user.role, user.password_digest, user.identity, user.is_enabled, disabled_at, user.secured_at_us
+    login = user.password_digest, user.identity, bool(user.passkeys)
+    return user.role, login, user.is_enabled, disabled_at, user.secured_at_us
 
 
 def describe_change(old: User | None, new: User) -> str:
@@ -524,9 +539,8 @@ def describe_change(old: User | None, new: User) -> str:
     if new.is_removed and not old.is_removed:
         return "disabled, because the file no longer has the user"
     status = [] if old.is_enabled == new.is_enabled else ["enabled" if new.is_enabled else "disabled"]
-    return ", ".join(
-        [*status, *(f"{name} changed" for name in changed), *describe_keys(old.api_keys, new.api_keys)]
-    )
+    keys = *describe_passkeys(old.passkeys, new.passkeys), *describe_keys(old.api_keys, new.api_keys)
+    return ", ".join([*status, *(f"{name} changed" for name in changed), *keys])
 
 
 def describe_banks(old: Mapping[str, Bank], new: Mapping[str, Bank]) -> dict[str, str]:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from interbank.v1 import operator_pb2 as pb
 from nodes.core.registry import User
 from nodes.gateway.auth.oidc import OidcLogins
+from nodes.gateway.auth.passkeys import PasskeySettings
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.banks.registry import BankRegistry
 from nodes.gateway.batch import GatewayState
@@ -20,12 +21,18 @@ class Access:
     """Call `put_into_force` at the start and after each apply. Keep ``opener`` running, and `close` it."""
 
     def __init__(
-        self, engine: PaymentEngine, registry: Registry, banks: BankRegistry, issuer: TokenIssuer, currency: str
+        self,
+        engine: PaymentEngine,
+        registry: Registry,
+        banks: BankRegistry,
+        issuer: TokenIssuer,
+        currency: str,
+        passkeys: PasskeySettings,
     ) -> None:
         self.registry = registry
         self.currency = currency
         # Authenticating a read can write, which must neither wait in the reader's queue nor be refused.
-        self.sessions = SessionManager(registry, issuer, engine.query_at_once)
+        self.sessions = SessionManager(registry, issuer, engine.query_at_once, passkeys)
         self.oidc = OidcLogins(registry, engine.query)
         self.opener = AccountOpener(engine, registry, issuer)
         self.in_force = asyncio.Event()

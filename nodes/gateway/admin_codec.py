@@ -15,10 +15,11 @@ from interbank.names import (
     normalize_iban,
 )
 from interbank.sanitize import validate_memo
-from interbank.v1 import access_pb2
+from interbank.v1 import access_pb2, passkey_pb2
 from interbank.v1 import admin_pb2 as pb
 from nodes.core.limits import UserLimits
 from nodes.core.merchants import parse_merchant
+from nodes.core.passkeys import Passkey
 from nodes.core.providers import IDENTIFIER_RULE, ISSUER_RULE, STAFF, Provider, is_identifier, is_issuer
 from nodes.core.registry import NO_LIMITS, Bank, DeclaredUser, Merchant, User, UserAccount
 from nodes.core.roles import Role
@@ -26,6 +27,7 @@ from nodes.rpc.errors import invalid_fields
 from nodes.security.passwords import validate_password_hash
 
 USERS_PAGE = 500
+_LABEL_MAX = 64
 KEY_RULE = "must be up to 64 printable ASCII characters"
 
 
@@ -63,6 +65,12 @@ def parse_reason(text: str) -> str:
     """Return why somebody acts."""
     check_field("reason", bool(text.strip()), "must say why")
     return _parse("reason", text, validate_memo)
+
+
+def parse_label(text: str, rule: str) -> str:
+    """Return the name that a user gives an API key or a passkey. ``rule`` says what the name is for."""
+    check_field("name", bool(text.strip()) and len(text) <= _LABEL_MAX, f"{rule}, in 1 to {_LABEL_MAX} characters")
+    return _parse("name", text, validate_memo)
 
 
 def parse_subject(text: str) -> str:
@@ -186,7 +194,8 @@ def user_to_proto(user: User, pending: Collection[str], sessions: int) -> pb.Use
         name=user.name,
         role=access_pb2.Role.ValueType(user.role),
         is_disabled=not user.is_enabled,
-        needs_password=not user.password_digest and user.identity is None,
+        needs_password=not (user.password_digest or user.passkeys or user.identity),
+        passkeys=map(passkey_to_proto, user.passkeys),
         limits=pb.UserLimits(per_payment_minor=limits.per_payment_minor, per_day_minor=limits.per_day_minor),
         is_declared=user.declared is not None and not user.is_removed,
         sessions=sessions,
@@ -200,4 +209,11 @@ def user_to_proto(user: User, pending: Collection[str], sessions: int) -> pb.Use
         message.accounts.add(
             bank=each.bank, opening_minor=each.opening_minor, iban=each.iban, is_pending=each.bank in pending
         )
+    return message
+
+
+def passkey_to_proto(passkey: Passkey) -> passkey_pb2.Passkey:
+    """Encode a passkey, without its credential."""
+    message = passkey_pb2.Passkey(id=passkey.id, name=passkey.name, host=passkey.host)
+    message.created_at.FromMicroseconds(passkey.created_at_us)
     return message

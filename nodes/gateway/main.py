@@ -29,6 +29,7 @@ from interbank.v1 import (
     oidc_pb2_grpc,
     operator_pb2,
     operator_pb2_grpc,
+    passkey_pb2_grpc,
     payment_pb2_grpc,
     proposal_pb2_grpc,
     registry_pb2_grpc,
@@ -51,6 +52,7 @@ from nodes.common.tasks import cancel_all
 from nodes.core.records import GATEWAY
 from nodes.gateway.access import Access
 from nodes.gateway.audit_log import PaymentAuditLog
+from nodes.gateway.auth.passkeys import PasskeySettings
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.balance_monitor import BalanceMonitor
 from nodes.gateway.banks.clocks import compare_clocks
@@ -70,6 +72,7 @@ from nodes.gateway.services.feed import FeedService
 from nodes.gateway.services.files import FileService
 from nodes.gateway.services.oidc import OidcService
 from nodes.gateway.services.operator import OperatorService
+from nodes.gateway.services.passkeys import PasskeyService
 from nodes.gateway.services.payments import PaymentService
 from nodes.gateway.services.proposals import ProposalService
 from nodes.gateway.services.registry import RegistryService
@@ -118,6 +121,7 @@ _SERVICES = (
     registry_pb2_grpc.add_RegistryServiceServicer_to_server,
     customer_pb2_grpc.add_CustomerServiceServicer_to_server,
     oidc_pb2_grpc.add_OidcServiceServicer_to_server,
+    passkey_pb2_grpc.add_PasskeyServiceServicer_to_server,
     settlement_pb2_grpc.add_SettlementServiceServicer_to_server,
     operator_pb2_grpc.add_OperatorServiceServicer_to_server,
     proposal_pb2_grpc.add_ProposalServiceServicer_to_server,
@@ -137,6 +141,8 @@ class GatewayOptions(NodeOptions):
     time_zone: ZoneInfo
     currency: str
     checkout_url: str
+    console_origins: tuple[str, ...]
+    require_staff_passkeys: bool
     close_at: list[int] | None
     close_every: int | None
     max_concurrent_calls: int
@@ -189,6 +195,16 @@ def _refuse_users_file(_: click.Context, __: click.Parameter, path: str | None) 
 @click.option("--currency", type=normalize_currency, metavar="CODE", default="INR", help="Of all accounts.")
 @click.option("--checkout-url", default="", metavar="URL", help="Of the console that serves payment links.")
 @click.option(
+    "--console-origin",
+    "console_origins",
+    multiple=True,
+    metavar="URL",
+    help="An origin of the console, at which passkeys are accepted. Repeatable.",
+)
+@click.option(
+    "--require-staff-passkeys", is_flag=True, help="Let staff who have a password do nothing but add a passkey."
+)
+@click.option(
     "--max-concurrent-calls",
     type=click.IntRange(min=1),
     default=Limits().max_concurrent_calls,
@@ -228,6 +244,9 @@ class Gateway(Node[GatewayStore]):
         self._issuer = TokenIssuer(load_token_keys(options.token_key), tls.identity.cluster)
         self._sessions: SessionManager | None = None
         self._proposals: ProposalService | None = None
+        self._passkeys = PasskeySettings(
+            tls.identity.cluster, options.cluster_id, options.console_origins, options.require_staff_passkeys
+        )
         log = open_event_log(options.log, "gateway")
         self._tracer = _create_tracer(tls.identity.cluster, log)
         self._transaction_log = TransactionLog(options.transactions, options.retention_days)
@@ -292,10 +311,10 @@ class Gateway(Node[GatewayStore]):
         registry = Registry(
             audit, self._options.await_apply, refuses_demo_passwords=self._options.refuse_demo_passwords
         )
-        access = Access(engine, registry, banks, self._issuer, self._options.currency)
+        access = Access(engine, registry, banks, self._issuer, self._options.currency, self._passkeys)
         self._sessions = sessions = access.sessions
         self._proposals = proposals = ProposalService(engine, audit, access)
-        submitter = Submitter(engine, audit, self._issuer)
+        submitter = Submitter(engine, audit, self._issuer, sessions)
         payments = PaymentService(sessions, engine, audit, submitter)
         feed = FeedService(sessions, engine, audit, time_zone, registry, base_url)
         balance_monitor = BalanceMonitor(engine.snapshots, log)
@@ -316,6 +335,7 @@ class Gateway(Node[GatewayStore]):
             RegistryService(engine, audit, banks, registry),
             CustomerService(engine, access),
             OidcService(audit, access),
+            PasskeyService(engine, audit, access),
             SettlementService(engine, audit, submitter),
             OperatorService(engine, audit),
             proposals,

@@ -38,7 +38,7 @@ class Registry:
         self.is_open = False
         self.on_changed: list[Callable[[Sequence[User]], None]] = []
         """Each is called with the new records of a change once they are durable, before anything else runs."""
-        self._audit = audit
+        self.audit = audit
         self._start_id = start_id
 
     async def load(self, reader: RegistryReader) -> None:
@@ -48,11 +48,11 @@ class Registry:
             self.providers = {provider.name: provider for provider in change.providers}
             self.second_approver = change.second_approver
             self.is_open = not self._start_id or bool(await reader.note(start_note(self._start_id)))
-            self._audit.mark_served()
+            self.audit.mark_served()
 
     async def explain_loss(self, state: GatewayState) -> str:
         """Return why no apply is accepted, if the database is empty although the gateway has served before."""
-        if self.currency or state.chain.head.last_sequence or not (marker := self._audit.find_served_marker()):
+        if self.currency or state.chain.head.last_sequence or not (marker := self.audit.find_served_marker()):
             return ""
         if await state.store.recoveries() or any(await state.store.registry.changes(limit=1)):
             return ""
@@ -107,8 +107,8 @@ class Registry:
         users = [stamp(old, new, why[0], now_us) for old, new in changed]
         # Logged first, so that no change is in force without a line in the audit log.
         for (old, _), user in zip(changed, users, strict=True):
-            self._audit.record_user(caller, user, describe_change(old, user), why[1])
-        self._audit.flush()
+            self.audit.record_user(caller, user, describe_change(old, user), why[1])
+        self.audit.flush()
         passwords = {name: StoredPassword(each) for name, each in password_hashes.items()}
         change = RegistryChange(0, *why, now_us)
         await store_registry_change(state.store, state.chain, change, users, passwords)
@@ -121,10 +121,10 @@ class Registry:
     ) -> None:
         """Store the admitted banks and the providers of ``change``. Call it in a query, and then `load`."""
         for name, description in descriptions.items():
-            self._audit.record(caller, "change_bank", bank=name, change=description, actor=change.actor)
+            self.audit.record(caller, "change_bank", bank=name, change=description, actor=change.actor)
         if change.second_approver != self.second_approver:
             setting = describe_second_approver(is_required=change.second_approver)
-            self._audit.record(caller, "change_second_approver", change=setting, actor=change.actor)
+            self.audit.record(caller, "change_second_approver", change=setting, actor=change.actor)
         await store_registry_change(state.store, state.chain, replace(change, at_us=clock.now_us()))
 
 

@@ -3,10 +3,11 @@
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import Literal
 
 import grpc
 
-from interbank.errors import from_rpc_error
+from interbank.errors import from_rpc_error, unpack_detail
 from interbank.names import Identity, PeerKind
 from interbank.resolver import resolve
 from interbank.tls import Tls, dial
@@ -19,14 +20,25 @@ from interbank.v1 import (
     file_pb2_grpc,
     oidc_pb2_grpc,
     operator_pb2_grpc,
+    passkey_pb2,
+    passkey_pb2_grpc,
     payment_pb2,
     payment_pb2_grpc,
     settlement_pb2_grpc,
     webhook_pb2_grpc,
 )
+from nodes.http_server.problems import Problem
 
 _CALLS_PER_CHANNEL = 64
 """The gateway limits the streams of a connection, and gRPC would queue a payment behind as many watchers."""
+
+
+class PasskeyPrompt(Problem):
+    """The request must be repeated with the result of the WebAuthn ``ceremony``, whose ``options`` are JSON."""
+
+    def __init__(self, ceremony: Literal["get", "create"], options: str) -> None:
+        detail = "this needs your passkey, which works only in the console and with JavaScript switched on"
+        super().__init__(428, "passkey_required", detail, ceremony=ceremony, options=options)
 
 
 class Stubs:
@@ -43,6 +55,7 @@ class Stubs:
         self.api_keys = api_key_pb2_grpc.ApiKeyServiceStub(channel)
         self.api_key_admin = api_key_pb2_grpc.ApiKeyAdminServiceStub(channel)
         self.oidc = oidc_pb2_grpc.OidcServiceStub(channel)
+        self.passkeys = passkey_pb2_grpc.PasskeyServiceStub(channel)
         self.settlement = settlement_pb2_grpc.SettlementServiceStub(channel)
         self.files = file_pb2_grpc.FileServiceStub(channel)
         self.webhooks = webhook_pb2_grpc.WebhookServiceStub(channel)
@@ -71,6 +84,8 @@ class Gateway:
             with self.borrow() as stubs:
                 yield stubs
         except grpc.RpcError as error:
+            if challenge := unpack_detail(error, passkey_pb2.PasskeyChallenge):
+                raise PasskeyPrompt("get", challenge.options) from None
             raise from_rpc_error(error) from None
 
     def is_current(self, stubs: Stubs) -> bool:

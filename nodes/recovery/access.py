@@ -330,7 +330,7 @@ async def review_uncertain_access(
 async def _review_users(
     store: GatewayStore, uncertain: UncertainAccess, actor: str, declared: dict[str, DeclaredUser]
 ) -> None:
-    """Securing a user removes the password, which also invalidates the user's API keys."""
+    """Securing a user removes the password and the passkeys, which also invalidates the user's API keys."""
     hash_chain, now_us = HashChain(await store.chain_head()), _now_us()
 
     async def review(users: Sequence[User]) -> None:

@@ -17,6 +17,8 @@ Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
 Metadata: TypeAlias = "Sequence[tuple[str, str | bytes]]"
 
 FORWARDED_FOR_KEY = "x-forwarded-for"
+PASSKEY_CREDENTIAL_KEY = "x-passkey-credential"
+"""The metadata, and the console's HTTP header, with the answer to a passkey's challenge (passkey.proto)."""
 _TRACEPARENT = re.compile("[0-9a-f-]{55}")
 
 
@@ -33,6 +35,11 @@ class Principal(NamedTuple):
     """Those of an API key, as in interbank.v1.Scope. None for a session."""
     is_for_approval: bool = False
     """Whether the token is limited to what the approval page needs."""
+    needs_passkey: bool = False
+    """Whether this is a session of a user who has a passkey. It has no ``bank_token``, so that no bank accepts a
+    transaction from it that the passkey has not confirmed."""
+    must_add_passkey: bool = False
+    """Whether the user can do nothing but add the passkey that the cluster requires of staff."""
 
     @property
     def api_key_id(self) -> str:
@@ -54,6 +61,8 @@ class Caller(NamedTuple):
     """Its IP address, as `peer_host` returns it."""
     approver: "Caller | None" = None
     """The second operator, if the call is a proposal of this caller that has been accepted."""
+    passkey_credential: str = ""
+    """The unverified value of `PASSKEY_CREDENTIAL_KEY`, if the principal needs a passkey."""
 
     @property
     def binding(self) -> str:

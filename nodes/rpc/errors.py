@@ -14,6 +14,8 @@ STATUS_KEY = "grpc-status-details-bin"
 """The trailing metadata with the encoded google.rpc.Status."""
 RETRY_AFTER_S = 0.5
 """The usual delay that a caller is told to wait, where the end of the cause is unknown."""
+PASSKEY_FIELD = "passkey"
+"""The field of the violation with which the gateway refuses the answer to a passkey's challenge."""
 _CODES = {code.value[0]: code for code in grpc.StatusCode}
 
 

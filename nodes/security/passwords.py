@@ -75,16 +75,17 @@ def validate_new_password(password: str, context_words: Collection[str] = ()) ->
         raise ValueError("is easy to guess; use several unrelated words")
 
 
-def hash_password(password: str, like: str = "") -> str:
+def hash_password(password: str, like: str = "", *, salt: bytes = b"") -> str:
     """Return a salted hash as a PHC string; raises ValueError unless `is_password`.
 
     The hash has the same cost as the hash ``like``, if given, so that timing does not distinguish them.
+    A given ``salt`` must be as unpredictable as the random one that it replaces.
     """
     if not is_password(password):
         raise ValueError(f"a password must be {PASSWORD_RULE}")
     cost = _parse_cost(like) if like else _COST_MIN
     argon2id = Argon2id(
-        salt=os.urandom(_SALT_BYTES),
+        salt=salt[:_SALT_BYTES] or os.urandom(_SALT_BYTES),
         length=_HASH_BYTES,
         iterations=cost.passes,
         lanes=cost.lanes,

@@ -25,21 +25,21 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import descriptor_pb2 as google_dot_protobuf_dot_descriptor__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19interbank/v1/access.proto\x12\x0cinterbank.v1\x1a google/protobuf/descriptor.proto\"\x8c\x02\n\nAccessRule\x12%\n\x05peers\x18\x01 \x03(\x0e\x32\x16.interbank.v1.PeerKind\x12!\n\x05roles\x18\x02 \x03(\x0e\x32\x12.interbank.v1.Role\x12*\n\x07\x63onsole\x18\x03 \x01(\x0b\x32\x19.interbank.v1.ConsoleRule\x12#\n\x06scopes\x18\x04 \x03(\x0e\x32\x13.interbank.v1.Scope\x12*\n\x0e\x61pproval_roles\x18\x05 \x03(\x0e\x32\x12.interbank.v1.Role\x12\x18\n\x10only_through_api\x18\x06 \x01(\x08\x12\x1d\n\x15one_operator_suffices\x18Z \x01(\x08\"0\n\x0b\x43onsoleRule\x12!\n\x05roles\x18\x01 \x03(\x0e\x32\x12.interbank.v1.Role*\xa6\x01\n\x08PeerKind\x12\x19\n\x15PEER_KIND_UNSPECIFIED\x10\x00\x12\x14\n\x10PEER_KIND_CLIENT\x10\x01\x12\x16\n\x12PEER_KIND_OPERATOR\x10\x02\x12\x12\n\x0ePEER_KIND_BANK\x10\x03\x12\x15\n\x11PEER_KIND_GATEWAY\x10\x04\x12\x13\n\x0fPEER_KIND_PROXY\x10\x05\x12\x11\n\rPEER_KIND_API\x10\x06*T\n\x04Role\x12\x14\n\x10ROLE_UNSPECIFIED\x10\x00\x12\x11\n\rROLE_CUSTOMER\x10\x01\x12\x11\n\rROLE_OPERATOR\x10\x02\x12\x10\n\x0cROLE_AUDITOR\x10\x03*\x8a\x01\n\x05Scope\x12\x15\n\x11SCOPE_UNSPECIFIED\x10\x00\x12\x0e\n\nSCOPE_READ\x10\x01\x12\x12\n\x0eSCOPE_REQUESTS\x10\x02\x12\x11\n\rSCOPE_REFUNDS\x10\x03\x12\x10\n\x0cSCOPE_CHARGE\x10\x04\x12\x12\n\x0eSCOPE_WEBHOOKS\x10\x05\x12\r\n\tSCOPE_PAY\x10\x06:J\n\x06\x61\x63\x63\x65ss\x12\x1e.google.protobuf.MethodOptions\x18\xb5\x87\x03 \x01(\x0b\x32\x18.interbank.v1.AccessRule:2\n\tsensitive\x12\x1d.google.protobuf.FieldOptions\x18\xb6\x87\x03 \x01(\x08\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19interbank/v1/access.proto\x12\x0cinterbank.v1\x1a google/protobuf/descriptor.proto\"\xad\x02\n\nAccessRule\x12%\n\x05peers\x18\x01 \x03(\x0e\x32\x16.interbank.v1.PeerKind\x12!\n\x05roles\x18\x02 \x03(\x0e\x32\x12.interbank.v1.Role\x12*\n\x07\x63onsole\x18\x03 \x01(\x0b\x32\x19.interbank.v1.ConsoleRule\x12#\n\x06scopes\x18\x04 \x03(\x0e\x32\x13.interbank.v1.Scope\x12*\n\x0e\x61pproval_roles\x18\x05 \x03(\x0e\x32\x12.interbank.v1.Role\x12\x18\n\x10only_through_api\x18\x06 \x01(\x08\x12\x1d\n\x15one_operator_suffices\x18Z \x01(\x08\x12\x1f\n\x17\x62\x65\x66ore_required_passkey\x18Q \x01(\x08\"0\n\x0b\x43onsoleRule\x12!\n\x05roles\x18\x01 \x03(\x0e\x32\x12.interbank.v1.Role*\xa6\x01\n\x08PeerKind\x12\x19\n\x15PEER_KIND_UNSPECIFIED\x10\x00\x12\x14\n\x10PEER_KIND_CLIENT\x10\x01\x12\x16\n\x12PEER_KIND_OPERATOR\x10\x02\x12\x12\n\x0ePEER_KIND_BANK\x10\x03\x12\x15\n\x11PEER_KIND_GATEWAY\x10\x04\x12\x13\n\x0fPEER_KIND_PROXY\x10\x05\x12\x11\n\rPEER_KIND_API\x10\x06*T\n\x04Role\x12\x14\n\x10ROLE_UNSPECIFIED\x10\x00\x12\x11\n\rROLE_CUSTOMER\x10\x01\x12\x11\n\rROLE_OPERATOR\x10\x02\x12\x10\n\x0cROLE_AUDITOR\x10\x03*\x8a\x01\n\x05Scope\x12\x15\n\x11SCOPE_UNSPECIFIED\x10\x00\x12\x0e\n\nSCOPE_READ\x10\x01\x12\x12\n\x0eSCOPE_REQUESTS\x10\x02\x12\x11\n\rSCOPE_REFUNDS\x10\x03\x12\x10\n\x0cSCOPE_CHARGE\x10\x04\x12\x12\n\x0eSCOPE_WEBHOOKS\x10\x05\x12\r\n\tSCOPE_PAY\x10\x06:J\n\x06\x61\x63\x63\x65ss\x12\x1e.google.protobuf.MethodOptions\x18\xb5\x87\x03 \x01(\x0b\x32\x18.interbank.v1.AccessRule:2\n\tsensitive\x12\x1d.google.protobuf.FieldOptions\x18\xb6\x87\x03 \x01(\x08\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'interbank.v1.access_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_PEERKIND']._serialized_start=399
-  _globals['_PEERKIND']._serialized_end=565
-  _globals['_ROLE']._serialized_start=567
-  _globals['_ROLE']._serialized_end=651
-  _globals['_SCOPE']._serialized_start=654
-  _globals['_SCOPE']._serialized_end=792
+  _globals['_PEERKIND']._serialized_start=432
+  _globals['_PEERKIND']._serialized_end=598
+  _globals['_ROLE']._serialized_start=600
+  _globals['_ROLE']._serialized_end=684
+  _globals['_SCOPE']._serialized_start=687
+  _globals['_SCOPE']._serialized_end=825
   _globals['_ACCESSRULE']._serialized_start=78
-  _globals['_ACCESSRULE']._serialized_end=346
-  _globals['_CONSOLERULE']._serialized_start=348
-  _globals['_CONSOLERULE']._serialized_end=396
+  _globals['_ACCESSRULE']._serialized_end=379
+  _globals['_CONSOLERULE']._serialized_start=381
+  _globals['_CONSOLERULE']._serialized_end=429
 # @@protoc_insertion_point(module_scope)

@@ -128,11 +128,16 @@ class AccessRule(google.protobuf.message.Message):
     APPROVAL_ROLES_FIELD_NUMBER: builtins.int
     ONLY_THROUGH_API_FIELD_NUMBER: builtins.int
     ONE_OPERATOR_SUFFICES_FIELD_NUMBER: builtins.int
+    BEFORE_REQUIRED_PASSKEY_FIELD_NUMBER: builtins.int
     only_through_api: builtins.bool
     """If true, the call is accepted only from the HTTP API, which makes it on behalf of such a caller."""
     one_operator_suffices: builtins.bool
     """Where a second approver is required (proposal.proto), an RPC that an operator's token may call and an
     auditor's may not needs approval, unless this is true. Set it only if no call moves money or grants access.
+    """
+    before_required_passkey: builtins.bool
+    """If true, an operator or an auditor may call before adding the passkey that the cluster requires
+    of staff. Set it only for RPCs that are needed to add one.
     """
     @property
     def peers(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___PeerKind.ValueType]:
@@ -168,9 +173,10 @@ class AccessRule(google.protobuf.message.Message):
         approval_roles: collections.abc.Iterable[Global___Role.ValueType] | None = ...,
         only_through_api: builtins.bool = ...,
         one_operator_suffices: builtins.bool = ...,
+        before_required_passkey: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["console", b"console"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["approval_roles", b"approval_roles", "console", b"console", "one_operator_suffices", b"one_operator_suffices", "only_through_api", b"only_through_api", "peers", b"peers", "roles", b"roles", "scopes", b"scopes"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["approval_roles", b"approval_roles", "before_required_passkey", b"before_required_passkey", "console", b"console", "one_operator_suffices", b"one_operator_suffices", "only_through_api", b"only_through_api", "peers", b"peers", "roles", b"roles", "scopes", b"scopes"]) -> None: ...
 
 Global___AccessRule: typing_extensions.TypeAlias = AccessRule
 

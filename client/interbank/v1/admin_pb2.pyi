@@ -11,6 +11,7 @@ import google.protobuf.message
 import google.protobuf.timestamp_pb2
 import interbank.v1.access_pb2
 import interbank.v1.checkout_pb2
+import interbank.v1.passkey_pb2
 import interbank.v1.payment_pb2
 import sys
 import typing
@@ -117,6 +118,7 @@ class User(google.protobuf.message.Message):
     PROVIDER_FIELD_NUMBER: builtins.int
     SUBJECT_FIELD_NUMBER: builtins.int
     NEEDS_PASSWORD_FIELD_NUMBER: builtins.int
+    PASSKEYS_FIELD_NUMBER: builtins.int
     name: builtins.str
     role: interbank.v1.access_pb2.Role.ValueType
     is_disabled: builtins.bool
@@ -133,7 +135,7 @@ class User(google.protobuf.message.Message):
     subject: builtins.str
     """The user's subject there."""
     needs_password: builtins.bool
-    """True if the user has neither a password nor a provider, as after SecureUser, and so cannot log in."""
+    """True if the user has no password, passkey or provider, as after SecureUser, and so cannot log in."""
     @property
     def limits(self) -> Global___UserLimits: ...
     @property
@@ -143,6 +145,10 @@ class User(google.protobuf.message.Message):
     @property
     def merchant(self) -> Global___Merchant:
         """Absent unless the user is a merchant."""
+
+    @property
+    def passkeys(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.passkey_pb2.Passkey]:
+        """A user who has a passkey has no password."""
 
     def __init__(
         self,
@@ -160,9 +166,10 @@ class User(google.protobuf.message.Message):
         provider: builtins.str = ...,
         subject: builtins.str = ...,
         needs_password: builtins.bool = ...,
+        passkeys: collections.abc.Iterable[interbank.v1.passkey_pb2.Passkey] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["changed_at", b"changed_at", "limits", b"limits", "merchant", b"merchant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "changed_at", b"changed_at", "changed_by", b"changed_by", "is_declared", b"is_declared", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "name", b"name", "needs_password", b"needs_password", "provider", b"provider", "role", b"role", "sessions", b"sessions", "subject", b"subject"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "changed_at", b"changed_at", "changed_by", b"changed_by", "is_declared", b"is_declared", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "name", b"name", "needs_password", b"needs_password", "passkeys", b"passkeys", "provider", b"provider", "role", b"role", "sessions", b"sessions", "subject", b"subject"]) -> None: ...
 
 Global___User: typing_extensions.TypeAlias = User
 
@@ -525,6 +532,7 @@ class ChangeUserRequest(google.protobuf.message.Message):
     SUBJECT_FIELD_NUMBER: builtins.int
     OPERATOR_PASSWORD_FIELD_NUMBER: builtins.int
     KEEP_MANDATES_FIELD_NUMBER: builtins.int
+    REMOVE_PASSKEYS_FIELD_NUMBER: builtins.int
     name: builtins.str
     role: interbank.v1.access_pb2.Role.ValueType
     password_hash: builtins.str
@@ -539,13 +547,17 @@ class ChangeUserRequest(google.protobuf.message.Message):
     remove_merchant: builtins.bool
     """Cannot be combined with `merchant`."""
     subject: builtins.str
-    """Binds an operator or an auditor to this subject at the provider for staff, and ends the password.
-    An empty one undoes that, after which the user needs a new password.
+    """Binds an operator or an auditor to this subject at the provider for staff, and ends the password
+    and the passkeys. An empty one undoes that, after which the user needs a new password.
     """
     operator_password: builtins.str
     """As in AddUserRequest. It is not needed to disable a user, to end sessions or to remove a merchant."""
     keep_mandates: builtins.bool
     """With `password_hash`: leave the mandates that the user has granted in force."""
+    remove_passkeys: builtins.bool
+    """With `password_hash`: remove all of the user's passkeys, for a user who has lost them. Without it,
+    a new password for a user who has a passkey is refused.
+    """
     @property
     def limits(self) -> Global___UserLimits:
         """The limits to set. An absent one stays as it is, unless it is removed below."""
@@ -578,9 +590,10 @@ class ChangeUserRequest(google.protobuf.message.Message):
         subject: builtins.str | None = ...,
         operator_password: builtins.str = ...,
         keep_mandates: builtins.bool = ...,
+        remove_passkeys: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "password_hash", b"password_hash", "role", b"role", "subject", b"subject"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "accounts", b"accounts", "actor", b"actor", "end_sessions", b"end_sessions", "idempotency_key", b"idempotency_key", "is_disabled", b"is_disabled", "keep_mandates", b"keep_mandates", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "remove_merchant", b"remove_merchant", "remove_per_day_limit", b"remove_per_day_limit", "remove_per_payment_limit", b"remove_per_payment_limit", "role", b"role", "subject", b"subject"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "accounts", b"accounts", "actor", b"actor", "end_sessions", b"end_sessions", "idempotency_key", b"idempotency_key", "is_disabled", b"is_disabled", "keep_mandates", b"keep_mandates", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "remove_merchant", b"remove_merchant", "remove_passkeys", b"remove_passkeys", "remove_per_day_limit", b"remove_per_day_limit", "remove_per_payment_limit", b"remove_per_payment_limit", "role", b"role", "subject", b"subject"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_is_disabled", b"_is_disabled"]) -> typing.Literal["is_disabled"] | None: ...
     @typing.overload

@@ -129,9 +129,9 @@ class AdminServiceServicer(object):
 
     def SecureUser(self, request, context):
         """Revokes everything that a thief of a user's credentials may have left behind. It first removes the
-        password, or disables a user who logs in at a provider, and ends the sessions, API keys and webhook
-        endpoints. It then revokes the mandates that the user has granted, and cancels the user's open
-        payment requests. After an error, repeat the call to complete it.
+        password and the passkeys, or disables a user who logs in at a provider, and ends the sessions, API
+        keys and webhook endpoints. It then revokes the mandates that the user has granted, and cancels the
+        user's open payment requests. After an error, repeat the call to complete it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

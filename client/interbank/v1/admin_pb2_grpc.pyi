@@ -277,9 +277,9 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
 
     SecureUser: _AdminServiceSecureUserType
     """Revokes everything that a thief of a user's credentials may have left behind. It first removes the
-    password, or disables a user who logs in at a provider, and ends the sessions, API keys and webhook
-    endpoints. It then revokes the mandates that the user has granted, and cancels the user's open
-    payment requests. After an error, repeat the call to complete it.
+    password and the passkeys, or disables a user who logs in at a provider, and ends the sessions, API
+    keys and webhook endpoints. It then revokes the mandates that the user has granted, and cancels the
+    user's open payment requests. After an error, repeat the call to complete it.
     """
 
     ListUserMandates: _AdminServiceListUserMandatesType
@@ -388,9 +388,9 @@ class AdminServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.admin_pb2.SecureUserResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.SecureUserResponse]]:
         """Revokes everything that a thief of a user's credentials may have left behind. It first removes the
-        password, or disables a user who logs in at a provider, and ends the sessions, API keys and webhook
-        endpoints. It then revokes the mandates that the user has granted, and cancels the user's open
-        payment requests. After an error, repeat the call to complete it.
+        password and the passkeys, or disables a user who logs in at a provider, and ends the sessions, API
+        keys and webhook endpoints. It then revokes the mandates that the user has granted, and cancels the
+        user's open payment requests. After an error, repeat the call to complete it.
         """
 
     @abc.abstractmethod

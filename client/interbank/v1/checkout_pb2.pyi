@@ -792,6 +792,7 @@ class ApproveRequest(google.protobuf.message.Message):
     """The caller's password, which granting a mandate needs unless the login is at most five minutes old.
     At the console, a login with a password counts only for its LoginRequest.payment_link. A user who
     logs in at a provider always needs a recent login. A retry of a known approval needs neither.
+    A user who has a passkey confirms every approval with it instead (passkey.proto).
     """
     def __init__(
         self,

@@ -444,6 +444,7 @@ class LoginResponse(google.protobuf.message.Message):
     USER_FIELD_NUMBER: builtins.int
     ROLE_FIELD_NUMBER: builtins.int
     APPROVAL_TOKEN_FIELD_NUMBER: builtins.int
+    MUST_ADD_PASSKEY_FIELD_NUMBER: builtins.int
     token: builtins.str
     user: builtins.str
     role: interbank.v1.access_pb2.Role.ValueType
@@ -451,6 +452,8 @@ class LoginResponse(google.protobuf.message.Message):
     """A token of the same session that can only read balances, approve payment requests, and see and
     end that session. It is set for the console, and for SESSION_SCOPE_APPROVAL, where it equals `token`.
     """
+    must_add_passkey: builtins.bool
+    """As in ListSessionsResponse."""
     @property
     def expires_at(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
     def __init__(
@@ -461,9 +464,10 @@ class LoginResponse(google.protobuf.message.Message):
         user: builtins.str = ...,
         role: interbank.v1.access_pb2.Role.ValueType = ...,
         approval_token: builtins.str = ...,
+        must_add_passkey: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["expires_at", b"expires_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["approval_token", b"approval_token", "expires_at", b"expires_at", "role", b"role", "token", b"token", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["approval_token", b"approval_token", "expires_at", b"expires_at", "must_add_passkey", b"must_add_passkey", "role", b"role", "token", b"token", "user", b"user"]) -> None: ...
 
 Global___LoginResponse: typing_extensions.TypeAlias = LoginResponse
 
@@ -515,11 +519,17 @@ class ListSessionsResponse(google.protobuf.message.Message):
     USER_FIELD_NUMBER: builtins.int
     ROLE_FIELD_NUMBER: builtins.int
     PROVIDER_FIELD_NUMBER: builtins.int
+    HAS_PASSKEY_FIELD_NUMBER: builtins.int
+    MUST_ADD_PASSKEY_FIELD_NUMBER: builtins.int
     user: builtins.str
     """The calling user."""
     role: interbank.v1.access_pb2.Role.ValueType
     provider: builtins.str
     """The OpenID provider at which that user logs in (oidc.proto); empty for a user with a password."""
+    has_passkey: builtins.bool
+    """Whether that user has a passkey (passkey.proto) in place of a password."""
+    must_add_passkey: builtins.bool
+    """Whether the cluster requires a passkey of that user, who can do nothing else before adding one."""
     @property
     def sessions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Session]: ...
     def __init__(
@@ -529,8 +539,10 @@ class ListSessionsResponse(google.protobuf.message.Message):
         user: builtins.str = ...,
         role: interbank.v1.access_pb2.Role.ValueType = ...,
         provider: builtins.str = ...,
+        has_passkey: builtins.bool = ...,
+        must_add_passkey: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["provider", b"provider", "role", b"role", "sessions", b"sessions", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["has_passkey", b"has_passkey", "must_add_passkey", b"must_add_passkey", "provider", b"provider", "role", b"role", "sessions", b"sessions", "user", b"user"]) -> None: ...
 
 Global___ListSessionsResponse: typing_extensions.TypeAlias = ListSessionsResponse
 

@@ -51,7 +51,7 @@ class LoginLimiter:
         levels = self._add(user, source, 0)
         wait_s = max((level + 1 - limit.burst) * limit.interval_s for limit, level in levels)
         if wait_s > 0:
-            message = f"too many wrong passwords: try again in {math.ceil(wait_s)} s"
+            message = f"too many failed attempts: try again in {math.ceil(wait_s)} s"
             raise ResourceExhausted(message, retry_after_s=wait_s)
 
     def charge(self, user: str, source: str) -> None:

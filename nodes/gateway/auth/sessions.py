@@ -3,6 +3,7 @@
 A token is accepted only while its session is in the database, and a session is durable before its token is
 returned. A session ends with a logout or a password change, and whenever the registry changes its user's
 role, password, subject or status, or withdraws the user's provider. Reverting that change does not restore it.
+Adding a user's first passkey, and removing any passkey, also ends the user's sessions.
 
 Each change is applied in memory at once, and its commit is queued in the same order. An ended session is therefore
 rejected before that is durable, and a logout or a password change also ends a session whose commit is pending.
@@ -26,6 +27,7 @@ from functools import partial
 from typing import TypeVar
 
 from cachetools import LRUCache
+from google.protobuf.message import Message
 from msgspec.structs import replace
 
 from interbank.api_key_format import API_KEY_PREFIX
@@ -33,9 +35,14 @@ from interbank.names import USER_NAME_RULE, fold_user, is_user_name
 from nodes.common.clock import clock
 from nodes.common.limits import source_of
 from nodes.common.platform import lower_thread_priority
+from nodes.core.models import Transaction
+from nodes.core.passkeys import digest_transaction
 from nodes.core.registry import User, digest_password
+from nodes.core.roles import Role
+from nodes.core.validation import format_payment_id
 from nodes.gateway.auth.api_keys import ApiKeyVerifier, untrusted_clock
 from nodes.gateway.auth.login_limiter import LoginLimiter
+from nodes.gateway.auth.passkeys import PasskeySettings, PasskeyVerifier, digest_request
 from nodes.gateway.auth.session_scope import SessionScope
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import RunQuery
@@ -80,6 +87,7 @@ class LoginResult:
     token_id: str
     approval_token: str = field(repr=False)
     """A token of the same session for the approval page; empty unless the console or the scope needs one."""
+    must_add_passkey: bool
 
 
 class SessionManager:
@@ -93,6 +101,7 @@ class SessionManager:
         registry: Registry,
         tokens: TokenIssuer,
         query: RunQuery,
+        passkeys: PasskeySettings,
         *,
         clock: Callable[[], float] = clock.now_s,
         monotonic: Callable[[], float] = time.monotonic,
@@ -107,6 +116,8 @@ class SessionManager:
         self._clock = clock
         self._monotonic = monotonic
         self._limiter = LoginLimiter(monotonic)
+        self.passkeys = PasskeyVerifier(passkeys, self._limiter, monotonic)
+        self._requires_staff_passkeys = passkeys.is_required_for_staff
         self._in_flight = ConcurrencyLimit(
             "logins", per_identity=LOGINS_IN_FLIGHT_MAX // 2, total=LOGINS_IN_FLIGHT_MAX
         )
@@ -188,8 +199,21 @@ class SessionManager:
             self._require_loaded()
             raise Unauthenticated("this session has ended: log in again", about=claims.user)
         is_for_approval = session.is_for_approval or claims.is_for_approval
-        bank_token = self._tokens.bank_token(claims)
-        return Principal(claims.user, claims.role, claims.token_id, bank_token, is_for_approval=is_for_approval)
+        user = self._users[claims.user]
+        return Principal(
+            claims.user,
+            claims.role,
+            claims.token_id,
+            "" if user.passkeys else self._tokens.bank_token(claims),
+            is_for_approval=is_for_approval,
+            needs_passkey=bool(user.passkeys),
+            must_add_passkey=self._must_add_passkey(user),
+        )
+
+    def _must_add_passkey(self, user: User) -> bool:
+        return (
+            self._requires_staff_passkeys and user.role != Role.CUSTOMER and not (user.passkeys or user.identity)
+        )
 
     def require_durable_endings(self) -> None:
         """Raise `Unavailable` while a session that has ended here would still be valid at the next leader."""
@@ -228,10 +252,13 @@ class SessionManager:
         return await self._create_session(user, caller, scope)
 
     async def log_in_verified(self, user: User, caller: Caller, scope: SessionScope) -> LoginResult:
-        """Create a session for a user whom a provider has just authenticated. Raises `Unauthenticated`."""
+        """Create a session for a user whom a provider or a passkey has authenticated. Raises `Unauthenticated`."""
         self._require_loaded()
         await self._query(partial(self.follow_user, user.name))
-        if not self._is_current(user.name, user.credential_digest):
+        if (
+            not self._is_current(user.name, user.credential_digest)
+            or self._users[user.name].passkeys != user.passkeys
+        ):
             raise Unauthenticated(f"the user {user.name} was changed meanwhile: log in again", about=user.name)
         return await self._create_session(user, caller, scope)
 
@@ -250,14 +277,19 @@ class SessionManager:
         if caller.principal:
             self.authenticate(caller.token, caller.binding)
 
-    async def authenticate_afresh(self, caller: Caller, password: str, host: str, purpose: object = None) -> User:
+    async def authenticate_afresh(
+        self, caller: Caller, request: Message, password: str, host: str, purpose: object = None
+    ) -> User:
         """Require more than a session, before a change that outlasts it, and return the user as verified.
 
-        The user types the password again, under the limits of `log_in`, unless `is_login_fresh` holds for the
-        ``purpose``. Raises `PermissionDenied`, because `Unauthenticated` would say that the session has ended.
+        A user who has a passkey confirms the ``request`` with it. Any other user types the password again, under
+        the limits of `log_in`, unless `is_login_fresh` holds for the ``purpose``. Raises `PasskeyRequired`, or
+        `PermissionDenied`, because `Unauthenticated` would say that the session has ended.
         """
         assert caller.principal is not None
         name = caller.principal.user
+        if caller.principal.needs_passkey:
+            return self.confirm_request(caller, request)
         if password and not self.provider_of(name):
             try:
                 user, _ = await self._check_password(name, password, caller, host, "")
@@ -272,6 +304,26 @@ class SessionManager:
                 )
             raise PermissionDenied("this needs your password again", [("password", "is required")])
         return self._users[name]
+
+    def confirm_request(self, caller: Caller, request: Message) -> User:
+        """Require that the caller's passkey has signed exactly ``request``. Raises like `authenticate_afresh`."""
+        return self._confirm(caller, digest_request(request), rpc=request.DESCRIPTOR.name.removesuffix("Request"))
+
+    def confirm_transaction(self, caller: Caller, transaction: Transaction) -> str:
+        """Like `confirm_request`, for a transaction. Return the bank token that the caller's principal lacks."""
+        self._confirm(
+            caller, digest_transaction(transaction), payment_id=format_payment_id(transaction.payment_id)
+        )
+        try:
+            return self._tokens.bank_token(self._tokens.verify(caller.token, caller.binding, self._clock()))
+        except TokenError as error:
+            raise Unauthenticated(str(error)) from None
+
+    def _confirm(self, caller: Caller, digest: bytes, **about: str) -> User:
+        user = self._users[self.authenticate(caller.token, caller.binding).user]
+        passkey = self.passkeys.confirm(caller, user, digest)
+        self._registry.audit.record(caller, "confirm", passkey=passkey.id, **about)
+        return user
 
     def is_login_fresh(self, caller: Caller, purpose: object = None) -> bool:
         """Return whether the caller's login counts as fresh authentication. It must be recent.
@@ -448,7 +500,8 @@ class SessionManager:
             self._activate(session)
         if not clock.is_trusted:
             self._early_tokens.update(dict.fromkeys(filter(None, [token, approval_token])))
-        return LoginResult(token, expires_at, user.name, user.role, token_id, approval_token)
+        must_add_passkey = self._must_add_passkey(user)
+        return LoginResult(token, expires_at, user.name, user.role, token_id, approval_token, must_add_passkey)
 
     def _commit(self, *, ended: Collection[Session], created: Collection[Session] = ()) -> Awaitable[None]:
         """Change the cache, and queue the same change of the database. The result need not be awaited."""
@@ -485,7 +538,7 @@ async def _read_login(name: str, state: GatewayState) -> tuple[User | None, str]
     """Return an enabled user, and the password hash if it is the one that the user's record identifies."""
     reader = state.store.registry
     user, stored = (await reader.load_users([name])).get(name), (await reader.load_passwords([name])).get(name)
-    if user is None or not user.is_enabled or user.identity:
+    if user is None or not user.is_enabled or user.identity or user.passkeys:
         return None, ""
     return user, stored.password_hash if stored and digest_password(
         stored.password_hash

@@ -238,7 +238,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         declared = DeclaredUser(name, role, password_hash, limits=limits, merchant=merchant)
         user = rules.new_user(declared, password_hash, why[0])
         user = replace(user, accounts=self._parse_accounts(request.accounts, why[0]))
-        await self._authenticate_afresh(caller, request.operator_password, context)
+        await self._authenticate_afresh(caller, request, context)
         await self._require_openable(name, user.accounts)
         taken_at = await self._find_account(user)
 
@@ -264,13 +264,17 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
 
         return pb.AddUserResponse(user=await self._query(add))
 
-    async def _authenticate_afresh(self, caller: Caller, password: str, context: Context) -> None:
+    async def _authenticate_afresh(
+        self, caller: Caller, request: pb.AddUserRequest | pb.ChangeUserRequest, context: Context
+    ) -> None:
         """Check a person at the console. The operator's certificate has no session that could be stolen.
 
         The proposer of an accepted proposal was checked when the proposal was made.
         """
         if caller.principal and not caller.approver:
-            await self._access.sessions.authenticate_afresh(caller, password, peer_host(context))
+            await self._access.sessions.authenticate_afresh(
+                caller, request, request.operator_password, peer_host(context)
+            )
 
     def _require_staff_provider(self, old: User | None, new: User) -> None:
         if STAFF in self._registry.providers and rules.bypasses_staff_provider(old, new):
@@ -280,13 +284,13 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             )
 
     async def _bind(self, user: User, subject: str, state: GatewayState) -> User:
-        """Return the user with a subject at the provider for staff in place of a password, or with none."""
+        """Return the user with a subject at the provider for staff in place of any other login, or with none."""
         if user.enrolled_by:
             raise RegistryError(f"{user.name} was enrolled by {user.enrolled_by}, and keeps that subject for good")
         if not subject:
             return replace(user, identity=None)
         identity = ProviderIdentity(STAFF, self._registry.require_provider(STAFF).issuer, subject)
-        bound = replace(user, identity=identity, password_digest="")
+        bound = replace(user, identity=identity, password_digest="", passkeys=())
         rules.check_subjects([bound], await state.store.registry.find_subjects(STAFF, [subject]))
         return bound
 
@@ -351,8 +355,11 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         if request.HasField("password_hash"):
             password_hashes[name] = codec.parse_password_hash(request.password_hash)
             fields["password_digest"] = rules.digest_password(request.password_hash)
+        if request.remove_passkeys:
+            check_field("remove_passkeys", bool(password_hashes), "needs a new password in the same change")
+            fields["passkeys"] = ()
         if not is_protective(request):
-            await self._authenticate_afresh(caller, request.operator_password, context)
+            await self._authenticate_afresh(caller, request, context)
         await self._require_openable(name, accounts)
 
         async def change(state: GatewayState) -> User:

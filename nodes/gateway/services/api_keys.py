@@ -9,7 +9,6 @@ from interbank.api_key_format import digest_api_key, new_api_key
 from interbank.api_keys import SCOPES, SCOPES_RULE
 from interbank.money import AMOUNT_MAX
 from interbank.names import USER_NAME_RULE, fold_user, is_user_name
-from interbank.sanitize import validate_memo
 from interbank.v1 import access_pb2, api_key_pb2_grpc
 from interbank.v1 import api_key_pb2 as pb
 from nodes.common.clock import clock
@@ -17,16 +16,15 @@ from nodes.core.api_keys import ACTIVE_KEYS_MAX, LIFETIME_S_MAX, ApiKey, add_key
 from nodes.core.registry import User
 from nodes.core.roles import Scope
 from nodes.gateway.access import Access
-from nodes.gateway.admin_codec import check_field, parse_actor, parse_reason
+from nodes.gateway.admin_codec import check_field, parse_actor, parse_label, parse_reason
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import timestamp_to_proto
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.transactions import actor_of
 from nodes.rpc.context import Caller, Context, current_caller, current_principal, peer_host
-from nodes.rpc.errors import FailedPrecondition, NotFound, Unauthenticated, invalid_fields
+from nodes.rpc.errors import FailedPrecondition, NotFound, Unauthenticated
 from nodes.rpc.interceptors.access_control import require_scope
 
-_NAME_MAX = 64
 _BY_THE_USER = "requested by the user"
 
 
@@ -40,10 +38,10 @@ class ApiKeyService(api_key_pb2_grpc.ApiKeyServiceServicer, api_key_pb2_grpc.Api
         self._currency = access.currency
 
     async def CreateApiKey(self, request: pb.CreateApiKeyRequest, context: Context) -> pb.CreateApiKeyResponse:
-        """Verify the password or a recent login, and store the hash of a new key."""
+        """Verify a passkey, the password or a recent login, and store the hash of a new key."""
         caller, name = current_caller(), current_principal().user
         _validate(request)
-        verified = await self._sessions.authenticate_afresh(caller, request.password, peer_host(context))
+        verified = await self._sessions.authenticate_afresh(caller, request, request.password, peer_host(context))
         secret = new_api_key(name)
 
         async def create(state: GatewayState) -> pb.ApiKey:
@@ -154,12 +152,7 @@ def _parse_user(text: str) -> str:
 
 
 def _validate(request: pb.CreateApiKeyRequest) -> None:
-    is_name = bool(request.name.strip()) and len(request.name) <= _NAME_MAX
-    check_field("name", is_name, f"must say what the key is for, in 1 to {_NAME_MAX} characters")
-    try:
-        validate_memo(request.name)
-    except ValueError as error:
-        raise invalid_fields(("name", str(error))) from None
+    parse_label(request.name, "must say what the key is for")
     check_field("scopes", bool(request.scopes) and set(request.scopes) <= set(SCOPES.values()), SCOPES_RULE)
     if access_pb2.SCOPE_PAY in request.scopes:
         is_limit = 0 < request.daily_limit_minor <= AMOUNT_MAX

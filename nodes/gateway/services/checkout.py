@@ -224,7 +224,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
             return await self._view(asked, user, state)
 
         view = await self._engine.query(read)
-        if view.checkout.HasField("mandate"):
+        if view.checkout.HasField("mandate") and not current_principal().needs_passkey:
             view.needs_fresh_authentication = not self._access.sessions.is_login_fresh(current_caller(), link)
         return view
 
@@ -287,8 +287,9 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
                 ("grants_mandate", problem if asked.mandate_terms else "must be false for this request")
             )
         caller, sessions = current_caller(), self._access.sessions
-        if asked.mandate_terms and not is_repeat:
-            await sessions.authenticate_afresh(caller, request.password, peer_host(context), link)
+        # A passkey confirms the transaction itself when it is submitted, and with it the terms of the mandate.
+        if asked.mandate_terms and not is_repeat and not current_principal().needs_passkey:
+            await sessions.authenticate_afresh(caller, request, request.password, peer_host(context), link)
         sessions.require_current(caller)
         approval = annotated(approval_of(asked, payment_id, account, clock.now_us()), {}, request.idempotency_key)
         answer = await self._submitter.submit(approval)

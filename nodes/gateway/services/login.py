@@ -79,6 +79,8 @@ class LoginMethods:
             user=principal.user,
             role=access_pb2.Role.ValueType(principal.role),
             provider=self._sessions.provider_of(principal.user),
+            has_passkey=principal.needs_passkey,
+            must_add_passkey=principal.must_add_passkey,
         )
 
 
@@ -90,4 +92,5 @@ def login_to_proto(result: LoginResult) -> pb.LoginResponse:
         expires_at=timestamp_to_proto(int(result.expires_at * 1_000_000)),
         user=result.user,
         role=access_pb2.Role.ValueType(result.role),
+        must_add_passkey=result.must_add_passkey,
     )

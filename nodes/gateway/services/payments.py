@@ -91,16 +91,19 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
 
     async def Pay(self, request: pb.PayRequest, context: Context) -> pb.PayResponse:
         """Execute one payment, and respond once its outcome is durable."""
-        caller = current_caller()
-        payment = self.parse_payment(request, caller)
-        answer = await self._engine.pay(payment, self._admit(payment, caller))
+        caller, principal = current_caller(), current_principal()
+        payment, bank_token = parse_own_payment(request, principal, request.end_to_end_id), principal.bank_token
+        if principal.needs_passkey:
+            bank_token = await self._submitter.bank_token_for(caller, payment)
+        answer = await self._engine.pay(payment, self._admit(payment, caller, bank_token))
         if isinstance(response := _respond(request, answer), RpcError):
             raise response
         return response
 
     def parse_payment(self, request: pb.PayRequest, caller: Caller) -> Transaction:
-        """Return the payment of a request to `Pay`. Raises `RpcError`."""
+        """Return the payment of a request to `Pay`, for `start_payments`. Raises `RpcError`."""
         assert caller.principal is not None
+        _refuse_batch_with_passkey(caller.principal)
         return parse_own_payment(request, caller.principal, request.end_to_end_id)
 
     def start_payments(self, payments: Sequence[tuple[Transaction, pb.PayRequest, Caller, Finish]]) -> None:
@@ -111,23 +114,23 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
                 _, request, _, finish = payments[int(asked.label)]
                 finish(_respond(request, answer))
 
-        self._engine.begin(
-            [
-                Request(payment, reply, self._admit(payment, caller), str(index))
-                for index, (payment, _, caller, _) in enumerate(payments)
-            ]
-        )
+        requests = []
+        for index, (payment, _, caller, _) in enumerate(payments):
+            assert caller.principal is not None
+            consent = self._admit(payment, caller, caller.principal.bank_token)
+            requests.append(Request(payment, reply, consent, str(index)))
+        self._engine.begin(requests)
 
-    def _admit(self, payment: Transaction, caller: Caller) -> Consent:
-        assert caller.principal is not None
+    def _admit(self, payment: Transaction, caller: Caller, bank_token: str) -> Consent:
         self._audit.record_payments(caller, [payment])
         failpoint("gateway.pay.admitted")
-        return Consent(caller.principal.bank_token, fingerprint(payment), clock.now_us())
+        return Consent(bank_token, fingerprint(payment), clock.now_us())
 
     async def PayMany(
         self, request_iterator: AsyncIterator[pb.PayManyRequest], context: Context
     ) -> AsyncIterator[pb.PayManyResponse]:
         """Start payments as they arrive, and send their results in batches as they are decided."""
+        _refuse_batch_with_passkey(current_principal())
         user_window = self._user_windows.setdefault(current_principal().user, _FlowWindow())
         stream = _PaymentStream(self._sessions, self._engine, self._audit, user_window, self._stopping)
         reader = asyncio.create_task(stream.read(request_iterator))
@@ -383,6 +386,11 @@ def parse_own_payment(
     if request.idempotency_key or request.metadata:
         return annotated(payment, request.metadata, request.idempotency_key)
     return payment
+
+
+def _refuse_batch_with_passkey(principal: Principal) -> None:
+    if principal.needs_passkey:
+        raise PermissionDenied("a passkey confirms one payment at a time: send batches with an API key")
 
 
 def _respond(request: pb.PayRequest, answer: Answer) -> pb.PayResponse | RpcError:

@@ -107,6 +107,11 @@ def _describe_user_change(request: ChangeUserRequest, user: User | None, currenc
         details.append(_describe_password(request))
         mandates = "stay in force" if request.keep_mandates else "are revoked"
         details.append(("Mandates", f"The mandates that the user has granted {mandates}."))
+    if request.remove_passkeys:
+        removed = (
+            f"All passkeys of the user are removed ({len(user.passkeys)} at present), and the password suffices."
+        )
+        details.append(("Passkeys", removed))
     if request.HasField("subject"):
         details.append(_describe_subject(request.subject))
     if request.end_sessions:

@@ -106,10 +106,14 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
         self._registry.on_changed.append(self._cancel_outdated)
 
     async def run_or_propose(self, call: Call, proceed: Proceed) -> Message | None:
-        """Handle a call that needs approval, for `ApprovalGate`. Raises `AwaitingApproval` if it has to wait."""
-        if not self._registry.second_approver:
-            return await proceed(call)
+        """Handle a call that needs approval, for `ApprovalGate`. Raises `AwaitingApproval` if it has to wait.
+
+        With or without a second approver, an operator who has a passkey must first confirm the call with it.
+        """
         caller, request = call.authenticated_caller, _attribute(call)
+        assert caller.principal is not None
+        if not (self._registry.second_approver or caller.principal.needs_passkey):
+            return await proceed(call)
         user, transaction_id = None, ""
         if isinstance(request, ChangeAccountRequest):
             key = parse_change(request).key
@@ -117,9 +121,16 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
             if await self._engine.query(lambda state: state.store.load_decisions([key])):
                 return await proceed(call)
             transaction_id = format_transaction_id(*key)
+        # A change of a user needs fresh authentication anyway, which for such an operator is the passkey.
+        if caller.principal.needs_passkey and not isinstance(request, AddUserRequest | ChangeUserRequest):
+            self._sessions.confirm_request(caller, request)
+        if not self._registry.second_approver:
+            return await proceed(call)
         if isinstance(request, AddUserRequest | ChangeUserRequest):
             # Now and not at the acceptance, so that the proposal need not keep the proposer's password.
-            await self._sessions.authenticate_afresh(caller, request.operator_password, peer_host(call.context))
+            await self._sessions.authenticate_afresh(
+                caller, request, request.operator_password, peer_host(call.context)
+            )
             request.ClearField("operator_password")
             name = parse_name(request.name)
             user = (await self._engine.query(lambda state: state.store.registry.load_users([name]))).get(name)
@@ -174,6 +185,8 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
         if held.is_waiting and proposer is None:
             self._end(held, pb.PROPOSAL_STATE_CANCELLED, f"{held.proposal.proposer} can no longer log in")
         if held.is_waiting:
+            if current_principal().needs_passkey:  # The id stands for one request, which never changes.
+                self._sessions.confirm_request(approver, request)
             await self._run(held, approver)
         return pb.AcceptProposalResponse(proposal=held.proposal)
 

@@ -1,6 +1,7 @@
 """What the services share for transactions other than plain payments: submitting them for the current caller."""
 
 from collections.abc import Mapping
+from functools import partial
 
 from nodes.common.clock import clock
 from nodes.core.consent import fingerprint
@@ -8,9 +9,11 @@ from nodes.core.coordinator import Answer, Decided, Superseded
 from nodes.core.models import BY_OPERATOR, Consent, Transaction
 from nodes.core.validation import ValidationError, annotate
 from nodes.gateway.audit_log import PaymentAuditLog
+from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.codec import rejection_error
 from nodes.gateway.engine import PaymentEngine
-from nodes.rpc.context import Caller, current_caller, current_principal
+from nodes.gateway.services.lookup import find_earlier
+from nodes.rpc.context import Caller, current_caller
 from nodes.rpc.errors import invalid_fields
 from nodes.security.tokens import TokenIssuer
 
@@ -31,10 +34,13 @@ def annotated(transaction: Transaction, metadata: Mapping[str, str], key_text: s
 class Submitter:
     """Submits validated requests to the engine on behalf of the current caller."""
 
-    def __init__(self, engine: PaymentEngine, audit: PaymentAuditLog, issuer: TokenIssuer) -> None:
+    def __init__(
+        self, engine: PaymentEngine, audit: PaymentAuditLog, issuer: TokenIssuer, sessions: SessionManager
+    ) -> None:
         self._engine = engine
         self._audit = audit
         self._issuer = issuer
+        self._sessions = sessions
 
     async def submit(self, transaction: Transaction, accepted_at_us: int = 0) -> Decided:
         """Return the durable outcome of ``transaction``. Raises `RpcError` if it was not started.
@@ -54,8 +60,24 @@ class Submitter:
 
     async def order(self, transaction: Transaction, accepted_at_us: int = 0) -> Answer:
         """Like `submit`, but return any answer. ``accepted_at_us`` is the time of the consent, by default now."""
-        now_us = accepted_at_us or clock.now_us()
-        self._audit.record_request(current_caller(), transaction)
-        is_operator = transaction.other_initiator == BY_OPERATOR
-        token = self._issuer.operator_bank_token(now_us / 1e6) if is_operator else current_principal().bank_token
+        caller, now_us = current_caller(), accepted_at_us or clock.now_us()
+        if transaction.other_initiator == BY_OPERATOR:
+            token = self._issuer.operator_bank_token(now_us / 1e6)
+        else:
+            token = await self.bank_token_for(caller, transaction)
+        self._audit.record_request(caller, transaction)
         return await self._engine.pay(transaction, Consent(token, fingerprint(transaction), now_us))
+
+    async def bank_token_for(self, caller: Caller, transaction: Transaction) -> str:
+        """Return the token with which a user consents to a transaction. Raises `RpcError`, to ask for a passkey.
+
+        A retry needs no passkey, or a crash would make a committed payment look refused. It gets no token either,
+        so the banks would decline it if the earlier transaction ended unrecorded and the retry took its key.
+        """
+        assert caller.principal is not None
+        if not caller.principal.needs_passkey:
+            return caller.principal.bank_token
+        if not transaction.banks:
+            return ""
+        earlier = await self._engine.query(partial(find_earlier, key=transaction.key))
+        return "" if earlier else self._sessions.confirm_transaction(caller, transaction)

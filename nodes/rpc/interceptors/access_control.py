@@ -36,6 +36,7 @@ class AccessRule(NamedTuple):
     scopes: frozenset[int] = frozenset()
     approval_roles: frozenset[int] = frozenset()
     only_through_api: bool = False
+    before_required_passkey: bool = False
 
     @property
     def is_read_only(self) -> bool:
@@ -88,6 +89,10 @@ class AccessControlInterceptor(Interceptor):
             user, role = caller.principal.user, caller.principal.role
             if caller.principal.is_for_approval and role not in rule.approval_roles:
                 raise PermissionDenied(f"a login for the approval page may not call {_name(call)}: log in again")
+            if caller.principal.must_add_passkey and not rule.before_required_passkey:
+                raise PermissionDenied(
+                    f"this cluster requires a passkey for staff: {user} must add one in the console first"
+                )
             if role not in rule.roles:
                 allowed = " or ".join(sorted(map(describe_role, rule.roles)))
                 raise PermissionDenied(
@@ -140,6 +145,7 @@ def _access_rule(method: MethodDescriptor) -> AccessRule:
         frozenset(declared.scopes),
         frozenset(declared.approval_roles),
         only_through_api=declared.only_through_api,
+        before_required_passkey=declared.before_required_passkey,
     )
 
 

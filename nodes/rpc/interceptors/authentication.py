@@ -26,7 +26,15 @@ from interbank.errors import CERTIFICATE_FIELD
 from interbank.names import Identity, PeerKind
 from interbank.tls import Tls
 from nodes.common.clock import clock
-from nodes.rpc.context import FORWARDED_FOR_KEY, Caller, Metadata, Principal, forwarded_host, peer_host
+from nodes.rpc.context import (
+    FORWARDED_FOR_KEY,
+    PASSKEY_CREDENTIAL_KEY,
+    Caller,
+    Metadata,
+    Principal,
+    forwarded_host,
+    peer_host,
+)
 from nodes.rpc.errors import RETRY_AFTER_S, PermissionDenied, RpcError, Unauthenticated, Unavailable
 from nodes.rpc.interceptors.access_control import DENY_ALL, AccessRule
 from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
@@ -161,7 +169,9 @@ class AuthenticationInterceptor(Interceptor):
     def _verify_token(self, call: Call, identity: Identity, token: str) -> None:
         assert self._authenticate is not None
         caller = self._identify(call, identity)
-        call.caller = caller._replace(principal=self._authenticate(token, caller.binding), token=token)
+        principal = self._authenticate(token, caller.binding)
+        credential = str(dict(call.metadata).get(PASSKEY_CREDENTIAL_KEY, "")) if principal.needs_passkey else ""
+        call.caller = caller._replace(principal=principal, token=token, passkey_credential=credential)
 
     def verify_certificate(self, call: Call) -> Identity:
         """Return who is calling, directly or through a proxy. Raises `PermissionDenied` or `Unavailable`."""

@@ -68,6 +68,7 @@ from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.audit_search import AuditSearch
 from nodes.gateway.auth import sessions
 from nodes.gateway.auth.login_limiter import LoginLimiter
+from nodes.gateway.auth.passkeys import PasskeySettings
 from nodes.gateway.auth.provider_client import ProviderClient
 from nodes.gateway.balance_monitor import BalanceMonitor
 from nodes.gateway.banks.stream import Batch
@@ -395,7 +396,7 @@ class FuzzCluster:
         self.gateway = PaymentEngine(state, Counters(0, 0), record=_record_nothing, report=lambda _: None)
         complete(seed_registry(self.store, USERS, ADMITTED.values(), state.chain, providers=(logins.PROVIDER,)))
         dialer: Any = SimpleNamespace(admit=self._admit)
-        self._access = Access(self.gateway, Registry(_NullAuditLog()), dialer, issuer, "INR")
+        self._access = Access(self.gateway, Registry(_NullAuditLog()), dialer, issuer, "INR", PasskeySettings())
         self.sessions = self._access.sessions
         # The tokens of the calls have no sessions (`_gateway_services`).
         self.sessions.require_current = lambda _caller: None  # type: ignore[method-assign, assignment]
@@ -547,7 +548,7 @@ class FuzzCluster:
             list_sessions=self.sessions.list_sessions,
             provider_of=self.sessions.provider_of,
         )
-        submitter = Submitter(self.gateway, audit_log, self._issuer)
+        submitter = Submitter(self.gateway, audit_log, self._issuer, self.sessions)
         payments = PaymentService(manager, self.gateway, audit_log, submitter)
         payment_pb2_grpc.add_PaymentServiceServicer_to_server(payments, services)
         checkout = CheckoutService(self.gateway, audit_log, submitter, self._access, time_zone=UTC, base_url="")

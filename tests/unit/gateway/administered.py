@@ -14,6 +14,7 @@ from nodes.core.registry import Bank, DeclaredUser
 from nodes.core.roles import Role
 from nodes.gateway.access import Access
 from nodes.gateway.auth.oidc import OidcLogins
+from nodes.gateway.auth.passkeys import PasskeySettings
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.batch import begin_epoch
 from nodes.gateway.registry import Registry
@@ -29,6 +30,7 @@ from tests.unit.gateway.support import OPERATOR, make_engine, settle
 
 KEY = ec.generate_private_key(ec.SECP256R1())
 SHELL = "thumbprint-of-shell"
+ORIGINS = "https://pay.example", "https://pay.example:8443", "https://staff.example", "https://10.0.0.1"
 BANKS = {name: Bank(name) for name in ("HDFC", "ICICI")}
 
 
@@ -53,6 +55,7 @@ class Administered:
     def __init__(self, store) -> None:
         self.store, self.clock, self.audit = store, Clock(), Mock()
         self.audit.find_served_marker.return_value = None
+        self.passkeys = PasskeySettings("payments.local", "the cluster's id", ORIGINS)
         self._started = []
 
     async def start(self, start_id: str = "", monotonic: Clock | None = None) -> SessionManager:
@@ -66,8 +69,9 @@ class Administered:
         logins = partial(OidcLogins, monotonic=self.clock)
         with patch.multiple("nodes.gateway.access", SessionManager=manager, OidcLogins=logins):
             issuer = TokenIssuer(TokenKeys(KEY), "payments.local")
-            self.access = Access(self.engine, self.registry, banks, issuer, "INR")
-        self.sessions, self.submitter = self.access.sessions, Submitter(self.engine, self.audit, issuer)
+            self.access = Access(self.engine, self.registry, banks, issuer, "INR", self.passkeys)
+        self.sessions = self.access.sessions
+        self.submitter = Submitter(self.engine, self.audit, issuer, self.sessions)
         self.admin = AdminService(self.engine, self.audit, self.access, self.submitter)
         self._started.append((self.access, asyncio.create_task(self.engine.run())))
         await self.engine.query(self.access.put_into_force)

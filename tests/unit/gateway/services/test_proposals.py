@@ -419,7 +419,7 @@ EXAMPLES = {
         _USER | {"name": "bob"},
         _USER_VARIANTS
         | {"name": "alice", "password_hash": None, "is_disabled": False}
-        | dict.fromkeys(("end_sessions", "keep_mandates", "remove_merchant"), True)
+        | dict.fromkeys(("end_sessions", "keep_mandates", "remove_merchant", "remove_passkeys"), True)
         | dict.fromkeys(("remove_per_payment_limit", "remove_per_day_limit"), True),
     ),
     "SettleWindow": ({"number": 1, "reference": "RTGS 1"}, {"number": 2, "reference": "RTGS 2"}),

@@ -1,0 +1,190 @@
+"""The challenges that passkeys sign, and the verification of the answers.
+
+A challenge has 16 random bytes, its deadline, the digest of what it asks for, and a message authentication code.
+The code also covers the session. Its key lasts for one term, so a restart or a failover ends every challenge.
+
+An unanswered challenge therefore takes no memory, and nobody can push out the challenges of others. The gateway
+remembers a challenge only once it has been answered correctly, to refuse a second use.
+
+The signed answer travels with the request that it confirms. No confirmation waits at the gateway, where a thief
+who shares the session could use it first.
+"""
+
+import hmac
+import math
+import secrets
+import struct
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from hashlib import sha256
+
+from cachetools import TTLCache
+from google.protobuf.message import Message
+
+from interbank.v1 import passkey_pb2 as pb
+from nodes.common.limits import source_of
+from nodes.core.passkeys import Passkey, passkey_host
+from nodes.core.registry import User
+from nodes.gateway.auth.login_limiter import LoginLimiter
+from nodes.rpc.context import Caller
+from nodes.rpc.errors import PASSKEY_FIELD, FailedPrecondition, PermissionDenied
+from nodes.security import webauthn
+from nodes.security.webauthn import CEREMONY_S, Credential, CredentialError
+
+_BODY = struct.Struct("!16sd32s")
+"""The random bytes, the deadline in seconds since the start of the term, and the digest."""
+_LOGIN, _REGISTRATION = (sha256(purpose).digest() for purpose in (b"login", b"registration"))
+_NOT_ACCEPTED = (
+    "this passkey was not accepted; it may have been removed, or be for another account: use another one"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class PasskeySettings:
+    """What cluster.yaml says about passkeys. ``origins`` are those of the console, as browsers write them."""
+
+    cluster_name: str = ""
+    cluster_id: str = ""
+    origins: tuple[str, ...] = ()
+    is_required_for_staff: bool = False
+
+
+class PasskeyRequired(FailedPrecondition):
+    """The call has changed nothing, and succeeds if it is repeated with the answer to ``challenge``."""
+
+    def __init__(self, challenge: pb.PasskeyChallenge) -> None:
+        super().__init__("confirm this with your passkey in the console, or use an API key")
+        self.details = [challenge]
+
+
+def digest_request(request: Message) -> bytes:
+    """Return the SHA-256 of a whole request and its type, for a confirmation of anything but a transaction."""
+    kind = f"request {request.DESCRIPTOR.full_name} "
+    return sha256(kind.encode() + request.SerializeToString(deterministic=True)).digest()
+
+
+class PasskeyVerifier:
+    """Issues and verifies the challenges of one term. ``monotonic`` returns seconds that never go back.
+
+    A method that takes a credential raises `PermissionDenied`, whose message a person can act on. Failures count
+    against the login limit of their source, beyond which the method raises `ResourceExhausted`.
+    """
+
+    def __init__(self, settings: PasskeySettings, limiter: LoginLimiter, monotonic: Callable[[], float]) -> None:
+        self._settings = settings
+        self._origins = list(filter(passkey_host, settings.origins))
+        self._limiter = limiter
+        self._key = secrets.token_bytes(32)
+        started_s = monotonic()
+        self._elapsed_s: Callable[[], float] = lambda: monotonic() - started_s
+        # Unbounded, because a challenge that was evicted could be used again. Each entry has cost a signature.
+        self._spent = TTLCache[bytes, None](math.inf, CEREMONY_S, monotonic)
+
+    def require_origin(self, origin: str) -> None:
+        """Raise `FailedPrecondition`, with the reason, unless passkeys work on a page at ``origin``."""
+        if origin not in self._origins:
+            raise FailedPrecondition(self._explain_origin())
+
+    def begin_login(self, origin: str) -> pb.PasskeyChallenge:
+        """Return a challenge that any user's passkey can answer. Raises like `require_origin`."""
+        self.require_origin(origin)
+        return pb.PasskeyChallenge(options=webauthn.request_options(self._issue("", _LOGIN)))
+
+    def read_login(self, caller: Caller, text: str) -> Credential:
+        """Parse the answer to a login's challenge. The attempt counts as failed until `verify_login` succeeds."""
+        self._limiter.charge(*_limit_keys(caller))
+        return self._parse(text)
+
+    def verify_login(self, caller: Caller, credential: Credential, passkeys: Sequence[Passkey]) -> Passkey:
+        """Return the one of the named user's ``passkeys`` that has signed the credential."""
+        with self._spending(caller, credential, "", _LOGIN):
+            return webauthn.verify_signature(credential, passkeys)
+
+    def begin_registration(self, caller: Caller, user: User, origin: str) -> str:
+        """Return the options for a new passkey. Their challenge is the proof that ``user`` has authenticated."""
+        challenge = self._issue(_session_of(caller), _REGISTRATION)
+        cluster = self._settings.cluster_name, self._settings.cluster_id
+        return webauthn.creation_options(origin, challenge, cluster, user.name, user.passkeys)
+
+    def verify_registration(self, caller: Caller, text: str, name: str, now_us: int) -> Passkey:
+        """Return the passkey that the browser has created with the options from `begin_registration`."""
+        self._limiter.charge(*_limit_keys(caller))
+        credential = self._parse(text)
+        with self._spending(caller, credential, _session_of(caller), _REGISTRATION):
+            return Passkey(webauthn.verify_creation(credential), passkey_host(credential.origin), name, now_us)
+
+    def confirm(self, caller: Caller, user: User, digest: bytes) -> Passkey:
+        """Return the passkey of ``user`` that has confirmed ``digest`` in this call.
+
+        Raises `PasskeyRequired` if the call has no credential.
+        """
+        if not caller.passkey_credential:
+            options = webauthn.request_options(self._issue(_session_of(caller), digest), user.passkeys)
+            raise PasskeyRequired(pb.PasskeyChallenge(options=options))
+        self._limiter.charge(*_limit_keys(caller))
+        credential = self._parse(caller.passkey_credential)
+        with self._spending(caller, credential, _session_of(caller), digest):
+            return webauthn.verify_signature(credential, user.passkeys)
+
+    def _issue(self, session: str, digest: bytes) -> bytes:
+        body = _BODY.pack(secrets.token_bytes(16), self._elapsed_s() + CEREMONY_S, digest)
+        return body + self._authentication_code(body, session)
+
+    def _authentication_code(self, body: bytes, session: str) -> bytes:
+        return hmac.digest(self._key, body + session.encode(), "sha256")
+
+    def _parse(self, text: str) -> Credential:
+        try:
+            return webauthn.parse_credential(text)
+        except CredentialError:
+            raise _refusal("the browser's answer cannot be read: try again, or use another browser") from None
+
+    @contextmanager
+    def _spending(self, caller: Caller, credential: Credential, session: str, digest: bytes) -> Iterator[None]:
+        """Check the challenge and the origin, and spend the challenge if the block verifies the credential."""
+        body, code = credential.challenge[: _BODY.size], credential.challenge[_BODY.size :]
+        if not hmac.compare_digest(code, self._authentication_code(body, session)):
+            raise _refusal("this passkey prompt is from another session, or from before a restart: try again")
+        _, deadline_s, signed_digest = _BODY.unpack(body)
+        if deadline_s <= self._elapsed_s():
+            raise _refusal(f"this passkey prompt has expired after {CEREMONY_S // 60} minutes: try again")
+        if body in self._spent:
+            raise _refusal("the answer to this passkey prompt has already been used: try again")
+        if signed_digest != digest:
+            raise _refusal("the passkey has confirmed something other than this request: try again")
+        if credential.origin not in self._origins:
+            raise _refusal(self._explain_origin())
+        try:
+            yield
+        except CredentialError:
+            raise _refusal(_NOT_ACCEPTED) from None
+        self._spent[body] = None
+        self._limiter.refund(*_limit_keys(caller))
+
+    def _explain_origin(self) -> str:
+        if not self._origins:
+            return (
+                "passkeys need a console with a host name, such as localhost, and do not work at an IP address:"
+                " ask the cluster's operator to set console.address or console.public_url in cluster.yaml"
+            )
+        return f"passkeys do not work at this address: open the console at {self._origins[0]}"
+
+
+def _refusal(message: str) -> PermissionDenied:
+    return PermissionDenied(message, [(PASSKEY_FIELD, message)])
+
+
+def _session_of(caller: Caller) -> str:
+    assert caller.principal is not None
+    return caller.principal.token_id
+
+
+def _limit_keys(caller: Caller) -> tuple[str, str]:
+    """Return the user and the source for the login limit.
+
+    A signature cannot be guessed, so the limit only saves work. It counts no real user, whom strangers could
+    otherwise keep out.
+    """
+    source = f"{caller.identity.uri} {source_of(caller.host)}"
+    return f"passkeys at {source}", source

@@ -1,0 +1,158 @@
+"""The service for logins with a passkey, and for changing the passkeys in a user's own record."""
+
+from collections.abc import Callable
+from functools import partial
+
+from msgspec.structs import replace
+
+from interbank.v1 import passkey_pb2 as pb
+from interbank.v1 import passkey_pb2_grpc
+from nodes.common.clock import clock
+from nodes.core.passkeys import PASSKEYS_MAX, Passkey
+from nodes.core.registry import User
+from nodes.gateway.access import Access
+from nodes.gateway.admin_codec import parse_label, passkey_to_proto
+from nodes.gateway.audit_log import PaymentAuditLog
+from nodes.gateway.auth.session_scope import SessionScope, parse_session_scope
+from nodes.gateway.batch import GatewayState
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.login import login_to_proto
+from nodes.rpc.context import Caller, Context, current_caller, current_principal, peer_host
+from nodes.rpc.errors import FailedPrecondition, NotFound, Unauthenticated
+from nodes.security.webauthn import credential_id
+
+_NAME_RULE = "must say which device or password manager has the passkey"
+
+
+class PasskeyService(passkey_pb2_grpc.PasskeyServiceServicer):
+    """Implements passkey.proto, whose comments are the reference for clients."""
+
+    def __init__(self, engine: PaymentEngine, audit: PaymentAuditLog, access: Access) -> None:
+        self._engine = engine
+        self._audit = audit
+        self._registry = access.registry
+        self._sessions = access.sessions
+        self._verifier = access.sessions.passkeys
+
+    async def BeginPasskeyLogin(
+        self, request: pb.BeginPasskeyLoginRequest, context: Context
+    ) -> pb.BeginPasskeyLoginResponse:
+        """Return a challenge that names no user."""
+        return pb.BeginPasskeyLoginResponse(challenge=self._verifier.begin_login(request.origin))
+
+    async def CompletePasskeyLogin(
+        self, request: pb.CompletePasskeyLoginRequest, context: Context
+    ) -> pb.CompletePasskeyLoginResponse:
+        """Start a session of the user whom the passkey names, if that user has the passkey."""
+        caller, scope = current_caller(), parse_session_scope(request.scope)
+        self._registry.require_open()
+        credential = self._verifier.read_login(caller, request.credential)
+        user = await self._engine.query(partial(self._registry.load_enabled, credential.user))
+        passkeys = user.passkeys if user and scope.admits(user) else ()
+        passkey = self._verifier.verify_login(caller, credential, passkeys)
+        assert user is not None
+        result = await self._sessions.log_in_verified(user, caller, scope)
+        self._audit.record(caller, "login", user=result.user, session=result.token_id, passkey=passkey.id)
+        return pb.CompletePasskeyLoginResponse(login=login_to_proto(result))
+
+    async def ListPasskeys(self, request: pb.ListPasskeysRequest, context: Context) -> pb.ListPasskeysResponse:
+        """Return the caller's passkeys."""
+        user = await self._engine.query(partial(self._load, current_caller()))
+        return pb.ListPasskeysResponse(passkeys=map(passkey_to_proto, user.passkeys))
+
+    async def BeginPasskeyRegistration(
+        self, request: pb.BeginPasskeyRegistrationRequest, context: Context
+    ) -> pb.BeginPasskeyRegistrationResponse:
+        """Verify the password or a passkey, and return the options for a new passkey."""
+        caller = current_caller()
+        parse_label(request.name, _NAME_RULE)
+        _require_room(await self._engine.query(partial(self._load, caller)))
+        self._verifier.require_origin(request.origin)
+        user = await self._sessions.authenticate_afresh(caller, request, request.password, peer_host(context))
+        options = self._verifier.begin_registration(caller, user, request.origin)
+        return pb.BeginPasskeyRegistrationResponse(options=options)
+
+    async def AddPasskey(self, request: pb.AddPasskeyRequest, context: Context) -> pb.AddPasskeyResponse:
+        """Store a new passkey. The first one replaces the password, and with it the caller's session."""
+        caller, name = current_caller(), parse_label(request.name, _NAME_RULE)
+        passkey = self._verifier.verify_registration(caller, request.credential, name, clock.now_us())
+
+        def add(user: User) -> User:
+            _require_room(user)
+            if credential_id(passkey.credential) in (credential_id(known.credential) for known in user.passkeys):
+                raise FailedPrecondition("you have already added this passkey")
+            return replace(user, passkeys=(*user.passkeys, passkey), password_digest="")
+
+        user = await self._change(caller, add)
+        response = pb.AddPasskeyResponse(passkey=passkey_to_proto(passkey))
+        if user.passkeys == (passkey,):
+            result = await self._sessions.log_in_verified(user, caller, SessionScope.ANY)
+            self._audit.record(caller, "login", user=user.name, session=result.token_id, passkey=passkey.id)
+            response.login.CopyFrom(login_to_proto(result))
+        return response
+
+    async def RenamePasskey(self, request: pb.RenamePasskeyRequest, context: Context) -> pb.RenamePasskeyResponse:
+        """Change the name of one of the caller's passkeys."""
+        name = parse_label(request.name, _NAME_RULE)
+
+        def rename(user: User) -> User:
+            found = _find(user, request.id)
+            renamed = (replace(passkey, name=name) if passkey is found else passkey for passkey in user.passkeys)
+            return replace(user, passkeys=tuple(renamed))
+
+        await self._change(current_caller(), rename)
+        return pb.RenamePasskeyResponse()
+
+    async def RemovePasskey(self, request: pb.RemovePasskeyRequest, context: Context) -> pb.RemovePasskeyResponse:
+        """Remove one of the caller's passkeys, and end the sessions, since that passkey may have started any."""
+        caller, name = current_caller(), current_principal().user
+
+        def remove(user: User) -> User:
+            found = _find(user, request.id)
+            if user.passkeys == (found,):
+                raise FailedPrecondition("this is your only passkey, and you have no password: add another first")
+            return replace(user, passkeys=tuple(passkey for passkey in user.passkeys if passkey is not found))
+
+        remove(await self._engine.query(partial(self._load, caller)))  # so that no prompt is shown in vain
+        verified = self._sessions.confirm_request(caller, request)
+        # Before the change, in case of a crash, and again afterwards, in case the passkey has logged in meanwhile.
+        await self._sessions.end_sessions(name)
+        await self._change(caller, remove, verified)
+        await self._sessions.end_sessions(name)
+        return pb.RemovePasskeyResponse()
+
+    async def _load(self, caller: Caller, state: GatewayState, verified: User | None = None) -> User:
+        """Return the caller's record. Raises `Unauthenticated` if the caller has lost access meanwhile."""
+        assert caller.principal is not None
+        user = await self._registry.load_enabled(caller.principal.user, state)
+        if verified is None:
+            self._sessions.require_current(caller)
+        if user is None or (verified and verified.credential_digest != user.credential_digest):
+            raise Unauthenticated("this session has ended: log in again")
+        return user
+
+    async def _change(self, caller: Caller, change: Callable[[User], User], verified: User | None = None) -> User:
+        """Commit a change of the caller's record. With a ``verified`` record, the session may have ended."""
+
+        async def commit(state: GatewayState) -> User:
+            old = await self._load(caller, state, verified)
+            if (new := change(old)) == old:
+                return old
+            why = old.name, "requested by the user"
+            return (await self._registry.commit_users(state, caller, why, [(old, new)], {}))[0]
+
+        return await self._engine.query(commit)
+
+
+def _require_room(user: User) -> None:
+    if user.identity:
+        raise FailedPrecondition("you log in at a provider, and so can have no passkey here: add one there")
+    if len(user.passkeys) >= PASSKEYS_MAX:
+        raise FailedPrecondition(f"you have {PASSKEYS_MAX} passkeys, which is the limit: remove one first")
+
+
+def _find(user: User, passkey_id: str) -> Passkey:
+    for passkey in user.passkeys:
+        if passkey.id == passkey_id:
+            return passkey
+    raise NotFound("you have no such passkey; it may have been removed already")

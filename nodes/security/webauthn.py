@@ -1,0 +1,152 @@
+"""The messages of WebAuthn, built and verified with Yubico's fido2. All are in the JSON forms that browsers use.
+
+Every passkey is discoverable, so that a login needs no user name, and every use must verify the user. No
+attestation is requested. The signature counter is ignored, because passkeys that are synchronized leave it at 0.
+
+Source: W3C, Web Authentication Level 3, sections 7.1 and 7.2.
+"""
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from hashlib import sha256
+from typing import Any, NamedTuple
+
+from fido2.server import Fido2Server, reject_cross_origin
+from fido2.utils import websafe_decode
+from fido2.webauthn import (
+    AttestedCredentialData,
+    CollectedClientData,
+    PublicKeyCredentialRpEntity,
+    PublicKeyCredentialUserEntity,
+    ResidentKeyRequirement,
+    UserVerificationRequirement,
+)
+
+from nodes.core.passkeys import CREDENTIAL_CHARACTERS_MAX, Passkey, passkey_host
+
+CEREMONY_S = 300
+"""How long a person has to answer the browser's prompt."""
+_ALGORITHMS = -7, -8, -257
+"""ES256, EdDSA and RS256, which Windows Hello may need."""
+_VERIFY_USER = UserVerificationRequirement.REQUIRED
+_CLUSTER_BYTES = 8
+
+
+class CredentialError(Exception):
+    """A browser's credential is malformed, or does not pass verification."""
+
+
+class Credential(NamedTuple):
+    """A browser's response to a challenge. Nothing in it has been verified."""
+
+    fields: Mapping[str, Any]
+    challenge: bytes
+    origin: str
+    user: str
+    """The user whom the passkey names; empty if the response has no user handle."""
+
+
+def parse_credential(text: str) -> Credential:
+    """Parse a RegistrationResponseJSON or an AuthenticationResponseJSON. Raises `CredentialError`."""
+    if len(text) > CREDENTIAL_CHARACTERS_MAX:
+        raise CredentialError("it is too long")
+    with _rejecting():
+        fields = json.loads(text)
+        client_data = CollectedClientData(websafe_decode(fields["response"]["clientDataJSON"]))
+        user = _user_of(websafe_decode(fields["response"].get("userHandle") or ""))
+        return Credential(fields, client_data.challenge, str(client_data.origin), user)
+
+
+def creation_options(
+    origin: str, challenge: bytes, cluster: tuple[str, str], user: str, existing: Sequence[Passkey]
+) -> str:
+    """Return the options for a new passkey of ``user``. ``cluster`` is the cluster's name and its id."""
+    name, cluster_id = cluster
+    options, _ = _server(origin, name).register_begin(
+        PublicKeyCredentialUserEntity(name=user, id=_user_handle(cluster_id, user), display_name=user),
+        credentials=_credentials(existing),
+        resident_key_requirement=ResidentKeyRequirement.REQUIRED,
+        user_verification=_VERIFY_USER,
+        challenge=challenge,
+    )
+    return json.dumps(dict(options.public_key))
+
+
+def verify_creation(credential: Credential) -> bytes:
+    """Return the `Passkey.credential` of a new passkey. Raises `CredentialError`.
+
+    The caller must have checked the credential's challenge and origin.
+    """
+    with _rejecting():
+        server, nobody = _server(credential.origin), PublicKeyCredentialUserEntity(name="", id=b"-")
+        _, state = server.register_begin(nobody, user_verification=_VERIFY_USER, challenge=credential.challenge)
+        created = server.register_complete(state, credential.fields).credential_data
+        assert created is not None
+        return bytes(created)
+
+
+def request_options(challenge: bytes, allowed: Sequence[Passkey] = ()) -> str:
+    """Return the options that ask for a signature by one of the ``allowed`` passkeys, or by any passkey."""
+    options, _ = _server("https://any").authenticate_begin(
+        _credentials(allowed), user_verification=_VERIFY_USER, challenge=challenge
+    )
+    # Without an rpId, the browser uses the host of its page. The gateway does not always know that page.
+    return json.dumps({key: value for key, value in options.public_key.items() if key != "rpId"})
+
+
+def verify_signature(credential: Credential, passkeys: Sequence[Passkey]) -> Passkey:
+    """Return the one of ``passkeys`` that has signed the credential. Raises `CredentialError`.
+
+    The caller must have checked the credential's challenge and origin.
+    """
+    with _rejecting():
+        server, host = _server(credential.origin), passkey_host(credential.origin)
+        usable = [passkey for passkey in passkeys if passkey.host == host]
+        _, state = server.authenticate_begin(user_verification=_VERIFY_USER, challenge=credential.challenge)
+        signer = server.authenticate_complete(state, _credentials(usable), credential.fields)
+        return next(passkey for passkey in usable if passkey.credential == signer)
+
+
+def credential_id(passkey_credential: bytes) -> bytes:
+    """Return the id that the authenticator has given a `Passkey.credential`."""
+    return AttestedCredentialData(passkey_credential).credential_id
+
+
+def _server(origin: str, name: str = "") -> Fido2Server:
+    return Fido2Server(
+        PublicKeyCredentialRpEntity(name=name, id=passkey_host(origin)),
+        # The default also accepts subdomains and other ports, where a shop may be running.
+        verify_origin=lambda signed: signed == origin,
+        verify_top_origin=reject_cross_origin,
+        allowed_algorithms=_ALGORITHMS,
+        timeout=CEREMONY_S * 1000,
+    )
+
+
+def _credentials(passkeys: Sequence[Passkey]) -> list[AttestedCredentialData]:
+    return [AttestedCredentialData(passkey.credential) for passkey in passkeys]
+
+
+def _user_handle(cluster_id: str, user: str) -> bytes:
+    """Return at most 64 bytes, which is why each of the name's 64 ASCII characters gets only 7 bits.
+
+    An authenticator keeps one passkey for each host and handle. The cluster's id keeps two clusters on one host
+    from overwriting each other's passkeys.
+    """
+    packed = sum(ord(character) << 7 * index for index, character in enumerate(user))
+    return sha256(cluster_id.encode()).digest()[:_CLUSTER_BYTES] + packed.to_bytes((7 * len(user) + 7) // 8)
+
+
+def _user_of(handle: bytes) -> str:
+    packed = int.from_bytes(handle[_CLUSTER_BYTES:64])
+    return "".join(chr(packed >> shift & 0x7F) for shift in range(0, packed.bit_length(), 7))
+
+
+@contextmanager
+def _rejecting() -> Iterator[None]:
+    """Convert every error, because the library documents none for malformed JSON, CBOR and keys."""
+    try:
+        yield
+    except Exception as error:
+        raise CredentialError(str(error)) from error

@@ -1,0 +1,453 @@
+"""Once a user has a passkey, no password and no session moves that user's money."""
+
+import asyncio
+import json
+from dataclasses import replace
+from uuid import uuid4
+
+import pytest
+
+from interbank.v1 import admin_pb2, api_key_pb2, checkout_pb2, passkey_pb2, payment_pb2
+from nodes.core.passkeys import PASSKEYS_MAX
+from nodes.core.roles import Role
+from nodes.gateway.auth.login_limiter import PER_USER_AND_SOURCE
+from nodes.gateway.auth.passkeys import PasskeyRequired
+from nodes.gateway.services.api_keys import ApiKeyService
+from nodes.gateway.services.passkeys import PasskeyService
+from nodes.rpc.context import set_caller
+from nodes.rpc.errors import (
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    PermissionDenied,
+    ResourceExhausted,
+    Unauthenticated,
+)
+from nodes.security.webauthn import CEREMONY_S
+from tests.support.authenticator import PRESENT, Authenticator
+from tests.unit.gateway.administered import ORIGINS, entry, hash_cheaply
+from tests.unit.gateway.enrolling import CONSOLE, CONTEXT
+from tests.unit.gateway.services.test_takeover import TERMS, Switch
+from tests.unit.gateway.support import settle
+
+ORIGIN, OTHER_PORT, OTHER_HOST, IP_ADDRESS = ORIGINS
+COMMITTED = payment_pb2.OUTCOME_COMMITTED
+NEW_HASH = hash_cheaply("new")
+
+
+class Passkeys(Switch):
+    """Calls any service by the name of its method. HDFC votes yes on whatever a call starts."""
+
+    async def call(self, session, method, credential="", **fields):
+        gateway = self.gateway
+        services = {
+            passkey_pb2: PasskeyService(gateway.engine, gateway.audit, gateway.access),
+            api_key_pb2: ApiKeyService(gateway.engine, gateway.access),
+            payment_pb2: self.payments,
+            checkout_pb2: self.checkout,
+            admin_pb2: gateway.admin,
+        }
+        messages = next(module for module in services if hasattr(module, f"{method}Request"))
+        if method in ("CompletePasskeyLogin", "AddPasskey"):
+            fields["credential"] = credential
+        set_caller(session._replace(passkey_credential=credential))
+        request = getattr(messages, f"{method}Request")(**fields)
+        task = asyncio.create_task(getattr(services[messages], method)(request, CONTEXT))
+        while not task.done():
+            await settle(gateway.engine)
+            self.consents += [each.prepare.consent for each in gateway.engine.coordinator.in_flight.values()]
+            self.vote()
+        return task.result()
+
+    async def challenge(self, session, method, **fields) -> str:
+        with pytest.raises(PasskeyRequired) as refusal:
+            await self.call(session, method, **fields)
+        return refusal.value.details[0].options
+
+    async def confirm(self, session, device, method, **fields):
+        return await self.call(
+            session, method, device.sign(await self.challenge(session, method, **fields)), **fields
+        )
+
+    async def add_first(self, user="alice", password=""):
+        """Return the user's new session and the device."""
+        session, device = await self.log_in(user, CONSOLE), Authenticator(ORIGIN)
+        fields = {"origin": ORIGIN, "name": "Phone", "password": password or f"{user}123"}
+        begun = await self.call(session, "BeginPasskeyRegistration", **fields)
+        added = await self.call(session, "AddPasskey", device.create(begun.options), name="Phone")
+        return self.as_token(added.login.token), device
+
+    async def add_further(self, session, known, origin=ORIGIN):
+        device = Authenticator(origin)
+        begun = await self.confirm(session, known, "BeginPasskeyRegistration", origin=origin, name="Key")
+        added = await self.call(session, "AddPasskey", device.create(begun.options), name="Key")
+        return added.passkey.id, device
+
+    async def login_options(self):
+        return (await self.call(CONSOLE, "BeginPasskeyLogin", origin=ORIGIN)).challenge.options
+
+    async def log_in_with(self, device, **fields):
+        done = await self.call(CONSOLE, "CompletePasskeyLogin", device.sign(await self.login_options()), **fields)
+        return self.as_token(done.login.token)
+
+    async def fail_over(self):
+        await self.enrolling.start()
+        await self.connect()
+
+    @property
+    def decisions(self):
+        return self.gateway.engine.coordinator.last_sequence
+
+
+@pytest.fixture
+async def switch(enrolling):
+    switch, merchant = Passkeys(enrolling), {"merchant": {"name": "Shop"}, "accounts": [{"bank": "HDFC"}]}
+    switch.consents = []
+    await enrolling.declare(staff=None)
+    await switch.gateway.change("alice", **merchant)
+    await switch.gateway.add("bob", **merchant)
+    await switch.connect()
+    return switch
+
+
+def payment(payer="alice", payee="bob", **changes):
+    accounts = {"payer_account": f"{payer}@HDFC", "payee_account": f"{payee}@HDFC"}
+    return {"payment_id": str(uuid4()), **accounts, "amount_minor": 5, "currency": "INR", **changes}
+
+
+def approval(link, **changes):
+    return {"payment_id": str(uuid4()), "link": link, "payer_account": "alice@HDFC", **changes}
+
+
+# -- the first passkey ----------------------------------------------------------
+
+
+async def test_the_first_passkey_ends_the_password_the_sessions_and_the_api_keys(switch):
+    stolen = await switch.log_in("alice", CONSOLE)
+    await switch.call(stolen, "CreateApiKey", name="Shop", scopes=["SCOPE_READ"], password="alice123")
+    alice, device = await switch.add_first()
+    with pytest.raises(Unauthenticated, match="session has ended"):
+        switch.as_token(stolen.token)
+    with pytest.raises(Unauthenticated, match="user or password is wrong"):
+        await switch.log_in("alice")
+    [key] = (await switch.call(alice, "ListApiKeys")).api_keys
+    assert key.status == api_key_pb2.API_KEY_STATUS_INVALIDATED
+    assert (await switch.log_in_with(device)).principal.user == "alice"
+
+
+async def test_a_session_alone_adds_no_passkey(switch):
+    stolen, thief = await switch.log_in("alice", CONSOLE), Authenticator(ORIGIN)
+    for password in ("", "a guess"):
+        with pytest.raises(PermissionDenied, match="password"):
+            await switch.call(stolen, "BeginPasskeyRegistration", origin=ORIGIN, name="x", password=password)
+    own = await switch.log_in("bob", CONSOLE)
+    begun = await switch.call(own, "BeginPasskeyRegistration", origin=ORIGIN, name="x", password="bob123")
+    with pytest.raises(PermissionDenied, match="another session"):
+        await switch.call(stolen, "AddPasskey", thief.create(begun.options), name="x")
+    alice, _ = await switch.add_first()
+    await switch.challenge(alice, "BeginPasskeyRegistration", origin=ORIGIN, name="x", password="alice123")
+    of_payment = json.loads(await switch.challenge(alice, "Pay", **payment())) | {"user": {"id": ""}}
+    with pytest.raises(PermissionDenied, match="something other"):
+        await switch.call(alice, "AddPasskey", thief.create(json.dumps(of_payment)), name="x")
+    assert len((await switch.call(alice, "ListPasskeys")).passkeys) == 1
+
+
+async def test_no_password_returns_through_a_reset_or_users_json(switch):
+    alice, _ = await switch.add_first()
+    with pytest.raises(FailedPrecondition, match="--remove-passkeys"):
+        await switch.gateway.change("alice", password_hash=NEW_HASH)
+    declared = replace(entry("alice", accounts={"ICICI": 5}), password_hash=NEW_HASH)
+    await switch.gateway.apply([declared])
+    for password in ("alice123", "new"):
+        with pytest.raises(Unauthenticated):
+            await switch.gateway.log_in("alice", password)
+    assert switch.as_token(alice.token)
+
+
+async def test_a_user_of_a_provider_can_have_no_passkey(switch):
+    await switch.enrolling.enrol("HDFC", carol="subject")
+    carol = switch.as_token(await switch.enrolling.log_in("HDFC", "subject"))
+    with pytest.raises(FailedPrecondition, match="provider"):
+        await switch.call(carol, "BeginPasskeyRegistration", origin=ORIGIN, name="Phone")
+
+
+async def test_a_name_of_64_characters_fits_the_user_handle_which_differs_between_clusters(switch):
+    name, handles = "z9._-" * 12 + "abcz", set()
+    await switch.gateway.add(name)
+    for cluster_id in ("one", "another"):
+        switch.gateway.passkeys = replace(switch.gateway.passkeys, cluster_id=cluster_id)
+        await switch.fail_over()
+        _, device = await switch.add_first(name)
+        assert len(device.user_handle) <= 86, "64 bytes in base64"
+        assert (await switch.log_in_with(device)).principal.user == name
+        handles.add(device.user_handle)
+        await switch.gateway.change(name, password_hash=hash_cheaply(f"{name}123"), remove_passkeys=True)
+    assert len(handles) == 2
+
+
+# -- confirmations --------------------------------------------------------------
+
+
+async def test_every_transaction_that_reaches_a_bank_and_every_new_api_key_needs_the_passkey(switch):
+    bob = await switch.log_in("bob")
+    paid = await switch.call(bob, "Pay", **payment("bob", "alice"))
+    held = [(await switch.call(bob, "Authorize", **payment("bob", "alice"))).payment for _ in range(2)]
+    fields = approval(await switch.ask("alice"), payer_account="bob@HDFC", grants_mandate=True)
+    mandate_id = (await switch.call(bob, "Approve", **fields)).payment.mandate_id
+    calls = [
+        ("Pay", payment()),
+        ("Authorize", payment()),
+        ("Refund", {"payment_id": str(uuid4()), "original_id": paid.transaction_id}),
+        ("Capture", {"payment_id": str(uuid4()), "original_id": held[0].transaction_id}),
+        ("Void", {"payment_id": str(uuid4()), "original_id": held[1].transaction_id}),
+        ("Charge", {"payment_id": str(uuid4()), "mandate_id": mandate_id, "amount_minor": 1}),
+        ("Approve", approval(await switch.ask(amount_minor=5))),
+        ("Approve", approval(await switch.ask(), grants_mandate=True, password="alice123")),
+    ]
+    alice, device = await switch.add_first()
+    for method, fields in calls:
+        before = switch.decisions
+        options = await switch.challenge(alice, method, **fields)
+        assert switch.decisions == before
+        answer = await switch.call(alice, method, device.sign(options), **fields)
+        assert getattr(answer, "payment", answer).outcome == COMMITTED
+        assert switch.consents[-1].token
+    key = {"name": "Shell", "scopes": ["SCOPE_READ"], "password": "alice123"}
+    assert (await switch.confirm(alice, device, "CreateApiKey", **key)).secret
+
+
+async def test_a_session_with_a_passkey_has_no_token_for_the_banks_and_sends_no_batch(switch):
+    alice, _ = await switch.add_first()
+    assert not alice.principal.bank_token
+    set_caller(alice)
+    with pytest.raises(PermissionDenied, match="API key"):
+        await anext(switch.payments.PayMany(None, CONTEXT))
+    with pytest.raises(PermissionDenied):
+        switch.payments.parse_payment(payment_pb2.PayRequest(**payment()), alice)
+
+
+async def test_withdrawing_something_needs_no_passkey(switch):
+    mandate_id, (alice, device) = await switch.grant(), await switch.add_first()
+    created = await switch.confirm(alice, device, "CreateApiKey", name="Shell", scopes=["SCOPE_READ"])
+    await switch.call(alice, "RevokeApiKey", id=created.api_key.id)
+    await switch.call(alice, "RevokeMandate", mandate_id=mandate_id)
+    assert not await switch.active_mandates()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"amount_minor": 6},
+        {"payee_account": "dave@HDFC"},
+        {"payee_account": "bob@ICICI"},
+        {"payer_account": "alice@ICICI"},
+        {"currency": "EUR"},
+        {"payment_id": str(uuid4())},
+        {"creditor_reference": "RF18539007547034"},
+    ],
+    ids=str,
+)
+async def test_a_confirmation_pays_only_what_was_signed(switch, change):
+    (alice, device), order = await switch.add_first(), payment()
+    signed = device.sign(await switch.challenge(alice, "Pay", **order))
+    for method, fields in (("Pay", order | change), ("Authorize", order)):
+        with pytest.raises(PermissionDenied, match="something other"):
+            await switch.call(alice, method, signed, **fields)
+    assert not switch.consents
+    assert (await switch.call(alice, "Pay", signed, **order)).outcome == COMMITTED
+
+
+async def test_a_confirmation_grants_only_the_mandate_that_was_signed(switch):
+    small, large = await switch.ask(), await switch.ask(mandate=TERMS | {"per_period_minor": 5000})
+    (alice, device), order = await switch.add_first(), approval(small, grants_mandate=True)
+    assert not (await switch.call(alice, "GetOwnCheckout", link=small)).needs_fresh_authentication
+    signed = device.sign(await switch.challenge(alice, "Approve", **order))
+    with pytest.raises(PermissionDenied, match="something other"):
+        await switch.call(alice, "Approve", signed, **order | {"link": large})
+    assert not await switch.active_mandates()
+
+
+async def test_a_confirmation_is_good_once_for_one_session_and_for_five_minutes(switch):
+    (alice, device), key = await switch.add_first(), {"name": "Shell", "scopes": ["SCOPE_READ"]}
+    signed, late = [device.sign(await switch.challenge(alice, "CreateApiKey", **key)) for _ in range(2)]
+    with pytest.raises(PermissionDenied, match="another session"):
+        await switch.call(await switch.log_in_with(device), "CreateApiKey", signed, **key)
+    with pytest.raises(PermissionDenied, match="something other"):
+        await switch.call(alice, "CreateApiKey", signed, **key | {"scopes": ["SCOPE_REFUNDS"]})
+    await switch.call(alice, "CreateApiKey", signed, **key)
+    switch.gateway.clock.now_s += CEREMONY_S - 1
+    with pytest.raises(PermissionDenied, match="already been used"):
+        await switch.call(alice, "CreateApiKey", signed, **key)
+    await switch.challenge(alice, "CreateApiKey", **key)  # so a thief of the session cannot repeat it either
+    switch.gateway.clock.now_s += 2
+    for credential in (signed, late):
+        with pytest.raises(PermissionDenied, match="expired"):
+            await switch.call(alice, "CreateApiKey", credential, **key)
+    assert len((await switch.call(alice, "ListApiKeys")).api_keys) == 1
+
+
+async def test_only_the_users_own_passkey_confirms_and_only_on_the_consoles_own_page(switch):
+    (alice, device), (_, of_bob), order = await switch.add_first(), await switch.add_first("bob"), payment()
+    options, forger = await switch.challenge(alice, "Pay", **order), Authenticator(ORIGIN)
+    forger.credential_id = device.credential_id
+    refused = [
+        (of_bob.sign(options), "not accepted"),
+        (forger.sign(options), "not accepted"),
+        (device.sign(options, PRESENT), "not accepted"),
+        (device.sign(options, crossOrigin=True), "not accepted"),
+        (device.sign(options, origin=OTHER_HOST), "not accepted"),
+        (device.sign(options, origin="https://pay.example:8000"), f"open the console at {ORIGIN}"),
+        (device.sign(options, origin="https://shop.pay.example"), f"open the console at {ORIGIN}"),
+        (device.sign(await switch.login_options()), "another session"),
+        ("[]", "cannot be read"),
+    ]
+    for credential, message in refused:
+        with pytest.raises(PermissionDenied, match=message):
+            await switch.call(alice, "Pay", credential, **order)
+    assert not switch.consents
+    assert (await switch.call(alice, "Pay", device.sign(options, origin=OTHER_PORT), **order)).outcome == COMMITTED
+
+
+async def test_after_a_failover_a_retry_gets_its_outcome_and_an_unknown_payment_gets_a_new_challenge(switch):
+    (alice, device), paid, unsent = await switch.add_first(), payment(), payment()
+    await switch.confirm(alice, device, "Pay", **paid)
+    signed = device.sign(await switch.challenge(alice, "Pay", **unsent))
+    await switch.fail_over()
+    alice, before = switch.as_token(alice.token), switch.decisions
+    retried = await switch.call(alice, "Pay", **paid)
+    assert (retried.outcome, retried.replayed) == (COMMITTED, True)
+    with pytest.raises(FailedPrecondition, match="amount"):
+        await switch.call(alice, "Pay", **paid | {"amount_minor": 500})
+    with pytest.raises(PermissionDenied, match="before a restart"):
+        await switch.call(alice, "Pay", signed, **unsent)
+    assert switch.decisions == before
+    assert (await switch.confirm(alice, device, "Pay", **unsent)).outcome == COMMITTED
+
+
+async def test_the_audit_log_names_the_passkey_of_a_confirmation(switch):
+    (alice, device), order = await switch.add_first(), payment()
+    [passkey] = (await switch.call(alice, "ListPasskeys")).passkeys
+    await switch.confirm(alice, device, "Pay", **order)
+    recorded = switch.gateway.audit.record.call_args
+    assert (recorded.args[1], recorded.kwargs) == (
+        "confirm",
+        {"passkey": passkey.id, "payment_id": order["payment_id"]},
+    )
+
+
+# -- logins ---------------------------------------------------------------------
+
+
+async def test_a_login_is_good_once_and_only_for_the_owner_of_the_passkey(switch):
+    (_, of_alice), (_, of_bob) = await switch.add_first(), await switch.add_first("bob")
+    signed = of_alice.sign(await switch.login_options())
+    await switch.call(CONSOLE, "CompletePasskeyLogin", signed)
+    with pytest.raises(PermissionDenied, match="already been used"):
+        await switch.call(CONSOLE, "CompletePasskeyLogin", signed)
+    for handle in (of_alice.user_handle, "", "AAAAAAAAAAAAAAAA"):
+        of_bob.user_handle = handle
+        with pytest.raises(PermissionDenied, match="not accepted"):
+            await switch.log_in_with(of_bob)
+    await switch.gateway.change("alice", is_disabled=True)
+    with pytest.raises(PermissionDenied, match="not accepted"):
+        await switch.log_in_with(of_alice)
+
+
+async def test_an_operators_passkey_starts_no_session_on_the_approval_page(switch):
+    (_, of_dave), (_, of_alice) = await switch.add_first("dave"), await switch.add_first()
+    with pytest.raises(PermissionDenied, match="not accepted"):
+        await switch.log_in_with(of_dave, scope=payment_pb2.SESSION_SCOPE_APPROVAL)
+    assert (await switch.log_in_with(of_alice, scope=payment_pb2.SESSION_SCOPE_APPROVAL)).principal.is_for_approval
+
+
+async def test_wrong_answers_are_limited_by_address_and_strangers_keep_nobody_out(switch):
+    _, device = await switch.add_first()
+    options, stranger, forger = (
+        await switch.login_options(),
+        CONSOLE._replace(host="192.0.2.1"),
+        Authenticator(ORIGIN),
+    )
+    forger.user_handle = device.user_handle
+    for _ in range(PER_USER_AND_SOURCE.burst):
+        with pytest.raises(PermissionDenied):
+            await switch.call(stranger, "CompletePasskeyLogin", forger.sign(options))
+    with pytest.raises(ResourceExhausted):
+        await switch.call(stranger, "CompletePasskeyLogin", forger.sign(options))
+    assert (await switch.call(CONSOLE, "CompletePasskeyLogin", device.sign(options))).login.user == "alice"
+
+
+@pytest.mark.parametrize("origin", [IP_ADDRESS, "https://evil.example", ""])
+async def test_a_page_at_another_address_is_told_where_passkeys_work_before_any_prompt(switch, origin):
+    alice = await switch.log_in("alice", CONSOLE)
+    for method, fields in (
+        ("BeginPasskeyLogin", {}),
+        ("BeginPasskeyRegistration", {"name": "x", "password": "alice123"}),
+    ):
+        with pytest.raises(FailedPrecondition, match=f"open the console at {ORIGIN}"):
+            await switch.call(alice, method, origin=origin, **fields)
+
+
+# -- the life cycle -------------------------------------------------------------
+
+
+async def test_a_removal_needs_a_passkey_ends_the_sessions_and_leaves_the_last_one(switch):
+    alice, lost = await switch.add_first()
+    created = await switch.confirm(alice, lost, "CreateApiKey", name="Shop", scopes=["SCOPE_READ"])
+    kept_id, kept = await switch.add_further(alice, lost)
+    await switch.call(alice, "RenamePasskey", id=kept_id, name="Blue key")
+    first, second = (await switch.call(alice, "ListPasskeys")).passkeys
+    assert (first.name, second.name, second.host) == ("Phone", "Blue key", "pay.example")
+    thief = await switch.log_in_with(lost)
+    await switch.confirm(alice, kept, "RemovePasskey", id=first.id)
+    await switch.fail_over()
+    for session in (alice, thief):
+        with pytest.raises(Unauthenticated):
+            switch.as_token(session.token)
+    with pytest.raises(PermissionDenied, match="not accepted"):
+        await switch.log_in_with(lost)
+    alice = await switch.log_in_with(kept)
+    with pytest.raises(FailedPrecondition, match="only passkey"):
+        await switch.call(alice, "RemovePasskey", id=kept_id)
+    with pytest.raises(NotFound):
+        await switch.call(alice, "RemovePasskey", id=first.id)
+    assert (await switch.call(alice, "ListApiKeys")).api_keys == [created.api_key]
+
+
+async def test_a_user_has_at_most_ten_passkeys(switch):
+    alice, device = await switch.add_first()
+    for _ in range(PASSKEYS_MAX - 1):
+        await switch.add_further(alice, device, OTHER_HOST)
+    with pytest.raises(FailedPrecondition, match="remove one first"):
+        await switch.call(alice, "BeginPasskeyRegistration", origin=ORIGIN, name="One more")
+
+
+@pytest.mark.parametrize("is_secured", [False, True])
+async def test_an_operator_replaces_lost_passkeys_with_a_password(switch, is_secured):
+    alice, lost = await switch.add_first()
+    with pytest.raises(InvalidArgument, match="needs a new password"):
+        await switch.gateway.change("alice", remove_passkeys=True)
+    if is_secured:
+        assert (await switch.secure()).user.needs_password
+    changed = await switch.gateway.change("alice", password_hash=NEW_HASH, remove_passkeys=not is_secured)
+    assert not changed.passkeys
+    with pytest.raises(Unauthenticated):
+        switch.as_token(alice.token)
+    with pytest.raises(PermissionDenied):
+        await switch.log_in_with(lost)
+    assert await switch.gateway.log_in("alice", "new")
+
+
+async def test_only_staff_with_a_password_must_add_the_passkey_that_the_cluster_requires(switch):
+    earlier = await switch.log_in("dave", CONSOLE)
+    await switch.gateway.add("erin", role=Role.AUDITOR)
+    await switch.enrolling.declare()
+    await switch.gateway.add("heidi", role=Role.OPERATOR, subject="subject", password_hash="")
+    switch.gateway.passkeys = replace(switch.gateway.passkeys, is_required_for_staff=True)
+    await switch.fail_over()
+    assert switch.as_token(earlier.token).principal.must_add_passkey
+    assert (await switch.log_in("erin")).principal.must_add_passkey
+    heidi, (dave, _) = (
+        switch.as_token(await switch.enrolling.log_in("staff", "subject")),
+        await switch.add_first("dave"),
+    )
+    assert not any(session.principal.must_add_passkey for session in (heidi, dave, await switch.log_in("alice")))
