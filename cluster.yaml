@@ -104,6 +104,10 @@ console:
 
 # Operators and auditors can log in at an OpenID provider too, under `staff_oidc`. See docs/bank-customers.md.
 
+# Whether operators and auditors who have a password must add a passkey before they can do anything else. See
+# docs/passkeys.md.
+# require_staff_passkeys: false
+
 # Whether the cluster may be exported, or accept logins from other hosts, while that file has demo passwords.
 # allow_demo_passwords: false
 

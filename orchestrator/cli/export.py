@@ -167,6 +167,7 @@ def _load_exportable(folder: ClusterFolder) -> "ClusterConfig":
 def _deploy(
     write: "Callable[[ClusterConfig, Path], None]", folder: ClusterFolder, target: Path, output: str, advice: str
 ) -> None:
+    from orchestrator.config.passkey_hosts import record_passkey_hosts
     from orchestrator.deploy.processes import list_omissions
     from orchestrator.ops.export import mark_deployed
 
@@ -175,7 +176,7 @@ def _deploy(
     mark_deployed(folder, Deployment(str(click.get_current_context().command.name)))
     for location in config.commit_logs():
         location.delete_heads()
-    notes = list(list_omissions(config))
+    notes = [*list_omissions(config), *record_passkey_hosts(config)]
     if not folder.read_deployment():
         notes.append(
             "The cluster still runs here. Once it has stopped, only `cluster up --force` starts it here again."

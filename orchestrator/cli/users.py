@@ -88,7 +88,7 @@ def user_ls(*, prefix: str, output: str, folder: ClusterFolder) -> None:
     \b
     Examples:
       cluster user ls
-      cluster user ls ali -o wide     with the limits, and a merchant's origins
+      cluster user ls ali -o wide     with the limits, the number of passkeys, and a merchant's origins
     """
     from nodes.core.limits import UserLimits
     from nodes.core.registry import Merchant
@@ -98,7 +98,14 @@ def user_ls(*, prefix: str, output: str, folder: ClusterFolder) -> None:
     from orchestrator.ops.users import is_running, list_users
 
     def row(
-        name: str, role: int, status: str, banks: list[str], limits: UserLimits, merchant: Merchant | None
+        name: str,
+        role: int,
+        status: str,
+        banks: list[str],
+        limits: UserLimits,
+        merchant: Merchant | None,
+        *,
+        passkeys: int | None = None,
     ) -> dict[str, Any]:
         fields = {
             "name": name,
@@ -107,7 +114,7 @@ def user_ls(*, prefix: str, output: str, folder: ClusterFolder) -> None:
             "banks": banks,
             "merchant": {"name": merchant.name, "origins": merchant.origins} if merchant else None,
         }
-        return fields | {each: getattr(limits, each) for each in limits.__struct_fields__}
+        return fields | {each: getattr(limits, each) for each in limits.__struct_fields__} | {"passkeys": passkeys}
 
     config = load_config(folder.config)
     if is_running(config):
@@ -119,6 +126,7 @@ def user_ls(*, prefix: str, output: str, folder: ClusterFolder) -> None:
                 [account.bank for account in each.accounts],
                 UserLimits(**{field.name: minor for field, minor in each.limits.ListFields()}),
                 Merchant(each.merchant.name, tuple(each.merchant.origins)) if each.HasField("merchant") else None,
+                passkeys=len(each.passkeys),
             )
             for each in list_users(config, prefix)
         ]
@@ -138,11 +146,11 @@ def user_ls(*, prefix: str, output: str, folder: ClusterFolder) -> None:
     if output == "json":
         click.echo(json.dumps({"users": rows}))
         return
-    table = [["NAME", "ROLE", "STATUS", "BANKS", "MERCHANT", "PER PAYMENT", "PER DAY", "ORIGINS"]]
-    for name, role, status, banks, merchant, *limits in map(dict.values, rows):
+    table = [["NAME", "ROLE", "STATUS", "BANKS", "MERCHANT", "PER PAYMENT", "PER DAY", "PASSKEYS", "ORIGINS"]]
+    for name, role, status, banks, merchant, *limits, passkeys in map(dict.values, rows):
         amounts = ("-" if minor is None else format_amount(minor, config.currency) for minor in limits)
         title, origins = (merchant["name"], " ".join(merchant["origins"])) if merchant else ("", "")
-        table.append([name, role, status, " ".join(banks), title, *amounts, origins])
+        table.append([name, role, status, " ".join(banks), title, *amounts, str(passkeys or "-"), origins])
     click.echo("\n".join(render_table([cells[: None if output == "wide" else 5] for cells in table])))
 
 
@@ -211,28 +219,34 @@ def user_enable(**options: Any) -> None:
 
 @user.command("passwd")
 @click.option("--keep-mandates", is_flag=True, help="Do not revoke the mandates that the user has granted.")
+@click.option("--remove-passkeys", is_flag=True, help="Also remove all passkeys, for a user who has lost them.")
 @password_option
 @_change_options
-def user_passwd(*, keep_mandates: bool, password: str | None, **options: Any) -> None:
+def user_passwd(*, keep_mandates: bool, remove_passkeys: bool, password: str | None, **options: Any) -> None:
     """Set a user's password, end the user's sessions and API keys, and revoke the mandates that the user granted.
 
     While the cluster is down, mandates cannot be revoked, so a cluster that has run before needs --keep-mandates.
+    A user who has a passkey can have a password again only with --remove-passkeys, which needs a running cluster.
 
     \b
     Examples:
       cluster user passwd alice
       cluster user passwd alice --keep-mandates --reason "she forgot it"
+      cluster user passwd alice --remove-passkeys --reason "ticket 412: lost her phone"
     """
     from orchestrator.ops.users import has_served, is_running
 
     change = _Change(**options)
+    if remove_passkeys and not is_running(change.config):
+        raise CommandError("passkeys cannot be removed while the cluster is down: run `cluster up` first")
     if not keep_mandates and has_served(change.config) and not is_running(change.config):
         raise CommandError(
             f"the mandates of {change.name} cannot be revoked while the cluster is down: run `cluster up` first,"
             " or add --keep-mandates"
         )
     in_file = {"password_hash": _hash_new_password(password, [change.name])}
-    change.make("password changed", {**in_file, "keep_mandates": keep_mandates}, in_file)
+    fields = {**in_file, "keep_mandates": keep_mandates, "remove_passkeys": remove_passkeys}
+    change.make("password changed, passkeys removed" if remove_passkeys else "password changed", fields, in_file)
 
 
 @user.command("secure")
@@ -244,10 +258,10 @@ def user_passwd(*, keep_mandates: bool, password: str | None, **options: Any) ->
 def user_secure(*, name: str, reason: str, actor: str, output: str, folder: ClusterFolder) -> None:
     """Secure a compromised account: revoke everything that a thief may have left behind.
 
-    This removes the password, or disables a user who logs in at a provider. It ends the sessions, API keys and
-    webhook endpoints, revokes the mandates that the user has granted, and cancels the user's open payment
-    requests. It then lists the authorizations that are still open. The cluster must be running. If the command is
-    interrupted, repeat it.
+    This removes the password and any passkeys, or disables a user who logs in at a provider. It ends the sessions,
+    API keys and webhook endpoints, revokes the mandates that the user has granted, and cancels the user's open
+    payment requests. It then lists the authorizations that are still open. The cluster must be running. If the
+    command is interrupted, repeat it.
 
     \b
     Examples:
@@ -265,7 +279,7 @@ def user_secure(*, name: str, reason: str, actor: str, output: str, folder: Clus
         f"{name}: secured",
         f"disabled the user, who logs in at {report.user.provider}"
         if report.user.provider
-        else "removed the password",
+        else "removed the password and any passkeys",
         f"sessions ended: {report.ended_sessions}",
         f"API keys ended: {', '.join(report.ended_api_key_ids) or 0}",
         "any webhook endpoints receive nothing more, and cannot be enabled again",

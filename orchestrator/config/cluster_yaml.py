@@ -38,6 +38,7 @@ from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError
 from nodes.common.location import Location, LogLocation, PostgresLocation, parse_postgres_url
 from nodes.core.clocks import MAX_OFFSET_DEFAULT_S
+from nodes.core.passkeys import passkey_host
 from nodes.core.providers import IDENTIFIER_RULE, ISSUER_RULE, is_identifier, is_issuer
 from orchestrator.config.ledger import ExampleLedgerConfig, LedgerConfig, parse_ledger
 from orchestrator.config.paths import (
@@ -409,6 +410,18 @@ class ConsoleConfig(_WebConfig):
         public = [each.address for each in self.replicas if (each.audience or self.audience) == "customers"]
         return self.public_url or self.url_at(self.balancer or [*public, *self.addresses][0])
 
+    @property
+    def origins(self) -> list[str]:
+        """Every origin at which a browser may reach the console, the preferred one first."""
+        urls = [self.checkout_url, *map(self.url_at, self.addresses)]
+        origins = (url.lower().removesuffix(":443" if url.startswith("https:") else ":80") for url in urls)
+        return list(dict.fromkeys(origins))
+
+    @property
+    def passkey_hosts(self) -> list[str]:
+        """The hosts of `origins` at which browsers allow passkeys, which excludes IP addresses."""
+        return sorted(set(filter(None, map(passkey_host, self.origins))))
+
     def audience_of(self, name: str) -> Audience:
         """Return the audience of the process with this name, such as ``console`` or ``console-2``."""
         own = {f"{CONSOLE}-{number}": each.audience for number, each in enumerate(self.replicas, 1)}
@@ -475,6 +488,8 @@ class ClusterConfig(_Section):
     console: ConsoleConfig | None = None
     staff_oidc: OidcConfig | None = None
     """Where the operators and auditors who have a subject log in."""
+    require_staff_passkeys: bool = False
+    """Whether the other operators and auditors must add a passkey before they can do anything else."""
     second_approver: bool = False
     """Whether an operator's change at the console waits until another operator accepts it."""
     clients: tuple[ClientName, ...] = ()
@@ -554,6 +569,11 @@ class ClusterConfig(_Section):
         if url and not _LOOPBACK_HOST.fullmatch(urlsplit(url).hostname or ""):
             found.append(f"console.public_url is {url}")
         return found
+
+    @property
+    def passkey_hosts(self) -> list[str]:
+        """The host names at which passkeys work."""
+        return self.console.passkey_hosts if self.console else []
 
     @property
     def stores(self) -> dict[str, GatewayConfig | BankConfig | ApiConfig]:
@@ -723,6 +743,10 @@ def load_config(path: Path) -> ClusterConfig:
             config = ClusterConfig.model_validate(document.content, context=ClusterFolder(path.parent, path.name))
         except ValidationError as error:
             _report_validation_errors(document, error)
+        else:
+            if config.require_staff_passkeys and not config.passkey_hosts:
+                advice = "give `console` an address or a public_url with a host name, such as localhost"
+                document.report(("require_staff_passkeys",), f"needs a console at which passkeys work: {advice}")
     if document.issues:
         raise ConfigError.from_issues(path.name, sorted(document.issues, key=lambda issue: issue.line))
     scale_deadlines(config.gateway.payment_timeout)

@@ -169,7 +169,7 @@ class ClusterFolder:
 
     @property
     def cluster_id(self) -> Path:
-        """A random id, by which a PostgreSQL database tells this cluster from another with the same name."""
+        """A random id, by which PostgreSQL databases and passkeys tell this cluster from others."""
         return self.certs / "ca" / "cluster-id"
 
     def read_cluster_id(self) -> str:
@@ -294,6 +294,11 @@ class ClusterFolder:
     def supervisor_lock(self) -> Path:
         """The lock that the daemon holds while it runs."""
         return self.state / "supervisor.lock"
+
+    @property
+    def passkey_hosts(self) -> Path:
+        """The console's host names as of the last start or export, one on each line."""
+        return self.state / "passkey-hosts"
 
     @property
     def deployment_marker(self) -> Path:

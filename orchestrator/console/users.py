@@ -193,6 +193,7 @@ class _Order(_Change):
     repeated: SecretStr = SecretStr("")
     operator_password: SecretStr = SecretStr("")
     keep_mandates: bool = False
+    remove_passkeys: bool = False
 
     def key(self, session: Session) -> str:
         """Return the request's idempotency key, which differs if the form is sent again with another password.
@@ -254,7 +255,7 @@ async def _translate(
         await _find_user(console, session, name)
     if order.verb in ("add", "passwd"):
         context_words = [name, *map(str.lower, console.config.banks)]
-        fields["password_hash"] = await asyncio.to_thread(_hash_new_password, order, context_words)
+        fields["password_hash"] = await asyncio.to_thread(_hash_new_password, session, order, context_words)
     if order.verb in ("add", "role"):
         fields["role"] = f"ROLE_{order.role.upper()}"
         options += ["--role", order.role]
@@ -279,6 +280,7 @@ async def _translate(
         ("remove_merchant", "--no-merchant", order.verb == "no-merchant"),
         ("end_sessions", "--end-sessions", order.verb == "end-sessions"),
         ("keep_mandates", "--keep-mandates", order.verb == "passwd" and order.keep_mandates),
+        ("remove_passkeys", "--remove-passkeys", order.verb == "passwd" and order.remove_passkeys),
     ):
         if is_set:
             fields[field] = True
@@ -287,14 +289,16 @@ async def _translate(
     return fields, [order.verb if is_command else "set", *options]
 
 
-def _hash_new_password(order: _Order, context_words: list[str]) -> str:
+def _hash_new_password(session: Session, order: _Order, context_words: list[str]) -> str:
     if order.password != order.repeated:
         raise InvalidArgument("the two passwords differ; type it again in both fields")
     try:
         validate_new_password(order.password.get_secret_value(), context_words)
     except ValueError as error:
         raise InvalidArgument(f"the password {error}") from None
-    return hash_password(order.password.get_secret_value())
+    # The same form must give the same request again, because the operator's passkey confirms the whole request.
+    salt = hmac.digest(session.csrf_token.encode(), f"salt {order.key(session)}".encode(), "sha256")
+    return hash_password(order.password.get_secret_value(), salt=salt)
 
 
 async def _refuse_demo_password(console: Console, name: str) -> None:

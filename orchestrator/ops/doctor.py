@@ -8,17 +8,21 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Literal, NamedTuple
 
+from interbank import ClientError
 from interbank.tls import CertificateError, check_key_permissions
 from nodes.common.errors import ConfigError
+from nodes.core.roles import Role
 from nodes.storage.interface import DatabaseError
 from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.config.lock import LockHeld, file_lock, is_held
+from orchestrator.config.passkey_hosts import check_passkey_hosts
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import bind_error
 from orchestrator.config.users import find_demo_passwords, read_users, refuse_demo_passwords
 from orchestrator.ops.admin_client import load_operator_tls
 from orchestrator.ops.drift import check_drift
 from orchestrator.ops.status import describe_nodes, exit_code, is_down, list_warnings, summarize
+from orchestrator.ops.users import is_running, list_users
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.certificates import RENEWAL_WINDOW, list_certificates
 from orchestrator.supervisor import preflight
@@ -62,6 +66,7 @@ def run_checks(folder: ClusterFolder) -> Iterator[CheckResult]:
         own = ["operator"] if config.deployment.is_operator_copy else ["users", "certificates"]
         checks["operator"] = _check_operator
         checks = {name: checks[name] for name in own} | {"nodes": lambda _: _check_nodes(describe_nodes(folder))}
+    checks["passkeys"] = _check_passkeys
     for name, check in checks.items():
         try:
             yield from check(config)
@@ -126,6 +131,33 @@ def _check_certificates(config: ClusterConfig) -> Iterator[CheckResult]:
         if key.exists() and check_key_permissions(key, key.stat()):
             advice = "`cluster down`, then `cluster up` corrects that; mount a secret with mode 0440"
             yield CheckResult("keys", "fail", f"{key} can be read by other users", advice)
+
+
+def _check_passkeys(config: ClusterConfig) -> Iterator[CheckResult]:
+    """Name the users whom cluster.yaml locks out, and the staff who lack a required passkey."""
+    if config.deployment:  # `check_drift` does this for the others.
+        yield from (_from_message("passkeys", "warn", message) for message in check_passkey_hosts(config))
+    locked_out, without_passkey, hosts = [], [], config.passkey_hosts
+    with suppress(ClientError):  # `_check_nodes` reports a gateway that does not respond.
+        for user in list_users(config) if is_running(config) else ():
+            if user.is_disabled or user.provider:
+                continue
+            if user.passkeys and not any(passkey.host in hosts for passkey in user.passkeys):
+                locked_out.append(user.name)
+            elif not user.passkeys and config.require_staff_passkeys and user.role != Role.CUSTOMER:
+                without_passkey.append(user.name)
+    if locked_out:
+        detail = f"these users have no passkey for a host name of the console: {_first_names(locked_out)}"
+        advice = "keep their host name in cluster.yaml, or run `cluster user passwd NAME --remove-passkeys`"
+        yield CheckResult("passkeys", "warn", detail, advice)
+    if without_passkey:
+        detail = f"these operators and auditors have no passkey yet: {_first_names(without_passkey)}"
+        advice = "have them log in at the console, because until then whoever has their password can add one"
+        yield CheckResult("passkeys", "warn", detail, advice)
+
+
+def _first_names(names: list[str]) -> str:
+    return ", ".join(names[:10]) + (f" and {len(names) - 10:,} more" if names[10:] else "")
 
 
 def _check_operator(config: ClusterConfig) -> Iterator[CheckResult]:

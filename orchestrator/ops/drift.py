@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.passkey_hosts import check_passkey_hosts
 from orchestrator.supervisor.control import Nodes, SupervisorNotRunning, fetch_supervisor
 from orchestrator.supervisor.planner import addable_banks, cluster_settings
 
@@ -12,7 +13,8 @@ _ADD = "`cluster up` starts it while the others keep running"
 
 
 def check_drift(config: ClusterConfig, nodes: Nodes) -> Iterator[str]:
-    """Yield the differences in nodes and settings. Only a supervisor knows them."""
+    """Yield the differences in nodes and settings. Only a supervisor knows most of them."""
+    yield from check_passkey_hosts(config)
     if config.deployment:
         return
     running = {node["name"]: node for node in nodes}

@@ -7,12 +7,24 @@ from typing import NamedTuple
 from fastapi import APIRouter, FastAPI, Request, Response
 from fastapi.staticfiles import StaticFiles
 
-from nodes.http_server.gateway import Gateway
-from nodes.http_server.problems import EXPECTED_ERRORS
+from nodes.http_server.gateway import Gateway, PasskeyPrompt
+from nodes.http_server.problems import EXPECTED_ERRORS, to_problem
 from nodes.http_server.server import WebServer
+from nodes.rpc.errors import PASSKEY_FIELD
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.output.html import STATIC_FOLDER
-from orchestrator.portal import account, api_keys, approval, checkout, oidc, payment, security, sessions, webhooks
+from orchestrator.portal import (
+    account,
+    api_keys,
+    approval,
+    checkout,
+    oidc,
+    passkeys,
+    payment,
+    security,
+    sessions,
+    webhooks,
+)
 from orchestrator.portal.cookies import APPROVAL_PATH
 from orchestrator.portal.pages import load_templates, respond_with_error
 from orchestrator.portal.state import Console
@@ -29,7 +41,18 @@ CUSTOMER_SCREENS = Screens(
     "orchestrator.portal",
     [
         screen.router
-        for screen in (sessions, oidc, security, account, webhooks, api_keys, checkout, approval, payment)
+        for screen in (
+            sessions,
+            passkeys,
+            oidc,
+            security,
+            account,
+            webhooks,
+            api_keys,
+            checkout,
+            approval,
+            payment,
+        )
     ],
 )
 
@@ -60,6 +83,10 @@ def create_app(console: Console, stop: asyncio.Event, groups: Sequence[Screens])
 
 
 async def _respond_with_error(request: Request, error: Exception) -> Response:
+    problem = to_problem(error)
+    is_from_script = request.headers.get("sec-fetch-mode") != "navigate"
+    if (isinstance(error, PasskeyPrompt) and is_from_script) or PASSKEY_FIELD in dict(problem.violations):
+        return problem.to_response()  # static/passkeys.js reads it
     if request.url.path.startswith(APPROVAL_PATH):
         return approval.respond_with_error(request, error)
     return await respond_with_error(request, error)

@@ -4,6 +4,9 @@ The button does not call the gateway. It gives the browser an attempt with a new
 (`orchestrator.portal.attempts`), and leads back to the page, which sends that attempt until it has an outcome.
 A reload, the back button and a second tab therefore all continue the same attempt. That at most one approval of a
 request commits is the gateway's rule, and depends on nothing here.
+
+A passkey's confirmation is good for one call, so there the button does call the gateway. The browser has received
+the attempt together with the challenge, and a reload after the confirmation finds the outcome in the same way.
 """
 
 from contextlib import suppress
@@ -20,8 +23,10 @@ from interbank.models import Balances, describe_role, new_payment_id, require_kn
 from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import payment_pb2
 from nodes.core.providers import STAFF
+from nodes.http_server.gateway import PasskeyPrompt
 from nodes.http_server.problems import Problem, to_problem
 from nodes.rpc.context import FORWARDED_FOR_KEY
+from nodes.rpc.errors import PASSKEY_FIELD
 from orchestrator.portal import attempts
 from orchestrator.portal.cookies import APPROVAL_PATH, has_timed_out
 from orchestrator.portal.demo_users import working_demo_users
@@ -53,7 +58,9 @@ async def show(request: Request, console: CurrentConsole, link: _Link) -> Respon
     with suppress(Unauthenticated):
         session = await current_session(request, console)
         if session.role == "customer":
-            return await _show_to_customer(request, console, session, link)
+            return await _show_to_customer(
+                request, console, session, link, attempts.read_attempt(request, link, session)
+            )
     return await show_login(request, console, link)
 
 
@@ -77,15 +84,24 @@ async def activity(request: Request, console: CurrentConsole) -> Response:
 @router.post("")
 async def approve(
     request: Request,
+    console: CurrentConsole,
     session: CurrentSession,
     link: _Link,
+    *,
     bank: Annotated[str, Form(pattern="^[A-Za-z0-9_-]{1,64}$")],
     grants_mandate: Annotated[bool, Form()] = False,
 ) -> Response:
     """Begin an attempt, unless the outcome of an earlier one is still unknown."""
-    response = redirect(APPROVAL_PATH + link)
-    if attempts.read_attempt(request, link, session) is None:
-        attempt = attempts.Attempt(new_payment_id(), bank, grants_mandate)
+    earlier = attempts.read_attempt(request, link, session)
+    attempt = attempts.Attempt(earlier.payment_id if earlier else new_payment_id(), bank, grants_mandate)
+    if session.has_passkey:
+        try:
+            return await _show_to_customer(request, console, session, link, attempt)
+        except PasskeyPrompt as prompt:
+            response: Response = prompt.to_response()
+    else:
+        response, attempt = redirect(APPROVAL_PATH + link), earlier or attempt
+    if attempt != earlier:
         attempts.write_attempt(request, response, link, session, attempt)
     return response
 
@@ -149,15 +165,22 @@ async def show_login(
     return _page(request, "login", link, checkout, code, is_idle=is_idle, **form, **context)
 
 
-async def _show_to_customer(request: Request, console: Console, session: Session, link: str) -> Response:
+async def _show_to_customer(
+    request: Request, console: Console, session: Session, link: str, attempt: attempts.Attempt | None
+) -> Response:
     async def read() -> pb.GetOwnCheckoutResponse:
         query = pb.GetOwnCheckoutRequest(link=link)
         return await session.call(console, lambda gateway: gateway.checkout.GetOwnCheckout, query, _TIMEOUT_S)
 
-    view, attempt = await read(), attempts.read_attempt(request, link, session)
+    view = await read()
     failure: str | None = ""
     if attempt and view.checkout.status == _OPEN and not view.HasField("payment"):
-        failure = await _send(console, session, link, attempt)
+        try:
+            failure = await _send(console, session, link, attempt)
+        except PasskeyPrompt:  # The gateway does not know the attempt.
+            if request.method == "POST":
+                raise
+            failure = "unconfirmed"
         view = await read()
     checkout = view.checkout
     is_committed = view.payment.outcome == payment_pb2.OUTCOME_COMMITTED
@@ -178,7 +201,7 @@ async def _show_to_customer(request: Request, console: Console, session: Session
         )
         tried = attempt.bank if attempt else ""
         response = _page(request, "form", link, checkout, funds=funds, failure=failure, tried=tried)
-    if attempts.may_have_attempt(request, link):
+    if attempts.may_have_attempt(request, link) and (is_committed or failure != "unconfirmed"):
         attempts.delete_attempt(request, response, link)
     return response
 
@@ -196,7 +219,9 @@ async def _send(console: Console, session: Session, link: str, attempt: attempts
         require_known_outcome(answer.payment.outcome)
     except NotStarted:
         return "not_started"
-    except Rejected:
+    except Rejected as error:
+        if PASSKEY_FIELD in dict(error.violations):
+            raise
         return "rejected"
     except ClientError as error:
         if error.may_have_moved:

@@ -159,6 +159,8 @@ async def respond_with_error(request: Request, error: Exception) -> Response:
         target = allowed_target(f"{asked.path}?{asked.query}")
         login = "/login" if target == "/" else f"/login?{urlencode({'next': target})}"
         return Response(status_code=401, headers={"HX-Redirect": login}) if is_htmx else redirect(login)
+    if location := (problem.headers or {}).get("Location"):
+        return load_page(location) if is_htmx else redirect(location)
     if is_htmx:
         return toast(request, problem.detail, status=problem.status)
     return page(request, "error.html.j2", problem.status, problem=problem) if is_browser else problem.to_response()

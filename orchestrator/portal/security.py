@@ -1,11 +1,11 @@
-"""The Security screen, on which any user ends their sessions and changes their password."""
+"""The Security screen, on which any user ends their sessions, changes their password and sees their passkeys."""
 
 from typing import Annotated
 
 from fastapi import APIRouter, Form, Request, Response
 
-from interbank import Unauthenticated
-from interbank.v1 import checkout_pb2
+from interbank import ApiKey, Unauthenticated
+from interbank.v1 import api_key_pb2, checkout_pb2, passkey_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.http_server.problems import invalid_request
 from orchestrator.portal.pages import load_page, page
@@ -21,10 +21,23 @@ router = APIRouter(prefix="/security")
 async def security(
     request: Request, console: CurrentConsole, session: CurrentSession, changed: bool = False
 ) -> Response:
-    """Show the user's sessions, and the form for a new password, which may just have been ``changed``."""
+    """Show the user's passkeys and sessions. ``changed`` follows a new password or a first passkey."""
     listed = await session.call(console, lambda gateway: gateway.payments.ListSessions, pb.ListSessionsRequest())
     mandates = await _active_mandates(console, session) if changed and session.role == "customer" else []
-    return page(request, "security.html.j2", sessions=listed.sessions, changed=changed, mandates=mandates)
+    own = await session.call(
+        console, lambda gateway: gateway.passkeys.ListPasskeys, passkey_pb2.ListPasskeysRequest()
+    )
+    api_keys = await _active_api_keys(console, session) if session.role == "customer" and not own.passkeys else []
+    context = {"sessions": listed.sessions, "passkeys": own.passkeys, "api_keys": api_keys, "mandates": mandates}
+    return page(request, "security.html.j2", 200, changed=changed, **context)
+
+
+async def _active_api_keys(console: Console, session: Session) -> list[ApiKey]:
+    """Return the keys that a first passkey would end."""
+    listed = await session.call(
+        console, lambda gateway: gateway.api_keys.ListApiKeys, api_key_pb2.ListApiKeysRequest()
+    )
+    return [key for key in map(ApiKey.from_proto, listed.api_keys) if key.status == "active"]
 
 
 async def _active_mandates(console: Console, session: Session) -> list[checkout_pb2.Mandate]:

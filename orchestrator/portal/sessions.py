@@ -12,6 +12,7 @@ import secrets
 import time
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Annotated, TypeVar
@@ -28,10 +29,11 @@ from interbank.models import describe_role
 from interbank.v1 import oidc_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.clock import clock
+from nodes.core.passkeys import CREDENTIAL_CHARACTERS_MAX
 from nodes.core.providers import STAFF
 from nodes.http_server.gateway import Stubs
-from nodes.http_server.problems import Problem, to_problem
-from nodes.rpc.context import FORWARDED_FOR_KEY
+from nodes.http_server.problems import Problem, invalid_request, to_problem
+from nodes.rpc.context import FORWARDED_FOR_KEY, PASSKEY_CREDENTIAL_KEY
 from orchestrator.portal import cookies
 from orchestrator.portal.demo_users import working_demo_users
 from orchestrator.portal.pages import page, redirect
@@ -40,8 +42,12 @@ from orchestrator.portal.targets import allowed_target
 
 _CONFIRM_INTERVAL_S = 2.0
 _CONFIRM_TIMEOUT_S = 1.0
+_BEFORE_REQUIRED_PASSKEY = "/security", "/activity", "/logout", cookies.APPROVAL_PATH
 
 _Response = TypeVar("_Response")
+
+_passkey_credential = ContextVar("passkey_credential", default="")
+"""That of the current request. It is not in the `Session`, which all requests with one cookie share."""
 
 router = APIRouter()
 
@@ -56,6 +62,8 @@ class Session:
     role: str = ""
     provider: str = ""
     """Where the user logs in, if not with a password."""
+    has_passkey: bool = False
+    must_add_passkey: bool = False
     expires_at: float = 0.0
     host: str = ""
     """The IP address of the latest request."""
@@ -65,7 +73,9 @@ class Session:
     @property
     def metadata(self) -> tuple[tuple[str, str], ...]:
         """For the calls that this user makes."""
-        return ("authorization", f"Bearer {self.token}"), (FORWARDED_FOR_KEY, self.host)
+        metadata = ("authorization", f"Bearer {self.token}"), (FORWARDED_FOR_KEY, self.host)
+        credential = _passkey_credential.get()
+        return (*metadata, (PASSKEY_CREDENTIAL_KEY, credential)) if credential else metadata
 
     async def call(
         self,
@@ -115,6 +125,7 @@ class Session:
                 _CONFIRM_TIMEOUT_S if self.user else deadlines.health_check_s,
             )
             self.user, self.role, self.provider = listed.user, describe_role(listed.role), listed.provider
+            self.has_passkey, self.must_add_passkey = listed.has_passkey, listed.must_add_passkey
             self.expires_at = max(
                 (each.expires_at.seconds for each in listed.sessions if each.is_current), default=0
             )
@@ -154,6 +165,13 @@ async def current_session(request: Request, console: CurrentConsole) -> Session:
         presented = str((await request.form()).get("csrf_token", ""))
         if not secrets.compare_digest(presented.encode(errors="replace"), session.csrf_token.encode()):
             raise Problem(403, "csrf", "this form belongs to another session: reload the page")
+    if session.must_add_passkey and not request.url.path.startswith(_BEFORE_REQUIRED_PASSKEY):
+        # The gateway refuses such a session too, but `Session.authorize` must do so without the gateway.
+        raise Problem(303, "passkey_missing", "add a passkey first", headers={"Location": "/security"})
+    credential = request.headers.get(PASSKEY_CREDENTIAL_KEY, "")
+    if not (credential.isascii() and credential.isprintable()) or len(credential) > CREDENTIAL_CHARACTERS_MAX:
+        raise invalid_request((PASSKEY_CREDENTIAL_KEY, "is not the answer of a passkey"))
+    _passkey_credential.set(credential)
     return session
 
 
@@ -191,7 +209,7 @@ def adopt_session(
             cookies.write_cookie(request, response, console.server.tls, cookie, page_path)
             session = _find_session(cookie)
             session.user, session.role = started.user, describe_role(started.role)
-            session.expires_at = started.expires_at.seconds
+            session.expires_at, session.must_add_passkey = started.expires_at.seconds, started.must_add_passkey
     return response
 
 

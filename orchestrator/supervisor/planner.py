@@ -142,6 +142,11 @@ def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -
     if member.node == GATEWAY:
         if (config.exposures or not member.is_local) and not config.allow_demo_passwords:
             flags["refuse_demo_passwords"] = True
+        if config.require_staff_passkeys:
+            flags["require_staff_passkeys"] = True
+        if config.console and (cluster_id := config.folder.read_cluster_id()):  # Passkeys carry it.
+            flags["cluster_id"] = cluster_id
+        origins = config.console.origins if config.console else []
         return module_command(
             "nodes.gateway",
             **({"advertise": member.config.address} if config.gateway.database else {}),
@@ -154,7 +159,7 @@ def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -
             **config.settlement.model_dump(exclude_none=True),
             **config.gateway.limits.model_dump(exclude_none=True),
             **flags,
-        )
+        ) + [word for origin in origins for word in ("--console-origin", origin)]
     return module_command(
         "nodes.bank",
         name=member.node,

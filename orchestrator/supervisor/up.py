@@ -19,6 +19,7 @@ from nodes.common.failpoints import failpoint
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.config.lock import POLL_INTERVAL_S, cluster_lock, is_held, owner_pid
+from orchestrator.config.passkey_hosts import record_passkey_hosts
 from orchestrator.config.paths import LEDGER, POSTGRES, WEB, ClusterFolder
 from orchestrator.config.ports import BindError, bind_error, reserve_port
 from orchestrator.config.users import read_users
@@ -171,6 +172,8 @@ def prepare(config: ClusterConfig, notify: Callable[[str], None] = lambda _: Non
             notify(f"certificates: {renewed}")
     if is_first_start:
         notify(f"certificates: created in {folder.certs.name}, with a new certificate authority")
+    for warning in record_passkey_hosts(config):
+        notify(warning)
     if ensure_databases(config):
         notify(f"PostgreSQL: created in {folder.postgres.relative_to(folder.root)}, with a database for each node")
     for ledger in ensure_example_ledgers(config):

@@ -116,8 +116,9 @@ def test_the_consoles_key_reads_the_status_and_exchanges_signed_lists_and_nothin
         admitted = {
             rpc for rpc in rpcs if call(channel, rpc) not in (CODE.PERMISSION_DENIED, CODE.UNAUTHENTICATED)
         }
-    # Pages need these before a login. Each is public, or takes a password, its hash, a link or a provider's code.
+    # Pages need these before a login. Each is public, or takes a credential, a password's hash, or a link.
     before_login = {"PaymentService/Login", "AdminService/MatchUsers", "CheckoutService/GetCheckout"}
+    before_login |= {"PasskeyService/BeginPasskeyLogin", "PasskeyService/CompletePasskeyLogin"}
     before_login |= {f"OidcService/{each}" for each in ("ListProviders", "BeginLogin", "CompleteLogin")}
     assert admitted - before_login == {
         "NodeService/GetStatus",

@@ -32,18 +32,41 @@ function stay() {
   document.querySelector(".leaving")?.remove();
 }
 
+// Shows the page of a response, unless its state is one of those to ignore.
+async function show(response, ignored) {
+  const page = new DOMParser().parseFromString(await response.text(), "text/html");
+  const next = page.querySelector("main[data-state]");
+  if (!next || ignored.includes(next.dataset.state)) return;
+  document.title = page.title;
+  main().replaceWith(next);
+  next.querySelector("h1[tabindex]")?.focus();
+  isSent = false;
+  start();
+}
+
+// The button opens the passkey's prompt. After a cancelled prompt, the form is as it was.
+async function approveWithPasskey(form, label) {
+  try {
+    const request = { method: "POST", body: new URLSearchParams(new FormData(form)) };
+    const response = await fetchWithPasskey(form, form.action, request);
+    if (!response) {
+      button().textContent = label;
+      isSent = false;
+      return arm();
+    }
+    await show(response, []);
+  } catch {
+    // The approval may have arrived, and the attempt's cookie lets the next page find out.
+  }
+  if (form.isConnected) main().dataset.state = "waiting";
+}
+
 // Fetched rather than reloaded, so that the page outlasts an outage of its own server.
 async function refresh() {
   const { state, url } = main().dataset;
   const options = { signal: AbortSignal.timeout(30000) };
   if (state === "waiting" || state === "unavailable") {
-    const page = new DOMParser().parseFromString(await (await fetch(url, options)).text(), "text/html");
-    const next = page.querySelector("main[data-state]");
-    if (!next || [state, "unavailable"].includes(next.dataset.state)) return;
-    document.title = page.title;
-    main().replaceWith(next);
-    next.querySelector("h1[tabindex]")?.focus();
-    start();
+    await show(await fetch(url, options), [state, "unavailable"]);
   } else if ((state === "login" || state === "form") && !document.hidden) {
     const status = await (await fetch(`${url}/status`, options)).text();
     if (status === "closed" && !isSent) location.replace(url);
@@ -73,7 +96,12 @@ document.addEventListener("submit", (event) => {
   if (!button() || button().hasAttribute("aria-disabled")) return event.preventDefault();
   isSent = true;
   disarm();
+  const label = button().textContent;
   button().textContent = "Processing…";
+  if (event.target.hasAttribute("data-passkey")) {
+    event.preventDefault();
+    approveWithPasskey(event.target, label);
+  }
 });
 start();
 poll();

@@ -1,0 +1,108 @@
+"""Logging in with a passkey, and the forms with which a user adds, renames and removes passkeys.
+
+The gateway issues every challenge and verifies every answer. A route that needs an answer raises `PasskeyPrompt`,
+and static/passkeys.js repeats the request with the browser's credential in a header.
+"""
+
+from typing import Annotated
+
+from fastapi import APIRouter, Form, Header, Request, Response
+from fastapi.responses import JSONResponse
+
+from interbank import ClientError, Rejected, ResourceExhausted, Unauthenticated
+from interbank.deadlines import deadlines
+from interbank.v1 import passkey_pb2 as pb
+from nodes.http_server.gateway import PasskeyPrompt
+from nodes.http_server.problems import Problem, to_problem
+from nodes.rpc.context import FORWARDED_FOR_KEY
+from orchestrator.portal.pages import load_page
+from orchestrator.portal.sessions import CurrentSession, adopt_session, login_scope, source_address
+from orchestrator.portal.state import CurrentConsole
+from orchestrator.portal.targets import allowed_target
+
+_Header = Annotated[str, Header()]
+_Field = Annotated[str, Form()]
+_SECURITY = "/security"
+
+router = APIRouter()
+
+
+@router.post("/login/passkey")
+async def log_in(
+    request: Request, console: CurrentConsole, origin: _Header = "", x_passkey_credential: _Header = ""
+) -> Response:
+    """Start a session for the page ``next``, which may be an approval page. Errors are problem documents."""
+    target = allowed_target(request.query_params.get("next", ""))
+    metadata = ((FORWARDED_FOR_KEY, source_address(request)),)
+    try:
+        with console.gateway.connect() as gateway:
+            if not x_passkey_credential:
+                query = pb.BeginPasskeyLoginRequest(origin=origin)
+                begun = await gateway.passkeys.BeginPasskeyLogin(
+                    query, metadata=metadata, timeout=deadlines.call_s
+                )
+                raise PasskeyPrompt("get", begun.challenge.options)
+            login = pb.CompletePasskeyLoginRequest(
+                credential=x_passkey_credential, scope=login_scope(console, target)
+            )
+            done = await gateway.passkeys.CompletePasskeyLogin(login, metadata=metadata, timeout=deadlines.call_s)
+    except (Rejected, ResourceExhausted, Unauthenticated) as error:
+        return to_problem(error).to_response()
+    except ClientError:  # Its message may have an internal address.
+        return Problem(
+            503, "unavailable", "you cannot be logged in at the moment: try again shortly"
+        ).to_response()
+    return adopt_session(request, console, done.login, JSONResponse({"next": target}), target)
+
+
+@router.post(f"{_SECURITY}/passkeys")
+async def add_passkey(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    *,
+    name: _Field = "",
+    password: _Field = "",
+    x_passkey_created: _Header = "",
+) -> Response:
+    """Let the browser create a passkey, and add it. The first passkey comes with a new session."""
+    if not x_passkey_created:
+        origin = request.headers.get("origin", "")
+        query = pb.BeginPasskeyRegistrationRequest(origin=origin, password=password, name=name)
+        try:
+            begun = await session.call(console, lambda gateway: gateway.passkeys.BeginPasskeyRegistration, query)
+        except Rejected as error:
+            return to_problem(error).to_response()
+        raise PasskeyPrompt("create", begun.options)
+    order = pb.AddPasskeyRequest(credential=x_passkey_created, name=name)
+    try:
+        added = await session.call(console, lambda gateway: gateway.passkeys.AddPasskey, order)
+    except ClientError as error:
+        if not error.may_have_moved:
+            raise
+        detail = (
+            "the passkey may not have been added: reload this page, and if it asks you to log in, use the passkey"
+        )
+        return Problem(503, "unavailable", detail).to_response()
+    if not added.HasField("login"):
+        return load_page(_SECURITY)
+    return adopt_session(request, console, added.login, load_page(f"{_SECURITY}?changed=true"), _SECURITY)
+
+
+@router.post(f"{_SECURITY}/passkeys/{{passkey_id}}/rename")
+async def rename_passkey(
+    console: CurrentConsole, session: CurrentSession, passkey_id: str, name: _Field = ""
+) -> Response:
+    """Give one of the user's passkeys another name."""
+    order = pb.RenamePasskeyRequest(id=passkey_id, name=name)
+    await session.call(console, lambda gateway: gateway.passkeys.RenamePasskey, order)
+    return load_page(_SECURITY)
+
+
+@router.post(f"{_SECURITY}/passkeys/{{passkey_id}}/remove")
+async def remove_passkey(console: CurrentConsole, session: CurrentSession, passkey_id: str) -> Response:
+    """Remove one of the user's passkeys. That ends this session, so the next page is the login."""
+    order = pb.RemovePasskeyRequest(id=passkey_id)
+    await session.call(console, lambda gateway: gateway.passkeys.RemovePasskey, order)
+    session.has_ended = True
+    return load_page(f"/login?next={_SECURITY}")

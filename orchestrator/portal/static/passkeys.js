@@ -1,0 +1,93 @@
+// Answers the server's challenges with a passkey, for every form of the console and of the approval page.
+//
+// The server refuses a request that needs a passkey with the status 428 and the options of a ceremony.
+// The script performs the ceremony, and repeats the same request with the credential in a header.
+(() => {
+  const HEADERS = { get: "X-Passkey-Credential", create: "X-Passkey-Created" };
+  const ROUNDS_MAX = 3; // A further passkey needs a confirmation, its creation, and the request that adds it.
+
+  class PasskeyProblem extends Error {}
+
+  // Not parseRequestOptionsFromJSON and toJSON, which older browsers and some password managers lack.
+  const decode = (text) => Uint8Array.from(atob(text.replace(/-/g, "+").replace(/_/g, "/")), (c) => c.charCodeAt(0));
+  const encode = (bytes) =>
+    btoa(String.fromCharCode(...new Uint8Array(bytes))).replace(/\+/g, "-").replace(/\//g, "_").replace(/=+$/, "");
+
+  async function perform(ceremony, options) {
+    if (!window.PublicKeyCredential) {
+      throw new PasskeyProblem(
+        isSecureContext
+          ? "This browser does not support passkeys. Open this page in a current browser, outside any other app."
+          : "Passkeys need a secure connection. Open this page over HTTPS, or at localhost.",
+      );
+    }
+    options.challenge = decode(options.challenge);
+    if (options.user) options.user.id = decode(options.user.id);
+    for (const known of options.allowCredentials ?? options.excludeCredentials ?? []) known.id = decode(known.id);
+    const credential = await navigator.credentials[ceremony]({ publicKey: options }).catch((error) => {
+      throw new PasskeyProblem(explain(ceremony, error));
+    });
+    const response = {};
+    for (const name of ["clientDataJSON", "attestationObject", "authenticatorData", "signature", "userHandle"]) {
+      if (credential.response[name]) response[name] = encode(credential.response[name]);
+    }
+    return JSON.stringify({ type: credential.type, id: credential.id, rawId: encode(credential.rawId), response });
+  }
+
+  function explain(ceremony, error) {
+    if (/certificate/i.test(error.message)) {
+      return "Your browser does not trust this site’s certificate, and so refuses passkeys. Tell the site’s operator.";
+    }
+    if (error.name === "SecurityError") return "Passkeys do not work at this address. Open the site by its host name.";
+    if (error.name === "InvalidStateError") return "This device already has a passkey of yours. Choose another device.";
+    // Browsers deliberately do not say whether the prompt was cancelled, timed out, or found no passkey.
+    return ceremony === "create"
+      ? "No passkey was added: the prompt was cancelled, or this device cannot create one. Try again, or use another device."
+      : "Nothing was confirmed: the prompt was cancelled, or this device has no passkey for this site. Try again, or choose your phone or security key in the prompt.";
+  }
+
+  function show(form, text) {
+    const notice = Object.assign(document.createElement("p"), { className: "notice red passkey-problem" });
+    notice.setAttribute("role", "alert");
+    notice.textContent = text[0].toUpperCase() + text.slice(1) + (text.endsWith(".") ? "" : ".");
+    form.append(notice);
+    notice.scrollIntoView({ block: "nearest" });
+  }
+
+  // Like fetch. If the passkey fails, the form shows why and keeps its fields, and the result is null.
+  window.fetchWithPasskey = async (form, url, request) => {
+    document.querySelector(".passkey-problem")?.remove();
+    let answer = {};
+    for (let round = 1; ; round++) {
+      const response = await fetch(url, { ...request, headers: { ...request.headers, ...answer } });
+      if (response.headers.get("Content-Type") !== "application/problem+json") return response;
+      const problem = await response.json();
+      try {
+        if (!problem.ceremony || round === ROUNDS_MAX) throw new PasskeyProblem(problem.detail);
+        answer = { [HEADERS[problem.ceremony]]: await perform(problem.ceremony, JSON.parse(problem.options)) };
+      } catch (error) {
+        if (!(error instanceof PasskeyProblem)) throw error;
+        show(form, error.message);
+        return null;
+      }
+    }
+  };
+
+  document.addEventListener("htmx:before:request", ({ detail: { ctx } }) => {
+    if (ctx.request.method !== "POST") return;
+    ctx.fetch = async (url, request) =>
+      (await fetchWithPasskey(ctx.sourceElement, url, request)) ?? Promise.reject(new DOMException("", "AbortError"));
+  });
+
+  document.addEventListener("submit", async (event) => {
+    const form = event.target;
+    if (!form.matches(".passkey-login")) return;
+    event.preventDefault();
+    try {
+      const response = await fetchWithPasskey(form, form.action, { method: "POST" });
+      if (response) location.replace((await response.json()).next);
+    } catch {
+      show(form, "The server did not respond. Try again in a moment.");
+    }
+  });
+})();

@@ -1,0 +1,369 @@
+"""Passkeys on a whole cluster, in Chromium with virtual authenticators. The tests run in order.
+
+With SCREENSHOTS set to a folder, each page that is checked at a phone's width is also saved there.
+"""
+
+import os
+import re
+from contextlib import contextmanager
+from pathlib import Path
+from subprocess import PIPE, STDOUT
+
+import pytest
+from playwright.sync_api import expect
+
+from interbank import MandateTerms, Unauthenticated
+from tests.support.browser import assert_finished, button, confirm
+from tests.support.replicated import ReplicatedCluster
+from tests.support.running_cluster import RunningCluster
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+
+PHONE = {"width": 390, "height": 844}
+NEW_PASSWORD = "plover-quince-Xylem"
+CANCEL_ONCE = """() => {
+  const credentials = navigator.credentials;
+  credentials.get = async () => { delete credentials.get; throw new DOMException("", "NotAllowedError"); };
+}"""
+"""A virtual authenticator has no prompt that could be cancelled."""
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with RunningCluster(tmp_path_factory.mktemp("passkeys"), is_test=True, is_web=True, has_sbi=False) as cluster:
+        with (cluster.folder / "cluster.yaml").open("a") as config:
+            config.write("\nrequire_staff_passkeys: true\n")
+        cluster.passkeys = {}
+        cluster.run("up")
+        yield cluster
+
+
+class Device:
+    """A virtual authenticator of a page. It starts with ``credentials``, as if they had been synchronized."""
+
+    def __init__(self, page, credentials=()):
+        self._browser = page.context.new_cdp_session(page)
+        self._browser.send("WebAuthn.enable")
+        self.replace(credentials)
+
+    def replace(self, credentials=()):
+        """Unplug the authenticator, if there is one, and plug another in."""
+        if hasattr(self, "_id"):
+            self._send("removeVirtualAuthenticator")
+        options = {"protocol": "ctap2", "transport": "usb", "hasResidentKey": True}
+        options |= {"hasUserVerification": True, "isUserVerified": True}
+        self._id = self._browser.send("WebAuthn.addVirtualAuthenticator", {"options": options})["authenticatorId"]
+        for credential in credentials:
+            self._send("addCredential", credential=credential)
+
+    @property
+    def credentials(self):
+        return self._send("getCredentials")["credentials"]
+
+    def misbehave(self, **bits):
+        self._send("setResponseOverrideBits", **bits)
+
+    def _send(self, method, **fields):
+        return self._browser.send(f"WebAuthn.{method}", {"authenticatorId": self._id, **fields})
+
+
+def look_at(page, name):
+    assert_finished(page)
+    page.set_viewport_size(PHONE)
+    if folder := os.environ.get("SCREENSHOTS"):
+        page.screenshot(path=Path(folder) / f"{name}.png", full_page=True)
+
+
+def add_first_passkey(cluster, page, user, password=""):
+    device, form = Device(page), page.get_by_role("form", name="Replace your password")
+    form.get_by_label("Name of the passkey").fill("Phone")
+    form.get_by_label("Your password").fill(password or f"{user}123")
+    button(page, "Add a passkey").click()
+    expect(page.get_by_text("Your passkey has replaced your password")).to_be_visible()
+    cluster.passkeys[user] = device.credentials
+    return device
+
+
+@pytest.fixture
+def log_in(open_page):
+    """``log_in(cluster, user, url)`` opens a page in a new browser, and logs in with the user's passkey."""
+
+    def log_in(cluster, user, url="/account"):
+        page = open_page(cluster, "", url, viewport=PHONE)
+        page.device = Device(page, cluster.passkeys[user])
+        button(page, "Log in with a passkey").click()
+        expect(button(page, "Log out")).to_be_visible()
+        return page
+
+    return log_in
+
+
+def pay(page, amount, memo):
+    page.get_by_label("To", exact=True).fill("bob@HDFC")
+    page.get_by_label("Amount").fill(amount)
+    page.get_by_label("Memo").fill(memo)
+    button(page, "Pay").click()
+
+
+def received(cluster, user, memo):
+    with cluster.client(user) as client:
+        return [payment.amount_minor for payment in client.history() if payment.memo == memo]
+
+
+def ask(cluster, description, **fields):
+    with cluster.client("shop") as shop:
+        return shop.create_payment_request("shop@HDFC", "250", "INR", description=description, **fields).url
+
+
+@contextmanager
+def crashing(cluster, point):
+    with cluster.begin("chaos", "crash", "gateway", "--at", point, stdout=PIPE, stderr=STDOUT) as crash:
+        assert "will crash" in crash.stdout.readline()
+        yield
+        assert crash.wait() == 0, crash.stdout.read()
+
+
+@pytest.mark.ci
+def test_the_first_passkey_replaces_the_password_after_a_warning_about_api_keys(cluster, open_page):
+    with cluster.client("alice") as alice:
+        alice.create_api_key("web shop", ["read", "refunds"], password="alice123")
+    page = open_page(cluster, "alice", "/security")
+    expect(page.get_by_role("list", name="API keys that stop working")).to_contain_text("web shop")
+    look_at(page, "security-before")
+    add_first_passkey(cluster, page, "alice")
+    expect(page.get_by_text("You have only one passkey")).to_be_visible()
+    look_at(page, "security-after")
+    with pytest.raises(Unauthenticated):
+        cluster.client("alice")
+    assert "invalidated" in cluster.run("user", "keys", "alice").stderr
+    assert "--remove-passkeys" in cluster.run("user", "passwd", "alice", stdin=NEW_PASSWORD, expect=1).stderr
+
+
+@pytest.mark.ci
+def test_a_customer_opens_a_link_logs_in_and_pays_without_typing(cluster, open_page):
+    page = open_page(cluster, "", ask(cluster, "coffee"), viewport=PHONE)
+    Device(page, cluster.passkeys["alice"])
+    look_at(page, "approval-login")
+    button(page, "Log in with a passkey").click()
+    expect(page.get_by_role("heading", name="Choose an account")).to_be_visible()
+    look_at(page, "approval-form")
+    page.evaluate(CANCEL_ONCE)
+    button(page, "Pay ₹250.00").click()
+    expect(page.get_by_role("alert")).to_contain_text("Nothing was confirmed")
+    look_at(page, "approval-cancelled")
+    assert not received(cluster, "shop", "coffee")
+    button(page, "Pay ₹250.00").click()
+    expect(page.get_by_role("heading", name="You paid ₹250.00")).to_be_visible()
+    look_at(page, "approval-receipt")
+    page.reload()
+    expect(page.get_by_role("heading", name="You paid ₹250.00")).to_be_visible()
+    assert received(cluster, "shop", "coffee") == [25_000]
+
+
+def test_a_mandate_needs_the_passkey_and_no_second_login(cluster, log_in):
+    page, terms = log_in(cluster, "alice"), MandateTerms(per_charge_minor=500, per_period_minor=900, period="day")
+    page.goto(ask(cluster, "subscription", mandate=terms))
+    page.get_by_role("button", name="Pay ₹250.00 now and allow").click()
+    expect(page.get_by_role("heading", name="You paid ₹250.00 and allowed future charges")).to_be_visible()
+
+
+def test_a_stolen_session_or_a_bad_signature_pays_nothing_and_the_form_still_works(cluster, log_in):
+    page, link = log_in(cluster, "alice"), ask(cluster, "stolen")
+    form = {name: page.locator(f"[name={name}]").first.input_value() for name in ("csrf_token", "payment_id")}
+    form |= {"action": "pay", "bank": "ICICI", "payee": "bob@HDFC", "amount": "900", "memo": "attempts"}
+    assert page.request.post("/account/transactions", form=form).status == 428
+    for bits in ({"isBogusSignature": True}, {"isBadUV": True}):
+        page.device.misbehave(**bits)
+        with page.expect_response(lambda response: response.status == 403):
+            pay(page, "7", "attempts")
+        expect(page.locator(".passkey-problem")).to_contain_text("This passkey was not accepted")
+    look_at(page, "account-refused")
+    page.device.misbehave()
+    with page.expect_request(lambda request: "x-passkey-credential" in request.headers) as confirmed:
+        button(page, "Pay").click()
+    expect(page.locator("#receipt")).to_contain_text("Paid ₹7.00")
+    headers = {"x-passkey-credential": confirmed.value.headers["x-passkey-credential"]}
+    other = form | {"payment_id": "0" * 8 + form["payment_id"][8:]}
+    assert page.request.post("/account/transactions", form=other, headers=headers).status == 403
+    assert received(cluster, "bob", "attempts") == [700]
+
+    page.goto(link)
+    approval = {"csrf_token": page.locator("[name=csrf_token]").first.input_value(), "bank": "ICICI"}
+    assert page.request.post(link, form=approval).status == 428
+    page.reload()
+    expect(page.get_by_role("alert")).to_contain_text("You have not paid")
+    assert not received(cluster, "shop", "stolen")
+
+
+@pytest.mark.parametrize("point", ["gateway.vote.received", "gateway.decision.before-dispatch"])
+def test_a_gateway_that_is_killed_after_the_confirmation_pays_once(cluster, log_in, point):
+    page, is_decided = log_in(cluster, "alice"), point.endswith("dispatch")
+    with crashing(cluster, point):
+        pay(page, "3", point)
+        expect(page.get_by_text("The outcome is unknown")).to_be_visible()
+    if is_decided:  # so no passkey is needed to learn the outcome
+        page.device.replace()
+    button(page, "Pay").click()
+    expect(page.locator("#receipt")).to_contain_text("Paid ₹3.00")
+    assert received(cluster, "bob", point) == [300]
+
+    page.device.replace(cluster.passkeys["alice"])
+    page.goto(ask(cluster, point))
+    with crashing(cluster, point):
+        button(page, "Pay ₹250.00").click()
+    if not is_decided:
+        expect(page.get_by_role("alert")).to_contain_text("You have not paid")
+        button(page, "Pay ₹250.00").click()
+    expect(page.get_by_role("heading", name="You paid ₹250.00")).to_be_visible()
+    assert received(cluster, "shop", point) == [25_000]
+
+
+def test_a_browser_without_passkeys_or_at_an_ip_address_is_told_what_to_do(cluster, open_page):
+    page = open_page(cluster, "", cluster.console_url.replace("localhost", "127.0.0.1"))
+    button(page, "Log in with a passkey").click()
+    expect(page.locator(".passkey-problem")).to_contain_text(f"open the console at {cluster.console_url}")
+    look_at(page, "login-wrong-address")
+    page.goto(f"{cluster.console_url}/login")
+    page.evaluate("delete window.PublicKeyCredential")
+    button(page, "Log in with a passkey").click()
+    expect(page.locator(".passkey-problem")).to_contain_text("does not support passkeys")
+
+
+def test_the_shell_pays_with_an_api_key_that_the_passkey_has_confirmed(cluster, log_in):
+    page = log_in(cluster, "alice", "/account/api-keys")
+    page.get_by_label("Name").fill("shell")
+    for scope in ("read", "pay"):
+        page.locator(f"[name=scope][value={scope}]").check()
+    page.get_by_label("Daily limit in").fill("100")
+    button(page, "Create key").click()
+    key = page.locator(".secret").inner_text()
+    cluster.run("shell", "-u", "alice", "-e", "pay bob@HDFC 2 from ICICI memo shell", password=key)
+    assert received(cluster, "bob", "shell") == [200]
+
+
+def test_staff_add_a_passkey_first_and_then_confirm_their_changes_with_it(cluster, open_page):
+    page = open_page(cluster, "dave", "/users")
+    expect(page.get_by_text("This cluster requires a passkey for staff")).to_be_visible()
+    look_at(page, "security-staff")
+    assert (
+        "requires a passkey"
+        in cluster.run("shell", "-u", "eve", "-e", "balance", password="eve123", expect=None).stderr
+    )
+    assert "eve" in cluster.run("doctor", expect=None).stdout.partition("no passkey yet")[2]
+    add_first_passkey(cluster, page, "dave")
+    page.goto("/accounts/bob@HDFC?verb=deposit&amount=11")
+    page.evaluate(CANCEL_ONCE)
+    confirm(page, "cash")
+    expect(page.locator(".passkey-problem")).to_be_visible()
+    assert not received(cluster, "bob", "cash")
+    confirm(page, "cash")
+    expect(page.locator("#receipt")).to_be_visible()
+    assert received(cluster, "bob", "cash") == [1100]
+    page.goto("/accounts/charlie@HDFC?verb=freeze")
+    page.evaluate(CANCEL_ONCE)  # A protective change shows no prompt.
+    confirm(page, "theft")
+    expect(page.locator("#receipt")).to_be_visible()
+
+
+def test_a_removed_passkey_stays_removed_after_a_restore_and_a_recovery(cluster, log_in, open_page, tmp_path):
+    page, lost = log_in(cluster, "alice", "/security"), cluster.passkeys["alice"]
+    page.on("dialog", lambda dialog: dialog.accept())
+    page.get_by_label("Name of the passkey").fill("Key")
+    button(page, "Add a passkey").click()
+    expect(page.locator(".passkey-problem")).to_contain_text("already has a passkey of yours")
+
+    def change_device(route):
+        if "x-passkey-credential" in route.request.headers:
+            page.device.replace()
+        route.continue_()
+
+    page.route("**/security/passkeys", change_device)
+    button(page, "Add a passkey").click()
+    listed = page.get_by_role("list", name="Passkeys").get_by_role("listitem")
+    expect(listed).to_have_count(2)
+    cluster.passkeys = cluster.passkeys | {"alice": page.device.credentials}
+    listed.last.get_by_text("Rename").click()
+    listed.last.get_by_label("New name").fill("Blue key")
+    button(listed.last, "Save").click()
+    expect(listed.last.locator("strong")).to_have_text("Blue key")
+    look_at(page, "security-two")
+    cluster.run("backup", str(tmp_path / "backup"))
+    button(listed.first, "Remove").click()
+    expect(page.get_by_role("heading", name="Log in")).to_be_visible()
+
+    def assert_removed(memo):
+        cluster.run("up")
+        thief = open_page(cluster, "", "/login")
+        Device(thief, lost)
+        button(thief, "Log in with a passkey").click()
+        expect(thief.locator(".passkey-problem")).to_contain_text("This passkey was not accepted")
+        with pytest.raises(Unauthenticated):
+            cluster.client("alice")
+        pay(owner := log_in(cluster, "alice"), "1", memo)
+        expect(owner.locator("#receipt")).to_contain_text("Paid ₹1.00")
+
+    cluster.run("down")
+    cluster.run("restore", str(tmp_path / "backup"))
+    assert_removed("restored")
+    cluster.run("down")
+    for path in (cluster.folder / "state").glob("gateway.db*"):
+        path.unlink()
+    cluster.run("recover", "gateway", "--reason", "lost its disk")
+    assert_removed("recovered")
+    cluster.run("audit")
+
+
+def test_two_operators_with_passkeys_replace_the_lost_passkeys_of_a_customer(cluster, log_in, open_page):
+    with (cluster.folder / "cluster.yaml").open("a") as config:
+        config.write("second_approver: true\n")
+    cluster.run("apply")
+    cluster.run("user", "add", "heidi", "--role", "operator", stdin=NEW_PASSWORD)
+    second = open_page(cluster, "", "/login")
+    second.request.post("/login", form={"user": "heidi", "password": NEW_PASSWORD})
+    second.goto("/")
+    add_first_passkey(cluster, second, "heidi", NEW_PASSWORD)
+    page = log_in(cluster, "dave", "/users/alice")
+    button(page, "Replace lost passkeys…").click()
+    for field in page.get_by_label(re.compile("^Password")).all():
+        field.fill(NEW_PASSWORD)
+    confirm(page, "she lost her phone")
+    second.goto(page.get_by_role("link", name="View the proposal").get_attribute("href"))
+    expect(second.get_by_text("All passkeys of the user are removed")).to_be_visible()
+    look_at(second, "proposal")
+    second.evaluate(CANCEL_ONCE)
+    button(second, "Accept").click()
+    expect(second.locator(".passkey-problem")).to_be_visible()
+    cluster.run("shell", "-u", "alice", "-e", "balance", password=NEW_PASSWORD, expect=4)
+    button(second, "Accept").click()
+    expect(second.get_by_text("Accepted by heidi.")).to_be_visible()
+    cluster.run("shell", "-u", "alice", "-e", "balance", password=NEW_PASSWORD)
+
+
+def test_moving_the_console_to_another_host_is_warned_of_before_it_takes_effect(cluster):
+    config = cluster.folder / "cluster.yaml"
+    address = cluster.console_url.removeprefix("http://")
+    moved = f"address: {address.replace('localhost', '127.0.0.1')}\n  public_url: https://pay.example"
+    config.write_text(config.read_text().replace(f"address: {address}", moved))
+    warning = "moves the console away from localhost"
+    report = cluster.run("doctor", expect=None).stdout
+    assert warning in report
+    assert "dave, heidi" in report.partition("have no passkey for")[2]
+    cluster.run("down")
+    assert warning in cluster.run("up").stderr
+
+
+def test_a_passkey_confirms_through_any_replica_and_after_a_failover(tmp_path, open_page):
+    with ReplicatedCluster(tmp_path, is_web=True, has_sbi=False) as cluster:
+        cluster.passkeys = {}
+        cluster.run("up")
+        page = open_page(cluster, "alice", "/security")
+        add_first_passkey(cluster, page, "alice")
+        # The console stays with one replica, which is a follower before or after each failover.
+        for memo in ("before", "after", "after another"):
+            page.goto("/account")
+            pay(page, "1", memo)
+            expect(page.locator("#receipt")).to_contain_text("Paid ₹1.00")
+            assert received(cluster, "bob", memo) == [100]
+            if memo != "after another":
+                cluster.run("chaos", "kill", "gateway")
+                cluster.run("up")
