@@ -24,6 +24,8 @@ from interbank.v1 import (
     passkey_pb2_grpc,
     payment_pb2,
     payment_pb2_grpc,
+    proposal_pb2,
+    proposal_pb2_grpc,
     settlement_pb2_grpc,
     webhook_pb2_grpc,
 )
@@ -39,6 +41,14 @@ class PasskeyPrompt(Problem):
     def __init__(self, ceremony: Literal["get", "create"], options: str) -> None:
         detail = "this needs your passkey, which works only in the console and with JavaScript switched on"
         super().__init__(428, "passkey_required", detail, ceremony=ceremony, options=options)
+
+
+class Proposed(Exception):
+    """An operator's call has not run, but waits for a second operator. This is not a `ClientError`."""
+
+    def __init__(self, proposal: proposal_pb2.Proposal) -> None:
+        super().__init__(proposal.id)
+        self.proposal = proposal
 
 
 class Stubs:
@@ -57,6 +67,7 @@ class Stubs:
         self.oidc = oidc_pb2_grpc.OidcServiceStub(channel)
         self.passkeys = passkey_pb2_grpc.PasskeyServiceStub(channel)
         self.settlement = settlement_pb2_grpc.SettlementServiceStub(channel)
+        self.proposals = proposal_pb2_grpc.ProposalServiceStub(channel)
         self.files = file_pb2_grpc.FileServiceStub(channel)
         self.webhooks = webhook_pb2_grpc.WebhookServiceStub(channel)
         # A stream of one request. With the stub's method, a write to a rejected stream would hide the rejection.
@@ -79,13 +90,15 @@ class Gateway:
 
     @contextmanager
     def connect(self) -> Iterator[Stubs]:
-        """Provide the stubs for one call or stream. An error of gRPC leaves the block as a `ClientError`."""
+        """Provide the stubs for one call or stream. An error of gRPC becomes a `ClientError` or `Proposed`."""
         try:
             with self.borrow() as stubs:
                 yield stubs
         except grpc.RpcError as error:
             if challenge := unpack_detail(error, passkey_pb2.PasskeyChallenge):
                 raise PasskeyPrompt("get", challenge.options) from None
+            if proposal := unpack_detail(error, proposal_pb2.Proposal):
+                raise Proposed(proposal) from None
             raise from_rpc_error(error) from None
 
     def is_current(self, stubs: Stubs) -> bool:

@@ -4,10 +4,20 @@ import asyncio
 from contextlib import AsyncExitStack, aclosing
 
 from nodes.common.tasks import first_to_end
-from nodes.http_server.gateway import Gateway
+from nodes.http_server.gateway import Gateway, Proposed
 from nodes.http_server.server import WebServer
 from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.console import accounts, audit_log, chaos, in_doubt, overview, payments, settlement, users
+from orchestrator.console import (
+    accounts,
+    audit_log,
+    chaos,
+    in_doubt,
+    overview,
+    payments,
+    proposals,
+    settlement,
+    users,
+)
 from orchestrator.console.demo_load import DemoLoad
 from orchestrator.console.monitor import Monitor
 from orchestrator.console.state import StaffConsole
@@ -17,7 +27,11 @@ from orchestrator.proxy.addresses import GATEWAY
 
 _STAFF_SCREENS = Screens(
     "orchestrator.console",
-    [screen.router for screen in (overview, chaos, accounts, users, settlement, payments, in_doubt, audit_log)],
+    [
+        screen.router
+        for screen in (overview, chaos, accounts, users, settlement, payments, in_doubt, proposals, audit_log)
+    ],
+    [(Proposed, proposals.respond_with_proposal)],
 )
 ALL_SCREENS = (_STAFF_SCREENS, CUSTOMER_SCREENS)
 """In this order, because the customers' route /payments/{name} would also match /payments/export."""

@@ -20,5 +20,11 @@ class StaffConsole(Console):
     monitor: Monitor
     load: DemoLoad
 
+    @property
+    def waiting_proposals(self) -> int | None:
+        """The number as of the latest health check; None unless the gateway requires a second approver."""
+        counters = self.monitor.gateway
+        return counters["waiting_proposals"] if counters.get("second_approver") else None
+
 
 CurrentStaffConsole = Annotated[StaffConsole, Depends(current_console)]

@@ -1,7 +1,7 @@
 """The web application: its routes, templates, static files and error pages."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
 from fastapi import APIRouter, FastAPI, Request, Response
@@ -35,6 +35,7 @@ class Screens(NamedTuple):
 
     package: str
     routers: Sequence[APIRouter]
+    exception_handlers: Sequence[tuple[type[Exception], Callable[[Request, Exception], Awaitable[Response]]]] = ()
 
 
 CUSTOMER_SCREENS = Screens(
@@ -75,6 +76,8 @@ def create_app(console: Console, stop: asyncio.Event, groups: Sequence[Screens])
     for group in groups:
         for router in group.routers:
             app.include_router(router)
+        for kind, handler in group.exception_handlers:
+            app.add_exception_handler(kind, handler)
     app.mount("/static/shared", StaticFiles(directory=STATIC_FOLDER))
     app.mount("/static", StaticFiles(packages=[(package, "static") for package in packages]))
     for kind in (*EXPECTED_ERRORS, Exception):

@@ -67,9 +67,13 @@ def load_templates(*packages: str) -> jinja2.Environment:
 
 
 def render(request: Request, template: str, **context: object) -> str:
-    """Render a template, which also sees ``config``, ``demo_users``, ``path``, ``session`` and ``cookie``."""
+    """Render a template.
+
+    It also sees ``config``, ``demo_users``, ``waiting_proposals``, ``path``, ``session`` and ``cookie``.
+    """
     console, session = request.app.state.console, getattr(request.state, "session", None)
     context["cookie"] = getattr(request.state, "cookie", None)
+    context.setdefault("waiting_proposals", console.waiting_proposals)
     templates: jinja2.Environment = request.app.state.templates
     return templates.get_template(template).render(
         config=console.config, demo_users=console.demo_users, path=request.url.path, session=session, **context

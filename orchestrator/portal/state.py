@@ -25,6 +25,11 @@ class Console:
     idle_timeout_s: float
     """How long a session stays valid without any action of its user."""
 
+    @property
+    def waiting_proposals(self) -> int | None:
+        """How many proposals wait for a second operator; None if this process shows no proposals."""
+        return None
+
 
 async def current_console(request: Request) -> Console:
     """Return the state of the process that serves the request."""

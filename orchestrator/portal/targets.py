@@ -27,6 +27,8 @@ PAGES = (
     "/overview",
     "/payments",
     "/payments/{}",
+    "/proposals",
+    "/proposals/{}",
     "/security",
     "/settlement",
     "/settlement/{}",

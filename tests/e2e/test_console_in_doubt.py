@@ -73,6 +73,23 @@ def test_an_auditor_sees_what_is_in_doubt_and_the_gateway_refuses_them_a_resolut
     assert (response.status, response.json()["code"]) == (403, "permission_denied")
 
 
+def test_with_a_second_approver_a_resolution_waits_and_shows_its_amount(cluster, open_page):
+    def apply(setting):
+        path = cluster.folder / "cluster.yaml"
+        path.write_text(f"second_approver: {setting}\n" + path.read_text().removeprefix("second_approver: true\n"))
+        cluster.run("apply")
+
+    apply("true")
+    page = open_page(cluster, "dave", f"{DETAILS}&verb=commit")
+    confirm(page, "case 7")
+    page.get_by_role("link", name="View the proposal").click()
+    expect(page.locator("h1")).to_have_text("Commit an in-doubt payment of ₹7.00")
+    expect(page.locator(".facts")).to_contain_text("alice@ICICI")
+    apply("false")
+    page.reload()
+    expect(page.locator(".notice")).to_contain_text("Cancelled, because the cluster no longer requires")
+
+
 def test_an_operator_retries_and_resolves_and_a_form_sent_again_decides_once(cluster, open_page):
     page = open_page(cluster, "dave", "/in-doubt")
     page.get_by_role("link", name="Payment from alice@ICICI").click()

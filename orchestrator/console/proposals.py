@@ -1,0 +1,119 @@
+"""The Proposals screen, on which an operator accepts or rejects the changes of other operators.
+
+The link to a proposal includes the transaction that the proposal creates, if there is one. When a restart has
+dropped the proposal, its page can therefore still say whether the money has moved.
+"""
+
+from collections.abc import Awaitable
+from contextlib import suppress
+from typing import Annotated
+from urllib.parse import urlencode
+
+from fastapi import APIRouter, Path, Query, Request, Response
+
+from interbank import ClientError, NotFound, PaymentView, PermissionDenied, Unauthenticated
+from interbank.deadlines import deadlines
+from interbank.v1 import operator_pb2
+from interbank.v1 import proposal_pb2 as pb
+from nodes.http_server.gateway import Proposed
+from nodes.http_server.problems import to_problem
+from orchestrator.portal.pages import load_page, page, receipt
+from orchestrator.portal.sessions import CurrentSession, Session
+from orchestrator.portal.state import Console, CurrentConsole
+
+_Id = Annotated[str, Path(pattern="^[0-9a-f]{32}$")]
+_Transaction = Annotated[str, Query(pattern="^(txn_[A-Za-z0-9_-]+)?$", max_length=200)]
+
+router = APIRouter(prefix="/proposals")
+
+
+def _link(proposal_id: str, transaction_id: str, action: str = "") -> str:
+    query = f"?{urlencode({'transaction': transaction_id})}" if transaction_id else ""
+    return f"/proposals/{proposal_id}{action}{query}"
+
+
+async def respond_with_proposal(request: Request, proposed: Exception) -> Response:
+    """Replace any operator's form whose change is now waiting."""
+    assert isinstance(proposed, Proposed)
+    form = await request.form()
+    return receipt(request, "proposals_waiting.html.j2", proposal=proposed.proposal, form=form, link=_link)
+
+
+async def _list(console: Console, session: Session) -> tuple[pb.ListProposalsResponse, int | None]:
+    """Return the proposals, and a value for ``waiting_proposals`` that is newer than the console's."""
+    listed = await session.call(
+        console, lambda gateway: gateway.proposals.ListProposals, pb.ListProposalsRequest()
+    )
+    waiting = sum(proposal.state == pb.PROPOSAL_STATE_WAITING for proposal in listed.proposals)
+    return listed, waiting if listed.second_approver else None
+
+
+@router.get("")
+async def list_proposals(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
+    """Show the waiting proposals, and those that have ended within the last hour."""
+    listed, waiting = await _list(console, session)
+    return page(request, "proposals.html.j2", listed=listed, waiting_proposals=waiting, link=_link)
+
+
+@router.get("/{proposal_id}")
+async def show_proposal(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    proposal_id: _Id,
+    transaction: _Transaction = "",
+) -> Response:
+    """Show all that a proposal does and what has become of it, or what is known about one that was dropped."""
+    listed, waiting = await _list(console, session)
+    proposal = next((found for found in listed.proposals if found.id == proposal_id), None)
+    transaction, payment = proposal.transaction_id if proposal else transaction, None
+    if transaction and (proposal is None or proposal.state == pb.PROPOSAL_STATE_UNCONFIRMED):
+        with suppress(NotFound):
+            query = operator_pb2.TracePaymentRequest(payment_id=transaction)
+            traced = await session.call(
+                console, lambda gateway: gateway.operator.TracePayment, query, deadlines.attempt_s
+            )
+            payment = PaymentView.from_proto(traced.traces[0].payment)
+    context = {"proposal": proposal, "transaction": transaction, "payment": payment, "waiting_proposals": waiting}
+    return page(request, "proposals_details.html.j2", 200 if proposal else 404, **context, link=_link)
+
+
+@router.post("/{proposal_id}/accept")
+async def accept(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    proposal_id: _Id,
+    transaction: _Transaction = "",
+) -> Response:
+    """Run a proposal's request. It is safe to repeat."""
+    order, timeout_s = pb.AcceptProposalRequest(id=proposal_id), deadlines.settlement_s
+    call = session.call(console, lambda gateway: gateway.proposals.AcceptProposal, order, timeout_s)
+    return await _show_result(request, call, _link(proposal_id, transaction))
+
+
+@router.post("/{proposal_id}/reject")
+async def reject(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    proposal_id: _Id,
+    transaction: _Transaction = "",
+) -> Response:
+    """Reject a proposal, or withdraw one's own. It is safe to repeat."""
+    order = pb.RejectProposalRequest(id=proposal_id)
+    call = session.call(console, lambda gateway: gateway.proposals.RejectProposal, order)
+    return await _show_result(request, call, _link(proposal_id, transaction))
+
+
+async def _show_result(request: Request, call: Awaitable[object], link: str) -> Response:
+    """Load the proposal's page, which explains every result, unless the gateway has not answered."""
+    try:
+        with suppress(NotFound):
+            await call
+    except (Unauthenticated, PermissionDenied):
+        raise
+    except ClientError as error:
+        problem = to_problem(error)
+        return page(request, "proposals_answer.html.j2", problem.status, problem=problem, link=link)
+    return load_page(link)

@@ -1,0 +1,183 @@
+"""The second approver in a browser, on a cluster whose gateway is killed and fails over."""
+
+import json
+import os
+import re
+import signal
+
+import pytest
+from playwright.sync_api import expect
+
+from nodes.security.passwords import hash_password
+from tests.support.browser import assert_finished, button, confirm
+from tests.support.failpoints import held_at
+from tests.support.replicated import ReplicatedCluster
+from tests.support.timing import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
+
+HOSTILE = "<img src=x onerror=alert(1)> {{7*7}}"
+PASSWORD = "plover-quince-Xylem"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    """Add olga as the second operator, and turn the setting on while the cluster runs."""
+    folder = tmp_path_factory.mktemp("cluster")
+    # With a shorter lease, a busy machine could cause a failover, which drops the proposals.
+    with ReplicatedCluster(folder, is_test=True, is_web=True, has_sbi=False, lease_duration="5s") as cluster:
+        file, config = cluster.folder / "users.json", cluster.folder / "cluster.yaml"
+        olga = {"name": "olga", "role": "operator", "password_hash": hash_password("olga123")}
+        file.write_text(json.dumps({"users": [*json.loads(file.read_text())["users"], olga]}))
+        cluster.run("up")
+        config.write_text(f"{config.read_text()}\nsecond_approver: true\n")
+        assert "unlike cluster.yaml" in cluster.run("doctor", expect=None).stdout
+        assert "second approver: required" in cluster.run("apply").stderr
+        yield cluster
+
+
+def balance(cluster):
+    [account] = json.loads(cluster.run("account", "ls", "--of", "bob", "--bank", "HDFC", "-o", "json").stdout)[
+        "accounts"
+    ]
+    return int(account["posted_minor"])
+
+
+def proposal_link(page):
+    """Return the link to the proposal that the page's form has just made."""
+    expect(page.get_by_text("Waiting for a second operator")).to_be_visible()
+    return page.get_by_role("link", name="View the proposal").get_attribute("href")
+
+
+def propose_deposit(cluster, open_page, verb="deposit", amount="500", reason="cash"):
+    page = open_page(cluster, "dave", f"/accounts/bob@HDFC?verb={verb}&amount={amount}")
+    confirm(page, reason)
+    return page, proposal_link(page)
+
+
+def send_again(page):
+    with page.expect_response(lambda response: response.request.method == "POST") as sent:
+        button(page, "Send again").click()
+    return sent.value
+
+
+def facts(page):
+    labels, texts = (page.locator(f".facts {tag}").all_inner_texts() for tag in ("dt", "dd"))
+    return dict(zip(labels, texts, strict=True))
+
+
+def post(page, path, **form):
+    token = page.locator("[name=csrf_token]").first.input_value()
+    return page.request.post(path, form={"csrf_token": token} | form)
+
+
+def audited(cluster, action):
+    files = cluster.folder.glob("logs/gateway-*/audit.log")
+    records = (json.loads(line) for file in files for line in file.read_text().splitlines())
+    return [record for record in records if record["action"] == action]
+
+
+def test_a_deposit_waits_until_another_operator_accepts_it(cluster, open_page):
+    before = balance(cluster)
+    dave, link = propose_deposit(cluster, open_page, reason=HOSTILE)
+    send_again(dave)
+    assert proposal_link(dave) == link
+    assert_finished(dave)
+    accept_path = link.replace("?", "/accept?")
+    eve = open_page(cluster, "eve", link)
+    expect(eve.locator("main").get_by_role("button")).to_have_count(0)
+    assert [post(page, accept_path).status for page in (dave, eve)] == [403, 403]
+    assert balance(cluster) == before
+
+    olga = open_page(cluster, "olga", "/users")
+    count = olga.get_by_role("link", name="Proposals 1 waiting")
+    wait_until(lambda: olga.reload() and count.is_visible(), "the count in the navigation")
+    count.click()
+    expect(olga.get_by_role("rowheader")).to_have_text(["Deposit ₹500.00 into bob@HDFC"])
+    assert_finished(olga)
+    olga.get_by_role("rowheader").get_by_role("link").click()
+    expect(button(olga, "Accept")).to_be_visible()
+    assert {"Account": "bob@HDFC", "Amount": "₹500.00", "Reason": HOSTILE}.items() <= facts(olga).items()
+    assert_finished(olga)
+    button(olga, "Accept").click()
+    expect(olga.locator(".notice")).to_have_text("Accepted by olga. The change has taken effect.")
+    assert post(olga, accept_path).ok
+    send_again(dave)
+    expect(dave.locator(".receipt")).to_contain_text("Deposited ₹500.00 into bob@HDFC")
+    assert balance(cluster) == before + 50_000
+    assert ("dave", "olga") in [(record["user"], record.get("approver")) for record in audited(cluster, "deposit")]
+
+
+def test_a_new_user_is_shown_with_the_opening_balance_and_without_a_password(cluster, open_page):
+    def add(role):
+        page = open_page(cluster, "dave", f"/users/_new?verb=add&name=Mule&role={role}&bank=HDFC&opening=9000000")
+        for label in ("Password", "Password again"):
+            page.get_by_label(label, exact=True).fill(PASSWORD)
+        page.get_by_label("Your own password").fill("dave123")
+        confirm(page, "a new colleague")
+        return page
+
+    expect(add("operator").locator(".answer")).to_contain_text("the console cannot create, promote or enable")
+    olga = open_page(cluster, "olga", proposal_link(add("customer")))
+    assert facts(olga)["New account"] == "At HDFC, with an opening balance of ₹90,00,000.00"
+    assert not re.search(f"argon2|{PASSWORD}|dave123", olga.content() + str(audited(cluster, "propose")))
+    assert_finished(olga)
+    button(olga, "Reject").click()
+    expect(olga.locator(".notice")).to_contain_text("Rejected by olga. Nothing has changed.")
+    assert "mule" not in cluster.run("user", "ls").stdout
+
+
+def test_a_refusal_by_the_bank_is_explained_to_both_operators(cluster, open_page):
+    dave, link = propose_deposit(cluster, open_page, "withdraw", "99999999")
+    olga = open_page(cluster, "olga", link)
+    button(olga, "Accept").click()
+    expect(olga.locator(".notice")).to_contain_text(
+        "but refused: the transaction was declined (insufficient funds)"
+    )
+    send_again(dave)
+    expect(dave.locator(".answer")).to_contain_text("Declined: the available balance is less than that")
+
+
+def test_one_operator_closes_a_window_but_two_settle_it(cluster, open_page):
+    cluster.shell("alice", "pay bob@HDFC 7 from ICICI")
+    dave = open_page(cluster, "dave", "/settlement")
+    assert post(dave, "/settlement/1/close").ok
+    dave.goto("/settlement/1")
+    dave.get_by_label("Reference").fill("RTGS 4711")
+    button(dave, "Settle window 1").click()
+    olga = open_page(cluster, "olga", proposal_link(dave))
+    assert {"Debt": "ICICI has paid HDFC ₹7.00", "Reference": "RTGS 4711"}.items() <= facts(olga).items()
+    button(olga, "Accept").click()
+    expect(olga.locator(".notice")).to_contain_text("The change has taken effect")
+
+
+def test_a_failover_between_the_acceptance_and_its_answer_deposits_once_and_drops_the_rest(cluster, open_page):
+    before, leader = balance(cluster), cluster.leader("gateway")
+    (first, first_link), (second, second_link) = (propose_deposit(cluster, open_page) for _ in range(2))
+    olga = open_page(cluster, "olga", first_link)
+    with held_at(cluster.config.folder.failpoint_file("gateway"), "gateway.decision.after-commit") as is_reached:
+        button(olga, "Accept").click()
+        wait_until(is_reached, "the commit of the deposit")
+        os.kill(cluster.nodes()[leader]["pid"], signal.SIGKILL)
+    expect(olga.locator("#answer")).to_contain_text("Not confirmed")
+    wait_until(lambda: olga.goto(first_link).status == 404, "the new leader")
+    expect(olga.locator(".notice")).to_contain_text("The change has taken effect, so do not propose it again")
+    assert_finished(olga)
+    wait_until(lambda: send_again(first).ok, "the outcome of the first deposit")
+    expect(first.locator(".receipt")).to_contain_text("Deposited ₹500.00")
+
+    olga.goto(second_link)
+    expect(olga.locator(".notice")).to_contain_text("The change has not taken effect")
+    send_again(second)
+    expect(second.get_by_role("link", name="View the proposal")).not_to_have_attribute("href", second_link)
+    cluster.run("up")
+    assert balance(cluster) == before + 50_000
+    cluster.run("audit")
+
+
+def test_doctor_notices_when_one_operator_has_disabled_the_other(cluster, open_page):
+    dave = open_page(cluster, "dave", "/users/olga?verb=disable")
+    confirm(dave, "left the company")
+    expect(dave.locator(".receipt")).to_be_visible()
+    assert "fewer than two operators can log in" in cluster.run("doctor", expect=None).stdout
+    cluster.run("user", "enable", "olga")
