@@ -33,6 +33,7 @@ from nodes.core.registry import (
     UserRow,
     declaration_of,
     declare_as,
+    decode_changes,
     digest_password,
     import_user,
     reconcile,
@@ -87,6 +88,8 @@ class LaterChanges:
         """By user and by the digest of the hash."""
         self.users: dict[str, dict[str, User]] = {}
         """By name, and then by `User.enrolled_by`. A bank may have enrolled a name that a recovery had lost."""
+        self.settings: RegistryChange | None = None
+        """The newest change that an apply of cluster.yaml has made."""
         self._store = store
         self._owned_since_us: dict[tuple[str, str], int] = {}
 
@@ -105,6 +108,7 @@ class LaterChanges:
                     yield from page
 
         self.add_users(records.registry.users)
+        self._add_settings(records.registry.changes)
         self._add_passwords(records.registry.passwords.items())
         await self._add_decisions(read())
         return is_intact and not any(verifier.finish())
@@ -117,6 +121,8 @@ class LaterChanges:
                 for change in commit.rows:
                     if change.table == "user_record":
                         self.add_users(change.rows)
+                    elif change.table == "registry_change":
+                        self._add_settings(decode_changes(row.record for row in change.rows)[0])
                     elif change.table == "password":
                         self._add_passwords((row.user, row.password) for row in change.rows)
                 yield from commit.decisions
@@ -142,6 +148,11 @@ class LaterChanges:
     def _note_owner(self, user: User) -> None:
         key = user.name, user.enrolled_by
         self._owned_since_us[key] = min(self._owned_since_us.get(key, user.changed_at_us), user.changed_at_us)
+
+    def _add_settings(self, changes: Iterable[RegistryChange]) -> None:
+        for change in changes:
+            if change.banks is not None and (self.settings is None or change.at_us >= self.settings.at_us):
+                self.settings = change
 
     def _add_passwords(self, passwords: Iterable[tuple[str, StoredPassword]]) -> None:
         self.passwords |= {(user, digest_password(stored.password_hash)): stored for user, stored in passwords}
@@ -197,9 +208,14 @@ async def carry_over(
     """Bring the users in ``store`` up to date, and return how many have changed.
 
     ``old_file`` has the users of users.json, if that file is as old as ``store``. Applying it must undo nothing.
+    If a second approver has been required since, it stays required.
     """
     declarations = {entry.name: declaration_of(entry) for entry in old_file or ()}
     hash_chain, changed = HashChain(await store.chain_head()), 0
+    restored = await store.registry.newest_banks()
+    if restored and not restored.second_approver and later.settings and later.settings.second_approver:
+        required = replace(restored, actor=actor, reason="restored", at_us=_now_us(), second_approver=True)
+        await store_registry_change(store, hash_chain, required)
     for names in pages(sorted(later.users)):
         known = await store.registry.load_users(names)
         merged = [later.merge_into(name, known.get(name)) for name in names]

@@ -27,7 +27,7 @@ def apply(
 
     Only what has changed in the files since they were last applied is set, so a user whom `cluster user disable`
     has locked out stays so. A user who is no longer in the file is disabled. An invalid file changes nothing.
-    `cluster up` and the supervisor run this command by themselves.
+    The setting `second_approver` is sent too. `cluster up` and the supervisor run this command by themselves.
 
     Exit code: 0, 1 if the files are refused, or 7 if the gateway does not respond. It is safe to repeat.
 

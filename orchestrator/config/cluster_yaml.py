@@ -490,8 +490,11 @@ class ClusterConfig(_Section):
     """Where the operators and auditors who have a subject log in."""
     require_staff_passkeys: bool = False
     """Whether the other operators and auditors must add a passkey before they can do anything else."""
-    second_approver: bool = False
-    """Whether an operator's change at the console waits until another operator accepts it."""
+    second_approver: bool | None = None
+    """Whether an operator's change at the console waits until another operator accepts it.
+
+    None leaves the gateway's setting as it is, so that applying an older copy of the file does not turn it off.
+    """
     clients: tuple[ClientName, ...] = ()
     users: Annotated[Path, BeforeValidator(_validate_path)] = Path("users.json")
     retention: Annotated[int | None, BeforeValidator(_parse_retention)] = None

@@ -52,7 +52,8 @@ def apply_declarations(
     has_users = config.users.exists() or not (config.deployment and config.deployment.is_operator_copy)
     notes = [] if has_users else [f"there is no {config.users.name} here, so the users were left alone"]
     banks = pb.ApplyBanksRequest(currency=config.currency, actor=actor, start_id=start_id, dry_run=True)
-    banks.second_approver = config.second_approver
+    if config.second_approver is not None:
+        banks.second_approver = config.second_approver
     running = _running_banks(config)
     for name in config.banks:
         if name in running or name in starting:
@@ -70,6 +71,8 @@ def apply_declarations(
             raise CommandError(
                 "the gateway's release has no second approver: upgrade the gateway, and apply again"
             )
+        if config.second_approver is None and response.second_approver:
+            notes.append("a second approver stays required until cluster.yaml says `second_approver: false`")
         if has_users:
             changes += _apply_users(
                 config, gateway, pb.ApplyUsersRequest(actor=actor), response.users_digest, dry_run

@@ -5,6 +5,7 @@ import shutil
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
+from itertools import islice
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -19,7 +20,7 @@ from orchestrator.config.passkey_hosts import check_passkey_hosts
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import bind_error
 from orchestrator.config.users import find_demo_passwords, read_users, refuse_demo_passwords
-from orchestrator.ops.admin_client import load_operator_tls
+from orchestrator.ops.admin_client import connect_gateway, load_operator_tls
 from orchestrator.ops.drift import check_drift
 from orchestrator.ops.status import describe_nodes, exit_code, is_down, list_warnings, summarize
 from orchestrator.ops.users import is_running, list_users
@@ -65,12 +66,18 @@ def run_checks(folder: ClusterFolder) -> Iterator[CheckResult]:
     if config.deployment:
         own = ["operator"] if config.deployment.is_operator_copy else ["users", "certificates"]
         checks["operator"] = _check_operator
-        checks = {name: checks[name] for name in own} | {"nodes": lambda _: _check_nodes(describe_nodes(folder))}
+        checks = {name: checks[name] for name in own} | {"nodes": _check_deployment}
     checks["passkeys"] = _check_passkeys
     for name, check in checks.items():
         try:
             yield from check(config)
-        except (OSError, CommandError, CertificateError, SupervisorTimeout) as error:  # the other checks still run
+        except (
+            OSError,
+            ClientError,
+            CommandError,
+            CertificateError,
+            SupervisorTimeout,
+        ) as error:  # the other checks still run
             yield CheckResult(name, "fail", str(error))
 
 
@@ -109,6 +116,50 @@ def _check_users(config: ClusterConfig) -> Iterator[CheckResult]:
     if names := list(find_demo_passwords(config))[:10]:
         advice = "before real use, replace them with `cluster user passwd NAME`"
         yield CheckResult("passwords", "warn", f"well-known demo passwords: {', '.join(names)}", advice)
+
+
+def _check_second_approver(config: ClusterConfig, nodes: Nodes) -> Iterator[CheckResult]:
+    """Check the setting that is in force, which is that of cluster.yaml only after an apply."""
+    reports = (node["counters"] for node in nodes if node["is_responding"])
+    in_force = next((counters["second_approver"] for counters in reports if "second_approver" in counters), None)
+    if None not in (in_force, config.second_approver) and in_force != config.second_approver:
+        detail = f"the gateway requires {'a' if in_force else 'no'} second approver, unlike cluster.yaml"
+        yield CheckResult("approver", "warn", detail, "run `cluster apply`")
+    elif in_force or config.second_approver:
+        yield from _check_operators(config, is_running=in_force is not None)
+    elif config.exposures or config.deployment:
+        detail = "other hosts can reach this cluster, and one operator's login can create any amount of money"
+        yield CheckResult("approver", "warn", detail, "set `second_approver: true` in cluster.yaml")
+
+
+def _check_operators(config: ClusterConfig, *, is_running: bool) -> Iterator[CheckResult]:
+    """Check that two different people can act as operators. Only a running gateway knows all users."""
+    declared, demo_passwords = list[str](), dict[str, str]()
+    with suppress(ConfigError):  # `_check_users` reports an invalid file, and an operator's folder may have none.
+        users = read_users(config)
+        declared = [user.name for user in users if user.role is Role.OPERATOR and not user.is_disabled]
+        demo_passwords = find_demo_passwords(config, users=users)
+    if len([*islice(_list_operators(config), 2)] if is_running else declared) < 2:
+        where = "can log in" if is_running else f"are enabled in {config.users.name}"
+        detail = f"fewer than two operators {where}, so no proposal can be accepted"
+        yield CheckResult("approver", "warn", detail, "add one with `cluster user add NAME --role operator`")
+    elif known := [name for name in declared if name in demo_passwords]:
+        detail = f"any operator can accept their own proposals as {known[0]}, who has a demo password"
+        yield CheckResult("approver", "warn", detail, f"replace it with `cluster user passwd {known[0]}`")
+    else:
+        yield CheckResult("approver", "ok", "a second approver is required, and there are at least two operators")
+
+
+def _list_operators(config: ClusterConfig) -> Iterator[str]:
+    """Yield the operators who can log in, and read no more pages than are needed. Raises `ClientError`."""
+    with connect_gateway(config) as gateway:
+        page_token = None
+        while page_token != "":
+            page = gateway.list_users(page_token=page_token)
+            page_token = page.next_page_token
+            for user in page.users:
+                if user.role == Role.OPERATOR and not (user.is_disabled or user.needs_password):
+                    yield user.name
 
 
 def _check_certificates(config: ClusterConfig) -> Iterator[CheckResult]:
@@ -203,6 +254,13 @@ def _check_cluster(config: ClusterConfig) -> Iterator[CheckResult]:
         yield from _check_servers(config)
     for message in check_drift(config, nodes):
         yield _from_message("configuration", "warn", message)
+    yield from _check_second_approver(config, nodes)
+
+
+def _check_deployment(config: ClusterConfig) -> Iterator[CheckResult]:
+    nodes = describe_nodes(config.folder)
+    yield from _check_nodes(nodes)
+    yield from _check_second_approver(config, nodes)
 
 
 def _check_nodes(nodes: Nodes) -> Iterator[CheckResult]:

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from interbank.v1.admin_pb2 import ApplyBanksResponse
 from nodes.rpc.errors import FailedPrecondition
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.ops import apply as module
@@ -97,3 +98,23 @@ async def test_a_file_that_everybody_can_change_is_refused(apply, administered):
     with pytest.raises(CommandError, match="can be changed by everybody"):
         await apply(["mallory"], mode=0o606)
     assert await enabled(administered) == NAMES
+
+
+async def test_a_file_that_does_not_mention_the_second_approver_does_not_turn_it_off(
+    apply, administered, tmp_path
+):
+    async def apply_with(line):
+        (tmp_path / "cluster.yaml").write_text(f"banks: {{HDFC: {{address: localhost:1001}}}}\n{line}")
+        return await apply(NAMES), administered.registry.second_approver
+
+    assert await apply_with("second_approver: true") == ({"second approver": "required"}, True)
+    assert await apply_with("") == ({}, True)
+    assert await apply_with("second_approver: false") == ({"second approver": "no longer required"}, False)
+
+
+async def test_a_gateway_that_ignores_the_second_approver_fails_the_apply(apply, tmp_path, monkeypatch):
+    release_1_1 = SimpleNamespace(apply_banks=lambda _: ApplyBanksResponse())
+    monkeypatch.setattr(module, "connect_gateway", lambda _: nullcontext(release_1_1))
+    (tmp_path / "cluster.yaml").write_text("banks: {HDFC: {address: localhost:1001}}\nsecond_approver: true")
+    with pytest.raises(CommandError, match="upgrade the gateway"):
+        await apply(NAMES)

@@ -178,3 +178,22 @@ def test_whatever_fails_the_status_fails_the_doctor(folder, monkeypatch):
     nodes[0]["counters"] = {"balance_check": "FAILED: HDFC and SBI differ", "balance_check_failed": True}
     [result] = problems(folder)
     assert (result.status, "HDFC and SBI differ" in result.detail) == ("fail", True)
+
+
+@pytest.mark.parametrize(
+    ("lines", "operators", "expected"),
+    [
+        ("console: {address: localhost:1, public_url: 'https://pay.example'}", {}, "set `second_approver: true`"),
+        ("second_approver: true", {"dave": HASH}, "fewer than two operators are enabled in users.json"),
+        ("second_approver: true", {"dave": HASH, "olga": hash_password("olga123")}, "as olga, who has a demo"),
+        ("second_approver: true", {"dave": HASH, "olga": HASH}, "there are at least two operators"),
+    ],
+)
+def test_an_exposed_cluster_needs_a_second_approver_and_that_needs_two_people(folder, lines, operators, expected):
+    folder.config.write_text(f"{folder.config.read_text()}{lines}\n")
+    users = [{"name": name, "role": "operator", "password_hash": hashed} for name, hashed in operators.items()]
+    if users:
+        (folder.root / "users.json").write_text(json.dumps({"users": users}))
+    [result] = [result for result in run_checks(folder) if result.check == "approver"]
+    assert expected in f"{result.detail} {result.advice}"
+    assert result.status == ("ok" if "at least" in expected else "warn")

@@ -22,6 +22,7 @@ from tests.support.checkout import charge, grant, reason_of
 from tests.support.databases import alter
 from tests.support.in_process_cluster import InProcessCluster
 from tests.support.recovery import log_location, logging_commits, rebuild_gateway
+from tests.support.registry import banks_request
 from tests.support.timing import wait_until
 from tests.unit.gateway.administered import Administered, entry, hash_cheaply
 from tests.unit.orchestrator.ops.test_backup import BANKS, folder, pay, save  # noqa: F401 - a fixture
@@ -118,6 +119,19 @@ def test_the_commit_log_keeps_a_disabled_user_an_old_password_and_an_old_role_ou
     result = bring_back(folder, backup, command, disk)
     assert (result.uncertain, result.without_password) == (None, [])
     assert asyncio.run(who_can_log_in(folder)) == AFTERWARDS
+
+
+@pytest.mark.parametrize(("command", "disk"), [("restore", "intact"), ("restore", "lost"), ("recover", "lost")])
+def test_a_second_approver_that_was_required_after_the_backup_stays_required(folder, backup, command, disk):
+    async def apply(**setting):
+        async with running(folder) as gateway:
+            return (
+                await gateway.call("ApplyBanks", banks_request(gateway.registry.banks, **setting))
+            ).second_approver
+
+    asyncio.run(apply(second_approver=True))
+    bring_back(folder, backup, command, disk)
+    assert asyncio.run(apply())
 
 
 def damage_segments(segments):
