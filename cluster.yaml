@@ -108,6 +108,9 @@ console:
 # docs/passkeys.md.
 # require_staff_passkeys: false
 
+# With `second_approver: true`, an operator's change at the console waits until another operator accepts it.
+# See docs/second-approver.md.
+
 # Whether the cluster may be exported, or accept logins from other hosts, while that file has demo passwords.
 # allow_demo_passwords: false
 
