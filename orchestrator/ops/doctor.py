@@ -20,7 +20,7 @@ from orchestrator.config.passkey_hosts import check_passkey_hosts
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import bind_error
 from orchestrator.config.users import find_demo_passwords, read_users, refuse_demo_passwords
-from orchestrator.ops.admin_client import connect_gateway, load_operator_tls
+from orchestrator.ops.admin_client import load_operator_tls
 from orchestrator.ops.drift import check_drift
 from orchestrator.ops.status import describe_nodes, exit_code, is_down, list_warnings, summarize
 from orchestrator.ops.users import is_running, list_users
@@ -126,21 +126,23 @@ def _check_second_approver(config: ClusterConfig, nodes: Nodes) -> Iterator[Chec
         detail = f"the gateway requires {'a' if in_force else 'no'} second approver, unlike cluster.yaml"
         yield CheckResult("approver", "warn", detail, "run `cluster apply`")
     elif in_force or config.second_approver:
-        yield from _check_operators(config, is_running=in_force is not None)
+        yield from _check_operators(config, is_up=in_force is not None)
     elif config.exposures or config.deployment:
         detail = "other hosts can reach this cluster, and one operator's login can create any amount of money"
         yield CheckResult("approver", "warn", detail, "set `second_approver: true` in cluster.yaml")
 
 
-def _check_operators(config: ClusterConfig, *, is_running: bool) -> Iterator[CheckResult]:
+def _check_operators(config: ClusterConfig, *, is_up: bool) -> Iterator[CheckResult]:
     """Check that two different people can act as operators. Only a running gateway knows all users."""
     declared, demo_passwords = list[str](), dict[str, str]()
     with suppress(ConfigError):  # `_check_users` reports an invalid file, and an operator's folder may have none.
         users = read_users(config)
         declared = [user.name for user in users if user.role is Role.OPERATOR and not user.is_disabled]
         demo_passwords = find_demo_passwords(config, users=users)
-    if len([*islice(_list_operators(config), 2)] if is_running else declared) < 2:
-        where = "can log in" if is_running else f"are enabled in {config.users.name}"
+    staff = (user for user in (list_users(config) if is_up else ()) if user.role == Role.OPERATOR)
+    able = (user.name for user in staff if not (user.is_disabled or user.needs_password))
+    if len([*islice(able, 2)] if is_up else declared) < 2:
+        where = "can log in" if is_up else f"are enabled in {config.users.name}"
         detail = f"fewer than two operators {where}, so no proposal can be accepted"
         yield CheckResult("approver", "warn", detail, "add one with `cluster user add NAME --role operator`")
     elif known := [name for name in declared if name in demo_passwords]:
@@ -148,18 +150,6 @@ def _check_operators(config: ClusterConfig, *, is_running: bool) -> Iterator[Che
         yield CheckResult("approver", "warn", detail, f"replace it with `cluster user passwd {known[0]}`")
     else:
         yield CheckResult("approver", "ok", "a second approver is required, and there are at least two operators")
-
-
-def _list_operators(config: ClusterConfig) -> Iterator[str]:
-    """Yield the operators who can log in, and read no more pages than are needed. Raises `ClientError`."""
-    with connect_gateway(config) as gateway:
-        page_token = None
-        while page_token != "":
-            page = gateway.list_users(page_token=page_token)
-            page_token = page.next_page_token
-            for user in page.users:
-                if user.role == Role.OPERATOR and not (user.is_disabled or user.needs_password):
-                    yield user.name
 
 
 def _check_certificates(config: ClusterConfig) -> Iterator[CheckResult]:

@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from hashlib import sha256
 from typing import Any
 
 from google.protobuf.message import Message
@@ -71,7 +70,6 @@ class _Held:
     request: Message
     proposer: Caller
     proceed: Proceed
-    fingerprint: bytes
     user: User | None
     deadline_s: float
     """The monotonic time at which the proposal expires or, once it has ended, is forgotten."""
@@ -138,8 +136,7 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
         title, details = await describe_request(request, user, self._engine, self._currency)
         proposal = pb.Proposal(title=title, transaction_id=transaction_id)
         proposal.details.extend(pb.Proposal.Detail(label=label, text=text) for label, text in details)
-        fingerprint, deadline_s = _fingerprint(call.method, request), self._monotonic() + LIFETIME_S
-        held = _Held(proposal, call.method, request, caller, proceed, fingerprint, user, deadline_s)
+        held = _Held(proposal, call.method, request, caller, proceed, user, self._monotonic() + LIFETIME_S)
         raise AwaitingApproval(self._add(held))
 
     def _add(self, held: _Held) -> pb.Proposal:
@@ -149,8 +146,9 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
         self._expire()
         proposal, name = held.proposal, held.proposer.principal.user
         own = [other for other in self._held.values() if other.proposal.proposer == name and not other.has_ended]
-        if same := next((other for other in own if other.fingerprint == held.fingerprint), None):
-            return same.proposal
+        for other in own:
+            if (other.method, other.request) == (held.method, held.request):
+                return other.proposal
         if len(own) >= WAITING_PER_OPERATOR_MAX:
             raise FailedPrecondition(
                 f"{name} has {len(own)} proposals waiting, which is the limit: have another operator accept some,"
@@ -272,18 +270,6 @@ def _attribute(call: Call) -> Message:
     if "actor" in received.DESCRIPTOR.fields_by_name:
         request.actor = principal.user
     return request  # type: ignore[no-any-return]
-
-
-def _fingerprint(method: str, request: Message) -> bytes:
-    """Identify a request. A password's hash has a new salt in each repeat, which has the same idempotency key."""
-    if (
-        isinstance(request, AddUserRequest | ChangeUserRequest)
-        and request.idempotency_key
-        and request.password_hash
-    ):
-        request = type(request).FromString(request.SerializeToString())
-        request.ClearField("password_hash")
-    return sha256(method.encode() + request.SerializeToString(deterministic=True)).digest()
 
 
 def _judge(response: Message | None) -> tuple[pb.ProposalState.ValueType, str]:

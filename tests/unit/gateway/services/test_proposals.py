@@ -318,12 +318,12 @@ async def test_a_proposal_ends_when_its_proposers_provider_is_withdrawn(desk):
 
 async def test_a_form_sent_twice_makes_one_proposal_which_outlasts_its_session(desk):
     reset = partial(desk.propose, "ChangeUser", name="bob", idempotency_key="form", **AS_DAVE)
-    first, second = [await reset(password_hash=hash_cheaply("new")) for _ in range(2)]
+    first, second = [await reset(password_hash=KNOWN_HASH) for _ in range(2)]
     assert first == second
     assert not any(secret in str(first) for secret in ("argon2", "dave123"))
     await desk.gateway.sessions.log_out(desk.dave.principal)
     assert (await desk.accept(first)).state == pb.PROPOSAL_STATE_DONE
-    assert await desk.log_in("bob", "new")
+    assert await desk.log_in("bob", "known")
 
 
 async def test_a_proposal_expires_after_an_hour_and_is_forgotten_after_another(desk):
