@@ -68,6 +68,10 @@ banks:
   #   address: axis.example.org:60053
   #   runs: elsewhere
 
+# Exports let only the gateway, a bank's own replicas and the console connect to a bank. List any other networks from
+# which operators run commands, such as [10.1.0.6/32]. See docs/multiple-hosts.md.
+# bank_firewall: {enabled: true, allow: []}
+
 # The HTTP API and its webhooks; see docs/http.md. Remove this section or the next to switch it off.
 api:
   address: localhost:5443

@@ -165,18 +165,22 @@ def _load_exportable(folder: ClusterFolder) -> "ClusterConfig":
 
 
 def _deploy(
-    write: "Callable[[ClusterConfig, Path], None]", folder: ClusterFolder, target: Path, output: str, advice: str
+    write: "Callable[[ClusterConfig, Path], list[str] | None]",
+    folder: ClusterFolder,
+    target: Path,
+    output: str,
+    advice: str,
 ) -> None:
     from orchestrator.config.passkey_hosts import record_passkey_hosts
     from orchestrator.deploy.processes import list_omissions
     from orchestrator.ops.export import mark_deployed
 
     config = _load_exportable(folder)
-    write(config, target)
+    notes = write(config, target) or []
     mark_deployed(folder, Deployment(str(click.get_current_context().command.name)))
     for location in config.commit_logs():
         location.delete_heads()
-    notes = [*list_omissions(config), *record_passkey_hosts(config)]
+    notes += [*list_omissions(config), *record_passkey_hosts(config)]
     if not folder.read_deployment():
         notes.append(
             "The cluster still runs here. Once it has stopped, only `cluster up --force` starts it here again."
@@ -206,6 +210,7 @@ def remote_bank(*, bank: str, target: Path | None, output: str, folder: ClusterF
       cluster export bank SBI /mnt/sbi
     """
     from orchestrator.ops.export import export_bank
+    from orchestrator.ops.firewall import FIREWALL_SCRIPT, needs_firewall
 
     config = _load_exportable(folder)
     remote = {member.name: member for member in config.remote_members}
@@ -217,6 +222,11 @@ def remote_bank(*, bank: str, target: Path | None, output: str, folder: ClusterF
         f" PYTHON=<checkout>/.venv/bin/python {script}"
         "\nA running bank reloads the new files; restart it only if addresses have changed."
     )
+    if needs_firewall(config, remote[bank]):
+        message += (
+            f"\nTo restrict who can connect to it, run {script.with_name(FIREWALL_SCRIPT)} there as root,"
+            " now and after each boot."
+        )
     if folder.signing_request(node := remote[bank].node).exists():
         own = "key and certificate" if remote[bank].is_replica else "key"
         message += f"\nIt expects its own {own} in {ClusterFolder(script.parent).key(node).parent} there."

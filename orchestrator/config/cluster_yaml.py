@@ -158,7 +158,7 @@ def _parse_database(text: str) -> str:
 
 def _parse_network(text: str) -> str:
     try:
-        return str(ip_network(text))
+        return str(ip_network(text.replace("%", "?")))  # an IPv6 zone may contain any text, and matches nothing
     except ValueError:
         raise ValueError(f"{text!r} is not a network, such as 10.1.0.0/16 or 10.1.2.3/32") from None
 
@@ -221,6 +221,11 @@ class ServerConfig(_Section):
     def listen_address(self) -> str:
         """The address that the node binds."""
         return self.listen or self.address
+
+    @property
+    def is_on_loopback(self) -> bool:
+        """Whether only its own host can connect to it."""
+        return bool(_LOOPBACK_HOST.fullmatch(split_address(self.listen_address)[0]))
 
     @property
     def local_address(self) -> str:
@@ -286,7 +291,7 @@ class Member:
     def address(self) -> str:
         """Where this host reaches it."""
         # A deployed process that listens on loopback is reached through a published or forwarded port.
-        is_here = not self.is_deployed or _LOOPBACK_HOST.fullmatch(split_address(self.config.listen_address)[0])
+        is_here = not self.is_deployed or self.config.is_on_loopback
         return self.config.local_address if self.is_local and is_here else self.config.address
 
 
@@ -326,6 +331,13 @@ class BankConfig(_NodeConfig):
     def has_example_ledger(self) -> bool:
         """Whether the supervisor runs its ledger."""
         return isinstance(self.ledger, ExampleLedgerConfig)
+
+
+class BankFirewallConfig(_Section):
+    """Whether exports contain firewall rules for the banks, and whom those admit besides the nodes."""
+
+    enabled: bool = True
+    allow: tuple[Annotated[str, AfterValidator(_parse_network)], ...] = ()
 
 
 class WebhooksConfig(_Section):
@@ -483,6 +495,7 @@ class ClusterConfig(_Section):
     """How far the clocks of two processes may differ before one of them counts as wrong."""
     gateway: GatewayConfig = GatewayConfig()
     banks: dict[BankName, BankConfig]
+    bank_firewall: BankFirewallConfig = BankFirewallConfig()
     postgres: PostgresConfig | None = None
     api: ApiConfig | None = None
     console: ConsoleConfig | None = None

@@ -32,6 +32,7 @@ from orchestrator.deploy.processes import (
     replace_nodes,
     write_export,
 )
+from orchestrator.ops.firewall import FIREWALL_SCRIPT, firewall_script, list_callers, needs_firewall
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY, split_address
 from orchestrator.supervisor.planner import renewal_command
@@ -78,17 +79,37 @@ def _reject_ledgers(config: ClusterConfig, *, in_containers: bool) -> None:
             raise CommandError(f"{config.folder.config}: the ledger of {name} {problem}")
 
 
+def _select_for_firewall(config: ClusterConfig, members: list[Member]) -> list[Member]:
+    """Return those of ``members`` that get a firewall script, which must not lock out the operator unawares."""
+    exposed = [member for member in members if needs_firewall(config, member)]
+    if exposed and "bank_firewall" not in config.model_fields_set:
+        raise CommandError(
+            f"other hosts can reach {exposed[0].name} at {exposed[0].config.listen_address}, so the export"
+            f" restricts who may connect. In {config.folder.config}, list the networks from which you run"
+            " `cluster` commands, as in `bank_firewall: {allow: [10.1.0.6/32]}`. If you have a firewall of your"
+            " own, write `bank_firewall: {enabled: false}`"
+        )
+    return exposed
+
+
 def export_systemd(config: ClusterConfig, target: Path, python: str) -> None:
     """Write a folder for each member, with its unit, its files and a script that installs them."""
     _reject_databases(config, _SUPERVISED)
     _reject_ledgers(config, in_containers=False)
+    firewalls = {
+        member.name: firewall_script(config, member, list_callers(config, member.node))
+        for member in _select_for_firewall(config, config.members)
+    }
     prepare_sources(config)
     config = relocate(config, lambda member: ReplicaConfig.model_construct(**dict(member.config)))
     files: Files = {}
     targets = []
     for member in config.members + config.web_members:
         process = describe_process(config, member, member.name.lower())
+        if member.name in firewalls:
+            process.files[FIREWALL_SCRIPT] = firewalls[member.name]
         context = {
+            "firewall": member.name in firewalls and process.files_path / FIREWALL_SCRIPT,
             "config": config,
             "process": process,
             "unit": f"interbank-{process.name}.service",
@@ -129,10 +150,18 @@ def _quote_for_systemd(argument: str) -> str:
     return json.dumps(escaped, ensure_ascii=False) if re.search(r"""[\s"'\\;]|^$""", escaped) else escaped
 
 
-def export_compose(config: ClusterConfig, target: Path, image: str) -> None:
-    """Write compose.yaml and each node's files. Every port is published where the supervisor would listen."""
+def export_compose(config: ClusterConfig, target: Path, image: str) -> list[str]:
+    """Write compose.yaml and each node's files, and return what else the operator must do.
+
+    Every port is published where the supervisor would listen.
+    """
     _reject_databases(config, _LOOPBACK)
     _reject_ledgers(config, in_containers=True)
+    # Containers call a bank over its own network, so only operators need its published port.
+    firewalls = {
+        f"{FIREWALL_SCRIPT}-{member.name.lower()}": firewall_script(config, member, callers=[])
+        for member in _select_for_firewall(config, [member for member in config.members if member.is_local])
+    }
     ports = {each.name: [_publish(each)] for each in config.members + config.web_members if each.is_local}
     config = _prepare_containers(config)
     databases = {name: f"{name.lower()}_db" for name, node in config.stores.items() if node.database == SUPERVISED}
@@ -162,13 +191,27 @@ def export_compose(config: ClusterConfig, target: Path, image: str) -> None:
         processes=processes,
         ports=ports,
         databases=databases,
+        networks=_assign_networks(config, members + web_members),
         image=image,
         **_CONTAINER,
     )
-    write_export(target, files | _scrape(config, members) | _renewal_timer(config))
+    write_export(target, files | firewalls | _scrape(config, members) | _renewal_timer(config))
     _remove_operator_key(target / "files" / CONSOLE)
     for path in (target / "files").rglob("*"):
         os.chown(path, *owner, follow_symlinks=False)
+    return [
+        f"A bank's port is published beyond loopback: run {target / script} as root, now and after each boot."
+        for script in firewalls
+    ]
+
+
+def _assign_networks(config: ClusterConfig, members: list[Member]) -> dict[str, list[str]]:
+    """Return the Compose networks of each member, except a database's. A bank shares one only with its callers."""
+    networks = {member.name: [] if member.node in config.banks else ["default"] for member in members}
+    for bank in dict.fromkeys(member.node for member in members if member.node in config.banks):
+        for name in {member.name for member in config.members_of(bank) + list_callers(config, bank)}:
+            networks[name].append(f"{bank.lower()}_callers")
+    return networks
 
 
 def _publish(member: Member) -> dict[str, object]:
@@ -179,7 +222,10 @@ def _publish(member: Member) -> dict[str, object]:
 
 
 def export_kubernetes(config: ClusterConfig, target: Path, image: str, namespace: str) -> None:
-    """Write a namespace, and for each node a Secret, a StatefulSet and its headless Service."""
+    """Write a namespace, and for each node a Secret, a StatefulSet and its headless Service.
+
+    Each bank also gets a NetworkPolicy.
+    """
     _reject_databases(config, _SUPERVISED | _LOOPBACK)
     _reject_ledgers(config, in_containers=True)
     if (console := config.console) and len({each.audience or console.audience for each in console.replicas}) > 1:
@@ -205,7 +251,18 @@ def export_kubernetes(config: ClusterConfig, target: Path, image: str, namespace
         process, first = describe_process(config, replicas[0]), replicas[0].config.address
         own = first.replace(f"{name}-0", "$(POD_NAME)", 1)
         arguments = [own if each == first else each.replace("$", "$$") for each in process.arguments]
-        sets.append({"name": name, "replicas": len(replicas), "process": process, "arguments": arguments})
+        callers = sorted(
+            {services[caller.node] for caller in list_callers(config, node)} if node in config.banks else ()
+        )
+        sets.append(
+            {
+                "name": name,
+                "replicas": len(replicas),
+                "process": process,
+                "arguments": arguments,
+                "callers": callers,
+            }
+        )
         data = {file: b64encode(content).decode() for file, content in process.files.items()}
         metadata = {"name": name, "namespace": namespace}
         keys.append({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data})

@@ -13,6 +13,7 @@ from nodes.security.signing_keys import retired_keys_path
 from orchestrator.config.cluster_yaml import ClusterConfig, Member
 from orchestrator.config.files import atomic_write
 from orchestrator.config.paths import ClusterFolder, Deployment, has_content, require_certificates
+from orchestrator.ops.firewall import FIREWALL_SCRIPT, firewall_script, list_callers, needs_firewall
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.authority import load_authority, load_trusted, require_signing_key
 from orchestrator.pki.certificates import diagnose_leaf, list_leaves
@@ -54,6 +55,9 @@ def export_bank(config: ClusterConfig, name: str, target: Path) -> Path:
     atomic_write(export.ca_certificate, _trust_bundle(config))
     for path, copy in copies.items():
         atomic_write(copy, path.read_bytes())
+    if needs_firewall(config, remote[name]):
+        rules = firewall_script(config, remote[name], list_callers(config, node))
+        atomic_write(target / FIREWALL_SCRIPT, rules, mode=0o700)
     script = target / "start"
     atomic_write(script, _start_script(config, remote[name]).encode(), mode=0o700)
     return script

@@ -107,6 +107,8 @@ def exported(tmp_path_factory):
     source = Source(tmp_path_factory.mktemp("source"))
     source.config["gateway"]["database"] += "?application_name=a%20$b"
     source.config["console"]["listen"] = "0.0.0.0"  # so that all three exports have the same certificate
+    source.config["banks"]["ICICI"]["listen"] = "0.0.0.0"
+    source.config["bank_firewall"] = {"allow": ["10.1.0.6/32"]}
     source.config["console"]["idle_timeout"] = "5m"
     for target in TARGETS:
         source.export(target)
@@ -621,6 +623,63 @@ def test_compose_gives_a_supervised_database_a_server_that_only_its_node_can_rea
     assert "a restore cannot reach" in source.run("restore", "backup", expect=1).stderr
 
 
+# Who can connect to a bank. test_bank_firewall.py runs the scripts.
+
+
+def test_compose_lets_only_its_callers_share_a_network_with_a_bank(tmp_path):
+    source = Source(tmp_path)
+    source.replicate("console")
+    source.config["console"]["replicas"][1] = {
+        "address": source.config["console"]["replicas"][1],
+        "audience": "customers",
+    }
+    services = load_compose(source.export("compose"))["services"]
+
+    def list_peers(own):
+        return {name for name in services if services[name]["networks"].keys() & services[own]["networks"].keys()}
+
+    assert list_peers("hdfc-1") == {"gateway-1", "gateway-2", "hdfc-1", "hdfc-2", "console-1"}
+    assert list_peers("icici") == {"gateway-1", "gateway-2", "icici", "console-1"}
+    assert list_peers("console-2") == {"gateway-1", "gateway-2", "api", "console-1", "console-2"}
+    assert list_peers("gateway-2") == services.keys()
+
+
+@pytest.mark.parametrize(("audience", "consoles"), [("everyone", {"console"}), ("customers", set())])
+def test_kubernetes_admits_only_its_callers_to_a_banks_grpc_port(tmp_path, audience, consoles):
+    source = Source(tmp_path)
+    source.config["console"]["audience"] = audience
+    manifests = load_manifests(source.export("kubernetes"))
+    _, job = yaml.safe_load_all((tmp_path / "kubernetes/renewal.yaml").read_text())
+    specs = {name: document["spec"] for (kind, name), document in manifests.items() if kind == "StatefulSet"}
+    specs["renewal"] = job["spec"]["jobTemplate"]["spec"]
+
+    def select(podSelector):  # noqa: N803 - a peer with any other key must fail
+        wanted = podSelector["matchLabels"].items()
+        return {name for name, spec in specs.items() if wanted <= spec["template"]["metadata"]["labels"].items()}
+
+    for bank, replicas in ("bank-hdfc", {"bank-hdfc"}), ("bank-icici", set()):
+        policy = manifests["NetworkPolicy", bank]["spec"]
+        assert select(policy["podSelector"]) == {bank}
+        grpc, monitoring = policy["ingress"]
+        assert (grpc["ports"], monitoring["ports"]) == ([{"port": 50052}], [{"port": 9464}])
+        admitted = {name for peer in grpc["from"] for name in select(**peer)}
+        assert admitted == {"gateway", "renewal", *replicas, *consoles}
+
+
+@pytest.mark.parametrize(
+    ("target", "script"), [("systemd", "icici/files/firewall"), ("compose", "firewall-icici")]
+)
+def test_a_bank_beyond_loopback_is_exported_only_once_the_operator_has_chosen_a_firewall(tmp_path, target, script):
+    source = Source(tmp_path)
+    source.config["banks"]["ICICI"]["listen"] = "0.0.0.0"
+    assert not source.export(target, expect=1).exists()
+    assert "bank_firewall: {allow: [" in source.result.stderr
+    source.config["bank_firewall"] = {"enabled": False}
+    assert not list(source.export(target).rglob("firewall*"))
+    source.config["bank_firewall"] = {"allow": []}
+    assert list(source.export(target).rglob("firewall*")) == [tmp_path / target / script]
+
+
 # The targets' own checks
 
 
@@ -686,10 +745,12 @@ def test_a_kubernetes_api_server_accepts_the_manifests_as_restricted(exported, k
     apply += ("--dry-run=server",)
     applied = assert_succeeds(kubectl(*apply, "-f", folder / "secrets.yaml", "-f", folder / "nodes.yaml"))
     assert "cronjob" in assert_succeeds(kubectl(*apply, "-f", folder / "renewal.yaml"))
+    assert re.findall(r"networkpolicy.networking.k8s.io/(\S+)", applied) == ["bank-hdfc", "bank-icici"]
     assert re.findall(r"poddisruptionbudget.policy/(\S+)", applied) == ["gateway", "bank-hdfc"]
     for old, new, error in [
         ("runAsNonRoot: true", "runAsNonRoot: false", 'violate PodSecurity "restricted'),
         ("podManagementPolicy", "podPolicy", "podPolicy"),
+        ("namespaceSelector", "namespaces", "namespaces"),
     ]:
         done = kubectl(*apply, "-f", broken_copy(folder / "nodes.yaml", tmp_path, old, new))
         assert done.returncode

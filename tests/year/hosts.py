@@ -78,6 +78,8 @@ class Host:
         user, data = unit["User"], f"/var/lib/{unit['StateDirectory']}"
         if not self.data.exists():
             self.run(f"install -d -m {unit['StateDirectoryMode']} -o {user} -g {user} {data}")
+        if "ExecStartPre" in unit:
+            self.run(unit["ExecStartPre"].removeprefix("+"))
         as_user = ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups", "--no-new-privs"]
         with (self.root / "journal").open("ab") as journal:
             self._process = subprocess.Popen(
@@ -109,6 +111,11 @@ class Host:
         """Run a shell command as root, in /srv."""
         click.echo(f"{self.name}$ {script}")
         subprocess.run(self._inside(["sh", "-ec", script]), env=_ENVIRONMENT, check=True)
+
+    def can_connect(self, host: str, port: int) -> bool:
+        """Return whether this host can open a TCP connection within two seconds."""
+        command = ["timeout", "2", "bash", "-c", f": > /dev/tcp/{host}/{port}"]
+        return subprocess.run(self._inside(command), env=_ENVIRONMENT, check=False).returncode == 0
 
     def _take_process(self) -> subprocess.Popen[bytes]:
         process, self._process = self._process, None

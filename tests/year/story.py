@@ -45,6 +45,7 @@ name: payments.example
 clients: [till, kiosk, webshop]
 gateway: {{address: {GATEWAY_ADDRESS}, payment_timeout: 10s}}  # a busy machine must not cause declines
 api: {{address: {API_ADDRESS}, webhooks: {{allow: [{BRIDGE_IP}/32]}}}}
+bank_firewall: {{allow: [10.0.0.6/32, 10.0.0.7/32]}}  # the operator and the office
 banks:
   HDFC: {{address: 10.0.0.3:60051}}
   ICICI: {{address: 10.0.0.4:60052}}
@@ -110,6 +111,8 @@ class Year:
         self.deliver_to_clients(self.stolen, "till", "kiosk", "webshop")
         self.apply()
         self.wait_until_healthy()
+        assert not [name for name in ("api", "icici") if self.hosts[name].can_connect("10.0.0.3", 60051)]
+        wait_until(lambda: self.office.can_connect("10.0.0.3", 60051), "a connection that the firewall allows")
         with connect_api(self.certs, "till") as api:
             session = api.post(
                 "/sessions", json={"user": "bob", "password": password_of("bob")}
