@@ -11,6 +11,7 @@ from typing import Literal, NamedTuple
 
 from interbank import ClientError
 from interbank.tls import CertificateError, check_key_permissions
+from interbank.v1.access_pb2 import ROLE_CUSTOMER, ROLE_OPERATOR
 from nodes.common.errors import ConfigError
 from nodes.core.roles import Role
 from nodes.storage.interface import DatabaseError
@@ -139,7 +140,7 @@ def _check_operators(config: ClusterConfig, *, is_up: bool) -> Iterator[CheckRes
         users = read_users(config)
         declared = [user.name for user in users if user.role is Role.OPERATOR and not user.is_disabled]
         demo_passwords = find_demo_passwords(config, users=users)
-    staff = (user for user in (list_users(config) if is_up else ()) if user.role == Role.OPERATOR)
+    staff = (user for user in (list_users(config) if is_up else ()) if user.role == ROLE_OPERATOR)
     able = (user.name for user in staff if not (user.is_disabled or user.needs_password))
     if len([*islice(able, 2)] if is_up else declared) < 2:
         where = "can log in" if is_up else f"are enabled in {config.users.name}"
@@ -185,7 +186,7 @@ def _check_passkeys(config: ClusterConfig) -> Iterator[CheckResult]:
                 continue
             if user.passkeys and not any(passkey.host in hosts for passkey in user.passkeys):
                 locked_out.append(user.name)
-            elif not user.passkeys and config.require_staff_passkeys and user.role != Role.CUSTOMER:
+            elif not user.passkeys and config.require_staff_passkeys and user.role != ROLE_CUSTOMER:
                 without_passkey.append(user.name)
     if locked_out:
         detail = f"these users have no passkey for a host name of the console: {_first_names(locked_out)}"
