@@ -8,10 +8,12 @@ Source: W3C, Web Authentication Level 3, sections 7.1 and 7.2.
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from hashlib import sha256
 from typing import Any, NamedTuple
 
+from cryptography.exceptions import InvalidSignature
+from fido2.cose import RS256, CoseKey
 from fido2.server import Fido2Server, reject_cross_origin
 from fido2.utils import websafe_decode
 from fido2.webauthn import (
@@ -31,6 +33,13 @@ _ALGORITHMS = -7, -8, -257
 """ES256, EdDSA and RS256, which Windows Hello may need."""
 _VERIFY_USER = UserVerificationRequirement.REQUIRED
 _CLUSTER_BYTES = 8
+_ID_BYTES_MAX = 1023
+"""WebAuthn's limit for a credential id."""
+_LISTED_ID_BYTES_MAX = 3072
+"""A challenge travels in an error's metadata, of which a gRPC client reliably accepts only 8 KiB."""
+_KEY_LABELS = 1, 3, -1, -2, -3
+"""The COSE labels of a key's type, its algorithm and its public parameters."""
+_RSA_MODULUS_BITS, _RSA_EXPONENT_BITS_MAX = range(2048, 4097), 32
 
 
 class CredentialError(Exception):
@@ -83,11 +92,37 @@ def verify_creation(credential: Credential) -> bytes:
         _, state = server.register_begin(nobody, user_verification=_VERIFY_USER, challenge=credential.challenge)
         created = server.register_complete(state, credential.fields).credential_data
         assert created is not None
-        return bytes(created)
+        if not 0 < len(created.credential_id) <= _ID_BYTES_MAX:
+            raise ValueError("the credential id is empty or too long")
+        key = _usable_key(created.public_key)
+        return bytes(AttestedCredentialData.create(created.aaguid, created.credential_id, key))
+
+
+def _usable_key(reported: CoseKey) -> CoseKey:
+    """Return only the parameters that verify a signature. Raises an error if the key is unusable, weak or slow.
+
+    The library stores any CBOR as a key. An unusable first passkey would lock its user out, and a huge RSA
+    exponent would let one user occupy the gateway's event loop.
+    """
+    key = CoseKey.parse(
+        {label: reported[label] for label in _KEY_LABELS if isinstance(reported.get(label), int | bytes)}
+    )
+    if isinstance(key, RS256):
+        modulus_bits, exponent_bits = (int.from_bytes(key[label]).bit_length() for label in (-1, -2))
+        if modulus_bits not in _RSA_MODULUS_BITS or exponent_bits > _RSA_EXPONENT_BITS_MAX:
+            raise ValueError("the RSA key is too small or too large")
+    with suppress(InvalidSignature):  # Any other error means that the key cannot be loaded.
+        key.verify(b"", b"")
+    return key
 
 
 def request_options(challenge: bytes, allowed: Sequence[Passkey] = ()) -> str:
-    """Return the options that ask for a signature by one of the ``allowed`` passkeys, or by any passkey."""
+    """Return the options that ask for a signature by one of the ``allowed`` passkeys, or by any passkey.
+
+    Unusually long credential ids are not listed. The browser then offers every passkey that it has for the host.
+    """
+    if sum(len(credential_id(passkey.credential)) for passkey in allowed) > _LISTED_ID_BYTES_MAX:
+        allowed = ()
     options, _ = _server("https://any").authenticate_begin(
         _credentials(allowed), user_verification=_VERIFY_USER, challenge=challenge
     )

@@ -2,35 +2,49 @@
 
 import json
 import os
+from collections.abc import Iterable
 from hashlib import sha256
+from typing import Any
 from urllib.parse import urlsplit
 
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
+from fido2 import cbor
 from fido2.cose import ES256
 from fido2.utils import websafe_encode
-from fido2.webauthn import AttestationObject, AttestedCredentialData, AuthenticatorData
+from fido2.webauthn import AuthenticatorData
+from google.rpc.status_pb2 import Status
+
+from interbank.v1.passkey_pb2 import PasskeyChallenge
+from nodes.rpc.errors import STATUS_KEY
 
 PRESENT = AuthenticatorData.FLAG.UP
 VERIFIED = PRESENT | AuthenticatorData.FLAG.UV
 
 
+def read_challenge(trailing_metadata: Iterable[tuple[str, Any]]) -> str:
+    """Return the options that a refused call asks a passkey to sign; empty if it asks for none."""
+    status, challenge = Status.FromString(dict(trailing_metadata).get(STATUS_KEY, b"")), PasskeyChallenge()
+    return challenge.options if any(detail.Unpack(challenge) for detail in status.details) else ""
+
+
 class Authenticator:
     """Holds one passkey. ``client_data`` replaces what an honest browser at ``origin`` would report."""
 
-    def __init__(self, origin: str) -> None:
+    def __init__(self, origin: str, key: ec.EllipticCurvePrivateKey | None = None) -> None:
         self.origin, self.user_handle = origin, ""
-        self.key, self.credential_id = ec.generate_private_key(ec.SECP256R1()), os.urandom(16)
+        self.key, self.credential_id = key or ec.generate_private_key(ec.SECP256R1()), os.urandom(16)
+        self.public_key = cbor.encode(ES256.from_cryptography_key(self.key.public_key()))
+        """The COSE key that `create` reports. A test may replace it with any bytes."""
 
     def create(self, options: str, flags: int = VERIFIED, **client_data: object) -> str:
         """Return the RegistrationResponseJSON for a PublicKeyCredentialCreationOptionsJSON."""
         self.user_handle = json.loads(options)["user"]["id"]
-        public_key = ES256.from_cryptography_key(self.key.public_key())
-        credential = AttestedCredentialData.create(bytes(16), self.credential_id, public_key)
+        credential = bytes(16) + len(self.credential_id).to_bytes(2) + self.credential_id + self.public_key
         data = self._authenticator_data(flags | AuthenticatorData.FLAG.AT, credential)
         return self._encode(
             clientDataJSON=websafe_encode(self._client_data("create", options, client_data)),
-            attestationObject=websafe_encode(AttestationObject.create("none", data, {})),
+            attestationObject=websafe_encode(cbor.encode({"fmt": "none", "authData": data, "attStmt": {}})),
         )
 
     def sign(self, options: str, flags: int = VERIFIED, **client_data: object) -> str:
@@ -43,9 +57,9 @@ class Authenticator:
             userHandle=self.user_handle,
         )
 
-    def _authenticator_data(self, flags: int, credential: bytes = b"") -> AuthenticatorData:
+    def _authenticator_data(self, flags: int, credential: bytes = b"") -> bytes:
         host = urlsplit(self.origin).hostname or ""
-        return AuthenticatorData.create(sha256(host.encode()).digest(), flags, 0, credential)
+        return sha256(host.encode()).digest() + bytes([flags]) + bytes(4) + credential
 
     def _client_data(self, ceremony: str, options: str, changes: dict[str, object]) -> bytes:
         usual = {
