@@ -54,6 +54,20 @@ def digest_transaction(transaction: Transaction) -> bytes:
     return sha256(b"transaction " + json.encode(replace(transaction, expires_at_us=0))).digest()
 
 
+def keep_removals(
+    passkeys: Sequence[Passkey], others: Sequence[Passkey], others_at_us: int
+) -> tuple[Passkey, ...]:
+    """Return ``passkeys`` without those that another record of their user may have removed.
+
+    That record has had ``others`` since ``others_at_us``. If it lacks an older passkey, it has either removed that
+    passkey or never known it. A removal leaves no trace, so the passkey is dropped in both cases.
+    """
+    other_ids = {passkey.id for passkey in others}
+    return tuple(
+        passkey for passkey in passkeys if passkey.id in other_ids or passkey.created_at_us >= others_at_us
+    )
+
+
 def describe_passkeys(old: Sequence[Passkey], new: Sequence[Passkey]) -> list[str]:
     """Return what has happened to each passkey that differs, for people."""
     old_ids, new_ids = ({passkey.id for passkey in passkeys} for passkeys in (old, new))

@@ -29,7 +29,7 @@ from interbank.money import format_amount
 from nodes.core.api_keys import ApiKey, KeyStatus, describe_keys, keep_revocations
 from nodes.core.limits import UserLimits
 from nodes.core.models import Record
-from nodes.core.passkeys import Passkey, describe_passkeys
+from nodes.core.passkeys import Passkey, describe_passkeys, keep_removals
 from nodes.core.providers import STAFF, Provider
 from nodes.core.roles import Role
 
@@ -493,7 +493,7 @@ def reconcile(one: User, other: User) -> User:
 
     The newer record need not be right: a gateway may have been started without its database, and have
     created the user from users.json. So each field comes from the record that changed it last.
-    An API key that either has as revoked stays so.
+    An API key that either has as revoked stays so, and a passkey that either has removed stays removed.
     """
     older, newer = sorted((one, other), key=lambda user: (bool(user.set_at_us), user.changed_at_us))
     if older.enrolled_by != newer.enrolled_by:
@@ -503,6 +503,8 @@ def reconcile(one: User, other: User) -> User:
     fields = {name: getattr(older, name) for name in (*ACCESS_FIELDS, "credential_digest") if name in later}
     last, earlier = (older, newer) if "api_keys" in later else (newer, older)
     fields["api_keys"] = keep_revocations(last.api_keys, earlier.api_keys)
+    last, earlier = (older, newer) if "passkeys" in later else (newer, older)
+    fields["passkeys"] = keep_removals(last.passkeys, earlier.passkeys, earlier.set_at_us.get("passkeys", 0))
     accounts = (*newer.accounts, *(each for each in older.accounts if not newer.account_at(each.bank)))
     user = replace(newer, **fields, accounts=accounts, set_at_us={**newer.set_at_us, **later})
     # The identity, the passkeys and the password may come from different records, and so may the role and the

@@ -81,11 +81,13 @@ class PasskeyService(passkey_pb2_grpc.PasskeyServiceServicer):
             _require_room(user)
             if credential_id(passkey.credential) in (credential_id(known.credential) for known in user.passkeys):
                 raise FailedPrecondition("you have already added this passkey")
-            return replace(user, passkeys=(*user.passkeys, passkey), password_digest="")
+            # A restore must see that the passkey is newer than earlier records, even if the clock was set back.
+            added = replace(passkey, created_at_us=max(passkey.created_at_us, user.changed_at_us))
+            return replace(user, passkeys=(*user.passkeys, added), password_digest="")
 
         user = await self._change(caller, add)
-        response = pb.AddPasskeyResponse(passkey=passkey_to_proto(passkey))
-        if user.passkeys == (passkey,):
+        response = pb.AddPasskeyResponse(passkey=passkey_to_proto(user.passkeys[-1]))
+        if len(user.passkeys) == 1:
             result = await self._sessions.log_in_verified(user, caller, SessionScope.ANY)
             self._audit.record(caller, "login", user=user.name, session=result.token_id, passkey=passkey.id)
             response.login.CopyFrom(login_to_proto(result))
