@@ -44,6 +44,7 @@ from interbank.v1 import (
     file_pb2_grpc,
     oidc_pb2_grpc,
     operator_pb2_grpc,
+    passkey_pb2_grpc,
     payment_pb2_grpc,
     proposal_pb2_grpc,
     registry_pb2_grpc,
@@ -85,6 +86,7 @@ from nodes.gateway.services.feed import FeedService
 from nodes.gateway.services.files import FileService
 from nodes.gateway.services.oidc import OidcService
 from nodes.gateway.services.operator import OperatorService
+from nodes.gateway.services.passkeys import PasskeyService
 from nodes.gateway.services.payments import PaymentService
 from nodes.gateway.services.proposals import ProposalService
 from nodes.gateway.services.registry import RegistryService
@@ -93,7 +95,7 @@ from nodes.gateway.services.transactions import Submitter
 from nodes.gateway.services.webhooks import WebhookService
 from nodes.gateway.status import GatewayStatusReporter
 from nodes.rpc.clock_service import ClockService
-from nodes.rpc.context import Caller, Principal
+from nodes.rpc.context import PASSKEY_CREDENTIAL_KEY, Caller, Principal
 from nodes.rpc.health_service import HealthService
 from nodes.rpc.interceptors.access_control import AccessControlInterceptor, load_access_rules
 from nodes.rpc.interceptors.authentication import AuthenticationInterceptor
@@ -114,7 +116,7 @@ from nodes.storage.sqlite.schema import migrate
 from nodes.telemetry.audit_log import AuditLog
 from nodes.telemetry.logs import event_log
 from nodes.wire.codec import decisions_to_proto, prepares_to_proto
-from tests.integration.fuzz import history, logins
+from tests.integration.fuzz import history, logins, passkeys
 from tests.support.in_process_cluster import complete
 from tests.support.registry import seed_registry
 from tests.support.stored_certificates import StoredCertificates
@@ -164,6 +166,7 @@ SERVICES = {
         "interbank.v1.RegistryService",
         "interbank.v1.CustomerService",
         "interbank.v1.OidcService",
+        "interbank.v1.PasskeyService",
         "interbank.v1.OperatorService",
         "interbank.v1.SettlementService",
         "interbank.v1.ProposalService",
@@ -180,11 +183,12 @@ class _CallerLeft(BaseException):
 class FakeContext:
     """The context of a call. It records the status that ends the call."""
 
-    def __init__(self, peer: Identity, token: str) -> None:
-        self._token = token
+    def __init__(self, peer: Identity, token: str, credential: str = "") -> None:
+        self._metadata = ("authorization", f"Bearer {token}"), (PASSKEY_CREDENTIAL_KEY, credential)
         self._auth = {"peer_spiffe_id": [peer.uri.encode()]}
         self.status: tuple[grpc.StatusCode, str] | None = None
         self.responses: list[Any] = []
+        self.trailers: Any = ()
 
     def auth_context(self) -> dict[str, list[bytes]]:
         return self._auth
@@ -196,7 +200,7 @@ class FakeContext:
         return "ipv4:127.0.0.1:50000"
 
     def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
-        return (("authorization", f"Bearer {self._token}"),)
+        return self._metadata
 
     def code(self) -> Any:
         return self.status and self.status[0]
@@ -213,8 +217,8 @@ class FakeContext:
         self.status = grpc.StatusCode.OK, ""
         raise _CallerLeft
 
-    async def abort(self, code: grpc.StatusCode, details: str = "", _: Any = ()) -> None:
-        self.status = code, details
+    async def abort(self, code: grpc.StatusCode, details: str = "", trailers: Any = ()) -> None:
+        self.status, self.trailers = (code, details), trailers
         raise grpc.aio.AbortError
 
 
@@ -365,6 +369,7 @@ class CallResult(NamedTuple):
     code: grpc.StatusCode
     details: str
     responses: list[Any]
+    trailers: Any = ()
 
 
 class FuzzCluster:
@@ -396,12 +401,14 @@ class FuzzCluster:
         self.gateway = PaymentEngine(state, Counters(0, 0), record=_record_nothing, report=lambda _: None)
         complete(seed_registry(self.store, USERS, ADMITTED.values(), state.chain, providers=(logins.PROVIDER,)))
         dialer: Any = SimpleNamespace(admit=self._admit)
-        self._access = Access(self.gateway, Registry(_NullAuditLog()), dialer, issuer, "INR", PasskeySettings())
+        settings = PasskeySettings(CLUSTER, "id", (passkeys.ORIGIN,))
+        self._access = Access(self.gateway, Registry(_NullAuditLog()), dialer, issuer, "INR", settings)
         self.sessions = self._access.sessions
         # The tokens of the calls have no sessions (`_gateway_services`).
         self.sessions.require_current = lambda _caller: None  # type: ignore[method-assign, assignment]
         self.sessions.is_login_fresh = lambda *_: True  # type: ignore[method-assign, assignment]
         self.sessions._limiter = LoginLimiter(count().__next__)
+        self.sessions.passkeys._limiter = LoginLimiter(count(step=60).__next__)
         alice = complete(self.store.registry.load_users(["alice"]))["alice"]
         change, users = (
             RegistryChange(0, "alice", "why", 1),
@@ -456,7 +463,10 @@ class FuzzCluster:
 
     async def call(self, node: str, rpc: str, content: bytes, peer: Identity, user: str) -> CallResult:
         """Call ``Service/Method`` with the bytes; return how it ended, once all engines are idle."""
-        context = FakeContext(peer, self._tokens[user])
+        return await self.call_with(FakeContext(peer, self._tokens[user]), node, rpc, content)
+
+    async def call_with(self, context: FakeContext, node: str, rpc: str, content: bytes) -> CallResult:
+        """Like `call`, for a caller whose token may belong to a real session."""
         # Each call has a task of its own, as in gRPC.
         call = asyncio.create_task(_call_unary(self._methods[node, rpc], content, context))
         await self.wait_until_idle()
@@ -464,7 +474,7 @@ class FuzzCluster:
             await asyncio.wait([call, *self.engine_tasks], return_when=asyncio.FIRST_COMPLETED)
             await self.wait_until_idle()
         call.result()
-        return CallResult(*(context.status or _OK), context.responses)
+        return CallResult(*(context.status or _OK), context.responses, context.trailers)
 
     def open(self, node: str, rpc: str, peer: Identity) -> OpenStream:
         """Return the open stream of this method, or open one."""
@@ -521,6 +531,8 @@ class FuzzCluster:
 
     def _authenticate(self, token: str, thumbprint: str) -> Principal:
         claims = self._issuer.verify(token, thumbprint, time.time())
+        if claims.token_id not in self._tokens:
+            return self.sessions.authenticate(token, thumbprint)
         return Principal(claims.user, claims.role, claims.token_id, self._issuer.bank_token(claims))
 
     def _authorization(self, payment: Transaction) -> Consent:
@@ -576,6 +588,9 @@ class FuzzCluster:
             CustomerService(self.gateway, self._access), services
         )
         oidc_pb2_grpc.add_OidcServiceServicer_to_server(OidcService(audit_log, self._access), services)
+        passkey_pb2_grpc.add_PasskeyServiceServicer_to_server(
+            PasskeyService(self.gateway, audit_log, self._access), services
+        )
         operator = OperatorService(self.gateway, audit_log)
         operator_pb2_grpc.add_OperatorServiceServicer_to_server(operator, services)
         settlement = SettlementService(self.gateway, audit_log, submitter)

@@ -12,6 +12,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 from zlib import crc32
 
 import grpc
@@ -39,6 +40,7 @@ from interbank.v1 import (
     file_pb2,
     oidc_pb2,
     operator_pb2,
+    passkey_pb2,
     payment_pb2,
     proposal_pb2,
     registry_pb2,
@@ -48,14 +50,17 @@ from interbank.v1 import (
 from nodes.bank.connector import LedgerClient
 from nodes.common.errors import ConfigError
 from nodes.core.models import DecisionMessage, Kind, Prepare, Reason, Vote, VoteKind
+from nodes.core.passkeys import PASSKEYS_MAX
 from nodes.core.validation import format_payment_id, parse_payment
+from nodes.rpc.context import Caller
 from nodes.rpc.errors import RpcError
 from nodes.security.id_tokens import IdTokenError
+from nodes.security.webauthn import CredentialError
 from nodes.wire.codec import decisions_to_proto, key_to_proto, prepares_to_proto, votes_to_proto
 from orchestrator.config import cluster_yaml as cluster_config
 from orchestrator.config.users_json import parse_users
 from orchestrator.shell import parser as shell_parser
-from tests.integration.fuzz import checkout, history, logins
+from tests.integration.fuzz import checkout, history, logins, passkeys
 from tests.integration.fuzz.cluster import (
     ADMITTED,
     API,
@@ -71,10 +76,12 @@ from tests.integration.fuzz.cluster import (
     SHELL,
     USERS,
     CallResult,
+    FakeContext,
     FuzzCluster,
     stored_certificates,
 )
 from tests.integration.fuzz.mutation import Mutator, change_text
+from tests.support.authenticator import Authenticator, read_challenge
 from tests.support.example_files import CSV, pain001
 from tests.support.memory_ledger import MemoryLedger
 from tests.support.prepares import make_prepare
@@ -376,6 +383,103 @@ class Logins(RpcTarget):
         self._next = logins.complete_login(begun.responses[0])
 
 
+class Passkeys(RpcTarget):
+    """A method of PasskeyService, in a real session of bob, who confirms whatever the gateway asks him to.
+
+    After each change, bob must still be able to log in, to list his passkeys, and to confirm a request.
+    """
+
+    def __init__(self, method: str) -> None:
+        super().__init__(f"PasskeyService/{method}", CONSOLE, self._request)
+        self._method = method
+        self._device = Authenticator(passkeys.ORIGIN)
+        self._token = self._newest_id = ""
+        self._login_options = self._creation_options = passkeys.OPTIONS
+        self._prepared_at = 0
+        """The cluster's count of changed rows after the last `_prepare`."""
+
+    def _request(self, rng: random.Random) -> Message:
+        match self._method:
+            case "CompletePasskeyLogin":
+                fields = {"credential": self._device.sign(self._login_options)}
+            case "AddPasskey":
+                fields = {"credential": passkeys.odd_device(rng).create(self._creation_options), "name": "Key"}
+            case "RenamePasskey":
+                fields = {"id": self._newest_id, "name": f"Key {rng.randrange(9)}"}
+            case "RemovePasskey":
+                fields = {"id": self._newest_id}
+            case "BeginPasskeyRegistration":
+                fields = passkeys.BEGIN_REGISTRATION
+            case _:
+                fields = {}
+        return GetMessageClass(self._input)(**fields)
+
+    async def _current_cluster(self) -> FuzzCluster:
+        cluster = await super()._current_cluster()
+        if self._used == 1:
+            login = await cluster.sessions.log_in("bob", "alice123", Caller(CONSOLE, "", None))
+            self._token = login.token
+            await self._add(self._device)
+            await self._prepare()
+        return cluster
+
+    async def run(self, content: bytes) -> None:
+        await super().run(content)
+        assert self._cluster is not None
+        if self._cluster.changes() != self._prepared_at:
+            try:
+                await self._prepare()
+            except AssertionError as error:
+                raise Finding(f"{self.name}: {error}, after {content.hex()}") from error
+
+    async def _send(self, cluster: FuzzCluster, content: bytes, user: str) -> CallResult:
+        return await self._confirm(self._rpc, content)
+
+    async def _prepare(self) -> None:
+        """Start a session, leave bob with a spare passkey and with room for another, and fetch new challenges."""
+        assert self._cluster is not None
+        await self._log_in()
+        listed = (await self._ask("ListPasskeys")).passkeys
+        self._newest_id = listed[-1].id
+        if len(listed) == 1:
+            self._newest_id = await self._add(Authenticator(passkeys.ORIGIN))
+        elif len(listed) == PASSKEYS_MAX:
+            await self._ask("RemovePasskey", id=listed[1].id)
+            await self._log_in()
+        self._creation_options = await self._begin_registration()
+        self._login_options = await self._begin_login()
+        self._prepared_at = self._cluster.changes()
+
+    async def _begin_login(self) -> str:
+        return str((await self._ask("BeginPasskeyLogin", origin=passkeys.ORIGIN)).challenge.options)
+
+    async def _begin_registration(self) -> str:
+        return str((await self._ask("BeginPasskeyRegistration", **passkeys.BEGIN_REGISTRATION)).options)
+
+    async def _log_in(self) -> None:
+        credential = self._device.sign(await self._begin_login())
+        self._token = (await self._ask("CompletePasskeyLogin", credential=credential)).login.token
+
+    async def _add(self, device: Authenticator) -> str:
+        credential = device.create(await self._begin_registration())
+        return str((await self._ask("AddPasskey", credential=credential, name="Key")).passkey.id)
+
+    async def _ask(self, method: str, **fields: str) -> Any:
+        request = getattr(passkey_pb2, f"{method}Request")(**fields)
+        call = await self._confirm(f"PasskeyService/{method}", request.SerializeToString())
+        assert call.code is CODE.OK, f"{method} fails with {call.code.name} {call.details!r}"
+        return call.responses[0]
+
+    async def _confirm(self, rpc: str, content: bytes) -> CallResult:
+        assert self._cluster is not None
+        call = await self._cluster.call_with(FakeContext(CONSOLE, self._token), "gateway", rpc, content)
+        if not (options := read_challenge(call.trailers)):
+            return call
+        assert len(options) < passkeys.CHALLENGE_CHARACTERS_MAX, f"a challenge has {len(options)} characters"
+        context = FakeContext(CONSOLE, self._token, self._device.sign(options))
+        return await self._cluster.call_with(context, "gateway", rpc, content)
+
+
 class TextTarget:
     """A text that people write. ``read`` accepts it, or raises one of ``errors``."""
 
@@ -511,6 +615,9 @@ def all_targets() -> list[Target]:
         RpcTarget("OidcService/ListProviders", CONSOLE, lambda _: oidc_pb2.ListProvidersRequest()),
         RpcTarget("OidcService/BeginLogin", CONSOLE, lambda _: logins.BEGIN),
         Logins(),
+        RpcTarget("PasskeyService/BeginPasskeyLogin", CONSOLE, lambda _: passkeys.BEGIN_LOGIN),
+        *map(Passkeys, ("CompletePasskeyLogin", "ListPasskeys", "BeginPasskeyRegistration")),
+        *map(Passkeys, ("AddPasskey", "RenamePasskey", "RemovePasskey")),
         RpcTarget("OperatorService/TracePayment", OPERATOR, _trace_payment),
         RpcTarget("OperatorService/SearchPayments", OPERATOR, _search_payments),
         RpcTarget("OperatorService/AuthorizeOverview", CONSOLE, lambda _: operator_pb2.AuthorizeOverviewRequest()),
@@ -566,6 +673,9 @@ def all_targets() -> list[Target]:
         TextTarget("an ID token's header", [logins.HEADER], logins.verify_header, IdTokenError),
         TextTarget("an ID token's claims", [logins.CLAIMS], logins.verify_claims, IdTokenError),
         TextTarget("a provider's key", [logins.KEY], logins.verify_key, IdTokenError),
+        TextTarget("a new passkey", [passkeys.CREATED], passkeys.verify_creation, CredentialError),
+        TextTarget("a passkey's signature", [passkeys.SIGNED], passkeys.verify_signature, CredentialError),
+        TextTarget("a passkey's client data", [passkeys.CLIENT_DATA], passkeys.verify_client, CredentialError),
         TextTarget("cluster.yaml", [_read("cluster.yaml")], _load_config, ConfigError),
         TextTarget("users.json", [_read("users.json")], lambda text: parse_users(text, "INR"), ConfigError),
         TextTarget("a shell line", _SHELL_LINES, shell_parser.parse, shell_parser.ParseError),
