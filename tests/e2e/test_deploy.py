@@ -484,6 +484,13 @@ def test_the_gateway_gets_the_url_at_which_payers_reach_the_console(exported, fi
     assert re.search(rf"--checkout-url\W+https://{address}\b", next(exported.glob(file)).read_text())
 
 
+@pytest.mark.parametrize("file", ["systemd/gateway*/*.service", "compose/compose.yaml", "kubernetes/nodes.yaml"])
+def test_the_gateway_accepts_passkeys_at_the_address_of_the_console(exported, file):
+    address = yaml.safe_load((exported / "cluster.yaml").read_text())["console"]["address"]
+    text = next(exported.glob(file)).read_text()
+    assert set(re.findall(r"--console-origin\W+([\w.:/-]+)", text)) == {f"https://{address}"}
+
+
 @pytest.mark.parametrize("file", ["systemd/console/*.service", "compose/compose.yaml", "kubernetes/nodes.yaml"])
 def test_the_console_gets_its_idle_timeout(exported, file):
     assert re.search(r"--idle-timeout\W+300s\b", next(exported.glob(file)).read_text())

@@ -3,6 +3,7 @@
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 from threading import Event
 from urllib.parse import quote
 
@@ -19,6 +20,8 @@ from interbank.v1 import (
     bank_pb2_grpc,
     feed_pb2,
     feed_pb2_grpc,
+    passkey_pb2,
+    passkey_pb2_grpc,
     payment_pb2_grpc,
     replica_pb2,
     replica_pb2_grpc,
@@ -29,10 +32,13 @@ from interbank.v1 import payment_pb2 as pb
 from nodes.core.limits import UserLimits
 from nodes.core.registry import Bank
 from orchestrator.config.ports import reserve_port
+from tests.support.authenticator import Authenticator, read_challenge
+from tests.support.registry import cached_hash
 from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes, node_of, read_lines
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+ORIGIN = "https://pay.example"
 REPLICAS = {"gateway": ("gateway-1", "gateway-2"), "HDFC": ("HDFC-1", "HDFC-2")}
 
 
@@ -53,7 +59,7 @@ class ReplicatedNodes(RunningNodes):
             options += [f"--database={location.url}", f"--database-password-file={location.password_file}"]
             options += [f"--cluster-id={location.cluster_id}"]
         if node_of(name) == "gateway":
-            options += [f"--transactions={self.folder / name}.json"]
+            options += [f"--transactions={self.folder / name}.json", f"--console-origin={ORIGIN}"]
         return options
 
     def roles(self, node):
@@ -317,6 +323,33 @@ def test_only_the_api_changes_an_endpoint_at_either_replica_and_the_log_has_its_
     lines = [line for path in nodes.folder.glob("gateway*audit.log") for line in read_lines(path)]
     changes = [(line["endpoint"], line["host"]) for line in lines if line.get("endpoint") in names]
     assert changes == [(name, "192.0.2.7") for name in names]
+
+
+def test_a_follower_passes_on_the_challenge_of_a_passkey_and_its_answer(nodes):
+    def refusal(credential):
+        with pytest.raises(grpc.RpcError) as failure:
+            pay(request, metadata=[*session, ("x-passkey-credential", credential)])
+        return failure.value
+
+    (_, follower), device = nodes.roles("gateway"), Authenticator(ORIGIN)
+    with (
+        nodes.client("bob", follower) as bob,
+        nodes.channel(follower, nodes.client_files, PeerKind.CLIENT) as channel,
+    ):
+        stub, pay = passkey_pb2_grpc.PasskeyServiceStub(channel), partial(bob.stub.Pay, timeout=DEADLINE_S)
+        begin = passkey_pb2.BeginPasskeyRegistrationRequest(origin=ORIGIN, name="Key", password="bob123")
+        credential = device.create(stub.BeginPasskeyRegistration(begin, metadata=bob.metadata).options)
+        added = stub.AddPasskey(
+            passkey_pb2.AddPasskeyRequest(credential=credential, name="Key"), metadata=bob.metadata
+        )
+        session, request = [("authorization", f"Bearer {added.login.token}")], bob.request("alice@HDFC", 1)
+        try:
+            options = read_challenge(refusal("").trailing_metadata())
+            assert refusal(Authenticator(ORIGIN).sign(options)).code() is grpc.StatusCode.PERMISSION_DENIED
+            paid = pay(request, metadata=[*session, ("x-passkey-credential", device.sign(options))])
+            assert (paid.outcome, paid.replayed) == (pb.OUTCOME_COMMITTED, False)
+        finally:
+            nodes.change_user("bob", follower, password_hash=cached_hash("bob123"), remove_passkeys=True)
 
 
 @pytest.mark.ci

@@ -26,6 +26,7 @@ from nodes.core.models import Consent, DecisionMessage, Prepare
 from nodes.core.registry import Merchant
 from nodes.security.signing_keys import public_key_to_pem
 from nodes.wire.codec import decisions_to_proto, prepares_to_proto
+from tests.support.authenticator import read_challenge
 from tests.support.running_nodes import DEADLINE_S, RunningNodes
 
 CODE = grpc.StatusCode
@@ -41,6 +42,8 @@ class CallResult(NamedTuple):
     code: grpc.StatusCode
     details: str
     responses: list[bytes]
+    challenge: str = ""
+    """The options that a passkey must sign before the call is accepted."""
 
 
 class AttackTarget:
@@ -248,7 +251,7 @@ def bearer(token: str) -> list[tuple[str, str]]:
 
 def result_of(error: grpc.RpcError) -> CallResult:
     """Return how a failed call ended; fail if its message reveals the inside of the program."""
-    result = CallResult(error.code(), error.details() or "", [])
+    result = CallResult(error.code(), error.details() or "", [], read_challenge(error.trailing_metadata() or ()))
     assert result.code is not CODE.UNKNOWN, result
     if result.code is not CODE.UNAVAILABLE:  # written on our own side
         assert not _INTERNALS.search(result.details), result

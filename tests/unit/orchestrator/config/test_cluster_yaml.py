@@ -335,3 +335,9 @@ def test_an_idle_timeout_out_of_range_is_refused_with_the_range(read, timeout):
 def test_a_public_url_must_be_a_secure_origin(read, url):
     with pytest.raises(ConfigError, match=r"console\.public_url: .* must"):
         read(f"{MINIMAL}console: {{public_url: '{url}'}}")
+
+
+@pytest.mark.parametrize("console", ["", "console: {address: '127.0.0.1:1080'}"])
+def test_staff_passkeys_cannot_be_required_without_a_console_at_which_they_work(read, console):
+    message = "\n".join(errors(read, f"{MINIMAL}require_staff_passkeys: true\n{console}"))
+    assert re.search(r"\b3\b.*require_staff_passkeys.*needs a console at which passkeys work.*public_url", message)

@@ -1,5 +1,7 @@
 """The plan that follows from cluster.yaml."""
 
+from itertools import pairwise
+
 import pytest
 
 from interbank.deadlines import deadlines
@@ -91,3 +93,47 @@ def test_the_payment_timeout_reaches_every_node_and_the_command_itself(config):
     timeouts = {node.name: node.command[node.command.index("--payment-timeout") + 1] for node in plan.nodes}
     assert timeouts == dict.fromkeys(["gateway", "HDFC", "SBI", "api"], "60s")
     assert deadlines.call_s == 150
+
+
+@pytest.mark.parametrize(
+    ("console", "origins", "hosts"),
+    [
+        ("{}", ["http://localhost:5080"], ["localhost"]),
+        ("{address: '127.0.0.1:1080'}", ["http://127.0.0.1:1080"], []),
+        ("{address: '[::1]:1080'}", ["http://[::1]:1080"], []),
+        ("{address: 'localhost:80'}", ["http://localhost"], ["localhost"]),
+        ("{address: 'Pay.Example:443', listen: 0.0.0.0}", ["https://pay.example"], ["pay.example"]),
+        ("{address: 'pay.example:80', listen: 0.0.0.0}", ["https://pay.example:80"], ["pay.example"]),
+        (
+            "{address: 'bücher.example:443', listen: 0.0.0.0}",
+            ["https://xn--bcher-kva.example"],
+            ["xn--bcher-kva.example"],
+        ),
+        (
+            "{public_url: 'https://pay.example/'}",
+            ["https://pay.example", "http://localhost:5080"],
+            ["localhost", "pay.example"],
+        ),
+        (
+            "{address: 'pay.example:443', replicas: ['127.0.0.1:1080']}",
+            ["https://pay.example", "https://127.0.0.1:1080"],
+            ["pay.example"],
+        ),
+        (
+            "{replicas: ['localhost:1080', {address: 'localhost:1081', audience: customers}]}",
+            ["http://localhost:1081", "http://localhost:1080"],
+            ["localhost"],
+        ),
+    ],
+)
+def test_the_gateway_gets_each_origin_of_the_console_as_a_browser_writes_it(config, console, origins, hosts):
+    loaded = config(f"console: {console}")
+    command = make_plan(loaded).nodes[0].command
+    assert [value for flag, value in pairwise(command) if flag == "--console-origin"] == origins
+    assert loaded.passkey_hosts == hosts
+
+
+@pytest.mark.parametrize("setting", ["true", "false"])
+def test_the_gateway_requires_passkeys_of_staff_only_if_the_cluster_does(config, setting):
+    command = make_plan(config(f"console: {{}}\nrequire_staff_passkeys: {setting}")).nodes[0].command
+    assert ("--require-staff-passkeys" in command) == (setting == "true")

@@ -1,0 +1,371 @@
+"""A thief who has the old password and a live session of a user with a passkey calls every method of the gateway.
+
+The running gateway lists its methods. A method that the access rules open to the thief fails these tests until it
+is classified here, and every other method must be denied.
+"""
+
+from functools import partial
+from ipaddress import ip_network
+from types import SimpleNamespace
+from urllib.parse import quote
+from uuid import uuid4
+
+import grpc
+import pytest
+from google.protobuf.message_factory import GetMessageClass
+from google.rpc.status_pb2 import Status
+from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
+from grpc_reflection.v1alpha.reflection_pb2_grpc import ServerReflectionStub
+
+import nodes.gateway.main  # noqa: F401 - it registers the descriptors of all services
+from interbank.names import PeerKind
+from interbank.v1 import checkout_pb2, payment_pb2, replica_pb2
+from nodes.core.registry import Merchant
+from nodes.core.roles import Role
+from nodes.rpc.context import FORWARDED_FOR_KEY, PASSKEY_CREDENTIAL_KEY
+from nodes.rpc.errors import STATUS_KEY
+from nodes.rpc.interceptors.access_control import load_access_rules
+from nodes.rpc.interceptors.base import find_method
+from tests.integration.security.target import CODE, AttackTarget, CallResult, bearer, result_of
+from tests.support.authenticator import Authenticator, read_challenge
+from tests.support.registry import banks_request, cached_hash, declare
+from tests.support.running_nodes import DEADLINE_S, RunningNodes
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+
+ORIGIN = "https://pay.example"
+TERMS = {"per_charge_minor": 5, "per_period_minor": 50, "period": checkout_pb2.PERIOD_DAY}
+CHALLENGED = "a challenge"
+
+
+def names(text):
+    return set(text.split())
+
+
+WITHOUT_SESSION = names("""
+    Health/Check Health/List Health/Watch ServerReflection/ServerReflectionInfo NodeService/GetStatus
+    ClockService/GetTime CertificateService/GetCertificate CertificateService/UpdateRevocations
+    AdminService/MatchUsers CheckoutService/GetCheckout PaymentService/Login
+    OidcService/ListProviders OidcService/BeginLogin OidcService/CompleteLogin
+    PasskeyService/BeginPasskeyLogin PasskeyService/CompletePasskeyLogin
+""")
+READS = names("""
+    PaymentService/ListSessions PaymentService/GetPayment PaymentService/ListPayments PaymentService/GetBalance
+    CheckoutService/GetPaymentRequest CheckoutService/ListPaymentRequests CheckoutService/GetOwnCheckout
+    CheckoutService/GetMandate CheckoutService/ListMandates ApiKeyService/ListApiKeys ApiKeyService/CheckScope
+    FeedService/ListEvents FeedService/WatchEvents FeedService/GetStatements FileService/ResolveAccounts
+    FileService/FindOutcomes OperatorService/TracePayment PasskeyService/ListPasskeys
+""")
+LOGOUT, ACCEPT = "PaymentService/Logout", "ProposalService/AcceptProposal"
+PROTECTIVE = names("""
+    AdminService/SecureUser AdminService/RevokeUserMandate ApiKeyAdminService/RevokeUserApiKey
+    OperatorService/RetryInDoubt OperatorService/AuthorizeChaos SettlementService/CloseWindow
+    ProposalService/RejectProposal
+""")
+"""What an operator's session can do without the passkey."""
+_WHY = {"reason": "why", "operator_password": "dave123"}
+_NEW_PASSWORD = {"password_hash": cached_hash("the thief's")}
+_DEPOSIT = {"kind": "TRANSACTION_KIND_DEPOSIT", "account": "bob@HDFC", "amount_minor": 5, "currency": "INR"}
+CHANGE_ACCOUNT = "AccountService/ChangeAccount"
+OPERATOR_CHANGES = {
+    CHANGE_ACCOUNT: [{"payment_id": str(uuid4()), "memo": "why", **_DEPOSIT}],
+    "AdminService/AddUser": [
+        {"name": "mallory", "role": role, **_NEW_PASSWORD, **_WHY} for role in (Role.CUSTOMER, Role.OPERATOR)
+    ],
+    "AdminService/ChangeUser": [
+        {"name": "bob", **_WHY, **change}
+        for change in (
+            _NEW_PASSWORD,
+            {"name": "alice", "remove_passkeys": True, **_NEW_PASSWORD},
+            {"name": "eve", "role": Role.OPERATOR},
+            {"name": "eve", "accounts": [{"bank": "HDFC", "opening_minor": 5}]},
+            {"is_disabled": False},
+            {"remove_per_payment_limit": True},
+            {"limits": {"per_day_minor": 10**9}},
+            {"merchant": {"name": "Other", "origins": ["https://evil.example"]}},
+        )
+    ],
+}
+"""Valid requests for the methods that validate a request before they ask for the passkey."""
+
+
+class Gateway:
+    """Calls the gateway with the console's certificate. A method is named ``Service/Method``."""
+
+    def __init__(self, target):
+        self.target, self.console = target, target.leaf(PeerKind.CLIENT, "console")
+        self._channel = target.channel("gateway", self.console)
+        self._hosts = ip_network("10.0.0.0/8").hosts()
+        [listed] = ServerReflectionStub(self._channel).ServerReflectionInfo(
+            iter([ServerReflectionRequest(list_services="")])
+        )
+        services = {service.name for service in listed.list_services_response.service}
+        rules = load_access_rules(services | {"grpc.reflection.v1alpha.ServerReflection"})
+        self._paths = {path.rpartition(".")[2]: path for path in rules}
+        identity = target.authority.identity(PeerKind.CLIENT, "console")
+        self.rules = {rpc: rules[path].for_identity(identity) for rpc, path in self._paths.items()}
+
+    def open_to(self, role):
+        return {
+            rpc
+            for rpc, rule in self.rules.items()
+            if PeerKind.CLIENT in rule.peers
+            and (role in rule.roles or not rule.roles)
+            and not rule.only_through_api
+        }
+
+    def call(self, token, rpc, fields=(), credential=""):
+        """Return the error or the first response. Any kind of method can be called as a stream."""
+        method = find_method(self._paths[rpc])
+        request = GetMessageClass(method.input_type)(**dict(fields)).SerializeToString()
+        # Each call comes from another address, so that the limit on failed logins never answers instead.
+        metadata = [
+            *bearer(token),
+            (PASSKEY_CREDENTIAL_KEY, credential),
+            (FORWARDED_FOR_KEY, str(next(self._hosts))),
+        ]
+        call = self._channel.stream_stream(self._paths[rpc])(
+            iter([request]), timeout=DEADLINE_S, metadata=metadata
+        )
+        try:
+            return CallResult(CODE.OK, "", [GetMessageClass(method.output_type).FromString(next(call))])
+        except grpc.RpcError as error:
+            return result_of(error)
+        finally:
+            call.cancel()
+
+    def ask(self, token, rpc, device=None, **fields):
+        """Return the response of a call that must succeed, and that ``device`` confirms."""
+        result = self.call(token, rpc, fields)
+        if device:
+            result = self.call(token, rpc, fields, device.sign(result.challenge))
+        assert result.code is CODE.OK, (rpc, result)
+        return result.responses[0]
+
+    def log_in(self, user):
+        return self.ask("", "PaymentService/Login", user=user, password=f"{user}123")
+
+    def add_passkey(self, token, known=None, password=""):
+        device, fields = Authenticator(ORIGIN), {"origin": ORIGIN, "name": "Key", "password": password}
+        begun = self.ask(token, "PasskeyService/BeginPasskeyRegistration", known, **fields)
+        return device, self.ask(
+            token, "PasskeyService/AddPasskey", credential=device.create(begun.options), name="Key"
+        )
+
+
+def outcome(result):
+    return CHALLENGED if result.challenge else result.code
+
+
+@pytest.fixture(scope="module")
+def gateway(tmp_path_factory):
+    with RunningNodes(tmp_path_factory.mktemp("nodes")) as cluster:
+        cluster.banks = {"HDFC": cluster.banks["HDFC"]}
+        del cluster.users["charlie"]
+        cluster.users["priya"] = declare("priya", Role.OPERATOR)
+        for name in ("alice", "bob"):
+            cluster.declare(name, accounts={"HDFC": 1000}, merchant=Merchant("Shop"))
+        cluster.spawn("gateway", f"--console-origin={ORIGIN}", "--require-staff-passkeys")
+        cluster.start("HDFC")
+        cluster.wait_ready("gateway")
+        target = AttackTarget(cluster)
+        yield Gateway(target)
+        target.close()
+
+
+def new_id():
+    return {"payment_id": str(uuid4())}
+
+
+def payment(payer="alice", payee="bob"):
+    accounts = {"payer_account": f"{payer}@HDFC", "payee_account": f"{payee}@HDFC"}
+    return {**new_id(), **accounts, "amount_minor": 5, "currency": "INR"}
+
+
+def payment_request(payee, **fields):
+    return {
+        "request_id": str(uuid4()),
+        "payee_account": f"{payee}@HDFC",
+        "amount_minor": 5,
+        "currency": "INR",
+        **fields,
+    }
+
+
+def approval(payer, link, **fields):
+    return {**new_id(), "link": link, "payer_account": f"{payer}@HDFC", "password": f"{payer}123", **fields}
+
+
+@pytest.fixture(scope="module")
+def alice(gateway):
+    """Give alice a payment, holds, mandates, an API key and two passkeys, and return the requests of her thief."""
+
+    def link(token, payee, **fields):
+        created = gateway.ask(token, "CheckoutService/CreatePaymentRequest", **payment_request(payee, **fields))
+        return created.payment_request.url
+
+    def grant(token, payer, url):
+        fields = approval(payer, url, grants_mandate=True)
+        return gateway.ask(token, "CheckoutService/Approve", **fields).payment.mandate_id
+
+    bob, old = gateway.log_in("bob").token, gateway.log_in("alice").token
+    paid = gateway.ask(bob, "PaymentService/Pay", **payment("bob", "alice")).transaction_id
+    holds = [gateway.ask(bob, "PaymentService/Authorize", **payment("bob", "alice")).payment for _ in range(2)]
+    received = grant(bob, "bob", link(old, "alice", mandate=TERMS))
+    granted = grant(old, "alice", link(bob, "bob", mandate=TERMS))
+    device, first = gateway.add_passkey(old, password="alice123")
+    _, second = gateway.add_passkey(first.login.token, device)
+    new_key = {"name": "Shop", "scopes": ["SCOPE_READ"], "password": "alice123"}
+    key = gateway.ask(first.login.token, "ApiKeyService/CreateApiKey", device, **new_key).api_key
+    own_request = payment_request("alice")
+    return SimpleNamespace(
+        login=first.login,
+        old_token=old,
+        device=device,
+        needs_passkey=[
+            ("PaymentService/Pay", payment()),
+            ("PaymentService/Authorize", payment()),
+            ("PaymentService/Refund", {**new_id(), "original_id": paid}),
+            ("PaymentService/Capture", {**new_id(), "original_id": holds[0].transaction_id}),
+            ("PaymentService/Void", {**new_id(), "original_id": holds[1].transaction_id}),
+            ("CheckoutService/Charge", {**new_id(), "mandate_id": received, "amount_minor": 5}),
+            ("CheckoutService/Approve", approval("alice", link(bob, "bob"))),
+            ("CheckoutService/Approve", approval("alice", link(bob, "bob", mandate=TERMS), grants_mandate=True)),
+            ("ApiKeyService/CreateApiKey", new_key),
+            ("PasskeyService/BeginPasskeyRegistration", {"origin": ORIGIN, "name": "Key", "password": "alice123"}),
+            ("PasskeyService/RemovePasskey", {"id": second.passkey.id}),
+        ],
+        # These move no money and give no access. The thief can only be a nuisance with them.
+        session_suffices={
+            "CheckoutService/CreatePaymentRequest": own_request,
+            "CheckoutService/CancelPaymentRequest": {"request_id": own_request["request_id"]},
+            "CheckoutService/RevokeMandate": {"mandate_id": granted},
+            "ApiKeyService/RevokeApiKey": {"id": key.id},
+            "PasskeyService/RenamePasskey": {"id": first.passkey.id, "name": "Other"},
+            "FileService/RegisterFile": {"name": "salaries", "sha256": bytes(32)},
+        },
+    )
+
+
+def holdings(gateway, token):
+    """Return the balances with their holds, the mandates, the API keys and the passkeys."""
+    methods = names("""
+        PaymentService/GetBalance CheckoutService/ListMandates
+        ApiKeyService/ListApiKeys PasskeyService/ListPasskeys
+    """)
+    return {rpc: gateway.ask(token, rpc) for rpc in methods}
+
+
+def forward_payment(gateway, token, fields, credential=""):
+    """Return the outcome of Pay in a batch of the HTTP API, where a payment usually skips the interceptors."""
+    certificate = f'Cert="{quote(gateway.console.certificate.read_bytes())}"'
+    metadata = [*bearer(token)[0], "x-forwarded-client-cert", certificate, PASSKEY_CREDENTIAL_KEY, credential]
+    request = payment_pb2.PayRequest(**fields).SerializeToString()
+    call = {"method": "/interbank.v1.PaymentService/Pay", "metadata": metadata, "request": request}
+    batch, api = replica_pb2.ForwardRequest(calls=[call]), gateway.target.leaf(PeerKind.API)
+    responses = gateway.target.stream("ReplicaService/Forward", [batch], files=api).responses
+    [result] = replica_pb2.ForwardResponse.FromString(responses[-1]).results
+    challenge = read_challenge([(STATUS_KEY, result.status)])
+    code = next(code for code in CODE if code.value[0] == Status.FromString(result.status).code)
+    return CallResult(code, "", [result.response], challenge)
+
+
+def test_an_old_password_and_a_live_session_move_no_money_and_create_no_access(gateway, alice):
+    session, thief = alice.login.token, Authenticator(ORIGIN)
+    thief.credential_id, thief.user_handle = alice.device.credential_id, alice.device.user_handle
+    login_options = gateway.ask("", "PasskeyService/BeginPasskeyLogin", origin=ORIGIN).challenge.options
+    own_options = gateway.ask(
+        gateway.log_in("bob").token,
+        "PasskeyService/BeginPasskeyRegistration",
+        origin=ORIGIN,
+        name="x",
+        password="bob123",
+    ).options
+    old_password = {"user": "alice", "password": "alice123"}
+    refused = [
+        ("PaymentService/Login", old_password, CODE.UNAUTHENTICATED),
+        ("PaymentService/Login", old_password | {"new_password": "a thief's own words"}, CODE.UNAUTHENTICATED),
+        ("PaymentService/PayMany", {"payments": [payment()]}, CODE.PERMISSION_DENIED),
+        ("PasskeyService/CompletePasskeyLogin", {"credential": thief.sign(login_options)}, CODE.PERMISSION_DENIED),
+        (
+            "PasskeyService/AddPasskey",
+            {"credential": Authenticator(ORIGIN).create(own_options), "name": "x"},
+            CODE.PERMISSION_DENIED,
+        ),
+    ]
+    attacks = [*refused, *((rpc, fields, CHALLENGED) for rpc, fields in alice.needs_passkey)]
+    classified = WITHOUT_SESSION | READS | {LOGOUT, *alice.session_suffices, *(rpc for rpc, _, _ in attacks)}
+    assert gateway.open_to(Role.CUSTOMER) == classified
+    before = holdings(gateway, session), gateway.target.state()
+
+    for token in (session, alice.login.approval_token):
+        for rpc in sorted(gateway.rules.keys() - classified):
+            assert (rpc, gateway.call(token, rpc).code) == (rpc, CODE.PERMISSION_DENIED)
+        for rpc in sorted(WITHOUT_SESSION | READS):
+            gateway.call(token, rpc)
+        for rpc, fields, expected in attacks:
+            is_denied = token != session and gateway.rules[rpc].roles and rpc != "CheckoutService/Approve"
+            result = gateway.call(token, rpc, fields)
+            assert (rpc, outcome(result)) == (rpc, CODE.PERMISSION_DENIED if is_denied else expected)
+            if result.challenge:
+                forged = gateway.call(token, rpc, fields, thief.sign(result.challenge))
+                assert "not accepted" in forged.details, (rpc, forged)
+    for rpc, fields in alice.session_suffices.items():
+        assert gateway.call(alice.login.approval_token, rpc, fields).code is CODE.PERMISSION_DENIED
+    assert gateway.call(alice.old_token, "PaymentService/Pay", payment()).code is CODE.UNAUTHENTICATED
+    assert outcome(forward_payment(gateway, session, payment())) == CHALLENGED
+    assert outcome(forward_payment(gateway, alice.login.approval_token, payment())) is CODE.PERMISSION_DENIED
+    assert (holdings(gateway, session), gateway.target.state()) == before
+
+    for rpc, fields in alice.session_suffices.items():
+        gateway.ask(session, rpc, **fields)
+    # A retry needs no passkey, so the thief tries to pass a payment off as a retry of the payment request.
+    known_id = alice.session_suffices["CheckoutService/CreatePaymentRequest"]["request_id"]
+    assert gateway.call(session, "PaymentService/Pay", payment() | {"payment_id": known_id}).code is not CODE.OK
+    assert gateway.ask(session, "PaymentService/GetBalance") == before[0]["PaymentService/GetBalance"]
+
+    # Only the passkey was missing from the thief's requests. The last of them ends the session.
+    fields = payment()
+    signed = alice.device.sign(forward_payment(gateway, session, fields).challenge)
+    [response] = forward_payment(gateway, session, fields, signed).responses
+    assert payment_pb2.PayResponse.FromString(response).outcome == payment_pb2.OUTCOME_COMMITTED
+    for rpc, fields in alice.needs_passkey:
+        response = gateway.ask(session, rpc, alice.device, **fields)
+        transaction = getattr(response, "payment", response)
+        assert getattr(transaction, "outcome", payment_pb2.OUTCOME_COMMITTED) == payment_pb2.OUTCOME_COMMITTED
+
+
+def propose_deposit(gateway):
+    """Require a second approver from now on, and return the id of a proposal of the operator priya."""
+    with gateway.target.nodes.admin() as admin:
+        admin.apply_banks(banks_request(gateway.target.nodes._addressed_banks(), second_approver=True))
+    device, added = gateway.add_passkey(gateway.log_in("priya").token, password="priya123")
+    deposit = partial(gateway.call, added.login.token, CHANGE_ACCOUNT, *OPERATOR_CHANGES[CHANGE_ACCOUNT])
+    deposit(device.sign(deposit().challenge))
+    [proposal] = gateway.ask(added.login.token, "ProposalService/ListProposals").proposals
+    return proposal.id
+
+
+@pytest.mark.parametrize(("user", "role"), [("dave", Role.OPERATOR), ("eve", Role.AUDITOR)])
+def test_staff_can_only_add_the_required_passkey_and_then_change_nothing_else_without_it(gateway, user, role):
+    login, before = gateway.log_in(user), gateway.target.state()[0]
+    allowed = names("""
+        PaymentService/Logout PaymentService/ListSessions
+        PasskeyService/ListPasskeys PasskeyService/BeginPasskeyRegistration PasskeyService/AddPasskey
+    """)
+    assert {rpc for rpc, rule in gateway.rules.items() if rule.before_required_passkey} == allowed
+    for rpc in sorted(gateway.rules.keys() - WITHOUT_SESSION - allowed):
+        results = [gateway.call(token, rpc) for token in (login.token, login.approval_token)]
+        assert (rpc, {result.code for result in results}) == (rpc, {CODE.PERMISSION_DENIED})
+        assert rpc not in gateway.open_to(role) or "requires a passkey" in results[0].details
+    assert gateway.ask(login.token, "PaymentService/ListSessions").must_add_passkey
+
+    session = gateway.add_passkey(login.token, password=f"{user}123")[1].login.token
+    assert gateway.ask(session, "AdminService/ListUsers").users
+    changes = sorted(gateway.open_to(role) - gateway.open_to(Role.AUDITOR) - PROTECTIVE - {ACCEPT})
+    for rpc in changes:
+        for fields in OPERATOR_CHANGES.get(rpc, [{}]):
+            assert (rpc, fields, outcome(gateway.call(session, rpc, fields))) == (rpc, fields, CHALLENGED)
+    if changes:
+        assert outcome(gateway.call(session, ACCEPT, {"id": propose_deposit(gateway)})) == CHALLENGED
+    assert gateway.target.state()[0] == before
