@@ -25,7 +25,7 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.console.staff import ALL_SCREENS
 from orchestrator.ops.users import send_change
 from orchestrator.portal.app import create_app
-from tests.support.browser import assert_accessible, assert_finished, button, confirm
+from tests.support.browser import assert_accessible, assert_finished, button, confirm, is_submission
 from tests.support.running_cluster import DEADLINE_S, RunningCluster
 from tests.support.timing import wait_until
 
@@ -480,7 +480,7 @@ def test_an_operator_finds_an_account_and_a_deposit_sent_again_is_made_once(clus
     button(page, "Deposit…").click()
     expect(page.get_by_role("heading", name="Deposit ₹12.50 into charlie@SBI")).to_be_visible()
     assert_finished(page)
-    with page.expect_request(lambda request: request.method == "POST") as sent:
+    with page.expect_request(is_submission) as sent:
         confirm(page, HOSTILE)
     expect(page.locator("#receipt")).to_have_text("Deposited ₹12.50 into charlie@SBI")
     form = dict(parse_qsl(sent.value.post_data))

@@ -15,6 +15,7 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.deploy.processes import describe_process
 from tests.e2e.test_console_account import HOSTILE, assert_finished, button, confirm
 from tests.e2e.test_recover import LOST, insert_holds
+from tests.support.browser import is_submission
 from tests.support.running_cluster import RunningCluster, environment
 from tests.support.timing import wait_until
 
@@ -101,7 +102,7 @@ def test_an_operator_retries_and_resolves_and_a_form_sent_again_decides_once(clu
     expect(page.get_by_text("The banks post ₹7.00 from alice@ICICI to bob@HDFC")).to_be_visible()
     assert_finished(page)
     page.get_by_label("Reason").fill(HOSTILE)
-    with page.expect_request(lambda request: request.method == "POST") as sent:
+    with page.expect_request(is_submission) as sent:
         button(page, "Confirm").dblclick()
     expect(page.locator("#receipt")).to_have_text("Resolved as committed")
     form = dict(parse_qsl(sent.value.post_data))

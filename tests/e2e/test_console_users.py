@@ -12,7 +12,7 @@ import pytest
 from playwright.sync_api import expect
 
 from nodes.security.passwords import hash_password
-from tests.support.browser import assert_finished, button, confirm
+from tests.support.browser import assert_finished, button, confirm, is_submission
 from tests.support.logs import read_lines
 from tests.support.running_cluster import DEADLINE_S, RunningCluster
 from tests.support.timing import wait_until
@@ -162,7 +162,7 @@ def test_a_user_is_added_once_and_the_password_is_neither_shown_nor_stored(clust
         assert passwords[0] not in page.content()
     assert_finished(page)
     type_password(page, PASSWORD)
-    with page.expect_request(lambda request: request.method == "POST") as sent:
+    with page.expect_request(is_submission) as sent:
         button(page, "Confirm").dblclick()
     expect(page.locator("#receipt")).to_have_text("Added frank")
     assert PASSWORD not in page.content()

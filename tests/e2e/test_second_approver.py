@@ -9,7 +9,7 @@ import pytest
 from playwright.sync_api import expect
 
 from nodes.security.passwords import hash_password
-from tests.support.browser import assert_finished, button, confirm
+from tests.support.browser import assert_finished, button, confirm, is_submission
 from tests.support.failpoints import held_at
 from tests.support.replicated import ReplicatedCluster
 from tests.support.timing import wait_until
@@ -56,7 +56,7 @@ def propose_deposit(cluster, open_page, verb="deposit", amount="500", reason="ca
 
 
 def send_again(page):
-    with page.expect_response(lambda response: response.request.method == "POST") as sent:
+    with page.expect_response(lambda response: is_submission(response.request)) as sent:
         button(page, "Send again").click()
     return sent.value
 

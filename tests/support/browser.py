@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
+from playwright.sync_api import Browser, Locator, Page, Request, expect, sync_playwright
 
 from tests.support.running_cluster import RunningCluster
 from tests.support.tools import skip_for_lack_of
@@ -78,6 +78,11 @@ def assert_finished(page: Page) -> None:
 def button(page: Page, name: str) -> Locator:
     """Return the button with exactly this name."""
     return page.get_by_role("button", name=name, exact=True)
+
+
+def is_submission(request: Request) -> bool:
+    """Return whether a request sends a form. The click or key press before it may cause a report of activity."""
+    return request.method == "POST" and not request.url.endswith("/activity")
 
 
 def confirm(page: Page, reason: str) -> None:

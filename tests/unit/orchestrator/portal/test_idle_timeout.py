@@ -105,7 +105,7 @@ async def test_a_session_ends_one_timeout_after_the_last_activity_at_any_replica
 
 async def test_no_page_extends_a_session(browser, clock):
     clock.now_s += TIMEOUT_S - 1
-    for path in ("/", "/security", CONSOLE, APPROVAL):
+    for path in ("/", "/login", CONSOLE, APPROVAL):
         assert not (await browser.get(path)).is_error
     clock.now_s += 1
     assert (await is_valid(browser, CONSOLE), await is_valid(browser, APPROVAL)) == (False, False)
