@@ -259,7 +259,7 @@ def test_staff_add_a_passkey_first_and_then_confirm_their_changes_with_it(cluste
     confirm(page, "cash")
     expect(page.locator("#receipt")).to_be_visible()
     assert received(cluster, "bob", "cash") == [1100]
-    page.goto("/accounts/charlie@HDFC?verb=freeze")
+    page.goto("/accounts/shop@HDFC?verb=freeze")
     page.evaluate(CANCEL_ONCE)  # A protective change shows no prompt.
     confirm(page, "theft")
     expect(page.locator("#receipt")).to_be_visible()
