@@ -378,7 +378,7 @@ def test_a_user_ends_a_thiefs_session_changes_the_password_and_reviews_endpoints
         ((f"{user}123", new, "typing error"), "entries differ"),
         ((f"{user}123", new, new), "Your password is changed"),
     ):
-        for field, text in zip(page.locator("[type=password]").all(), entries, strict=True):
+        for field, text in zip(page.locator("[action$=password] [type=password]").all(), entries, strict=True):
             field.fill(text)
         button(page, "Change password").click()
         expect(page.get_by_text(answer)).to_be_visible()
