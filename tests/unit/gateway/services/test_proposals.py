@@ -264,6 +264,7 @@ async def test_an_invalid_request_or_a_wrong_password_makes_no_proposal(desk):
         ("ChangeUser", {"name": "OLGA", "password_hash": KNOWN_HASH}),
         ("ChangeUser", {"name": "olga", "password_hash": KNOWN_HASH, "is_disabled": True}),
         ("ChangeUser", {"name": "olga", "password_hash": KNOWN_HASH, "role": Role.AUDITOR}),
+        ("ChangeUser", {"name": "olga", "remove_passkeys": True}),
         ("ChangeUser", {"name": "olga", "subject": "mine"}),
         ("ChangeUser", {"name": "olga", "subject": ""}),
         ("ChangeUser", {"name": "olga", "is_disabled": False}),
