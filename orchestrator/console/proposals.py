@@ -21,7 +21,7 @@ from orchestrator.portal.pages import load_page, page, receipt
 from orchestrator.portal.sessions import CurrentSession, Session
 from orchestrator.portal.state import Console, CurrentConsole
 
-_Id = Annotated[str, Path(pattern="^[0-9a-f]{32}$")]
+_Id = Annotated[str, Path(pattern="^[0-9a-f]{1,32}$")]
 _Transaction = Annotated[str, Query(pattern="^(txn_[A-Za-z0-9_-]+)?$", max_length=200)]
 
 router = APIRouter(prefix="/proposals")
