@@ -242,7 +242,7 @@ async def test_withdrawing_something_needs_no_passkey(switch):
         {"payee_account": "bob@ICICI"},
         {"payer_account": "alice@ICICI"},
         {"currency": "EUR"},
-        {"payment_id": str(uuid4())},
+        {"payment_id": "6f1c1d0e-52a1-4c3b-9d57-0b8a4c1e7f20"},
         {"creditor_reference": "RF18539007547034"},
     ],
     ids=str,
