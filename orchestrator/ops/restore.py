@@ -11,6 +11,7 @@ the backup.
 import asyncio
 import json
 import os
+import re
 import shutil
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -406,6 +407,11 @@ def _stage_configuration(config: ClusterConfig, staging: ClusterFolder, verified
     if verified:
         verify_keys(verified, staging)
     staged = load_config(staging.config)
+    if staged.second_approver is False:
+        # Applying this line would turn off a second approver that has been required since. Without the line,
+        # the restored database decides.
+        text = re.sub(rb"(?m)^(?=[\"']?second_approver\b)", b"# ", staging.config.read_bytes())
+        atomic_write(staging.config, text)
     if relative_users_path(staged):
         read_users(staged)
     return staged

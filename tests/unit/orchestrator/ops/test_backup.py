@@ -316,6 +316,14 @@ def test_a_restore_into_a_new_folder_includes_configuration_and_keys(folder):
     assert (restored.previous_files / "cluster.yaml").read_text() == "banks: {}"
 
 
+def test_the_configuration_of_a_backup_turns_no_second_approver_off(folder):
+    folder.config.write_text(f"{CONFIG}\nsecond_approver: false\n")
+    backup, _ = save(folder)
+    shutil.rmtree(folder.certs)
+    restore_backup(folder, backup)
+    assert folder.config.read_text() == f"{CONFIG}\n# second_approver: false\n"
+
+
 def test_a_new_folder_may_have_its_state_on_another_disk(folder):
     backup, _ = save(folder)
     new = ClusterFolder(folder.root.with_name("new"))
