@@ -184,7 +184,7 @@ def _limit_keys(caller: Caller) -> tuple[str, str]:
     """Return the user and the source for the login limit.
 
     A signature cannot be guessed, so the limit only saves work. It counts no real user, whom strangers could
-    otherwise keep out.
+    otherwise keep out. A session is its own source, so that failed logins at its address stop no payment.
     """
-    source = f"{caller.identity.uri} {source_of(caller.host)}"
+    source = caller.principal.token_id if caller.principal else f"{caller.identity.uri} {source_of(caller.host)}"
     return f"passkeys at {source}", source

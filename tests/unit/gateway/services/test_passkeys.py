@@ -361,7 +361,7 @@ async def test_an_operators_passkey_starts_no_session_on_the_approval_page(switc
 
 
 async def test_wrong_answers_are_limited_by_address_and_strangers_keep_nobody_out(switch):
-    _, device = await switch.add_first()
+    alice, device = await switch.add_first()
     options, stranger, forger = (
         await switch.login_options(),
         CONSOLE._replace(host="192.0.2.1"),
@@ -374,6 +374,8 @@ async def test_wrong_answers_are_limited_by_address_and_strangers_keep_nobody_ou
     with pytest.raises(ResourceExhausted):
         await switch.call(stranger, "CompletePasskeyLogin", forger.sign(options))
     assert (await switch.call(CONSOLE, "CompletePasskeyLogin", device.sign(options))).login.user == "alice"
+    paid = await switch.confirm(alice._replace(host=stranger.host), device, "Pay", **payment())
+    assert paid.outcome == COMMITTED
 
 
 @pytest.mark.parametrize("origin", [IP_ADDRESS, "https://evil.example", ""])
