@@ -15,6 +15,7 @@ from interbank.names import format_transaction_id
 from interbank.v1.account_pb2 import ChangeAccountRequest
 from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest
 from interbank.v1.operator_pb2 import ResolveInDoubtRequest
+from interbank.v1.payment_pb2 import Balance
 from interbank.v1.settlement_pb2 import SettleWindowRequest
 from nodes.core.kinds import FROM_BANK
 from nodes.core.ledger import counterparty_bank
@@ -22,6 +23,7 @@ from nodes.core.models import Kind
 from nodes.core.registry import NO_LIMITS, User
 from nodes.core.roles import Role
 from nodes.gateway import admin_codec as codec
+from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.codec import keys_from_request
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.accounts import parse_change
@@ -63,7 +65,7 @@ async def describe_request(
         case ChangeAccountRequest():
             return _describe_account_change(request)
         case AddUserRequest():
-            return _describe_new_user(request, user, currency)
+            return await _describe_new_user(request, user, engine, currency)
         case ChangeUserRequest():
             return _describe_user_change(request, user, currency)
         case SettleWindowRequest():
@@ -84,14 +86,41 @@ def _describe_account_change(request: ChangeAccountRequest) -> Description:
     return Description(title.format(amount=amount, account=account), details)
 
 
-def _describe_new_user(request: AddUserRequest, known: User | None, currency: str) -> Description:
+async def _describe_new_user(
+    request: AddUserRequest, known: User | None, engine: PaymentEngine, currency: str
+) -> Description:
     name, role = codec.parse_name(request.name), codec.parse_role(request.role)
     if known:
         raise FailedPrecondition(f"there is already a user {name}, and a name is never given to somebody else")
     codec.check_field("subject", not (request.subject and request.password_hash), "takes the place of a password")
     login = _describe_subject(request.subject) if request.subject else _describe_password(request)
-    details = [("User", name), ("Role", _ROLES[role]), login, *_describe_common_fields(request, None, currency)]
+    common = list(_describe_common_fields(request, None, currency))
+    linked = await _describe_linked_accounts(name, request.actor, engine)
+    details = [("User", name), ("Role", _ROLES[role]), login, *linked, *common]
     return Description(f"Add the {role.name.lower()} {name}", details)
+
+
+async def _describe_linked_accounts(name: str, proposer: str, engine: PaymentEngine) -> list[_Detail]:
+    """Describe the accounts that banks with their own ledgers have already linked to the name of a new user."""
+
+    async def read_linked(connection: BankConnection) -> list[Balance]:
+        # Other banks do not learn the name, which they could use to make the gateway refuse the user.
+        if not (await connection.get_balances(proposer)).has_own_ledger:
+            return []
+        return list((await connection.get_balances(name)).balances)
+
+    answers, errors = await fan_out(engine.banks.sorted_connections(), read_linked)
+    details = [
+        (
+            "Existing account",
+            f"Whoever logs in as {name} can spend the {format_money(balance.available_minor, balance.currency)}"
+            f" that {bank} already holds for this name in its own ledger.",
+        )
+        for bank, balances in answers.items()
+        for balance in balances
+    ]
+    unknown = "{bank} is not responding. If it has its own ledger, it may already hold money for this name."
+    return details + [("Existing account", unknown.format(bank=bank)) for bank in errors]
 
 
 def _describe_user_change(request: ChangeUserRequest, user: User | None, currency: str) -> Description:
@@ -105,6 +134,10 @@ def _describe_user_change(request: ChangeUserRequest, user: User | None, currenc
         details.append(("Status", status))
     if request.HasField("password_hash"):
         details.append(_describe_password(request))
+        if user.secured_at_us and not (user.password_digest or user.passkeys or user.identity):
+            details.append(
+                ("Secured account", "An operator has secured this account. The password ends the lockout.")
+            )
         mandates = "stay in force" if request.keep_mandates else "are revoked"
         details.append(("Mandates", f"The mandates that the user has granted {mandates}."))
     if request.remove_passkeys:

@@ -251,13 +251,18 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
                 del self._held[held.proposal.id]
 
     def _cancel_outdated(self, users: Sequence[User]) -> None:
-        """End the proposals of changed operators, and those that describe a user with another role."""
-        roles = {user.name: user.role for user in users}
+        """End the proposals of changed operators, and those whose description a change has made untrue."""
+        changed = {user.name: user for user in users}
         for held in self._held.values():
-            if held.is_waiting and held.proposal.proposer in roles:
+            if held.is_waiting and held.proposal.proposer in changed:
                 self._end(held, pb.PROPOSAL_STATE_CANCELLED, f"{held.proposal.proposer} was disabled or changed")
-            elif held.is_waiting and held.user and roles.get(held.user.name, held.user.role) != held.user.role:
-                self._end(held, pb.PROPOSAL_STATE_CANCELLED, f"the role of {held.user.name} has changed")
+            elif held.is_waiting and (user := held.user) and _basis(changed.get(user.name, user)) != _basis(user):
+                self._end(held, pb.PROPOSAL_STATE_CANCELLED, f"{user.name} has been changed since it was proposed")
+
+
+def _basis(user: User) -> tuple[object, ...]:
+    """Return what an approver assumes about a user. The digest covers the role, the status and the login."""
+    return user.credential_digest, [passkey.id for passkey in user.passkeys], user.limits, user.merchant
 
 
 def _attribute(call: Call) -> Message:

@@ -285,6 +285,28 @@ async def test_a_password_reset_ends_when_its_user_is_promoted(desk):
     assert await desk.log_in("eve")
 
 
+@pytest.mark.parametrize("change", [{"limits": {"per_day_minor": 10}}, {"is_disabled": True}, "secure"], ids=str)
+async def test_a_proposal_ends_when_its_user_is_no_longer_as_described(desk, change):
+    reset = partial(desk.propose, "ChangeUser", name="bob", password_hash=KNOWN_HASH, **AS_DAVE)
+    proposal = await reset(remove_per_day_limit=True)
+    if change == "secure":
+        await desk.call(desk.dave, "SecureUser", name="bob", reason="why")
+    else:
+        await desk.gateway.change("bob", **change)
+    assert (await desk.accept(proposal)).state == pb.PROPOSAL_STATE_CANCELLED
+    assert ("has secured this account" in str(await reset())) == (change == "secure")
+
+
+async def test_the_approver_of_a_new_user_sees_the_money_that_an_own_ledger_holds_for_that_name(desk):
+    banks = desk.gateway.engine.banks.connections
+    banks["HDFC"].has_own_ledger, banks["ICICI"].error = True, ConnectionError("down")
+    banks["HDFC"].balances = [{"account": "frank@HDFC", "available_minor": 5_000_000, "currency": "INR"}]
+    proposal = await desk.propose("AddUser", name="frank", role=Role.CUSTOMER, password_hash=KNOWN_HASH, **AS_DAVE)
+    held, unknown = (detail.text for detail in proposal.details if detail.label == "Existing account")
+    assert "₹50,000.00 that HDFC already holds" in held
+    assert unknown.startswith("ICICI is not responding")
+
+
 async def test_a_password_reset_is_refused_if_its_user_is_promoted_while_it_runs(desk, monkeypatch):
     async def promote(*_):
         monkeypatch.undo()
