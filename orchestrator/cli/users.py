@@ -540,7 +540,7 @@ class _Change:
         """Send ``fields`` of the request to the gateway, or write ``in_file`` into users.json, and report it."""
         from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest
         from orchestrator.config.users import peek_demo_passwords, refuse_demo_passwords
-        from orchestrator.ops.users import is_running, send_change, write_user
+        from orchestrator.ops.users import has_passkey, is_running, send_change, write_user
 
         config, name, is_new = self.config, self.name, change == "added"
         if is_running(config):
@@ -551,7 +551,13 @@ class _Change:
             values["accounts"] = [{"bank": bank, "opening_minor": minor} for bank, minor in opening.items()]
             if "role" in values:
                 values["role"] = f"ROLE_{values['role'].upper()}"
-            notes = send_change(config, (AddUserRequest if is_new else ChangeUserRequest)(**values))
+            if is_demo and change == "password changed" and in_file and has_passkey(config, name):
+                # The advice for every demo password is `user passwd`, which must not cost the user a passkey.
+                write_user(config, name, in_file)
+                change, is_demo = f"demo password replaced in {config.users.name}", False
+                notes = [f"{name} still logs in with a passkey, and no password works"]
+            else:
+                notes = send_change(config, (AddUserRequest if is_new else ChangeUserRequest)(**values))
             if is_demo and in_file and not config.deployment:
                 self._write_demo_user(in_file)
         elif in_file:

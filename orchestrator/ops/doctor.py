@@ -5,7 +5,6 @@ import shutil
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
-from itertools import islice
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -140,13 +139,14 @@ def _check_operators(config: ClusterConfig, *, is_up: bool) -> Iterator[CheckRes
         users = read_users(config)
         declared = [user.name for user in users if user.role is Role.OPERATOR and not user.is_disabled]
         demo_passwords = find_demo_passwords(config, users=users)
-    staff = (user for user in (list_users(config) if is_up else ()) if user.role == ROLE_OPERATOR)
-    able = (user.name for user in staff if not (user.is_disabled or user.needs_password))
-    if len([*islice(able, 2)] if is_up else declared) < 2:
+    operators = [user for user in (list_users(config) if is_up else ()) if user.role == ROLE_OPERATOR]
+    able = [user.name for user in operators if not (user.is_disabled or user.needs_password)]
+    demo_users = demo_passwords.keys() - {user.name for user in operators if user.passkeys}
+    if len(able if is_up else declared) < 2:
         where = "can log in" if is_up else f"are enabled in {config.users.name}"
         detail = f"fewer than two operators {where}, so no proposal can be accepted"
         yield CheckResult("approver", "warn", detail, "add one with `cluster user add NAME --role operator`")
-    elif known := [name for name in declared if name in demo_passwords]:
+    elif known := [name for name in declared if name in demo_users]:
         detail = f"any operator can accept their own proposals as {known[0]}, who has a demo password"
         yield CheckResult("approver", "warn", detail, f"replace it with `cluster user passwd {known[0]}`")
     else:

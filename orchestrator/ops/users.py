@@ -58,6 +58,13 @@ def list_users(config: ClusterConfig, prefix: str = "") -> Iterator[admin_pb2.Us
             yield from page.users
 
 
+def has_passkey(config: ClusterConfig, name: str) -> bool:
+    """Return whether a user of the running gateway has a passkey. Raises `interbank.ClientError`."""
+    with connect_gateway(config) as gateway:
+        listed = _confirm(partial(gateway.list_users, prefix=name, page_size=1))
+    return any(user.name == name and user.passkeys for user in listed.users)
+
+
 def send_change(config: ClusterConfig, request: Request) -> list[str]:
     """Repeat a request until it is confirmed, and return a note for each revoked mandate and unopened account.
 

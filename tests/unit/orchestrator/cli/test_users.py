@@ -45,7 +45,7 @@ def test_a_user_is_disabled_enabled_and_given_a_password_that_the_list_does_not_
     for command, status in ("disable", "disabled"), ("passwd", "disabled"), ("enable", "enabled"):
         assert invoke(users, f"{command} alice").exit_code == 0
         listed = json.loads(invoke(users, "ls -o json").output)["users"]
-        limits = {"per_payment_minor": None, "per_day_minor": None, "merchant": None}
+        limits = {"per_payment_minor": None, "per_day_minor": None, "passkeys": None, "merchant": None}
         assert listed == [{"name": "alice", "role": "customer", "status": status, "banks": ["HDFC"], **limits}]
     assert json.loads(users.read_text())["users"][0]["disabled_at"], "a gateway that was down learns of it"
     assert verify_password(PASSWORD, json.loads(users.read_text())["users"][0]["password_hash"])
@@ -87,7 +87,7 @@ def test_a_merchant_is_added_changed_listed_and_removed(users):
     ):
         assert invoke(users, command).exit_code == 0
         assert json.loads(invoke(users, "ls frank -o json").output)["users"][0]["merchant"] == merchant
-    assert invoke(users, "ls frank -o wide").output.split()[-4:] == ["Books", "-", "-", "https://a.example"]
+    assert invoke(users, "ls frank -o wide").output.split()[-5:] == ["Books", "-", "-", "-", "https://a.example"]
     assert invoke(users, "set frank --no-merchant").exit_code == 0
     assert "merchant" not in users.read_text()
 
