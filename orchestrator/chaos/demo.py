@@ -134,7 +134,7 @@ class Demo:
         except Unauthenticated as error:
             if not self._cluster.password:
                 raise CommandError(
-                    f"{error} (if the password was changed, set CLUSTER_PASSWORD to it or to an API key)"
+                    f"{error} (set CLUSTER_PASSWORD to the present password, or after a passkey to an API key)"
                 ) from error
             self._cluster.log_in(client, payer)
 

@@ -105,4 +105,4 @@ async def remove_passkey(console: CurrentConsole, session: CurrentSession, passk
     order = pb.RemovePasskeyRequest(id=passkey_id)
     await session.call(console, lambda gateway: gateway.passkeys.RemovePasskey, order)
     session.has_ended = True
-    return load_page(f"/login?next={_SECURITY}")
+    return load_page(f"/login?next={_SECURITY}&removed=passkey")

@@ -268,7 +268,12 @@ async def login_page(
         working = await working_demo_users(console.gateway, console.demo_users)
         offered = {each.name: describe_role(each.role) for each in working}
     query = urlencode({"next": allowed_target(target)}) if target else ""
-    context = {"offered": offered, "providers": providers, "query": query}
+    context = {
+        "offered": offered,
+        "providers": providers,
+        "query": query,
+        "removed": request.query_params.get("removed"),
+    }
     is_idle = cookies.has_timed_out(request, console.server.tls, "/")
     return page(request, "login.html.j2", status, error=error, user=user, is_idle=is_idle, **context)
 

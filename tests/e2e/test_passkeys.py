@@ -136,6 +136,7 @@ def test_the_first_passkey_replaces_the_password_after_a_warning_about_api_keys(
     with pytest.raises(Unauthenticated):
         cluster.client("alice")
     assert "invalidated" in cluster.run("user", "keys", "alice").stderr
+    assert "demo password replaced" in cluster.run("user", "passwd", "alice", stdin=NEW_PASSWORD).stderr
     assert "--remove-passkeys" in cluster.run("user", "passwd", "alice", stdin=NEW_PASSWORD, expect=1).stderr
 
 
@@ -221,7 +222,7 @@ def test_a_gateway_that_is_killed_after_the_confirmation_pays_once(cluster, log_
 def test_a_browser_without_passkeys_or_at_an_ip_address_is_told_what_to_do(cluster, open_page):
     page = open_page(cluster, "", cluster.console_url.replace("localhost", "127.0.0.1"))
     button(page, "Log in with a passkey").click()
-    expect(page.locator(".passkey-problem")).to_contain_text(f"open the console at {cluster.console_url}")
+    expect(page.locator(".passkey-problem")).to_contain_text(f"open this page at {cluster.console_url}")
     look_at(page, "login-wrong-address")
     page.goto(f"{cluster.console_url}/login")
     page.evaluate("delete window.PublicKeyCredential")
@@ -289,7 +290,7 @@ def test_a_removed_passkey_stays_removed_after_a_restore_and_a_recovery(cluster,
     look_at(page, "security-two")
     cluster.run("backup", str(tmp_path / "backup"))
     button(listed.first, "Remove").click()
-    expect(page.get_by_role("heading", name="Log in")).to_be_visible()
+    expect(page.get_by_text("The passkey was removed")).to_be_visible()
 
     def assert_removed(memo):
         cluster.run("up")
@@ -322,7 +323,10 @@ def test_two_operators_with_passkeys_replace_the_lost_passkeys_of_a_customer(clu
     second.request.post("/login", form={"user": "heidi", "password": NEW_PASSWORD})
     second.goto("/")
     add_first_passkey(cluster, second, "heidi", NEW_PASSWORD)
-    page = log_in(cluster, "dave", "/users/alice")
+    page = log_in(cluster, "dave", "/users/heidi?verb=passwd")
+    expect(page.locator(".command")).to_have_text("./cluster user passwd heidi --remove-passkeys")
+    assert "own proposals as dave" not in cluster.run("doctor", expect=None).stdout
+    page.goto("/users/alice")
     button(page, "Replace lost passkeys…").click()
     for field in page.get_by_label(re.compile("^Password")).all():
         field.fill(NEW_PASSWORD)
@@ -333,7 +337,7 @@ def test_two_operators_with_passkeys_replace_the_lost_passkeys_of_a_customer(clu
     second.evaluate(CANCEL_ONCE)
     button(second, "Accept").click()
     expect(second.locator(".passkey-problem")).to_be_visible()
-    cluster.run("shell", "-u", "alice", "-e", "balance", password=NEW_PASSWORD, expect=4)
+    cluster.run("shell", "-u", "alice", "-e", "balance", password=NEW_PASSWORD, expect=1)
     button(second, "Accept").click()
     expect(second.get_by_text("Accepted by heidi.")).to_be_visible()
     cluster.run("shell", "-u", "alice", "-e", "balance", password=NEW_PASSWORD)

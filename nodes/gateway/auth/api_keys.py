@@ -38,7 +38,7 @@ _UNKNOWN = "the API key is not known here: check that it belongs to this cluster
 _ENDINGS = {
     KeyStatus.REVOKED: "was revoked",
     KeyStatus.EXPIRED: "has expired",
-    KeyStatus.INVALIDATED: "ended when the password, role or status of its user changed",
+    KeyStatus.INVALIDATED: "ended with its user's first passkey, or a change of the password, role or status",
 }
 
 

@@ -168,7 +168,7 @@ class PasskeyVerifier:
                 "passkeys need a console with a host name, such as localhost, and do not work at an IP address:"
                 " ask the cluster's operator to set console.address or console.public_url in cluster.yaml"
             )
-        return f"passkeys do not work at this address: open the console at {self._origins[0]}"
+        return f"passkeys do not work at this address: open this page at {self._origins[0]}"
 
 
 def _refusal(message: str) -> PermissionDenied:

@@ -153,6 +153,9 @@ def _describe_user_change(request: ChangeUserRequest, user: User | None, currenc
         details.append(("Merchant", "Removed: the user can no longer ask others for money."))
     details += _describe_common_fields(request, user, currency)
     subjects = ", ".join(dict.fromkeys(label.lower() for label, _ in details[1:-1])) or "nothing"
+    if request.is_disabled or request.HasField("role") or request.password_hash or request.HasField("subject"):
+        effect = "The user's sessions and API keys end, and the user's webhook endpoints are suspended."
+        details.insert(-1, ("Side effects", effect))
     return Description(f"Change the {user.role.name.lower()} {user.name}: {subjects}", details)
 
 

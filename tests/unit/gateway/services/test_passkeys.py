@@ -296,8 +296,8 @@ async def test_only_the_users_own_passkey_confirms_and_only_on_the_consoles_own_
         (device.sign(options, PRESENT), "not accepted"),
         (device.sign(options, crossOrigin=True), "not accepted"),
         (device.sign(options, origin=OTHER_HOST), "not accepted"),
-        (device.sign(options, origin="https://pay.example:8000"), f"open the console at {ORIGIN}"),
-        (device.sign(options, origin="https://shop.pay.example"), f"open the console at {ORIGIN}"),
+        (device.sign(options, origin="https://pay.example:8000"), f"open this page at {ORIGIN}"),
+        (device.sign(options, origin="https://shop.pay.example"), f"open this page at {ORIGIN}"),
         (device.sign(await switch.login_options()), "another session"),
         ("[]", "cannot be read"),
     ]
@@ -385,7 +385,7 @@ async def test_a_page_at_another_address_is_told_where_passkeys_work_before_any_
         ("BeginPasskeyLogin", {}),
         ("BeginPasskeyRegistration", {"name": "x", "password": "alice123"}),
     ):
-        with pytest.raises(FailedPrecondition, match=f"open the console at {ORIGIN}"):
+        with pytest.raises(FailedPrecondition, match=f"open this page at {ORIGIN}"):
             await switch.call(alice, method, origin=origin, **fields)
 
 
