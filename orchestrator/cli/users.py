@@ -553,7 +553,7 @@ class _Change:
                 values["role"] = f"ROLE_{values['role'].upper()}"
             if is_demo and change == "password changed" and in_file and has_passkey(config, name):
                 # The advice for every demo password is `user passwd`, which must not cost the user a passkey.
-                write_user(config, name, in_file)
+                self._write_demo_user(in_file)
                 change, is_demo = f"demo password replaced in {config.users.name}", False
                 notes = [f"{name} still logs in with a passkey, and no password works"]
             else:
