@@ -30,14 +30,13 @@ def vote_on(target, bank, prepare, *, keys=None):
 
 YES = bank_pb2.VOTE_KIND_YES, payment_pb2.DECLINE_REASON_UNSPECIFIED
 NO = bank_pb2.VOTE_KIND_NO, payment_pb2.DECLINE_REASON_NOT_AUTHORIZED
-NOW_US = time.time_ns() // 1000
 
 UNAUTHORIZED = [
     ("no token", lambda target: make_prepare()),
     ("another amount", lambda target: altered(target.with_consent(make_prepare()), amount_minor=101)),
     (
         "accepted after the token expired",
-        lambda target: target.with_consent(make_prepare(), accepted_at_us=NOW_US + 2 * HOUR_US),
+        lambda target: target.with_consent(make_prepare(), accepted_at_us=time.time_ns() // 1000 + 2 * HOUR_US),
     ),
 ]
 
