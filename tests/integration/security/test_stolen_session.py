@@ -145,6 +145,10 @@ class Gateway:
     def log_in(self, user):
         return self.ask("", "PaymentService/Login", user=user, password=f"{user}123")
 
+    def log_in_with(self, device):
+        options = self.ask("", "PasskeyService/BeginPasskeyLogin", origin=ORIGIN).challenge.options
+        return self.ask("", "PasskeyService/CompletePasskeyLogin", credential=device.sign(options)).login
+
     def add_passkey(self, token, known=None, password=""):
         device, fields = Authenticator(ORIGIN), {"origin": ORIGIN, "name": "Key", "password": password}
         begun = self.ask(token, "PasskeyService/BeginPasskeyRegistration", known, **fields)
@@ -308,7 +312,11 @@ def test_an_old_password_and_a_live_session_move_no_money_and_create_no_access(g
             result = gateway.call(token, rpc, fields)
             assert (rpc, outcome(result)) == (rpc, CODE.PERMISSION_DENIED if is_denied else expected)
             if result.challenge:
-                forged = gateway.call(token, rpc, fields, thief.sign(result.challenge))
+                # In another stolen session, so that the limit on failed confirmations never answers instead.
+                login = gateway.log_in_with(alice.device)
+                stolen = login.token if token == session else login.approval_token
+                forged = gateway.call(stolen, rpc, fields, thief.sign(gateway.call(stolen, rpc, fields).challenge))
+                gateway.ask(stolen, LOGOUT)
                 assert "not accepted" in forged.details, (rpc, forged)
     for rpc, fields in alice.session_suffices.items():
         assert gateway.call(alice.login.approval_token, rpc, fields).code is CODE.PERMISSION_DENIED
