@@ -242,6 +242,14 @@ def test_the_shell_pays_with_an_api_key_that_the_passkey_has_confirmed(cluster, 
     assert received(cluster, "bob", "shell") == [200]
 
 
+def test_a_replaced_demo_password_does_not_take_effect_after_the_user_is_secured(cluster, open_page):
+    add_first_passkey(cluster, open_page(cluster, "charlie", "/security"), "charlie")
+    cluster.run("user", "passwd", "charlie", stdin=NEW_PASSWORD)
+    cluster.run("user", "secure", "charlie", "--reason", "theft")
+    cluster.run("apply")
+    assert "no password" in cluster.run("user", "ls", "charlie").stdout
+
+
 def test_staff_add_a_passkey_first_and_then_confirm_their_changes_with_it(cluster, open_page):
     page = open_page(cluster, "dave", "/users")
     expect(page.get_by_text("This cluster requires a passkey for staff")).to_be_visible()
