@@ -37,7 +37,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(not SAMPLE_DATA, reason="needs SAMPLE_DATA, a folder with amlsim/20K_fanin200cycle200.tgz"),
     pytest.mark.cluster,
-    pytest.mark.timeout(1800),
+    pytest.mark.timeout(3600),  # Beside other tests, its four processes get only a small share of the CPU.
 ]
 
 
