@@ -134,7 +134,7 @@ class Demo:
         except Unauthenticated as error:
             if not self._cluster.password:
                 raise CommandError(
-                    f"{error} (set CLUSTER_PASSWORD to the present password, or after a passkey to an API key)"
+                    f"{error} (set CLUSTER_PASSWORD to the password, or to an API key if the payer has a passkey)"
                 ) from error
             self._cluster.log_in(client, payer)
 

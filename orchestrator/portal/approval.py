@@ -5,8 +5,8 @@ The button does not call the gateway. It gives the browser an attempt with a new
 A reload, the back button and a second tab therefore all continue the same attempt. That at most one approval of a
 request commits is the gateway's rule, and depends on nothing here.
 
-A passkey's confirmation is good for one call, so there the button does call the gateway. The browser has received
-the attempt together with the challenge, and a reload after the confirmation finds the outcome in the same way.
+If the payer has a passkey, the button does call the gateway, because a confirmation is valid for only one call.
+The browser receives the attempt together with the challenge, so a reload still finds the outcome.
 """
 
 from contextlib import suppress
