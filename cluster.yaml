@@ -12,7 +12,7 @@ name: payments.local
 # time_zone: UTC
 
 # How far the clocks of two nodes may differ. Beyond that, a node with a wrong clock takes no part in payments until
-# its clock is corrected. See docs/clocks.md.
+# its clock is corrected. See docs/how-to/clocks.md.
 # max_clock_offset: 30s
 
 # standard or test. Only a test cluster permits failpoints, and network faults between its nodes.
@@ -29,15 +29,15 @@ gateway:
   # or host:port. Commands and banks on this machine then connect here. A bank has the same setting.
   # listen: localhost:50052
   # A payment is declined if its banks have not voted within this time. Raise it for distant or slow banks: the
-  # deadlines of other calls between nodes grow in proportion. See docs/configuration.md.
+  # deadlines of other calls between nodes grow in proportion. See docs/how-to/configuration.md.
   # payment_timeout: 2s
   # Limits for each client. Over them it gets RESOURCE_EXHAUSTED with a retry delay, and `status` counts that. The
   # rate limit is in requests per second, and each payment of a batch counts as one.
   # limits: {max_concurrent_calls: 256, rate_limit: off}
   # The folder of the commit log, from which `cluster recover gateway` rebuilds a lost database exactly. Put it on
-  # another disk than the database, and protect it like a backup. See docs/backup.md.
+  # another disk than the database, and protect it like a backup. See docs/how-to/backup.md.
   # commit_log: commit-log
-  # A PostgreSQL database in place of the SQLite file in state/, here or for any bank. docs/configuration.md has the
+  # A PostgreSQL database in place of the SQLite file in state/, here or for any bank. docs/how-to/configuration.md has the
   # other keys, and `cluster init --replicated` writes a complete example.
   #   database: postgresql://gateway@db.example.org/gateway
   #   password_file: gateway.password
@@ -52,11 +52,11 @@ banks:
   HDFC:
     address: localhost:60051
     # The most that this bank may owe the others until it has settled; by default there is no cap. `cluster up`
-    # applies a change to a running cluster. The limits of users are in users.json. See docs/limits.md.
+    # applies a change to a running cluster. The limits of users are in users.json. See docs/how-to/limits.md.
     #   net_debit_cap: 50,000.00
     # For payment files and statements, a bank may have a BIC, such as `bic: HDFCINBB`.
-    # A bank may keep its money in a ledger of its own: see `ledger` in docs/own-ledger-operations.md.
-    # The OpenID provider at which the customers whom this bank enrols log in. See docs/bank-customers.md.
+    # A bank may keep its money in a ledger of its own: see `ledger` in docs/how-to/own-ledger-operations.md.
+    # The OpenID provider at which the customers whom this bank enrols log in. See docs/how-to/bank-customers.md.
     #   oidc: {issuer: "https://id.hdfc.example", client_id: payments, client_secret_file: certs/HDFC-oidc.secret}
   ICICI:
     address: localhost:60052
@@ -69,10 +69,10 @@ banks:
   #   runs: elsewhere
 
 # Exports let only the gateway, a bank's own replicas and the console connect to a bank. List any other networks from
-# which operators run commands, such as [10.1.0.6/32]. See docs/multiple-hosts.md.
+# which operators run commands, such as [10.1.0.6/32]. See docs/how-to/multiple-hosts.md.
 # bank_firewall: {enabled: true, allow: []}
 
-# The HTTP API and its webhooks; see docs/http.md. Remove this section or the next to switch it off.
+# The HTTP API and its webhooks; see docs/how-to/http.md. Remove this section or the next to switch it off.
 api:
   address: localhost:5443
   # `listen`, `replicas`, `database` and `password_file` are as for the gateway. The database has the webhooks.
@@ -82,7 +82,7 @@ api:
   # Webhooks reach only public addresses over HTTPS, except in these networks. By default, there is no exception.
   webhooks: {allow: [127.0.0.0/8, "::1/128"]}
 
-# The web console; see docs/console.md. It serves plain HTTP on loopback, and HTTPS on any other address.
+# The web console; see docs/how-to/console.md. It serves plain HTTP on loopback, and HTTPS on any other address.
 console:
   address: localhost:5080
   # Behind a reverse proxy: the URL that browsers use, and the networks whose X-Forwarded-For is believed.
@@ -109,16 +109,16 @@ console:
 # The file that declares users, with their accounts, opening balances and limits.
 # users: users.json
 
-# Operators and auditors can log in at an OpenID provider too, under `staff_oidc`. See docs/bank-customers.md.
+# Operators and auditors can log in at an OpenID provider too, under `staff_oidc`. See docs/how-to/bank-customers.md.
 
-# Webhooks and the calls to login providers can use an HTTP proxy, under `outgoing_proxy`. See docs/configuration.md.
+# Webhooks and the calls to login providers can use an HTTP proxy, under `outgoing_proxy`. See docs/how-to/configuration.md.
 
 # Whether operators and auditors who have a password must add a passkey before they can do anything else. See
-# docs/passkeys.md.
+# docs/how-to/passkeys.md.
 # require_staff_passkeys: false
 
 # With `second_approver: true`, an operator's change at the console waits until another operator accepts it.
-# See docs/second-approver.md.
+# See docs/how-to/second-approver.md.
 
 # Whether the cluster may be exported, or accept logins from other hosts, while that file has demo passwords.
 # allow_demo_passwords: false

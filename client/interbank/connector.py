@@ -16,7 +16,7 @@ ledger needs no holds of its own, and there is no call to cancel anything.
 7. An applied transfer is listed once, unchanged, from the moment that it is answered. Once a position has been
    listed, no lower one may appear.
 
-This module needs only the standard library. docs/own-ledger.md is the guide.
+This module needs only the standard library. docs/how-to/own-ledger.md is the guide.
 """
 
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-// The ledger, and the rules of docs/own-ledger.md.
+// The ledger, and the rules of docs/how-to/own-ledger.md.
 //
 // Nothing here is async, and that is the lock: no other call can run between a check and its debit (rule 4), or between
 // looking up an id and answering it (rule 2). Memory changes at once and the disk follows, so pass no result on before

@@ -1,4 +1,4 @@
-"""Runs a trial pretix with one event on this machine. docs/pretix.md explains how to use it.
+"""Runs a trial pretix with one event on this machine. docs/how-to/pretix.md explains how to use it.
 
     python trial.py FOLDER [PORT]
 

@@ -189,7 +189,7 @@ def load_ledger(factory: str, folder: Path | None, options: dict[str, str], file
         raise ConfigError(f"cannot load the connector {factory}: {_describe(error, secrets)}; {remedy}") from None
     for call in ("transfer", "accounts", "transfers"):
         if not callable(getattr(connector, call, None)):
-            raise ConfigError(f"the connector {factory} has no method {call}: see docs/own-ledger.md")
+            raise ConfigError(f"the connector {factory} has no method {call}: see docs/how-to/own-ledger.md")
     return LedgerClient(connector, secrets)
 
 

@@ -1,6 +1,6 @@
 """The rules of the payment protocol: two-phase commit with presumed abort, in Python that does no I/O.
 
-The glossary in docs/architecture.md defines the terms. In reading order:
+The glossary in docs/explanation/architecture.md defines the terms. In reading order:
 
     kinds           the kinds of transaction, and the table of their traits
     models          the messages and records that the gateway and the banks exchange

@@ -2,11 +2,11 @@
 
 A *transaction* is what somebody requested: a payment, a refund, a freeze or any other `Kind`. Whoever requested it
 is its *initiator*. An *attempt* is one try of the gateway to execute a transaction, in one epoch. The glossary in
-docs/architecture.md has all terms.
+docs/explanation/architecture.md has all terms.
 
 A field that is declared with ``field(name=...)`` has that name in the hash chains, the databases and the files.
 
-To add a field to a payment, follow docs/adding-a-field.md.
+To add a field to a payment, follow docs/contributing/adding-a-field.md.
 """
 
 from enum import IntEnum

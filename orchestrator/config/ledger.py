@@ -1,4 +1,4 @@
-"""The schema of ``ledger`` in cluster.yaml, which gives a bank its own ledger (docs/own-ledger-operations.md).
+"""The schema of ``ledger`` in cluster.yaml, which connects a bank to its own ledger.
 
 No error repeats a value, because a misplaced one may be a secret.
 """

@@ -33,7 +33,7 @@ _DEMO_SETTING = re.compile(r"^( *)(?=demo: true|webhooks: )", re.MULTILINE)
 _FIRST_BANK = re.compile(r"^banks:\n.*\n", re.MULTILINE)
 _EXAMPLE_LEDGER = """\
     # This bank's money is in a plain table, in a PostgreSQL server that `up` starts and funds from users.json.
-    # docs/own-ledger-operations.md shows how to name a real ledger instead.
+    # docs/how-to/own-ledger-operations.md shows how to name a real ledger instead.
     ledger: example
 """
 _WEB_SECTION = re.compile(r"(?<=\n\n)(#.*\n)*(api|console):\n( .*\n)+\n")

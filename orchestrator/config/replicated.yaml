@@ -1,6 +1,6 @@
 # A replicated cluster on one machine. Each node runs as two replicas over one PostgreSQL database: one holds the
 # lease and leads, and the other forwards calls to it and takes over when it fails. `cluster status` shows which.
-# docs/configuration.md describes all keys.
+# docs/how-to/configuration.md describes all keys.
 
 # The cluster's name, which is part of every certificate and token.
 name: payments.local
@@ -34,14 +34,14 @@ banks:
     replicas: [localhost:60053, localhost:60063]
     database: supervised
 
-# The HTTP API and its webhooks; see docs/http.md. Remove this section or the next to switch it off.
+# The HTTP API and its webhooks; see docs/how-to/http.md. Remove this section or the next to switch it off.
 api:
   address: localhost:5443
   database: supervised
   # Webhooks reach only public addresses over HTTPS, except in these networks. By default, there is no exception.
   # webhooks: {allow: [127.0.0.0/8, "::1/128"]}
 
-# The web console; see docs/console.md. It serves plain HTTP on loopback, and HTTPS on any other address.
+# The web console; see docs/how-to/console.md. It serves plain HTTP on loopback, and HTTPS on any other address.
 console:
   address: localhost:5080
 

@@ -1,4 +1,4 @@
-# The settings of `cluster conform` (docs/own-ledger.md). Paths are relative to this file.
+# The settings of `cluster conform` (docs/how-to/own-ledger.md). Paths are relative to this file.
 # The kit moves money, so point it only at a test ledger.
 
 # As in cluster.yaml. Serve the connector with server.crt and server.key, and require a certificate from ca.crt.

@@ -1,4 +1,4 @@
-"""A connector (`interbank.connector`) for a ledger that is one PostgreSQL table (docs/own-ledger.md)."""
+"""A connector (`interbank.connector`) for a ledger that is one PostgreSQL table (docs/how-to/own-ledger.md)."""
 
 import threading
 from collections.abc import Sequence

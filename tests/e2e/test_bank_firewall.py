@@ -119,7 +119,7 @@ def test_the_script_for_compose_admits_only_operators_to_a_port_that_is_forwarde
 
 def test_the_guides_table_admits_the_callers_to_the_bank_and_prometheus_to_its_metrics(tmp_path, reach):
     [table] = re.findall(
-        r"^```nft\n(.*?)^```", (ROOT / "docs/multiple-hosts.md").read_text(), re.DOTALL | re.MULTILINE
+        r"^```nft\n(.*?)^```", (ROOT / "docs/how-to/multiple-hosts.md").read_text(), re.DOTALL | re.MULTILINE
     )
     (tmp_path / "bank.nft").write_text(table)
     reached = reach("nft -f bank.nft", "10.0.0.3/60053", "10.0.0.3/9464", "fd00::3/60053")

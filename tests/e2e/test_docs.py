@@ -167,5 +167,6 @@ def test_every_link_and_source_path_exists(page):
 
 def test_the_index_lists_every_guide():
     index = ROOT / "docs/README.md"
-    guides = {page.name for page in ROOT.glob("docs/*.md") if page != index}
+    pages = set(ROOT.glob("docs/**/*.md")) - set(ROOT.glob("docs/decisions/*")) - {index}
+    guides = {str(page.relative_to(index.parent)) for page in pages}
     assert guides <= set(re.findall(r"\]\(([^)#]+)", index.read_text()))

@@ -1,4 +1,4 @@
-"""The faults of the pytest fixture. The examples of docs/testing.md test the rest of it."""
+"""The faults of the pytest fixture. The examples of docs/how-to/testing.md test the rest of it."""
 
 import json
 

@@ -42,7 +42,7 @@ def test_the_guide_works_as_shown(postgres, tmp_path, monkeypatch):
     (tmp_path / "payments").mkdir()
     with RunningCluster(tmp_path / "payments") as cluster:
         reader = Reader(cluster)
-        for language, block in code_blocks(ROOT / "docs/postgresql.md"):
+        for language, block in code_blocks(ROOT / "docs/how-to/postgresql.md"):
             if language == "console":
                 here = block.replace("db.example.org:5432", f"localhost:{postgres.port}")
                 reader.console(here.replace("/etc/ssl/db-ca.crt", str(postgres.ca)))

@@ -1,4 +1,4 @@
-"""Refunds and authorizations through the shell and the asyncio client. docs/refunds.md has the ordinary cases."""
+"""Refunds and authorizations through the shell and the asyncio client. The guide tests the ordinary cases."""
 
 import asyncio
 import json

@@ -88,7 +88,7 @@ def test_restart_takes_the_leader_last_and_no_payment_fails(cluster, node):
 
 
 def test_a_new_user_is_usable_at_once_and_a_deposit_survives_a_failover(cluster):
-    """docs/accounts.md shows the rest of `cluster user` and `cluster account`."""
+    """docs/how-to/accounts.md shows the rest of `cluster user` and `cluster account`."""
     # In this process, so that the nodes get no extra time from a command that exits and another that starts.
     add = ["add", "frank", "--account", "hdfc=5", "-o", "json", "-f", str(cluster.folder / "cluster.yaml")]
     added = CliRunner().invoke(user, add, input=PASSWORD)

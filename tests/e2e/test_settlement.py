@@ -1,4 +1,4 @@
-"""A schedule in cluster.yaml reaches the gateway. docs/settlement.md covers the commands."""
+"""A schedule in cluster.yaml reaches the gateway. docs/how-to/settlement.md covers the commands."""
 
 import json
 

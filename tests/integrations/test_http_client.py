@@ -105,7 +105,7 @@ def cluster(tmp_path_factory):
     cluster.public_url, config = f"https://localhost:{port}", folder / "cluster.yaml"
     keys = f"\napi:\n  public_url: {cluster.public_url}\n  trusted_proxies: [127.0.0.1/32]\n"
     config.write_text(config.read_text().replace("\napi:\n", keys))
-    server = re.search(r"```nginx\n(.*?)```", (ROOT / "docs/http.md").read_text(), re.DOTALL)[1]
+    server = re.search(r"```nginx\n(.*?)```", (ROOT / "docs/how-to/http.md").read_text(), re.DOTALL)[1]
     for shown, own in {
         "listen 443": f"listen 127.0.0.1:{port}",
         "127.0.0.1:5443": f"127.0.0.1:{cluster.ports['5443']}",

@@ -43,7 +43,7 @@ class OutcomeUnknown(PaymentError):
 
 
 class InterbankProvider(BasicProvider):
-    """Takes payments through the gateway's HTTP API at ``url``. docs/django-payments.md describes the options.
+    """Takes payments through the gateway's HTTP API at ``url``. See docs/how-to/django-payments.md.
 
     The constructor raises `interbank_http.SettingsError` for a malformed option, and contacts nobody. The methods
     raise `OutcomeUnknown`, or another `PaymentError` whose ``code`` is the gateway's reason.

@@ -128,7 +128,7 @@ def _run_in_parallel(run: Callable[[str], None], names: Sequence[str], jobs: int
 @click.option("--slice", "slice_s", type=click.FloatRange(0.1), default=2.0, help="The seconds in a slice.")
 @click.option("--statement-rows", type=click.IntRange(1), default=500_000, help="The length of the statement.")
 @click.option("--scratch", type=click.Path(path_type=Path), default="/var/tmp", help="Where to put the clusters.")
-@click.option("--publish", is_flag=True, help="Write the figures, also the kept ones, into docs/sizing.md.")
+@click.option("--publish", is_flag=True, help="Write the figures, also the kept ones, into docs/how-to/sizing.md.")
 @errors_as_messages()
 def main(
     *,

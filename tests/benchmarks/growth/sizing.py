@@ -7,7 +7,7 @@ from tests.benchmarks.growth import operating
 from tests.benchmarks.growth.figures import Figure, by_title, format_figures, format_number
 from tests.benchmarks.table import format_table, put_between_marks
 
-GUIDE = Path(__file__).parents[3] / "docs" / "sizing.md"
+GUIDE = Path(__file__).parents[3] / "docs/how-to/sizing.md"
 
 _SIZES = {"1 million": 10**6, "10 million": 10**7, "100 million": 10**8, "1 billion": 10**9}
 _FILES = (

@@ -1,4 +1,4 @@
-"""The provider for django-payments, installed from its wheel into the example shop of docs/django-payments.md.
+"""The provider for django-payments, installed from its wheel into the example shop of its guide.
 
 The shop runs on PostgreSQL behind TLS. After each test, its payments must agree exactly with the ledger.
 """
@@ -700,7 +700,7 @@ def test_the_providers_migrations_are_complete(shop):
 
 # -- the guide ----------------------------------------------------------------------
 
-GUIDE = ROOT / "docs/django-payments.md"
+GUIDE = ROOT / "docs/how-to/django-payments.md"
 
 
 def guide_blocks(language):

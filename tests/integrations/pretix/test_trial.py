@@ -1,4 +1,4 @@
-"""The trial of docs/pretix.md, which differs from the other tests by SQLite, plain HTTP and a running timer."""
+"""The trial in the guide to pretix. Unlike the other tests, it uses SQLite, plain HTTP and a running timer."""
 
 import re
 import subprocess
@@ -27,7 +27,7 @@ from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
 
-GUIDE = (ROOT / "docs/pretix.md").read_text()
+GUIDE = (ROOT / "docs/how-to/pretix.md").read_text()
 
 
 @pytest.fixture

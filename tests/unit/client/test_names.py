@@ -164,7 +164,7 @@ def test_different_texts_are_different_payments():
     assert len({payment_id_from_key(key) for key in keys}) == len(keys)
 
 
-@pytest.mark.parametrize("document", ["docs/clients.md", "proto/interbank/v1/payment.proto"])
+@pytest.mark.parametrize("document", ["docs/how-to/clients.md", "proto/interbank/v1/payment.proto"])
 def test_the_documented_test_vector_holds(document):
     text = (Path(__file__).parents[3] / document).read_text()
     assert payment_id_from_key("order-1042") == "9e1970a5-96dd-5123-ab9a-fe3c629d306e"
