@@ -14,10 +14,10 @@ COMPILE = uv pip compile --universal --generate-hashes --python-version 3.11 --n
 
 .PHONY: help setup check test test-ci test-all test-tools simulate mutants power-loss torture soak handshakes bench-peers bench-against bench-growth matrix coverage proto lock wheel clean login-timing fuzz fuzz-guided
 
-help: ## list the targets
+help: ## List the targets of this Makefile.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-19s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-setup: .venv/.stamp-dev ## create .venv with everything for development
+setup: .venv/.stamp-dev ## Create the virtual environment .venv, and install the development dependencies in it.
 
 .venv/.stamp-dev: cluster requirements/runtime.txt requirements/dev.txt
 	./cluster --version > /dev/null
@@ -66,7 +66,7 @@ setup: .venv/.stamp-dev ## create .venv with everything for development
 		--target .venv-schemas -r requirements/schemas.txt
 	touch $@
 
-check: setup .venv-proto/.stamp ## format, lint, types, import contracts, wire contract, up-to-date generated code
+check: setup .venv-proto/.stamp ## Check formatting, lint rules, types, import rules and gRPC compatibility, and that generated code is up to date.
 	$(PY) -m ruff check .
 	$(PY) -m ruff format --check .
 	$(PY) -m mypy
@@ -76,24 +76,24 @@ check: setup .venv-proto/.stamp ## format, lint, types, import contracts, wire c
 	$(PY) -m tests.support.stubs $(PROTO_PY)
 	$(PY) -m tests.support.sync_client --check
 
-test: setup ## the rules, and the main features with real processes
+test: setup ## Run the fast tests, which cover the core rules and exercise the main features with real processes.
 	$(PYTEST) -m "not slow"
 
-test-ci: setup ## the slow tests that CI adds: a short simulation, compatibility, a failover, a checkout in the browser
+test-ci: setup ## Run the slow tests that CI adds: a short simulation, compatibility checks, a failover and a checkout in a browser.
 	$(PYTEST) -m "slow and ci"
 
-test-all: setup test-tools .venv-bench/.stamp .venv-django-payments/.stamp .venv-hordak/.stamp .venv-importers/.stamp .venv-provider/.stamp .venv-schemas/.stamp ## every test, and the durations of the slowest files
+test-all: setup test-tools .venv-bench/.stamp .venv-django-payments/.stamp .venv-hordak/.stamp .venv-importers/.stamp .venv-provider/.stamp .venv-schemas/.stamp ## Run every test, and report how long the slowest test files took.
 	$(PYTEST) --file-durations=40
 
-test-tools: .venv-envoy/.stamp ## install the outside programs that tests use; may call sudo
+test-tools: .venv-envoy/.stamp ## Install the external programs that the tests use. This may call sudo.
 	.ci/install-tools
 
-simulate: setup ## 10,000 simulated schedules, and a fifth as many with own ledgers; SCHEDULES=n, SEED=n, JOBS=n
+simulate: setup ## Simulate 10,000 random schedules of messages and faults, plus a fifth as many with banks that have their own ledgers. Variables: SCHEDULES=n, SEED=n, JOBS=n
 	$(PY) -m tests.simulation.simulator --schedules $(or $(SCHEDULES),10000) --seed $(or $(SEED),0) --jobs $(or $(JOBS),1)
 	$(PY) -m tests.simulation.simulator --schedules $$((($(or $(SCHEDULES),10000) + 4) / 5)) --seed $$((9000000 + $(or $(SEED),0) / 5)) --jobs $(or $(JOBS),1)
 
 .PHONY: model
-model: setup ## check every state of small clusters within bounds; BOUNDS="--payments 2 --epochs 2 --streams 1 --inquiries 0"
+model: setup ## Check every reachable state of a small cluster with the model checker. Example: BOUNDS="--payments 2 --epochs 2 --streams 1 --inquiries 0"
 ifdef BOUNDS
 	$(PY) -m tests.simulation.model $(BOUNDS)
 else
@@ -101,34 +101,34 @@ else
 	$(PY) -m tests.simulation.model --payments 2 --epochs 1 --streams 2 --inquiries 0
 endif
 
-power-loss: setup ## 10,000 database images after simulated power loss; IMAGES=n, SEED=n, SYNCHRONOUS=FULL|NORMAL|OFF
+power-loss: setup ## Check 10,000 database images left by simulated power failures. Variables: IMAGES=n, SEED=n, SYNCHRONOUS=FULL|NORMAL|OFF
 	$(PY) -m tests.simulation.power_loss --images $(or $(IMAGES),10000) --seed $(or $(SEED),0) \
 		--synchronous $(or $(SYNCHRONOUS),FULL)
 
-mutants: setup ## show how the simulator catches each deliberate bug; OPTIONS=--update-hints saves the seeds that it finds
+mutants: setup ## Insert deliberate bugs, and show how the simulator catches each one. OPTIONS=--update-hints saves the seeds that expose them.
 	$(PY) -m tests.simulation.simulator.mutation $(OPTIONS)
 
-handshakes: setup ## 100,000 TLS handshakes while certificates are replaced; HANDSHAKES=n
+handshakes: setup ## Perform 100,000 TLS handshakes while certificates are being replaced. Variable: HANDSHAKES=n
 	$(PY) -m tests.integration.handshakes --handshakes $(or $(HANDSHAKES),100000)
 
-bench-peers: .venv-bench/.stamp ## compare with two-phase commit on PostgreSQL; OPTIONS=--publish updates the README
+bench-peers: .venv-bench/.stamp ## Compare performance with two-phase commit on PostgreSQL. OPTIONS=--publish writes the results to the README.
 	PYTHONPATH=$(CURDIR):$(CURDIR)/client .venv-bench/bin/python -m tests.benchmarks.peers $(OPTIONS)
 
-bench-against: setup ## CPU time and rate, compared with another checkout; CHECKOUT=path, OPTIONS="--rounds 5"
+bench-against: setup ## Compare CPU time and throughput with another checkout of this project. Example: CHECKOUT=path OPTIONS="--rounds 5"
 	$(PY) -m tests.benchmarks.checkouts $(CHECKOUT) $(OPTIONS)
 
-bench-growth: setup ## what a history of 2,000,000 payments costs; OPTIONS="--keep DIR --only search --publish"
+bench-growth: setup ## Measure how a history of 2,000,000 payments affects performance. Example: OPTIONS="--keep DIR --only search --publish"
 	$(PY) -m tests.benchmarks.growth $(OPTIONS)
 
 .PHONY: bench-commit-log
-bench-commit-log: setup ## what the commit log adds to a payment's CPU time, latency and disk; OPTIONS="--load 64"
+bench-commit-log: setup ## Measure the CPU time, latency and disk space that the commit log adds to each payment. Example: OPTIONS="--load 64"
 	$(PY) -m tests.benchmarks.commit_log $(OPTIONS)
 
-bench-replicas: setup ## takeover times, rolling restarts, and the rate on PostgreSQL; OPTIONS="--only rate"
+bench-replicas: setup ## Measure failover times, rolling restarts and throughput with replicas on PostgreSQL. Example: OPTIONS="--only rate"
 	$(PY) -m tests.benchmarks.replicas $(OPTIONS)
 
 .PHONY: bench-forwarding
-bench-forwarding: setup ## the leader's CPU time for a payment through a follower or the API; OPTIONS="--callers 256"
+bench-forwarding: setup ## Measure the leader's CPU time for payments that a follower or the HTTP API forwards to it. Example: OPTIONS="--callers 256"
 	$(PY) -m tests.benchmarks.forwarding $(OPTIONS)
 
 .venv-failover/.stamp: requirements/failover.txt
@@ -137,7 +137,7 @@ bench-forwarding: setup ## the leader's CPU time for a payment through a followe
 	touch $@
 
 .PHONY: bench-replicas failover
-failover: setup .venv-failover/.stamp ## 125 faults on three hosts with Patroni; needs root; FAULTS=n, SEED=n, OPTIONS=--help
+failover: setup .venv-failover/.stamp ## Inject 125 faults into a cluster on three hosts whose PostgreSQL is managed by Patroni. Requires root. Variables: FAULTS=n, SEED=n, OPTIONS=--help
 	$(PY) -m tests.failover --faults $(or $(FAULTS),125) --seed $(or $(SEED),1) $(OPTIONS)
 
 .venv-pretix/.stamp: requirements/pretix.txt integrations/pretix/pyproject.toml
@@ -148,38 +148,38 @@ failover: setup .venv-failover/.stamp ## 125 faults on three hosts with Patroni;
 	touch $@
 
 .PHONY: test-pretix
-test-pretix: setup test-tools .venv-pretix/.stamp ## the pretix plugin, in an unmodified pretix; OPTIONS="-k refund"
+test-pretix: setup test-tools .venv-pretix/.stamp ## Test the pretix plugin in an unmodified installation of pretix. Example: OPTIONS="-k refund"
 	REQUIRE_TOOLS=1 $(PY) -m pytest tests/integrations/pretix $(OPTIONS)
 
 .PHONY: test-containers
-test-containers: setup ## build the image with buildah, and run the Compose export from it; needs root
+test-containers: setup ## Build the container image with buildah, and use it to run the Docker Compose export. Requires root.
 	$(PY) -m tests.containers
 
 .PHONY: year
-year: setup ## an operator's year with the systemd export on separate hosts, under load; needs root
+year: setup ## Rehearse a year of an operator's tasks, under load, on a cluster deployed to separate hosts with systemd. Requires root.
 	$(PY) -m tests.year
 
-torture: setup ## 500 kills under load, each round checked; resumes where it stopped; CYCLES=n, SEED=n
+torture: setup ## Kill nodes 500 times under load, and check the records after each round. An interrupted run resumes where it stopped. Variables: CYCLES=n, SEED=n
 	nice $(PY) -m tests.crashes.soak --cycles $(or $(CYCLES),500) --seed $(or $(SEED),1) --report $(or $(REPORT),torture)
 
 .PHONY: torture-own-ledger
-torture-own-ledger: setup ## 200 kills of a bank, its own ledger and the gateway; KILLS=n, SEED=n, OPTIONS=--replicated
+torture-own-ledger: setup ## Kill a bank, its own ledger or the gateway 200 times, and check the result. Variables: KILLS=n, SEED=n, OPTIONS=--replicated
 	$(PY) -m tests.crashes.own_ledger --kills $(or $(KILLS),200) --seed $(or $(SEED),1) $(OPTIONS)
 
 .PHONY: torture-recovery
-torture-recovery: setup ## lose and recover the gateway's database 50 times; ROUNDS=n, SEED=n, OPTIONS=--replicated
+torture-recovery: setup ## Destroy and recover the gateway's database 50 times. Variables: ROUNDS=n, SEED=n, OPTIONS=--replicated
 	$(PY) -m tests.crashes.recovery --rounds $(or $(ROUNDS),50) --seed $(or $(SEED),1) $(OPTIONS)
 
-soak: setup ## an hour of all faults under load, with a report; SEED=n
+soak: setup ## Inject every kind of fault under load for an hour, and write a report. Variable: SEED=n
 	nice $(PY) -m orchestrator chaos run --for 1h --every 8s --seed $(or $(SEED),1) --report $(or $(REPORT),soak)
 
-matrix: setup ## crash at every failpoint under load, and check the result; SEED=n, OPTIONS=--help
+matrix: setup ## Crash the nodes at every failpoint under load, and check the result. Variables: SEED=n, OPTIONS=--help
 	$(PY) -m tests.crashes.matrix --every-bank --seed $(or $(SEED),0) $(OPTIONS)
 
-login-timing: setup ## test whether response times reveal who has an account; SAMPLES=n of each
+login-timing: setup ## Test whether the response time of a login reveals that a user exists. SAMPLES=n sets the number of samples for each case.
 	$(PY) -m tests.benchmarks.login_timing --samples $(or $(SAMPLES),500)
 
-fuzz: setup ## fuzz every RPC and text parser; FOR=60s, REQUESTS=n per target at most, SEED=n, TARGETS="Pay users"
+fuzz: setup ## Fuzz every RPC and text parser. Variables: FOR=60s, REQUESTS=n (the maximum for each target), SEED=n, TARGETS="Pay users"
 	$(PY) -m tests.integration.fuzz --for $(or $(FOR),60s) --seed $(or $(SEED),0) \
 		--requests $(or $(REQUESTS),1000000000) $(TARGETS)
 
@@ -188,7 +188,7 @@ fuzz: setup ## fuzz every RPC and text parser; FOR=60s, REQUESTS=n per target at
 	.venv-fuzz/bin/python -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements/fuzz.txt
 	touch $@
 
-fuzz-guided: .venv-fuzz/.stamp ## the same, guided by code coverage; SECONDS=n, TARGETS="Pay users"
+fuzz-guided: .venv-fuzz/.stamp ## Fuzz the RPCs and text parsers, using code coverage to guide the inputs. Variables: SECONDS=n, TARGETS="Pay users"
 	PYTHONPATH=.:client .venv-fuzz/bin/python -m tests.integration.fuzz.coverage_guided $(or $(SECONDS),300) $(TARGETS)
 
 .venv-schemathesis/.stamp: requirements/schemathesis.txt
@@ -197,20 +197,20 @@ fuzz-guided: .venv-fuzz/.stamp ## the same, guided by code coverage; SECONDS=n, 
 	touch $@
 
 .PHONY: fuzz-http bench-http
-fuzz-http: setup .venv-schemathesis/.stamp ## check the HTTP API against its OpenAPI document; REQUESTS=10000, SEED=n
+fuzz-http: setup .venv-schemathesis/.stamp ## Fuzz the HTTP API, and check its responses against the OpenAPI document. Variables: REQUESTS=10000, SEED=n
 	$(PY) -m tests.integration.fuzz.http_api --requests $(or $(REQUESTS),10000) --seed $(or $(SEED),0)
 
-bench-http: setup ## the rate of 64 callers over HTTP and over gRPC; OPTIONS="--rounds 10 --slice 2"
+bench-http: setup ## Compare the throughput of 64 concurrent callers over HTTP and over gRPC. Example: OPTIONS="--rounds 10 --slice 2"
 	$(PY) -m tests.benchmarks.http_api $(OPTIONS)
 
 .PHONY: screenshot
-screenshot: setup ## retake docs/images/console.png; needs Chromium
+screenshot: setup ## Retake the screenshot docs/images/console.png. Requires Chromium.
 	$(PY) -m tests.e2e.screenshot
 
-coverage: setup ## measure test coverage, into htmlcov/
+coverage: setup ## Measure test coverage, and write an HTML report to htmlcov/.
 	FORK_SERVER=0 $(PY) -m coverage run -m pytest && $(PY) -m coverage combine && $(PY) -m coverage html
 
-proto: .venv-proto/.stamp ## regenerate the stubs from proto/**/*.proto
+proto: .venv-proto/.stamp ## Regenerate the Python gRPC stubs from the .proto files in proto/.
 	$(PROTO_PY) -m grpc_tools.protoc -Iproto --python_out=client --grpc_python_out=client \
 		--plugin=protoc-gen-mypy=.venv-proto/bin/protoc-gen-mypy --mypy_out=quiet:client \
 		--plugin=protoc-gen-mypy_grpc=.venv-proto/bin/protoc-gen-mypy_grpc --mypy_grpc_out=quiet:client \
@@ -218,14 +218,14 @@ proto: .venv-proto/.stamp ## regenerate the stubs from proto/**/*.proto
 	rm -f client/interbank/v1/{access,error_details}_pb2_grpc.{py,pyi}
 
 .PHONY: sync-client
-sync-client: setup ## regenerate the blocking client's operations from client/interbank/async_operations.py
+sync-client: setup ## Regenerate the blocking client's operations from client/interbank/async_operations.py.
 	$(PY) -m tests.support.sync_client
 
 .PHONY: record-formats
-record-formats: setup .venv-proto/.stamp ## record a release's wire and file formats; VERSION=1.2; needs PostgreSQL
+record-formats: setup .venv-proto/.stamp ## Record a release's wire and file formats for the compatibility tests. Requires PostgreSQL. Example: VERSION=1.2
 	$(PY) -m tests.compatibility.recording .venv-proto/bin/buf $(or $(VERSION),$(error name the release, as in VERSION=1.2))
 
-lock: ## pin changed requirements, or with NEWEST=1 upgrade all; needs uv
+lock: ## Update the pinned requirements after a dependency has changed. NEWEST=1 upgrades all of them. Requires uv.
 	$(COMPILE) pyproject.toml -o requirements/runtime.txt
 	$(COMPILE) requirements/dev.in -c requirements/runtime.txt -o requirements/dev.txt
 	$(COMPILE) requirements/proto.in -o requirements/proto.txt
@@ -241,8 +241,8 @@ lock: ## pin changed requirements, or with NEWEST=1 upgrade all; needs uv
 	$(COMPILE) requirements/schemathesis.in -o requirements/schemathesis.txt
 	$(COMPILE) requirements/failover.in -c requirements/runtime.txt -o requirements/failover.txt
 
-wheel: setup ## build the wheels of the server and of the client library into dist/
+wheel: setup ## Build the wheels of the server and the client library, and write them to dist/.
 	$(PY) -m pip wheel --quiet --no-deps --no-build-isolation -w dist . ./client
 
-clean: ## remove everything generated here except certs, logs and state
+clean: ## Remove virtual environments, caches and build output. The certs, logs and state directories are kept.
 	rm -rf .venv .venv-proto .venv-fuzz .venv-bench .venv-django-payments .venv-envoy .venv-failover .venv-hordak .venv-importers .venv-pretix .venv-provider .venv-schemas .venv-schemathesis .venv-tools dist build htmlcov .coverage* .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -74,33 +74,60 @@ def _parse_addresses(text: str) -> str:
 
 
 @click.command()
-@click.option("--name", type=_parse_name, metavar="NAME", required=True, help=f"Name: {BANK_NAME_RULE}.")
+@click.option(
+    "--name", type=_parse_name, metavar="NAME", required=True, help=f"The name of this bank: {BANK_NAME_RULE}."
+)
 @click.option(
     "--gateway",
     type=_parse_addresses,
     metavar="HOST:PORT,...",
     required=True,
-    help="Address of the gateway, or those of its replicas.",
+    help="The address of the gateway. If the gateway has replicas, list all of their addresses, separated by"
+    " commas.",
 )
 @click.option(
-    "--ledger", default="", metavar="MODULE:NAME", help="What makes the connector of the bank's own ledger."
+    "--ledger",
+    default="",
+    metavar="MODULE:NAME",
+    help="The Python class or function that creates the connector to the institution's own ledger. Without this"
+    " option, the bank keeps the balances in its built-in ledger.",
 )
 @click.option(
-    "--ledger-path", type=FILE, metavar="FOLDER", help="Where to find that module if it is not installed."
+    "--ledger-path",
+    type=FILE,
+    metavar="DIR",
+    help="The directory that contains the connector's module, if the module given in `--ledger` is not installed.",
 )
 @click.option(
-    "--ledger-option", type=(str, str), multiple=True, metavar="NAME TEXT", help="A keyword argument for it."
+    "--ledger-option",
+    type=(str, str),
+    multiple=True,
+    metavar="NAME TEXT",
+    help="A keyword argument to pass to the connector given in `--ledger`, as a name and a string value. Repeat"
+    " this option for each argument.",
 )
-@click.option("--ledger-options", type=FILE, help="A JSON object with more keyword arguments, such as secrets.")
 @click.option(
-    "--approvals", type=FILE, metavar="FOLDER", help="Correct the bank's own ledger only as approved there."
+    "--ledger-options",
+    type=FILE,
+    help="A JSON file that contains an object with additional keyword arguments for the connector given in"
+    " `--ledger`. Use this file for secrets, which should not appear on a command line.",
+)
+@click.option(
+    "--approvals",
+    type=FILE,
+    metavar="DIR",
+    help="Require the bank's staff to approve every correction that `cluster reconcile --correct` makes to the"
+    " institution's own ledger. The node writes the corrections to the file corrections.proposed in this"
+    " directory, and applies them only after the file has been renamed to corrections.approved.",
 )
 @click.option("--accounts", hidden=True, expose_value=False)  # ignored: the start scripts of release 1.0 have it
 @node_options
 def main(**values: Any) -> None:
-    """Run a bank, which keeps a ledger and takes part in the payments that a gateway coordinates.
+    """Run a bank node, which keeps a ledger and takes part in the payments that the gateway coordinates.
 
-    The bank registers with the gateway by itself, and serves until SIGTERM.
+    The bank registers with the gateway automatically, and runs until it receives SIGTERM. You normally do not
+    start this program yourself: `cluster up` starts it with options derived from cluster.yaml, and `cluster
+    export` writes the files that start it on another host.
     """
     options = BankOptions(**values)
     clock.start(options.max_clock_offset, options.clock_fault)

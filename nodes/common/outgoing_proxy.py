@@ -49,13 +49,15 @@ def proxy_options(command: _Command) -> _Command:
         "--outgoing-proxy",
         type=parse_proxy_url,
         metavar="URL",
-        help="An HTTP proxy for calls to other organizations.",
+        help="The HTTP proxy through which to reach external services (OpenID Connect providers and webhook"
+        " endpoints), in the form `http://HOST:PORT`. By default, the process connects to them directly.",
     )
     credentials = click.option(
         "--outgoing-proxy-credentials",
         type=click.Path(path_type=Path),
         metavar="FILE",
-        help="A file that contains USER:PASSWORD for the proxy.",
+        help="A file that contains the credentials for the outgoing proxy, as one line in the form"
+        " `USER:PASSWORD`.",
     )
     return url(credentials(command))
 

@@ -156,38 +156,92 @@ def database_options(description: str) -> _Decorator:
     """Return the options that locate a database. ``description`` is the help of --database."""
     return combine_options(
         click.option("--database", type=parse_database, metavar="FILE|URL", required=True, help=description),
-        click.option("--database-password-file", type=FILE, help="PostgreSQL password. Default: PGPASSWORD."),
         click.option(
-            "--cluster-id", default="", help="Recorded in a PostgreSQL database, which refuses any other."
+            "--database-password-file",
+            type=FILE,
+            help="A file that contains the password for the PostgreSQL database. By default, the password is read"
+            " from the PGPASSWORD environment variable.",
+        ),
+        click.option(
+            "--cluster-id",
+            default="",
+            help="The unique ID of this cluster, as stored in certs/ca/cluster-id. A PostgreSQL database records"
+            " the ID when it is first used, and afterwards cannot be opened with a different ID.",
         ),
     )
 
 
 process_options = combine_options(
-    click.option("--listen", type=parse_address, metavar="HOST:PORT", required=True, help="Address to listen on."),
-    click.option("--ca", type=FILE, required=True, help="Certificate of the cluster's CA (PEM)."),
-    click.option("--certificate", type=FILE, required=True, help="This process's certificate (PEM)."),
-    click.option("--key", type=FILE, required=True, help="Its private key (PEM), readable only by the owner."),
-    click.option("--revoked", type=FILE, help="Revocation list (JSON)."),
+    click.option(
+        "--listen",
+        type=parse_address,
+        metavar="HOST:PORT",
+        required=True,
+        help="The address on which this process accepts connections.",
+    ),
+    click.option(
+        "--ca",
+        type=FILE,
+        required=True,
+        help="The certificate of the cluster's certificate authority (CA), as a PEM file.",
+    ),
+    click.option(
+        "--certificate",
+        type=FILE,
+        required=True,
+        help="The TLS certificate that identifies this process, as a PEM file.",
+    ),
+    click.option(
+        "--key",
+        type=FILE,
+        required=True,
+        help="The private key for this process's certificate, as a PEM file. Only the file's owner may have"
+        " permission to read it.",
+    ),
+    click.option(
+        "--revoked", type=FILE, help="A JSON file that lists the revoked certificates, which this process rejects."
+    ),
     click.option(
         "--certificate-store",
         type=FILE,
         metavar="DIR",
-        help="A writable folder for the certificates and revocation lists that arrive over the network.",
+        help="A writable directory in which this process saves the renewed certificates and the revocation lists"
+        " that it receives over the network.",
     ),
-    click.option("--log", type=FILE, required=True, help="Log of requests and events (JSON lines); - for stdout."),
-    click.option("--instance", default="", help="An id for this process, which its status reports."),
-    click.option("--lifeline-fd", type=int, metavar="FD", help="Exit when this pipe is closed."),
+    click.option(
+        "--log",
+        type=FILE,
+        required=True,
+        help="The file to which this process logs requests and events, as one JSON object per line. Use `-` to"
+        " log to standard output.",
+    ),
+    click.option(
+        "--instance",
+        default="",
+        help="An identifier that this process includes in its status. The supervisor uses it to check that a"
+        " response comes from the process that it started.",
+    ),
+    click.option(
+        "--lifeline-fd",
+        type=int,
+        metavar="FD",
+        help="The file descriptor of a pipe inherited from the parent process. This process exits when the pipe"
+        " is closed, so that it does not outlive its parent.",
+    ),
     click.option(
         "--max-clock-offset",
         type=parse_duration,
         metavar="DURATION",
         default=f"{MAX_OFFSET_DEFAULT_S}s",
         show_default=True,
-        help="How far the clocks of two processes may differ before one of them counts as wrong.",
+        help="The largest difference allowed between the clocks of two processes. Beyond this difference, one of"
+        " the clocks is treated as wrong.",
     ),
     click.option(
-        "--clock-fault", type=FILE, help="File with seconds to add to the clock. For test clusters only."
+        "--clock-fault",
+        type=FILE,
+        help="A file that contains a number of seconds to add to this process's clock, which simulates a wrong"
+        " clock. Use this option only in test clusters.",
     ),
 )
 payment_timeout_option = click.option(
@@ -196,24 +250,35 @@ payment_timeout_option = click.option(
     metavar="DURATION",
     default=f"{DEFAULT_PAYMENT_TIMEOUT_S:g}s",
     show_default=True,
-    help="How long banks may take to vote. The deadlines of calls to other nodes grow in proportion.",
+    help="How long the banks have to vote on a payment before the gateway declines it. If you raise this timeout,"
+    " the deadlines of calls to other nodes grow in proportion.",
 )
 node_options = combine_options(
     process_options,
     payment_timeout_option,
-    database_options("SQLite file, created if missing; or postgresql://USER@HOST/DATABASE, which replicas share."),
-    click.option("--require-standby", is_flag=True, help="Refuse a PostgreSQL without a synchronous standby."),
+    database_options(
+        "The database of this node: either the path of a SQLite file, which is created if it does not exist, or a"
+        " URL of the form `postgresql://USER@HOST/DATABASE`. All replicas of a node share one PostgreSQL"
+        " database."
+    ),
+    click.option(
+        "--require-standby",
+        is_flag=True,
+        help="Refuse to use a PostgreSQL server that has no synchronous standby.",
+    ),
     click.option(
         "--advertise",
         type=parse_address,
         metavar="HOST:PORT",
-        help="Address at which other nodes and replicas reach this one, if it differs from --listen.",
+        help="The address at which other nodes and replicas can reach this process. The default is the address"
+        " given in `--listen`.",
     ),
     click.option(
         "--monitoring",
         type=parse_address,
         metavar="HOST:PORT",
-        help="Serve /metrics, /livez and /readyz at this address, over plain HTTP.",
+        help="The address at which to serve Prometheus metrics (/metrics) and health checks (/livez and /readyz)"
+        " over plain HTTP. By default, these endpoints are not served.",
     ),
     click.option(
         "--lease-duration",
@@ -221,15 +286,27 @@ node_options = combine_options(
         metavar="DURATION",
         default="1.5s",
         show_default=True,
-        help="How long the leader may be silent before this replica takes over.",
+        help="The duration of the leader's lease, for a node with replicas. If the leader does not renew its"
+        " lease within this time, another replica takes over.",
     ),
-    click.option("--audit", type=FILE, required=True, help="Audit log (JSON lines)."),
+    click.option(
+        "--audit",
+        type=FILE,
+        required=True,
+        help="The file to which this node writes its audit log, as one JSON object per line.",
+    ),
     click.option(
         "--retention-days",
         type=click.IntRange(min=1),
-        help="Delete archives of the audit log and the transaction log at this age. By default, never.",
+        help="The number of days after which archives of the audit log and the transaction log are deleted. By"
+        " default, they are kept forever.",
     ),
-    click.option("--failpoints", type=FILE, help="Trigger file for failpoints. For test clusters only."),
+    click.option(
+        "--failpoints",
+        type=FILE,
+        help="Enable failpoints, and read their triggers from this file. A failpoint is a named place in the code"
+        " where a test can make the process crash, fail or stall. Use this option only in test clusters.",
+    ),
 )
 
 

@@ -178,54 +178,111 @@ def _refuse_users_file(_: click.Context, __: click.Parameter, path: str | None) 
 @click.option("--banks", "--caps", hidden=True, expose_value=False)
 @click.option("--bic", nargs=2, multiple=True, hidden=True, expose_value=False)
 @click.option(
-    "--await-apply", default="", metavar="ID", help="Serve nobody until `cluster apply` has run with this id."
+    "--await-apply",
+    default="",
+    metavar="ID",
+    help="Do not serve users until `cluster apply` has run with this start ID. The supervisor sets this option so"
+    " that the current users.json is in force before anyone can log in.",
 )
-@click.option("--refuse-demo-passwords", is_flag=True, help="Let nobody log in with a password such as alice123.")
-@click.option("--token-key", type=FILE, required=True, help="Private key that signs tokens (PEM, P-256).")
-@click.option("--transactions", type=FILE, required=True, help="Transaction log: one JSON line per payment.")
+@click.option(
+    "--refuse-demo-passwords",
+    is_flag=True,
+    help="Reject logins with a demo password, which is a user's name followed by 123, such as alice123.",
+)
+@click.option(
+    "--token-key",
+    type=FILE,
+    required=True,
+    help="The private key with which the gateway signs access tokens, as a PEM file. It must be a P-256 key.",
+)
+@click.option(
+    "--transactions",
+    type=FILE,
+    required=True,
+    help="The file to which the gateway writes its transaction log, with one line of JSON for each payment.",
+)
 @click.option(
     "--commit-log",
     type=FILE,
     metavar="DIR",
-    help="The folder of the commit log, from which a lost database is recovered. It belongs on another disk."
-    "  [default: commit-log, beside the transaction log]",
+    help="The directory for the commit log, from which the gateway's database can be rebuilt if it is lost. Put"
+    " it on a different disk from the database. The default is a directory named commit-log next to the"
+    " transaction log.",
 )
-@click.option("--close-at", type=parse_times, metavar="HH:MM,...", help="When to close the settlement window.")
 @click.option(
-    "--close-every", type=click.IntRange(1, DAY_S), metavar="SECONDS", help="The same, from midnight on."
+    "--close-at",
+    type=parse_times,
+    metavar="HH:MM,...",
+    help="The times of day at which the gateway closes the open settlement window, separated by commas, such as"
+    " `09:00,17:00`. The times are in the time zone given in `--time-zone`. By default, windows are not closed"
+    " automatically.",
 )
-@click.option("--time-zone", type=parse_time_zone, metavar="NAME", default="UTC", help="Of calendar days (IANA).")
-@click.option("--currency", type=normalize_currency, metavar="CODE", default="INR", help="Of all accounts.")
+@click.option(
+    "--close-every",
+    type=click.IntRange(1, DAY_S),
+    metavar="SECONDS",
+    help="Close the open settlement window at this interval, in seconds, counted from midnight. For example, 3600"
+    " closes a window every hour on the hour.",
+)
+@click.option(
+    "--time-zone",
+    type=parse_time_zone,
+    metavar="NAME",
+    default="UTC",
+    help="The time zone in which calendar days begin and end, for example for daily limits. Give an IANA name"
+    " such as Asia/Kolkata. The default is UTC.",
+)
+@click.option(
+    "--currency",
+    type=normalize_currency,
+    metavar="CODE",
+    default="INR",
+    help="The currency of all accounts, as an ISO 4217 code. The default is INR.",
+)
 @proxy_options
-@click.option("--checkout-url", default="", metavar="URL", help="Of the console that serves payment links.")
+@click.option(
+    "--checkout-url",
+    default="",
+    metavar="URL",
+    help="The base URL of the web console at which payers approve payment requests. Payment links begin with this"
+    " URL.",
+)
 @click.option(
     "--console-origin",
     "console_origins",
     multiple=True,
     metavar="URL",
-    help="An origin of the console, at which passkeys are accepted. Repeatable.",
+    help="An origin of the web console, such as `https://pay.example.org`, from which the gateway accepts"
+    " passkeys. Repeat this option for each origin.",
 )
 @click.option(
-    "--require-staff-passkeys", is_flag=True, help="Let staff who have a password do nothing but add a passkey."
+    "--require-staff-passkeys",
+    is_flag=True,
+    help="Require operators and auditors who log in with a password to add a passkey before they can do anything"
+    " else.",
 )
 @click.option(
     "--max-concurrent-calls",
     type=click.IntRange(min=1),
     default=Limits().max_concurrent_calls,
     show_default=True,
-    help="Calls and streams that each client may have in flight.",
+    help="The maximum number of calls and streams that each client may have in progress at the same time.",
 )
 @click.option(
     "--rate-limit",
     type=click.IntRange(min=1),
-    help="Requests per second for each client; each payment of a batch counts. Unlimited by default.",
+    help="The maximum number of requests per second that each client may make. Each payment in a batch counts as"
+    " one request. By default, there is no limit.",
 )
 @node_options
 def main(**values: Any) -> None:
     """Run the gateway, which accepts payments from clients and coordinates them between banks.
 
-    `cluster apply` declares the users and the banks, which then register by themselves. On SIGTERM
-    the gateway finishes the payments in flight and exits.
+    The gateway learns which users and banks exist from `cluster apply`. Each bank then registers with the gateway
+    automatically. When the gateway receives SIGTERM, it finishes the payments that are in progress and exits.
+
+    You normally do not start this program yourself: `cluster up` starts it with options derived from cluster.yaml,
+    and `cluster export` writes the files that start it on another host.
     """
     options = GatewayOptions(**values)
     clock.start(options.max_clock_offset, options.clock_fault)

@@ -66,14 +66,25 @@ class ApiOptions(WebOptions, DatabaseOptions):
 
 @click.command()
 @web_options
-@database_options("The store of webhooks: a SQLite file, or a PostgreSQL database, which replicas share.")
+@database_options(
+    "The database in which webhook endpoints and deliveries are stored, as the path of a SQLite file or a"
+    " PostgreSQL URL. All replicas of the API share one PostgreSQL database."
+)
 @click.option(
-    "--webhook-allow", multiple=True, metavar="CIDR", help="A private network that webhooks may reach. Repeatable."
+    "--webhook-allow",
+    multiple=True,
+    metavar="CIDR",
+    help="A private network to which webhooks may be sent, such as 10.1.0.0/16. Repeat this option for each"
+    " network. By default, webhooks are sent only to public addresses.",
 )
 @proxy_options
 @payment_timeout_option
 def main(**values: Any) -> None:
-    """Serve the HTTP API until SIGTERM or SIGINT."""
+    """Run the HTTP API, which forwards requests to the gateway and sends webhooks.
+
+    The API runs until it receives SIGTERM or SIGINT. You normally do not start this program yourself: `cluster up`
+    starts it with options derived from cluster.yaml.
+    """
     options = ApiOptions(**values)
     clock.start(options.max_clock_offset, options.clock_fault)
     scale_deadlines(options.payment_timeout)

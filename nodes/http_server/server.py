@@ -80,15 +80,34 @@ class WebOptions(ProcessOptions):
 
 web_options = combine_options(
     process_options,
-    click.option("--host", "hosts", multiple=True, help="A name of this server besides localhost. Repeatable."),
-    click.option("--gateway", metavar="HOST:PORT,...", required=True, help="The gateway, or its replicas."),
-    click.option("--public-url", default="", metavar="https://HOST", help="The URL of a reverse proxy in front."),
+    click.option(
+        "--host",
+        "hosts",
+        multiple=True,
+        help="A host name that clients may use to reach this server, in addition to localhost. Requests for"
+        " unknown host names are rejected. Repeat this option for each name.",
+    ),
+    click.option(
+        "--gateway",
+        metavar="HOST:PORT,...",
+        required=True,
+        help="The address of the gateway. If the gateway has replicas, list all of their addresses, separated by"
+        " commas.",
+    ),
+    click.option(
+        "--public-url",
+        default="",
+        metavar="https://HOST",
+        help="The URL that clients use to reach this server when it runs behind a reverse proxy, such as"
+        " `https://pay.example.org`.",
+    ),
     click.option(
         "--trusted-proxy",
         "trusted_proxies",
         multiple=True,
         metavar="CIDR",
-        help="A network whose X-Forwarded-For header is believed. Repeatable.",
+        help="The network of a reverse proxy that is trusted to report the client's address in the"
+        " X-Forwarded-For header. Repeat this option for each network. By default, the header is ignored.",
     ),
 )
 

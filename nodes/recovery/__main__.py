@@ -31,35 +31,97 @@ _PATH = click.Path(path_type=Path)
 
 @click.command()
 @click.argument("node")
-@click.option("--gateway", type=parse_database, required=True, metavar="FILE|URL", help="The gateway's database.")
 @click.option(
-    "--bank", "banks", type=(str, parse_database), multiple=True, metavar="NAME FILE|URL", help="For each bank."
+    "--gateway",
+    type=parse_database,
+    required=True,
+    metavar="FILE|URL",
+    help="The gateway's database, as the path of a SQLite file or a PostgreSQL URL.",
 )
-@click.option("--password-file", type=(str, _PATH), multiple=True, metavar="NODE FILE", help="For PostgreSQL.")
-@click.option("--require-standby", multiple=True, metavar="NODE", help="Refuse a PostgreSQL without a standby.")
-@click.option("--cluster-id", default="", help="The id that the PostgreSQL databases have recorded.")
-@click.option("--time-zone", type=parse_time_zone, metavar="NAME", default="UTC", help="Of calendar days (IANA).")
+@click.option(
+    "--bank",
+    "banks",
+    type=(str, parse_database),
+    multiple=True,
+    metavar="NAME FILE|URL",
+    help="The name of a bank and its database, as the path of a SQLite file or a PostgreSQL URL. Repeat this"
+    " option for each bank. Recovering the gateway requires the databases of all banks.",
+)
+@click.option(
+    "--password-file",
+    type=(str, _PATH),
+    multiple=True,
+    metavar="NODE FILE",
+    help="The name of a node and the file that contains the password for its PostgreSQL database. Repeat this"
+    " option for each node that needs a password.",
+)
+@click.option(
+    "--require-standby",
+    multiple=True,
+    metavar="NODE",
+    help="Refuse to use this node's PostgreSQL server if it has no synchronous standby. Repeat this option for"
+    " each such node.",
+)
+@click.option(
+    "--cluster-id",
+    default="",
+    help="The unique ID of the cluster, which must match the ID recorded in its PostgreSQL databases.",
+)
+@click.option(
+    "--time-zone",
+    type=parse_time_zone,
+    metavar="NAME",
+    default="UTC",
+    help="The time zone in which the cluster's calendar days begin and end, as an IANA name such as Asia/Kolkata."
+    " The default is UTC.",
+)
 @click.option(
     "--commit-log",
     "commit_logs",
     type=(_PATH, _PATH),
     multiple=True,
     metavar="DIR LOGS",
-    help="For each replica of the gateway: the folder of its commit log, and the folder of its audit log.",
+    help="The directory of the gateway's commit log (DIR) and the directory of its audit log (LOGS). If the"
+    " gateway has replicas, repeat this option for each replica.",
 )
 @click.option(
     "--uncertain-access",
     "choice",
     type=click.Choice(list(map(str, AccessChoice))),
-    help="See `cluster recover --help`.",
+    help="What to do if part of the gateway's history is missing, so that it is unknown which passwords, API"
+    " keys, mandates and payment requests were revoked during that time. `revoke` revokes all of them, and `keep`"
+    " leaves all of them valid.",
 )
-@click.option("--declared-users", type=click.File("rb"), help="The users of users.json, as MessagePack.")
-@click.option("--by", "actor", required=True, help="The operator's name; recorded permanently.")
-@click.option("--reason", "reason", required=True, help="The reason; recorded permanently.")
-@click.option("--own-ledger/--built-in-ledger", default=None, help="Which the bank has.  [default: inferred]")
-@click.option("--lifeline-fd", type=int, help="A pipe; this program exits when it closes.")
-@click.option("--progress-fd", type=int, help="The file descriptor that gets the progress.  [default: stderr]")
-@click.option("--dry-run", is_flag=True, help="Show the result without changing anything.")
+@click.option(
+    "--declared-users",
+    type=click.File("rb"),
+    help="A file that contains the users declared in users.json, encoded as MessagePack.",
+)
+@click.option(
+    "--by",
+    "actor",
+    required=True,
+    help="The name of the operator who runs the recovery. It is recorded permanently.",
+)
+@click.option("--reason", "reason", required=True, help="The reason for the recovery. It is recorded permanently.")
+@click.option(
+    "--own-ledger/--built-in-ledger",
+    default=None,
+    help="Whether the bank being recovered keeps its money in the institution's own ledger or in the built-in"
+    " ledger. By default, this is inferred from the records.",
+)
+@click.option(
+    "--lifeline-fd",
+    type=int,
+    help="The file descriptor of a pipe inherited from the parent process. This program exits when the pipe is"
+    " closed, so that it does not outlive its parent.",
+)
+@click.option(
+    "--progress-fd",
+    type=int,
+    help="The file descriptor to which progress messages are written. The default is standard error.",
+)
+@click.option("--dry-run", is_flag=True, help="Show what the recovery would rebuild, without changing anything.")
 def main(  # noqa: PLR0913 - one for each option
     *,
     node: str,
@@ -79,7 +141,11 @@ def main(  # noqa: PLR0913 - one for each option
     progress_fd: int | None,
     dry_run: bool,
 ) -> None:
-    """Rebuild the database of NODE, which is `gateway` or a bank's name, and print the result as JSON."""
+    """Rebuild the database of a node, and print the result as JSON.
+
+    NODE is `gateway` or the name of a bank. You normally run `cluster recover` instead, which starts this program
+    with options derived from cluster.yaml.
+    """
     exit_with_parent(lifeline_fd)  # The parent holds the lock that keeps the cluster stopped.
     if not is_user_name(actor):
         raise click.UsageError("--by must be a name")

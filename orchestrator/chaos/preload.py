@@ -206,13 +206,36 @@ async def _preload(config: ClusterConfig, payees: int, payments: int) -> None:
 
 @click.command()
 @click.option(
-    "--config", "path", type=click.Path(path_type=Path), required=True, help="The cluster's cluster.yaml."
+    "--config",
+    "path",
+    type=click.Path(path_type=Path),
+    required=True,
+    help="The path of the cluster's configuration file, cluster.yaml.",
 )
-@click.option("--payments", type=click.IntRange(0), default=0, help="The number of payments to add.")
-@click.option("--payees", type=click.IntRange(0), default=0, help="Open empty accounts payee-0, payee-1, ...")
-@click.option("--lifeline-fd", type=int, help="A pipe; this program exits when it closes.")
+@click.option(
+    "--payments",
+    type=click.IntRange(0),
+    default=0,
+    help="The number of synthetic payments to add. By default, none are added.",
+)
+@click.option(
+    "--payees",
+    type=click.IntRange(0),
+    default=0,
+    help="The number of empty accounts to open at each bank. They are named payee-0, payee-1, and so on. By"
+    " default, none are opened.",
+)
+@click.option(
+    "--lifeline-fd",
+    type=int,
+    help="The file descriptor of a pipe inherited from the parent process. This program exits when the pipe is"
+    " closed, so that it does not outlive its parent.",
+)
 def main(path: Path, payments: int, payees: int, lifeline_fd: int | None) -> None:
-    """Add synthetic payments to a stopped cluster. Never use it on a cluster with real accounts."""
+    """Add a synthetic history of payments to a stopped cluster, for use in benchmarks.
+
+    Never run this program on a cluster that has real accounts.
+    """
     exit_with_parent(lifeline_fd)
     try:
         config = load_config(path)

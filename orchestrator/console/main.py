@@ -34,19 +34,34 @@ class ConsoleOptions(WebOptions):
 
 @click.command()
 @web_options
-@click.option("--file", type=FILE, required=True, help="cluster.yaml.")
-@click.option("--tls", is_flag=True, help="Serve HTTPS. Only loopback may do without.")
-@click.option("--customers-only", is_flag=True, help="Refuse operators and auditors, and omit their screens.")
+@click.option(
+    "--file", type=FILE, required=True, help="The path of the cluster's configuration file, cluster.yaml."
+)
+@click.option(
+    "--tls",
+    is_flag=True,
+    help="Serve HTTPS instead of plain HTTP. Use this option unless the console listens only on a loopback"
+    " address.",
+)
+@click.option(
+    "--customers-only",
+    is_flag=True,
+    help="Serve only customers. Operators and auditors cannot log in, and their pages are not available.",
+)
 @click.option(
     "--idle-timeout",
     type=parse_duration,
     metavar="DURATION",
     show_default=True,
     default=f"{IDLE_TIMEOUT_DEFAULT_S:g}s",
-    help="How long a session stays valid without any action of its user.",
+    help="How long a user may be inactive before the console logs them out.",
 )
 def main(**values: Any) -> None:
-    """Serve the console until SIGTERM or SIGINT."""
+    """Run the web console, which serves the pages for operators, auditors, customers and payers.
+
+    The console runs until it receives SIGTERM or SIGINT. You normally do not start this program yourself: `cluster
+    up` starts it with options derived from cluster.yaml.
+    """
     options = ConsoleOptions(**values)
     clock.start(options.max_clock_offset, options.clock_fault)
     exit_with_parent(options.lifeline_fd)

@@ -231,9 +231,21 @@ async def _serve(links: Iterable[Link]) -> None:
 
 
 @click.command()
-@click.option("--link", "links", nargs=4, multiple=True, required=True, metavar="CALLER SERVER ADDRESS TARGET")
+@click.option(
+    "--link",
+    "links",
+    nargs=4,
+    multiple=True,
+    required=True,
+    metavar="CALLER SERVER ADDRESS TARGET",
+    help="A network link to relay. The proxy accepts connections from the node CALLER at ADDRESS, and forwards"
+    " them to the node SERVER at TARGET. Repeat this option for each link.",
+)
 def main(links: tuple[tuple[str, str, str, str], ...]) -> None:
-    """Forward connections along the links, with the faults given on standard input."""
+    """Relay TCP connections between nodes, and inject the network faults that are listed on standard input.
+
+    The supervisor of a test cluster starts this program. Use `cluster chaos` to control the faults.
+    """
     asyncio.run(_serve([Link(*fields) for fields in links]))
 
 

@@ -337,9 +337,18 @@ def supervise(plan: Plan, on_event: EventListener = lambda _: None, lifeline_fd:
 
 
 @click.command()
-@click.option("--lifeline-fd", type=int, help="Stop the cluster when this pipe is closed.")
+@click.option(
+    "--lifeline-fd",
+    type=int,
+    help="The file descriptor of a pipe inherited from the parent process. The supervisor stops the cluster when"
+    " the pipe is closed.",
+)
 def main(lifeline_fd: int | None) -> None:
-    """Run the plan on standard input."""
+    """Run the supervisor, which starts the cluster's processes and restarts them when they fail.
+
+    The supervisor reads its plan, a JSON description of the processes to run, from standard input. `cluster up`
+    starts this program for you.
+    """
     supervise(Plan.from_json(sys.stdin.buffer.read()), lifeline_fd=lifeline_fd)
 
 

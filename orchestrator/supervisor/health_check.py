@@ -327,13 +327,37 @@ async def _run(get_tls: Callable[[], Tls], interval_s: float) -> None:
 
 
 @click.command()
-@click.option("--ca", type=Path, required=True, help="The trusted certificate authorities.")
-@click.option("--certificate", type=Path, required=True, help="The operator's certificate.")
-@click.option("--key", type=Path, required=True, help="The operator's private key.")
-@click.option("--interval", "interval_s", default=1.0, help="Seconds between two checks of a node.")
-@click.option("--payment-timeout", default=DEFAULT_PAYMENT_TIMEOUT_S, help="In seconds; it scales the deadlines.")
+@click.option(
+    "--ca",
+    type=Path,
+    required=True,
+    help="A PEM file with the certificates of the trusted certificate authorities.",
+)
+@click.option(
+    "--certificate",
+    type=Path,
+    required=True,
+    help="The operator's certificate, as a PEM file. The health checker presents it to the nodes.",
+)
+@click.option(
+    "--key", type=Path, required=True, help="The private key for the operator's certificate, as a PEM file."
+)
+@click.option(
+    "--interval",
+    "interval_s",
+    default=1.0,
+    help="The number of seconds between two health checks of the same node. The default is 1.",
+)
+@click.option(
+    "--payment-timeout",
+    default=DEFAULT_PAYMENT_TIMEOUT_S,
+    help="The cluster's payment timeout, in seconds. The deadlines of the health checks grow in proportion to it.",
+)
 def main(ca: Path, certificate: Path, key: Path, interval_s: float, payment_timeout: float) -> None:
-    """Check the health of the nodes that are named on standard input."""
+    """Check the health of the nodes that are listed on standard input, and print each result as JSON.
+
+    The supervisor starts this program to detect nodes that have stopped responding.
+    """
     scale_deadlines(payment_timeout)
     asyncio.run(_run(_OperatorCredentials(TlsFiles(ca, certificate, key)).current, interval_s))
 

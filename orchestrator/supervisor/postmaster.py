@@ -95,13 +95,33 @@ def _become_owner(data: Path) -> Path:
 
 
 @click.command()
-@click.option("--data", type=Path, required=True, help="The data directory.")
-@click.option("--do", "task", type=click.Choice(["init", "sql", "serve"]), required=True, help="sql reads stdin.")
-@click.option("--port", type=int, help="Where to serve, on localhost.")
-@click.option("--instance", expose_value=False, help="Ignored. The daemon passes it to every process.")
-@click.option("--lifeline-fd", type=int, help="Do not start if this pipe is closed.")
+@click.option("--data", type=Path, required=True, help="The data directory of the PostgreSQL server.")
+@click.option(
+    "--do",
+    "task",
+    type=click.Choice(["init", "sql", "serve"]),
+    required=True,
+    help="The task to perform. `init` creates the data directory, `sql` runs the SQL statements on standard input"
+    " in single-user mode, and `serve` runs the server.",
+)
+@click.option("--port", type=int, help="The port on localhost at which the server accepts connections.")
+@click.option(
+    "--instance",
+    expose_value=False,
+    help="This option is ignored. It is accepted because the supervisor passes it to every process that it"
+    " starts.",
+)
+@click.option(
+    "--lifeline-fd",
+    type=int,
+    help="The file descriptor of a pipe inherited from the parent process. If the pipe is already closed, this"
+    " program exits without starting PostgreSQL.",
+)
 def main(data: Path, task: str, port: int | None, lifeline_fd: int | None) -> None:
-    """Run initdb, a single-user backend, or the server."""
+    """Initialize, configure or run the PostgreSQL server that the supervisor manages.
+
+    The supervisor starts this program if cluster.yaml has a `postgres` section.
+    """
     set_parent_death_signal()
     if lifeline_fd is not None and select.select([lifeline_fd], [], [], 0)[0]:
         return

@@ -128,10 +128,19 @@ def _send_payments(cluster: ClusterHandle, outbox: Outbox, user: str, saver: thr
 
 
 @click.command()
-@click.option("--folder", type=click.Path(path_type=Path), required=True, help="The cluster's folder.")
-@click.option("--user", required=True, help="The user who pays.")
+@click.option(
+    "--folder",
+    type=click.Path(path_type=Path),
+    required=True,
+    help="The directory that contains the cluster's cluster.yaml.",
+)
+@click.option("--user", required=True, help="The name of the user who makes the payments.")
 def main(folder: Path, user: str) -> None:
-    """Pay from an outbox until standard input ends."""
+    """Queue random payments in a client's outbox and send them, until standard input is closed.
+
+    The first line of standard input must be the user's password. The fault injection tests start this program to
+    check that a client can be killed at any time without losing or repeating a payment.
+    """
     cluster = ClusterHandle(ClusterFolder(folder), sys.stdin.readline().rstrip("\n"))
     outbox, stopping = _open_outbox(cluster, user), threading.Event()
     saver = threading.Thread(target=_save_payments, args=(outbox, user, list(cluster.config.banks), stopping))
