@@ -1,139 +1,168 @@
-# The cluster: a gateway and the banks that it coordinates. `cluster up` starts the nodes with
-# flags made from this file; they do not read it themselves. Settings that are commented out
-# show their defaults.
+# This file defines a cluster, which consists of a gateway and the banks that it coordinates. The gateway and the
+# banks are called nodes. `cluster up` reads this file, and starts each node with the matching command-line options.
+#
+# A setting that is commented out shows its default value, unless it is described as an example.
+# docs/reference/cluster-yaml.md describes every key.
 
-# The cluster's name, which is part of every certificate and token.
+# The name of the cluster. It is part of every certificate and token.
 name: payments.local
 
-# The currency of all accounts (ISO 4217), and of the amounts in this file and in users.json.
+# The currency of all accounts, as an ISO 4217 code. The amounts in this file and in users.json use it too.
 # currency: INR
 
-# The time zone (IANA name, such as Asia/Kolkata) in which a calendar day begins and ends, as for daily limits.
+# The time zone in which a calendar day begins and ends, for example for daily limits. Write an IANA name, such as
+# Asia/Kolkata.
 # time_zone: UTC
 
-# How far the clocks of two nodes may differ. Beyond that, a node with a wrong clock takes no part in payments until
-# its clock is corrected. See docs/how-to/clocks.md.
+# The maximum difference between the clocks of two nodes. A node whose clock is wrong by more than this takes no
+# part in payments until the clock is corrected. See docs/how-to/clocks.md.
 # max_clock_offset: 30s
 
-# standard or test. Only a test cluster permits failpoints, and network faults between its nodes.
+# The profile is either `standard` or `test`. Only a test cluster lets you inject network faults between its nodes,
+# and use failpoints, which crash a node at a chosen place in its code.
 # profile: standard
 
-# Whether operators may kill nodes and start a load from the console. Off by default; never with real money.
+# Whether operators can use the web console to kill nodes and to generate a load of payments. The default is false.
+# Never enable this setting in a cluster that handles real money.
 demo: true
 
 gateway:
-  # host:port that clients and banks connect to. On a machine with many outgoing connections, use ports below 32768
-  # for all nodes: the kernel assigns higher ones as ephemeral ports, which a node cannot bind meanwhile.
+  # The host and port at which clients and banks reach the gateway. If this machine opens many outgoing
+  # connections, use ports below 32768 for all nodes. The kernel assigns higher ports to outgoing connections, and
+  # a node cannot listen on a port that is in use.
   address: localhost:50052
-  # What the gateway binds, if `address` is not this machine's own, as behind NAT or in a container: 0.0.0.0, '[::]'
-  # or host:port. Commands and banks on this machine then connect here. A bank has the same setting.
+  # The local address on which the gateway listens. Set it if `address` does not belong to this machine, for
+  # example behind NAT or in a container. Write 0.0.0.0, '[::]', or a host and port. Commands and banks on this
+  # machine then connect to this address. Each bank accepts the same setting.
   # listen: localhost:50052
-  # A payment is declined if its banks have not voted within this time. Raise it for distant or slow banks: the
-  # deadlines of other calls between nodes grow in proportion. See docs/how-to/configuration.md.
+  # How long the gateway waits for the banks to vote on a payment before it declines the payment. Raise the timeout
+  # if a bank is distant or slow. The deadlines of other calls between the nodes then grow in proportion. See
+  # docs/how-to/configuration.md.
   # payment_timeout: 2s
-  # Limits for each client. Over them it gets RESOURCE_EXHAUSTED with a retry delay, and `status` counts that. The
-  # rate limit is in requests per second, and each payment of a batch counts as one.
+  # The limits that apply to each client. The gateway rejects calls above a limit with RESOURCE_EXHAUSTED and a
+  # retry delay, and `cluster status` counts the rejections. The rate limit is in requests per second, and each
+  # payment in a batch counts as one request.
   # limits: {max_concurrent_calls: 256, rate_limit: off}
-  # The folder of the commit log, from which `cluster recover gateway` rebuilds a lost database exactly. Put it on
-  # another disk than the database, and protect it like a backup. See docs/how-to/backup.md.
+  # The directory for the commit log, from which `cluster recover gateway` can rebuild a lost database exactly. Put
+  # it on a different disk from the database, and protect it like a backup. See docs/how-to/backup.md.
   # commit_log: commit-log
-  # A PostgreSQL database in place of the SQLite file in state/, here or for any bank. docs/how-to/configuration.md has the
-  # other keys, and `cluster init --replicated` writes a complete example.
+  # By default, the gateway and each bank store their data in SQLite files in state/. Any of them can use
+  # PostgreSQL instead, as in the following example. See docs/how-to/postgresql.md.
   #   database: postgresql://gateway@db.example.org/gateway
   #   password_file: gateway.password
-  # With PostgreSQL, a list in place of `address` runs several replicas, one of which leads.
+  # With PostgreSQL, a node can run as several replicas, one of which is the leader. Replace `address` with a list,
+  # as in the following example. `cluster init --replicated` writes a complete configuration with replicas.
   #   replicas: [localhost:50052, localhost:50053]
-  # Where to serve metrics, liveness and readiness over HTTP. By default, nowhere.
+  # To serve metrics and health checks over HTTP, set an address as in this example. They are off by default.
   #   monitoring: localhost:9464
 
-# Any number of banks, each with its own database in state/. A name has up to 32 letters and digits, with
-# single hyphens between them.
+# The banks of the cluster. You can list any number of banks, and each has its own database in state/. A bank's
+# name consists of up to 32 letters and digits, with single hyphens between them.
 banks:
   HDFC:
     address: localhost:60051
-    # The most that this bank may owe the others until it has settled; by default there is no cap. `cluster up`
-    # applies a change to a running cluster. The limits of users are in users.json. See docs/how-to/limits.md.
+    # You can cap the net amount that this bank may owe the other banks before it settles, as in the following
+    # example. By default, there is no cap. `cluster up` applies a new cap without restarting the cluster. Limits
+    # for individual users are set in users.json. See docs/how-to/limits.md.
     #   net_debit_cap: 50,000.00
-    # For payment files and statements, a bank may have a BIC, such as `bic: HDFCINBB`.
-    # A bank may keep its money in a ledger of its own: see `ledger` in docs/how-to/own-ledger-operations.md.
-    # The OpenID provider at which the customers whom this bank enrols log in. See docs/how-to/bank-customers.md.
+    # To identify the bank in payment files and statements, give it a BIC, such as `bic: HDFCINBB`.
+    # To keep the bank's money in the institution's own ledger, add the key `ledger`. See
+    # docs/how-to/own-ledger-operations.md.
+    # A bank can enrol its own customers, who then log in at the bank's OpenID Connect provider. The following
+    # example configures such a provider. See docs/how-to/bank-customers.md.
     #   oidc: {issuer: "https://id.hdfc.example", client_id: payments, client_secret_file: certs/HDFC-oidc.secret}
   ICICI:
     address: localhost:60052
   SBI:
     address: localhost:60053
-  # A remote bank: `cluster up` does not start it, and `cluster export AXIS` writes the files to copy to its
-  # host. That host must be able to reach gateway.address.
+  # The following example is a bank on another host. `cluster up` does not start it. Instead, `cluster export AXIS`
+  # writes the files that you copy to its host. That host must be able to reach gateway.address.
   # AXIS:
   #   address: axis.example.org:60053
   #   runs: elsewhere
 
-# Exports let only the gateway, a bank's own replicas and the console connect to a bank. List any other networks from
-# which operators run commands, such as [10.1.0.6/32]. See docs/how-to/multiple-hosts.md.
+# `cluster export` writes firewall rules that allow only the gateway, the console and a bank's own replicas to
+# connect to that bank. Under `allow`, list any other networks from which operators run commands, such as
+# [10.1.0.6/32]. See docs/how-to/multiple-hosts.md.
 # bank_firewall: {enabled: true, allow: []}
 
-# The HTTP API and its webhooks; see docs/how-to/http.md. Remove this section or the next to switch it off.
+# The HTTP API, which also sends the webhooks. Remove this section to switch the API off. See docs/how-to/http.md.
 api:
   address: localhost:5443
-  # `listen`, `replicas`, `database` and `password_file` are as for the gateway. The database has the webhooks.
-  # Behind a reverse proxy: the URL that shops use, and the networks whose X-Forwarded-For is believed.
+  # Like the gateway, the API accepts the keys `listen`, `replicas`, `database` and `password_file`. Its database
+  # stores the webhook endpoints.
+  # If the API is behind a reverse proxy, set the URL that shops use, and the networks of the proxies whose
+  # X-Forwarded-For header the API should trust, as in this example.
   # public_url: https://api.pay.example.org
   # trusted_proxies: [127.0.0.1/32]
-  # Webhooks reach only public addresses over HTTPS, except in these networks. By default, there is no exception.
+  # By default, webhooks are sent only to public addresses, and only over HTTPS. This example also allows the
+  # loopback networks, so that you can receive webhooks on this machine.
   webhooks: {allow: [127.0.0.0/8, "::1/128"]}
 
-# The web console; see docs/how-to/console.md. It serves plain HTTP on loopback, and HTTPS on any other address.
+# The web console. It serves plain HTTP on a loopback address, and HTTPS on any other address. Remove this section
+# to switch the console off. See docs/how-to/console.md.
 console:
   address: localhost:5080
-  # Behind a reverse proxy: the URL that browsers use, and the networks whose X-Forwarded-For is believed.
+  # If the console is behind a reverse proxy, set the URL that browsers use, and the networks of the proxies whose
+  # X-Forwarded-For header the console should trust, as in this example. Payment links begin with `public_url` if
+  # it is set, and otherwise with the console's address.
   # public_url: https://pay.example.org
   # trusted_proxies: [127.0.0.1/32]
-  # Payment links begin with public_url, or else with the address. On the internet, serve only `customers`.
+  # The audience is either `everyone` or `customers`. Use `customers` if the console is reachable from the
+  # internet, so that operators and auditors cannot log in there.
   # audience: everyone
-  # A user who does not click, type or scroll for this long is logged out. A session lasts an hour at most.
+  # A user who does not click, type or scroll for this long is logged out. Even an active session ends after an
+  # hour.
   # idle_timeout: 15m
 
-# Programs that pay, such as [till, webshop]. `up` or `cluster certs renew` issues a certificate for each: copy
-# certs/client/till.crt and till.key to where the program runs. To lock one out, run `cluster certs revoke till`;
-# removing it here is not enough.
+# The names of the programs that connect to the gateway with their own certificate, such as [till, webshop].
+# `cluster up` or `cluster certs renew` issues a certificate for each name. Copy the certificate and its key, such as
+# certs/client/till.crt and till.key, to the host of the program. Removing a name from this list does not lock the
+# program out. To do that, run `cluster certs revoke till`.
 # clients: []
 
-# When settlement windows close by themselves, in `time_zone`. By default, only `cluster settlement close` closes one.
-# For example, {close_at: "17:00"}, {close_at: ["09:00", "17:00"]} or {close_every: 1h}.
+# The schedule on which settlement windows close, in the cluster's time zone. By default, there is no schedule, and
+# you close a window with `cluster settlement close`. See docs/how-to/settlement.md.
+# For example, write {close_at: "17:00"}, {close_at: ["09:00", "17:00"]} or {close_every: 1h}.
 # settlement: {}
 
-# The proxy that `cluster export envoy` configures. `address` (default: port 50443 of localhost), `listen` and
-# `monitoring` are as for a node. Each client may make this many calls per second; a stream counts as one call.
+# The settings from which `cluster export envoy` configures an Envoy proxy in front of the gateway. `rate_limit` is
+# the number of calls per second that each client may make, where a stream counts as one call. Like a node, Envoy
+# accepts the keys `address`, `listen` and `monitoring`. By default, it uses port 50443 of localhost.
 # envoy: {rate_limit: 200}
 
 # The file that declares users, with their accounts, opening balances and limits.
 # users: users.json
 
-# Operators and auditors can log in at an OpenID provider too, under `staff_oidc`. See docs/how-to/bank-customers.md.
+# To let operators and auditors log in at an OpenID Connect provider, add a `staff_oidc` section. See
+# docs/how-to/bank-customers.md.
 
-# Webhooks and the calls to login providers can use an HTTP proxy, under `outgoing_proxy`. See docs/how-to/configuration.md.
+# To send webhooks and the calls to OpenID Connect providers through an HTTP proxy, add an `outgoing_proxy` section.
+# See docs/how-to/configuration.md.
 
-# Whether operators and auditors who have a password must add a passkey before they can do anything else. See
-# docs/how-to/passkeys.md.
+# Whether operators and auditors who log in with a password must add a passkey before they can do anything else.
+# See docs/how-to/passkeys.md.
 # require_staff_passkeys: false
 
-# With `second_approver: true`, an operator's change at the console waits until another operator accepts it.
-# See docs/how-to/second-approver.md.
+# If you add `second_approver: true`, a change that an operator makes in the console takes effect only after a
+# second operator accepts it. See docs/how-to/second-approver.md.
 
-# Whether the cluster may be exported, or accept logins from other hosts, while that file has demo passwords.
+# Whether the cluster may be exported, or accept logins from other hosts, while users.json still contains the
+# publicly known demo passwords. Never enable this setting in a cluster that handles real money.
 # allow_demo_passwords: false
 
-# How long the compressed archives of transactions.json and the audit logs are kept, such as 400d. Databases keep
-# every payment whatever this says.
+# How long the nodes keep the compressed archives of logs/transactions.json and of the audit logs. Write a number of
+# days, such as 400d. The databases keep every payment regardless of this setting.
 # retention: forever
 
-# How the supervisor restarts nodes that have exited.
+# `cluster up` starts a background process, the supervisor, which restarts any node that exits. The supervisor first
+# waits for `backoff`, with some random jitter, and doubles the delay after each failure, up to `max_backoff`.
 # restart:
-#   backoff: 100ms                 # before the first restart; doubles each time, with jitter
+#   backoff: 100ms                 # the delay before the first restart
 #   max_backoff: 5s
-#   give_up_after: 5 starts in 10s # then the node is FATAL until the next `cluster up`
+#   give_up_after: 5 starts in 10s # after this, the node stays FATAL until the next `cluster up`
 
-# How the supervisor detects hung nodes.
+# The supervisor also checks the health of each node, in order to detect a node that hangs.
 # liveness:
-#   interval: 500ms                # how often each node's health is checked
+#   interval: 500ms                # the time between two health checks of a node
 #   hung_after: 5s                 # an idle node that is unresponsive for this long is killed and restarted

@@ -1,1 +1,1 @@
-"""What defines a cluster: cluster.yaml, users.json, the paths in its folder, and its ports."""
+"""The definition of a cluster: cluster.yaml, users.json, the paths of its files, and its ports."""

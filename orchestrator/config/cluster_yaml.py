@@ -1,4 +1,9 @@
-"""The schema of cluster.yaml. `load_config` reports all errors at once, each with its line and key."""
+"""The schema of cluster.yaml. `load_config` reports all errors at once, each with its line and key.
+
+The reference for cluster.yaml is generated from the docstrings of the models and their fields. Those docstrings
+are therefore Markdown, and describe each value as a user writes it, not as the field stores it. After parsing, a
+duration is a number of seconds, and an optional text that was omitted is an empty string.
+"""
 
 import json
 import re
@@ -68,7 +73,7 @@ from orchestrator.output.formats import parse_duration
 from orchestrator.proxy.addresses import GATEWAY, Link, list_routes, split_address
 
 SUPERVISED = "supervised"
-"""The value of ``database`` for a node that uses the PostgreSQL server that the supervisor runs."""
+"""The value of ``database`` that selects the PostgreSQL server that the supervisor runs."""
 _DEFAULT_CURRENCY = "INR"
 _DURATION_MAX_S = 3600.0
 IDLE_TIMEOUT_DEFAULT_S = 900.0
@@ -120,7 +125,7 @@ def _parse_retention(value: object) -> int | None:
     if value == "forever":
         return None
     if not (isinstance(value, str) and re.fullmatch("[1-9][0-9]{0,4}d", value)):
-        raise ValueError(f"{value!r} is not a number of days; write 400d, or forever")
+        raise ValueError(f"{value!r} is not a number of days; write a value such as 400d, or `forever`")
     return int(value[:-1])
 
 
@@ -137,7 +142,9 @@ def _parse_part_of_day(value: object, info: ValidationInfo) -> int:
         raise ValueError("cannot be combined with close_at")
     seconds = parse_duration(value)
     if not (seconds and seconds.is_integer()) or 86_400 % seconds:
-        raise ValueError("must divide a day into equal parts of whole seconds, as 15m, 1h and 24h do")
+        raise ValueError(
+            "must divide a day into equal parts of whole seconds; write a value such as 15m, 1h or 24h"
+        )
     return int(seconds)
 
 
@@ -157,7 +164,7 @@ def _parse_address(text: str) -> str:
 
 def _parse_listen(text: str, info: ValidationInfo) -> str:
     """Complete a host without a port, such as 0.0.0.0 or ::, with the port of ``address``."""
-    if text.isdigit():  # a resolver would take it for an IPv4 address
+    if text.isdigit():  # a resolver would interpret it as an IPv4 address
         raise ValueError(f"{text!r} is not host:port; write 0.0.0.0:{text} to listen on all interfaces")
     port = split_address(info.data.get("address", ":1"))[1]
     return _parse_address(next(filter(is_address, (f"{text}:{port}", f"[{text}]:{port}")), text))
@@ -203,7 +210,10 @@ BankName = Annotated[str, AfterValidator(normalize_bank)]
 ClientName = Annotated[
     str,
     AfterValidator(fold_user),
-    _require(lambda name: name not in _RESERVED_NAMES, "is the name of another certificate"),
+    _require(
+        lambda name: name not in _RESERVED_NAMES,
+        "is reserved for one of the cluster's own certificates; choose another name",
+    ),
     _require(is_client_name, f"is not a valid name for a client: {CLIENT_NAME_RULE}"),
 ]
 
@@ -214,49 +224,78 @@ class _Section(BaseModel):
 
 
 class LimitsConfig(_Section):
-    """The limits that the gateway applies to each client identity."""
+    """The limits that the gateway applies to each client certificate.
+
+    The gateway rejects a call that exceeds a limit with `RESOURCE_EXHAUSTED` and a retry delay (`RetryInfo`). Both
+    `cluster status` and the metric `interbank_rejected_requests_total` count the rejected calls.
+    """
 
     max_concurrent_calls: Annotated[int, BeforeValidator(_parse_count)] = 256
+    """The maximum number of calls and streams that one client may have in progress at the gateway at the same
+    time. Write a whole number from 1 to 999999999. The default is `256`.
+    """
     rate_limit: Annotated[int | None, BeforeValidator(_parse_rate_limit)] = None
-    """Requests per second, or None for no limit."""
+    """The maximum number of requests per second that one client may send to the gateway. Each payment in a batch
+    counts as one request. Write a whole number from 1 to 999999999, such as `200`, or `off` for no rate limit. The
+    default is `off`.
+    """
 
 
 class ServerConfig(_Section):
-    """Where one process listens."""
+    """The network address of one server process."""
 
     address: Address
-    """Where other hosts reach it."""
+    """The address at which other hosts reach this process, in the form `HOST:PORT`, such as
+    `pay.example.org:50052`. The host is a host name or an IP address, and the port is from 1 to 65535. Write an
+    IPv6 address in brackets and quotes, as in `'[::1]:50052'`. This key is required.
+    """
     listen: Annotated[str, AfterValidator(_parse_listen)] = ""
+    """The local address on which the process listens, if that differs from `address`. Set it when `address` does
+    not belong to a network interface of the machine, for example behind NAT or in a container. Write `HOST:PORT`,
+    or only a host such as `0.0.0.0` or `'[::]'` to use the port of `address`. Commands and nodes on the same
+    machine then connect to this address, while other hosts still use `address`. By default, the process listens on
+    `address`.
+    """
 
     @property
     def listen_address(self) -> str:
-        """The address that the node binds."""
+        """The address on which the process listens: ``listen`` if that is set, and otherwise ``address``."""
         return self.listen or self.address
 
     @property
     def is_on_loopback(self) -> bool:
-        """Whether only its own host can connect to it."""
+        """Whether the process listens on a loopback address, so that other hosts cannot connect to it."""
         return bool(_LOOPBACK_HOST.fullmatch(split_address(self.listen_address)[0]))
 
     @property
     def local_address(self) -> str:
-        """Where the node's own host reaches it. Behind NAT, ``address`` may not lead there."""
+        """The address at which the process's own host reaches it. Behind NAT, ``address`` may not work there."""
         host, port = split_address(self.listen_address)
         # gRPC also accepts IPv4 on [::], and many containers have no ::1.
         return f"127.0.0.1:{port}" if host in _WILDCARD_HOSTS else self.listen_address
 
 
 class ProcessConfig(ServerConfig):
-    """A node without replicas, or one replica."""
+    """The settings of one process, which is either a node without replicas or one replica of a node."""
 
     monitoring: Address = ""
-    """Where it serves metrics, liveness and readiness over HTTP; empty for nowhere."""
+    """The address at which the process serves Prometheus metrics (`/metrics`), a liveness check (`/livez`) and a
+    readiness check (`/readyz`) over HTTP. Write `HOST:PORT`, such as `localhost:9464`. This port has neither TLS
+    nor authentication, so keep it on a private network. By default, the process does not serve these endpoints.
+    """
 
 
 class ReplicaConfig(ProcessConfig):
-    """One replica of a node, and whether this host starts it. It may be written as its address alone."""
+    """One replica of the gateway or of a bank.
+
+    If you need no key other than `address`, you can write the address alone instead of a block of keys.
+    """
 
     runs: Literal["here", "elsewhere"] = "here"
+    """Where this replica runs. With `here`, `cluster up` starts the replica on this host. With `elsewhere`, you
+    start it on another host, from the files that `cluster export` writes. A cluster with `profile: test` does not
+    allow `elsewhere`. The default is `here`.
+    """
 
 
 def _expand_replica(value: object) -> object:
@@ -265,55 +304,109 @@ def _expand_replica(value: object) -> object:
 
 class _StoreConfig(_Section):
     database: Annotated[str, AfterValidator(_parse_database)] = ""
-    """The URL of a PostgreSQL database, or `SUPERVISED`; empty for a SQLite file in state/."""
+    """The PostgreSQL database in which the gateway, a bank or the HTTP API stores its data. (The data of the HTTP
+    API is its webhook endpoints.) Write a libpq connection URL without a password, such as
+    `postgresql://hdfc@db.example.org:5432/hdfc?sslrootcert=/etc/ssl/db-ca.crt`, or write `supervised` to use the
+    server that the top-level `postgres` section configures. The URL may list several hosts, and any paths in it
+    must be absolute. TLS uses `sslmode=verify-full` unless the URL sets another mode.
+
+    The gateway, each bank and the API need separate databases, and you can mix PostgreSQL and SQLite in one
+    cluster. `supervised` is not allowed for a node that has a process on another host. Setting this key does not
+    move existing data, so use `cluster migrate` for a node that has already run. By default, the data is stored in
+    a SQLite file in `state/`, such as `state/HDFC.db`.
+    """
     password_file: Annotated[Path | None, BeforeValidator(_validate_path)] = None
+    """The path of a file that contains only the password for the PostgreSQL database, such as `gateway.password`.
+    A relative path starts from the directory of cluster.yaml. This key is allowed only if `database` is a URL. By
+    default, the password is read from the environment variable `PGPASSWORD` or from `~/.pgpass`.
+    """
 
 
 class _NodeConfig(ProcessConfig, _StoreConfig):
     address: Address = ""
+    """The address at which the gateway and other hosts reach this bank, in the form `HOST:PORT`, such as
+    `localhost:60051`. The host is a host name or an IP address, and the port is from 1 to 65535. Write an IPv6
+    address in brackets and quotes, as in `'[::1]:60051'`. This key is required, unless the bank has `replicas`, in
+    which case it is not allowed.
+    """
     replicas: tuple[Annotated[ReplicaConfig, BeforeValidator(_expand_replica)], ...] = ()
-    """In place of ``address``, ``listen`` and ``monitoring``."""
+    """The replicas of this node. Replicas are processes that share one PostgreSQL database: one of them is the
+    leader, and another takes over if the leader fails. Write a list in which each entry is either an address or a
+    block of keys, such as `[localhost:50052, localhost:50053]`. Each replica is named after its node and its
+    position in the list, as in `gateway-1` or `HDFC-2`.
+
+    This key requires `database`. It cannot be combined with the node's own `address`, `listen` and `monitoring`,
+    so set those keys in each entry instead. By default, the node runs as a single process.
+    """
     require_standby: bool = False
+    """Whether the node refuses to use a PostgreSQL server that has no synchronous standby. Without such a standby,
+    a failover of PostgreSQL can lose acknowledged payments. Write `true` or `false`. The value `true` is allowed
+    only if `database` is a URL. The default is `false`.
+    """
     lease_duration: Seconds = 1.5
+    """How long the leader of this node may fail to renew its lease before another replica takes over. This key has
+    an effect only if the node uses PostgreSQL. Write a duration with the unit `ms`, `s`, `m` or `h`, above zero
+    and at most `1h`. The default is `1.5s`.
+    """
 
     @property
     def public_address(self) -> str:
-        """Where other hosts reach the node: its address, or those of its replicas with commas between them."""
+        """The address at which other hosts reach the node, or the comma-separated addresses of its replicas."""
         return ",".join(replica.address for replica in self.replicas) or self.address
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One process of the cluster. ``name`` is that of its ``node``, or for a replica as in ``HDFC-2``."""
+    """One process of the cluster. ``name`` equals ``node``, except for a replica, as in ``HDFC-2``."""
 
     name: str
     node: str
     config: ProcessConfig
     is_local: bool
-    """Whether this host starts it, unless it is deployed."""
+    """Whether cluster.yaml places the process on this host. The supervisor starts it, unless it is deployed."""
     is_deployed: bool = False
 
     @property
     def is_replica(self) -> bool:
-        """Whether it is an entry of its node's ``replicas``."""
+        """Whether the process is listed in the ``replicas`` of its node."""
         return self.name != self.node
 
     @property
     def address(self) -> str:
-        """Where this host reaches it."""
+        """The address at which this host reaches the process."""
         # A deployed process that listens on loopback is reached through a published or forwarded port.
         is_here = not self.is_deployed or self.config.is_on_loopback
         return self.config.local_address if self.is_local and is_here else self.config.address
 
 
 class GatewayConfig(_NodeConfig):
-    """Where the gateway listens, how long banks may take to vote, and the limits on clients."""
+    """The settings of the gateway, which receives payments from clients and coordinates the banks."""
 
     address: Address = "localhost:50052"
+    """The address at which clients and banks reach the gateway, in the form `HOST:PORT`, such as
+    `pay.example.org:50052`. The host is included in the gateway's certificate. It must not be a loopback address
+    if a bank runs on another host. Write an IPv6 address in brackets and quotes, as in `'[::1]:50052'`. This key
+    cannot be combined with `replicas`. The default is `localhost:50052`.
+
+    On a machine that opens many outgoing connections, use ports below 32768 for all nodes. The kernel assigns
+    higher ports to outgoing connections, and a node cannot listen on a port that is in use.
+    """
     payment_timeout: Seconds = DEFAULT_PAYMENT_TIMEOUT_S
+    """How long the gateway waits for the banks to vote on a payment before it declines the payment. Raise the
+    timeout if a bank is distant or slow. Above `2s`, the deadlines of other calls between the nodes grow in
+    proportion, but a lower value does not shorten them. Write a duration with the unit `ms`, `s`, `m` or `h`,
+    above zero and at most `1h`. The default is `2s`.
+    """
     limits: LimitsConfig = LimitsConfig()
+    """The concurrency limit and the rate limit that the gateway applies to each client, such as
+    `{rate_limit: 200}`. By default, a client may have 256 calls in progress, and there is no rate limit.
+    """
     commit_log: Annotated[Path, BeforeValidator(_validate_path)] = Path(COMMIT_LOG)
-    """The folder that has a commit log for each replica, relative to the cluster's folder."""
+    """The directory for the gateway's commit log, which is a copy of every change that the gateway commits.
+    `cluster recover gateway` uses this log to rebuild a lost database exactly. Each replica of the gateway writes
+    to its own subdirectory. Put the directory on a different disk from the database, and protect it like a backup.
+    A relative path starts from the directory of cluster.yaml. The default is `commit-log`.
+    """
 
 
 def _check_discovery_url(url: str, info: ValidationInfo) -> str:
@@ -323,147 +416,294 @@ def _check_discovery_url(url: str, info: ValidationInfo) -> str:
 
 
 class OidcConfig(_Section):
-    """An OpenID provider, and the client that is registered there for the cluster."""
+    """An OpenID Connect (OIDC) provider, and the client that you have registered there for the cluster.
+
+    The files that these keys refer to must exist on the host where you run `cluster apply`, which sends their
+    contents to the gateway. `cluster doctor` tests the settings, even before you apply them.
+    """
 
     issuer: Annotated[str, _require(is_issuer, ISSUER_RULE)]
+    """The issuer URL of the OIDC provider, such as `https://id.hdfc.example`. Copy it exactly from the provider's
+    discovery document, including any final slash. The URL must not contain a query, and must use `https` unless
+    its host is `localhost`, `127.0.0.1` or `::1`. Changing the issuer ends the sessions of the provider's users.
+    This key is required.
+    """
     client_id: Annotated[str, _require(is_identifier, f"must be {IDENTIFIER_RULE}")]
+    """The ID of the client that you have registered for the cluster at the OIDC provider, such as `payments`. It
+    consists of 1 to 255 printable ASCII characters. This key is required.
+    """
     client_secret_file: Annotated[Path | None, BeforeValidator(_validate_path)] = None
+    """The path of a file that contains the secret of the OIDC client, such as `certs/HDFC-oidc.secret`. A relative
+    path starts from the directory of cluster.yaml. Keep the file in `certs/`, so that backups include it. Omit
+    this key if the client has no secret.
+    """
     ca: Annotated[Path | None, BeforeValidator(_validate_path)] = None
-    """The authorities of its TLS certificates, if they are not public ones."""
+    """The path of a PEM file with the certificate authorities that issue the OIDC provider's TLS certificates,
+    such as `certs/id-ca.crt`. A relative path starts from the directory of cluster.yaml. By default, the gateway
+    trusts the public certificate authorities.
+    """
     discovery_url: Annotated[str, AfterValidator(_check_discovery_url)] = ""
+    """The URL of the OIDC provider's discovery document, if the document is not in the standard location. The
+    issuer in the document must still equal `issuer`. The URL must use `https`, except that it may use `http` on a
+    loopback address if `issuer` does too. The default is `issuer` followed by `/.well-known/openid-configuration`.
+    """
     scopes: tuple[Annotated[str, _require(is_scope, SCOPE_RULE)], ...] = ()
+    """The scopes that a login requests from the OIDC provider in addition to `openid`. Write a list of up to 16
+    scope names, such as `[email]`. By default, a login requests only `openid`.
+    """
     subject_claim: Annotated[str, _require(is_identifier, f"must be {IDENTIFIER_RULE}")] = DEFAULT_CLAIM
+    """The name of the claim whose value identifies a user at the OIDC provider, such as `oid` or `email`. Choose a
+    claim that is permanent and that users cannot edit. After you change this key, no user can log in through the
+    provider until their account has been linked again. The name consists of 1 to 255 printable ASCII characters.
+    The default is `sub`.
+    """
     assume_verified: bool = False
+    """Whether the gateway accepts an `email` or `phone_number` claim as the user's identity when the OIDC provider
+    does not report whether it has verified the value. **Setting this key to `true` weakens a security check.** The
+    default is `false`.
+    """
     fresh_login: Literal["verified", "assumed", "never"] = "verified"
+    """How the gateway determines that a login at the OIDC provider is *fresh*, which means that the user has just
+    entered their credentials. Sensitive actions, such as granting a mandate or creating an API key, require a
+    fresh login. The default is `verified`. **The other two values weaken a security check.**
+
+    - `verified`: the ID token must contain an `auth_time` claim that is later than the start of the login. Choose
+      this value if the provider sends that claim.
+    - `assumed`: the login counts as fresh even if `auth_time` is missing or is up to five minutes older. Choose
+      this value only if the provider asks for credentials at every login.
+    - `never`: the gateway accepts any `auth_time`, but no login counts as fresh. Customers can pay, but cannot
+      grant mandates or create API keys, and operators cannot change users or accept proposals in the console.
+      Choose this value if the provider may log users in without asking for credentials.
+    """
     bypass_proxy: bool = False
-    """`nodes.core.providers.Provider` explains this key and the five before it."""
+    """Whether the gateway connects to this OIDC provider directly, even if `outgoing_proxy` is configured. Write
+    `true` or `false`. The default is `false`.
+    """
 
 
 class OutgoingProxyConfig(_Section):
-    """The HTTP proxy through which the gateway reaches login providers, and the API sends webhooks."""
+    """The HTTP proxy through which the gateway reaches OIDC providers and the HTTP API sends webhooks.
+
+    The proxy must allow the `CONNECT` method. TLS runs from end to end, but the connection to the proxy itself is
+    not encrypted, so keep the proxy on a private network.
+    """
 
     url: Annotated[str, AfterValidator(parse_proxy_url)]
+    """The URL of the outgoing HTTP proxy, in the form `http://HOST:PORT`, such as `http://proxy.example.org:3128`.
+    The URL must not contain a user name or a password; put those in `credentials_file`. This key is required.
+    """
     credentials_file: Annotated[Path | None, BeforeValidator(_validate_path)] = None
-    """A file that contains USER:PASSWORD."""
+    """The path of a file with the credentials for Basic authentication at the outgoing proxy, such as
+    `certs/proxy.secret`. The file contains one line of the form `USER:PASSWORD`. A relative path starts from the
+    directory of cluster.yaml. By default, no credentials are sent to the proxy.
+    """
 
 
 class BankConfig(_NodeConfig):
-    """Where a bank listens, whether this host starts it, and how much it may owe the other banks."""
+    """The settings of one bank, which holds accounts and votes on the payments that involve them."""
 
     runs: Literal["here", "elsewhere"] = "here"
+    """Where this bank runs. With `here`, `cluster up` starts the bank on this host. With `elsewhere`, you start it
+    on another host, from the files that `cluster export bank NAME` writes, and that host must be able to reach
+    `gateway.address`. A cluster with `profile: test` does not allow `elsewhere`. The default is `here`.
+    """
     net_debit_cap: str | None = None
-    """An amount in the cluster's currency, as written."""
+    """The maximum net amount that this bank may owe the other banks before it settles. A payment, an authorization
+    or a refund that would exceed the cap is declined with the reason `bank_limit_exceeded`. Write an amount of
+    zero or more in the cluster's currency, such as `50,000.00`. `cluster apply` and `cluster up` apply a change
+    without restarting any node. By default, there is no cap.
+    """
     bic: Annotated[str, AfterValidator(normalize_bic)] = ""
+    """The Business Identifier Code (BIC) of this bank, which has 8 or 11 characters, such as `HDFCINBB`. Payment
+    files can identify the bank by its BIC, and camt.053 statements show it. No two banks may have the same BIC.
+    `HDFCINBBXXX` counts as the same BIC as `HDFCINBB`, but any other branch code makes a different one. A change
+    takes effect after `cluster apply`. By default, the bank has no BIC.
+    """
     oidc: OidcConfig | None = None
-    """Where the customers whom the bank enrols log in."""
+    """The OpenID Connect provider for the customers whom this bank enrols. Those customers have no password in the
+    cluster, and log in at this provider instead. At the provider, register the console's URL followed by
+    `/login/BANK/callback` as the redirect URI, such as `https://pay.example.org/login/HDFC/callback`. A change
+    takes effect after `cluster apply`. By default, the bank has no provider.
+    """
     ledger: Annotated[LedgerConfig | None, BeforeValidator(parse_ledger)] = None
-    """None also for a remote bank that has its own and keeps the settings to itself. Only the bank knows."""
+    """The institution's own ledger, if this bank keeps its customers' money there instead of in the built-in
+    ledger. Write a block with `connector` for a connector in Python, or a block with `url`, `ca`, `certificate`
+    and `key` for a connector over HTTP. To try the feature, write `example`: `cluster up` then starts a PostgreSQL
+    server with a simple ledger, and funds its accounts from users.json. `example` is allowed only for a bank that
+    runs on this host.
+
+    A bank that has had customers cannot switch between the built-in ledger and its own. A bank on another host can
+    use its own ledger without declaring it here. By default, the bank uses the built-in ledger.
+    """
 
     @property
     def has_example_ledger(self) -> bool:
-        """Whether the supervisor runs its ledger."""
+        """Whether the bank has ``ledger: example``, so that the supervisor runs its ledger."""
         return isinstance(self.ledger, ExampleLedgerConfig)
 
 
 class BankFirewallConfig(_Section):
-    """Whether exports contain firewall rules for the banks, and whom those admit besides the nodes."""
+    """The firewall scripts that `cluster export` writes to restrict who can connect to the banks."""
 
     enabled: bool = True
+    """Whether exports include a firewall script for each bank that listens on an address other than loopback.
+    Write `false` if you restrict access to the banks by other means. If such a bank exists, the systemd and
+    Compose exports require you to set either this key or `allow`. The default is `true`.
+    """
     allow: tuple[Annotated[str, AfterValidator(_parse_network)], ...] = ()
+    """Additional networks that the exported firewall scripts allow to connect to the banks. The scripts always
+    allow the bank's own host and replicas, the gateway, and the console for staff. List the hosts on which
+    operators run `cluster` commands, and any node whose connections do not come from its `address`, for example
+    because of NAT. Write a list in CIDR notation, such as `[10.0.0.6/32, "fd00:1::/64"]`. The default is `[]`.
+    """
 
 
 class WebhooksConfig(_Section):
-    """The networks that webhooks may reach although they are not public."""
+    """The restrictions on where the HTTP API sends webhooks."""
 
     allow: tuple[Annotated[str, AfterValidator(_parse_network)], ...] = ()
+    """The private networks to which webhooks may be sent. Outside these networks, webhooks are sent only to public
+    addresses, and only over HTTPS. **Every customer can make the API send requests to any port in the listed
+    networks**, even over plain HTTP. Requests to these networks bypass `outgoing_proxy`. Write a list in CIDR
+    notation, such as `[10.1.0.0/16]`. The default is `[]`.
+    """
 
 
 class _WebConfig(ServerConfig):
     replicas: tuple[Annotated[ServerConfig, BeforeValidator(_expand_replica)], ...] = ()
-    """In place of ``listen``. With them, ``address`` is optional, and is that of their load balancer."""
+    """The replicas of the HTTP API, which can run behind a load balancer that passes TLS through. Write a list in
+    which each entry is either an address or a block with `address` and `listen`, such as
+    `[localhost:5443, localhost:5444]`. The replicas are named `api-1`, `api-2` and so on. They share one
+    PostgreSQL database, so this key requires `database`. With replicas, the section's own `listen` is not allowed,
+    and its `address` is the optional address of the load balancer. By default, the API runs as a single process.
+    """
     public_url: Annotated[str, AfterValidator(_parse_public_url)] = ""
-    """Where callers reach the reverse proxy in front of this server, if there is one."""
+    """The URL at which users reach this server through a reverse proxy, such as `https://pay.example.org`. For the
+    HTTP API, this is the URL that callers with API keys use. For the console, it is the URL that browsers use, and
+    payment links begin with it. The URL must not have a path, and must use `https` unless its host is a loopback
+    address. By default, no reverse proxy is assumed, and URLs are built from `address`.
+    """
     trusted_proxies: tuple[Annotated[str, AfterValidator(_parse_network)], ...] = ()
-    """The networks whose X-Forwarded-For is believed."""
+    """The networks of the reverse proxies in front of this server. If a request comes from one of these networks,
+    the server takes the caller's IP address from the `X-Forwarded-For` header. Write a list in CIDR notation, such
+    as `[127.0.0.1/32]`. The default is `[]`, which means that the header is ignored.
+    """
 
     @property
     def servers(self) -> tuple[ServerConfig, ...]:
-        """Its replicas, or its only process."""
+        """The addresses of the server's replicas, or of its only process if it has no replicas."""
         return self.replicas or (self,)
 
     @property
     def balancer(self) -> str:
-        """The address of the replicas' load balancer; empty if there is none."""
+        """The address of the load balancer in front of the replicas, or an empty string if there is none."""
         return self.address if self.replicas and "address" in self.model_fields_set else ""
 
     @property
     def addresses(self) -> list[str]:
-        """Every address at which clients may reach it, the preferred one first."""
+        """Every address at which clients may reach the server, with the preferred address first."""
         return [*filter(None, [self.balancer]), *(each.address for each in self.servers)]
 
     @property
     def has_tls(self) -> bool:
-        """Whether it serves HTTPS."""
+        """Whether the server serves HTTPS."""
         return True
 
     @property
     def url(self) -> str:
-        """Where clients reach it, unless there is a reverse proxy."""
+        """The URL at which clients reach the server directly, without a reverse proxy."""
         return self.url_at(self.addresses[0])
 
     def url_at(self, address: str) -> str:
-        """Return the URL of one of its addresses."""
+        """Return the server's URL at one of its addresses."""
         return f"{'https' if self.has_tls else 'http'}://{address}"
 
 
 class ApiConfig(_WebConfig, _StoreConfig):
-    """Where the HTTP API listens, and where it keeps its webhook endpoints."""
+    """The settings of the HTTP API, which also sends the webhooks.
+
+    The API always uses TLS, and requires a client certificate or an API key.
+    """
 
     address: Address = "localhost:5443"
+    """The host and port in the URL of the HTTP API, in the form `HOST:PORT`, such as `api.example.org:443`.
+    Requests must be addressed to this host or to `localhost`. If the API has `replicas`, this key is the address
+    of their load balancer, and you omit it if there is none. Otherwise, the default is `localhost:5443`.
+    """
     webhooks: WebhooksConfig = WebhooksConfig()
+    """The restrictions on where webhooks are sent, such as `{allow: [10.1.0.0/16]}`. By default, webhooks are sent
+    only to public addresses, and only over HTTPS.
+    """
 
 
 Audience = Literal["everyone", "customers"]
 
 
 class ConsoleReplicaConfig(ServerConfig):
-    """One process of the console, which may have another audience than the rest."""
+    """One replica of the web console.
+
+    If you need no key other than `address`, you can write the address alone instead of a block of keys.
+    """
 
     audience: Audience | None = None
+    """Who can use this replica of the console: `everyone`, or only `customers`. Use this key to run a replica for
+    customers on the internet and another for staff on a private network. The default is the value of
+    `console.audience`.
+    """
 
 
 class ConsoleConfig(_WebConfig):
-    """Where the console listens, whom it serves, and the reverse proxy in front of it, if any."""
+    """The settings of the web console, which also serves the page on which payers approve payment requests.
+
+    The console serves plain HTTP if it listens only on loopback addresses. Otherwise it serves HTTPS, with a
+    certificate from the cluster's certificate authority.
+    """
 
     address: Address = "localhost:5080"
+    """The host and port in the URL of the console, in the form `HOST:PORT`, such as `pay.example.org:5080`.
+    Requests must be addressed to this host or to `localhost`. If the console has `replicas`, this key is the
+    address of their load balancer, and you omit it if there is none. Otherwise, the default is `localhost:5080`.
+    """
     replicas: tuple[Annotated[ConsoleReplicaConfig, BeforeValidator(_expand_replica)], ...] = ()
+    """The replicas of the console, which can run behind a load balancer without sticky sessions. Write a list in
+    which each entry is either an address or a block of keys, such as `[localhost:5080, localhost:5081]`. The
+    replicas are named `console-1`, `console-2` and so on. With replicas, the section's own `listen` is not
+    allowed, and its `address` is the optional address of the load balancer. By default, the console runs as a
+    single process.
+    """
     audience: Audience = "everyone"
-    """With ``customers``, it has no screens for operators and auditors, and refuses their logins."""
+    """Who can use the console: `everyone`, or only `customers`. With `customers`, the console has no pages for
+    operators and auditors, and rejects their logins. Use `customers` for a console that is reachable from the
+    internet. An entry of `replicas` can override this key. The default is `everyone`.
+    """
     idle_timeout: Annotated[float, BeforeValidator(_parse_idle_timeout)] = IDLE_TIMEOUT_DEFAULT_S
-    """The seconds for which a session stays valid without any action of its user."""
+    """How long a user of the console or the approval page may go without clicking, typing or scrolling before
+    being logged out. A session lasts at most one hour, even if the user stays active. Write a duration from `10s`
+    to `1h`. The default is `15m`.
+    """
 
     @property
     def has_tls(self) -> bool:
-        """Whether it serves HTTPS, as all replicas do unless they and their load balancer are on loopback."""
+        """Whether the console serves HTTPS. It does, unless all replicas and their load balancer use loopback."""
         addresses = [each.listen_address for each in self.servers] + [self.balancer] * bool(self.balancer)
         return not all(_LOOPBACK_HOST.fullmatch(split_address(each)[0]) for each in addresses)
 
     @property
     def checkout_url(self) -> str:
-        """What the links of payment requests begin with: where a customer's browser reaches the console."""
+        """The URL at which a customer's browser reaches the console. Payment links begin with this URL."""
         public = [each.address for each in self.replicas if (each.audience or self.audience) == "customers"]
         return self.public_url or self.url_at(self.balancer or [*public, *self.addresses][0])
 
     @property
     def origins(self) -> list[str]:
-        """Every origin at which a browser may reach the console, the preferred one first."""
+        """Every origin at which a browser may reach the console, with the preferred origin first."""
         urls = [self.checkout_url, *map(self.url_at, self.addresses)]
         origins = (url.lower().removesuffix(":443" if url.startswith("https:") else ":80") for url in urls)
         return list(dict.fromkeys(origins))
 
     @property
     def passkey_hosts(self) -> list[str]:
-        """The hosts of `origins` at which browsers allow passkeys, which excludes IP addresses."""
+        """The host names in `origins` at which passkeys work. Browsers do not allow passkeys at IP addresses."""
         return sorted(set(filter(None, map(passkey_host, self.origins))))
 
     def audience_of(self, name: str) -> Audience:
@@ -473,128 +713,269 @@ class ConsoleConfig(_WebConfig):
 
 
 class PostgresConfig(_Section):
-    """The PostgreSQL server that the supervisor runs for the nodes of this host."""
+    """The PostgreSQL server that `cluster up` runs for the nodes that have `database: supervised`.
+
+    The server requires PostgreSQL 15 or newer to be installed, and keeps its files in `state/postgres`. It has no
+    standby, and accepts connections only from this host.
+    """
 
     address: Annotated[
         Address, _require(lambda text: split_address(text)[0] == "localhost", "must be localhost:PORT")
     ] = "localhost:5433"
+    """The address on which the supervised PostgreSQL server listens, in the form `localhost:PORT`. No other host
+    is allowed. The default is `localhost:5433`.
+    """
 
 
 class EnvoyConfig(ProcessConfig):
-    """Where the proxy of `cluster export envoy` listens, and the calls per second that it admits of a client."""
+    """The settings from which `cluster export envoy` configures an Envoy proxy in front of the gateway."""
 
     address: Address = "localhost:50443"
+    """The address at which clients reach Envoy, in the form `HOST:PORT`, such as `pay.example.org:8443`. The host
+    is included in Envoy's certificate. The default is `localhost:50443`.
+    """
+    listen: Annotated[str, AfterValidator(_parse_listen)] = ""
+    """The local IP address on which Envoy listens, with or without a port, such as `0.0.0.0` or `10.0.0.5:8443`.
+    If you omit the port, Envoy uses the port of `address`. By default, Envoy listens on `address` if its host is
+    an IP address, on `127.0.0.1` if its host is `localhost`, and on `0.0.0.0` if it has any other host name.
+    """
+    monitoring: Address = ""
+    """The address at which Envoy serves a readiness check (`/ready`) and Prometheus metrics (`/stats/prometheus`)
+    over plain HTTP. Write `HOST:PORT`, such as `127.0.0.1:9901`. By default, Envoy does not serve these endpoints.
+    """
     rate_limit: Annotated[int, BeforeValidator(_parse_count)] = 200
+    """The maximum number of calls per second that Envoy accepts from each client. A stream counts as one call.
+    Write a whole number from 1 to 999999999. The default is `200`.
+    """
 
 
 class SettlementConfig(_Section):
-    """When the gateway closes settlement windows, in the cluster's time zone. By default, never."""
+    """The schedule on which the gateway closes settlement windows.
+
+    Closing a window fixes the net amounts that the banks owe each other for it. An operator still has to settle
+    the window afterwards.
+    """
 
     close_at: Annotated[str | None, BeforeValidator(_parse_times)] = None
-    """Times of the day, with commas between them."""
+    """The times of day at which the gateway closes the current settlement window, in the cluster's `time_zone`.
+    Write one time on the 24-hour clock, such as `"17:00"`, or a list, such as `["09:00", "17:00"]`. This key
+    cannot be combined with `close_every`. By default, no window closes at a fixed time of day.
+    """
     close_every: Annotated[int | None, BeforeValidator(_parse_part_of_day)] = None
-    """Seconds, counted from midnight."""
+    """The interval at which the gateway closes the current settlement window, counted from midnight in the
+    cluster's `time_zone`. Write a duration of whole seconds that divides a day into equal parts, such as `15m`,
+    `1h` or `24h`. This key cannot be combined with `close_at`. By default, no window closes at a fixed interval.
+    """
 
 
 class RestartConfig(_Section):
-    """The backoff between restarts, and the start limit."""
+    """How the supervisor, the background process that `cluster up` starts, restarts a node that has exited."""
 
     backoff: Seconds = 0.1
+    """How long the supervisor waits before it first restarts a node that has exited. The delay doubles after each
+    consecutive failure, up to `max_backoff`, and is randomly shortened by up to half. Write a duration with the
+    unit `ms`, `s`, `m` or `h`, above zero and at most `1h`. The default is `100ms`.
+    """
     max_backoff: Seconds = 5.0
+    """The longest time that the supervisor waits before it restarts a node that keeps exiting. Write a duration
+    that is at least `backoff` and at most `1h`. The default is `5s`.
+    """
     give_up_after: Annotated[tuple[int, float], BeforeValidator(_parse_start_limit)] = (5, 10.0)
-    """A number of starts, and a window in seconds."""
+    """The point at which the supervisor stops restarting a node that keeps exiting. If a node exits after this
+    many starts within this period, it stays in the state `FATAL` until you run `cluster up` again. Exits with an
+    external cause, such as a full disk or a port that is in use, do not count. Write `N starts in DURATION`, where
+    `N` is from 1 to 9999 and the duration is at most `1h`. The default is `5 starts in 10s`.
+    """
 
 
 class LivenessConfig(_Section):
-    """The interval of health checks, and how long a node may be unresponsive before it is restarted."""
+    """How the supervisor, the background process that `cluster up` starts, detects a node that hangs."""
 
     interval: Seconds = 0.5
+    """The time between two health checks of each node by the supervisor. Write a duration with the unit `ms`, `s`,
+    `m` or `h`, above zero and at most half of `hung_after`. The default is `500ms`.
+    """
     hung_after: Seconds = 5.0
+    """How long an idle node may fail to respond to health checks before the supervisor kills and restarts it. A
+    node that is busy using the CPU is allowed 12 times as long. Write a duration that is at least twice `interval`
+    and at most `1h`. The default is `5s`.
+    """
 
 
 class ClusterConfig(_Section):
-    """The content of cluster.yaml, and the folder that contains it."""
+    """The top level of cluster.yaml, which defines the gateway, the banks and the cluster-wide settings."""
 
     name: ClusterName = "payments.local"
+    """The name of the cluster, which is part of every certificate and token. Write a DNS name in lower case, with
+    at most 100 characters. The name does not have to exist in DNS. The default is `payments.local`.
+    """
     profile: Literal["standard", "test"] = "standard"
+    """Whether this is a `standard` cluster or a `test` cluster. Only a test cluster allows failpoints (crashes at
+    chosen places in the code), network faults between its nodes, and simulated clock errors. All nodes of a test
+    cluster must run on this host. Never use `test` with real money. The default is `standard`.
+    """
     demo: bool = False
-    """Whether operators may inject faults and start a load from the console."""
+    """Whether the console offers its demo features. With `true`, operators can inject faults, such as killing a
+    node, and generate a load of payments, and the login page offers the users who still have a demo password.
+    Never enable this key with real money. The default is `false`, but the cluster.yaml in a source checkout sets
+    it to `true`.
+    """
     allow_demo_passwords: bool = False
-    """Whether the cluster may be exported, or accept logins from other hosts, although it has demo passwords."""
+    """Whether the cluster may be exposed while an enabled user in users.json has a publicly known demo password,
+    such as `alice123`. With `false`, `cluster export` refuses to run while such a user exists. `cluster up`,
+    `cluster apply` and `cluster user enable` also refuse if other hosts can reach the gateway, the HTTP API, the
+    console or Envoy. Never enable this key with real money. The default is `false`.
+    """
     currency: Currency = _DEFAULT_CURRENCY
+    """The currency of all accounts, and of the amounts in cluster.yaml and users.json. Write a current ISO 4217
+    code for which the standard defines a minor unit, such as `EUR`, `XOF` or `TND`. The code is case-insensitive.
+    The default is `INR`.
+    """
     time_zone: Annotated[str, AfterValidator(lambda name: parse_time_zone(name).key)] = "UTC"
+    """The time zone in which the cluster's calendar day begins and ends. It determines when daily limits reset and
+    when scheduled settlement windows close. Write an IANA time zone name, such as `Asia/Kolkata`. The default is
+    `UTC`.
+    """
     max_clock_offset: Annotated[float, BeforeValidator(_parse_clock_offset)] = MAX_OFFSET_DEFAULT_S
-    """How far the clocks of two processes may differ before one of them counts as wrong."""
+    """The maximum difference that is tolerated between the clocks of two nodes. A node whose clock is wrong by
+    more than this takes no part in payments until the clock is corrected. Write a duration from `1s` to `1h`. The
+    default is `30s`.
+    """
     gateway: GatewayConfig = GatewayConfig()
+    """The settings of the gateway, which receives payments from clients and coordinates the banks. If you omit
+    this section, the gateway runs as one process at `localhost:50052`, with a SQLite database.
+    """
     banks: dict[BankName, BankConfig]
-    bank_firewall: BankFirewallConfig = BankFirewallConfig()
-    postgres: PostgresConfig | None = None
-    api: ApiConfig | None = None
-    console: ConsoleConfig | None = None
-    staff_oidc: OidcConfig | None = None
-    """Where the operators and auditors who have a subject log in."""
-    outgoing_proxy: OutgoingProxyConfig | None = None
-    require_staff_passkeys: bool = False
-    """Whether the other operators and auditors must add a passkey before they can do anything else."""
-    second_approver: bool | None = None
-    """Whether an operator's change at the console waits until another operator accepts it.
+    """The banks of the cluster, as a block that maps the name of each bank to its settings. This key is required,
+    and must contain at least one bank.
 
-    None leaves the gateway's setting as it is, so that applying an older copy of the file does not turn it off.
+    A bank's name consists of 1 to 32 letters and digits, with single hyphens between them, such as `HDFC` or
+    `KOTAK-811`. Names are case-insensitive, and the names of other parts of the cluster, such as `GATEWAY` and
+    `API`, are reserved. A bank cannot be renamed, and it cannot be removed once it has taken part in a payment.
+    """
+    bank_firewall: BankFirewallConfig = BankFirewallConfig()
+    """The settings of the firewall scripts that `cluster export` writes for the banks, such as
+    `{allow: [10.0.0.6/32]}`. `cluster up` never changes a firewall. By default, the scripts allow only the bank's
+    own host and replicas, the gateway, and the console for staff to connect to a bank.
+    """
+    postgres: PostgresConfig | None = None
+    """The PostgreSQL server that `cluster up` runs on this host, such as `{address: localhost:5433}`. This section
+    is required if a node or the HTTP API has `database: supervised`. If you omit it, no such server is started.
+    """
+    api: ApiConfig | None = None
+    """The settings of the HTTP API, which also sends the webhooks. Write `api: {}` to run the API with its default
+    settings. If you omit this section, the API does not run.
+    """
+    console: ConsoleConfig | None = None
+    """The settings of the web console, which also serves the page on which payers approve payment requests. Write
+    `console: {}` to run the console with its default settings. If you omit this section, the console does not run.
+    """
+    staff_oidc: OidcConfig | None = None
+    """The OpenID Connect provider at which operators and auditors log in, once you have linked them to it with
+    `cluster user set NAME --subject`. At the provider, register the console's URL followed by
+    `/login/staff/callback` as the redirect URI. While this section is present, the console cannot give an operator
+    or an auditor a password. A change takes effect after `cluster apply`. By default, there is no provider for
+    staff.
+    """
+    outgoing_proxy: OutgoingProxyConfig | None = None
+    """The HTTP proxy through which the gateway reaches OpenID Connect providers and the HTTP API sends webhooks.
+    Set it if your hosts can reach the internet only through a proxy. Environment variables such as `HTTPS_PROXY`
+    are ignored. By default, the gateway and the API connect directly.
+    """
+    require_staff_passkeys: bool = False
+    """Whether an operator or an auditor who logs in with a password must add a passkey before they can do anything
+    else. Staff who log in through `staff_oidc` are not affected. The value `true` requires a console whose
+    `address` or `public_url` has a host name, because browsers do not allow passkeys at IP addresses. The default
+    is `false`.
+    """
+    second_approver: bool | None = None
+    """Whether a change that an operator makes in the console takes effect only after a second operator accepts it.
+    Write `true` or `false`, and run `cluster apply`; no node restarts. The setting is off in a new cluster. If you
+    omit the key, the gateway keeps its current setting, so that applying an older copy of cluster.yaml cannot turn
+    it off by accident.
     """
     clients: tuple[ClientName, ...] = ()
+    """The names of the programs that connect to the gateway with their own client certificate, such as
+    `[till, webshop]`. `cluster up` and `cluster certs renew` issue a certificate and a key for each name in
+    `certs/client/`. Removing a name does not revoke its certificate; use `cluster certs revoke NAME` for that. The
+    default is `[]`.
+
+    A name consists of 1 to 32 letters, digits and hyphens, starts with a letter, and is case-insensitive. It must
+    not be the name of a bank, or one of `api`, `ca`, `console`, `gateway`, `operator`, `proxy` and `shell`.
+    """
     users: Annotated[Path, BeforeValidator(_validate_path)] = Path("users.json")
+    """The path of the JSON file that declares users, with their accounts, opening balances and limits. A relative
+    path starts from the directory of cluster.yaml. The default is `users.json`.
+    """
     retention: Annotated[int | None, BeforeValidator(_parse_retention)] = None
-    """The days for which archives of the transaction log and the audit logs are kept; None for ever."""
+    """How long the nodes keep the compressed archives of the transaction log (`logs/transactions.json`) and of the
+    audit logs. Write a number of days from `1d` to `99999d`, such as `400d`, or `forever`. The databases keep
+    every payment regardless of this key. The default is `forever`.
+    """
     settlement: SettlementConfig = SettlementConfig()
+    """The schedule on which the gateway closes settlement windows, such as `{close_at: "17:00"}` or
+    `{close_every: 1h}`. By default, there is no schedule, and a window closes only when an operator closes it, for
+    example with `cluster settlement close`.
+    """
     envoy: EnvoyConfig = EnvoyConfig()
+    """The settings of the Envoy proxy that you can put in front of the gateway to protect it from floods of
+    requests. `cluster export envoy` writes Envoy's configuration from this section; `cluster up` does not start
+    Envoy. By default, Envoy listens at `localhost:50443` and accepts 200 calls per second from each client.
+    """
     restart: RestartConfig = RestartConfig()
+    """How the supervisor restarts a node that has exited. By default, it waits between 100 ms and 5 s before a
+    restart, and gives up after 5 starts in 10 s.
+    """
     liveness: LivenessConfig = LivenessConfig()
+    """How the supervisor detects a node that hangs. By default, it checks each node every 500 ms, and restarts an
+    idle node that has not responded for 5 s.
+    """
     _folder: ClusterFolder = PrivateAttr()
     _deployment: Deployment | None = PrivateAttr()
 
     def model_post_init(self, folder: ClusterFolder) -> None:
-        """Take the folder from the validation context."""
+        """Store the cluster's directory, which is passed as the validation context."""
         self._folder, self._deployment = folder, folder.read_deployment()
 
     @property
     def folder(self) -> ClusterFolder:
-        """The paths of the cluster."""
+        """The paths of the cluster's files."""
         return self._folder
 
     @property
     def deployment(self) -> Deployment | None:
-        """Where the nodes run, if not under this folder's supervisor."""
+        """The deployment that runs the nodes, or None if the supervisor of this directory runs them."""
         return self._deployment
 
     @property
     def is_operator_copy(self) -> bool:
-        """Whether the folder is from `cluster export operator`."""
+        """Whether this directory was written by `cluster export operator`."""
         return self.deployment is not None and self.deployment.is_operator_copy
 
     @property
     def proxy_credentials(self) -> Path | None:
-        """The path of the outgoing proxy's credentials, if it needs any."""
+        """The path of the file with the outgoing proxy's credentials, or None if no such file is configured."""
         path = self.outgoing_proxy.credentials_file if self.outgoing_proxy else None
         return self.folder.root / path if path else None
 
     @property
     def is_test(self) -> bool:
-        """Whether faults may be injected. Only this file can permit that, never the environment."""
+        """Whether faults may be injected. Only cluster.yaml can permit that, never an environment variable."""
         return self.profile == "test"
 
     @property
     def nodes(self) -> dict[str, GatewayConfig | BankConfig]:
-        """The nodes by name, the gateway first."""
+        """The settings of the gateway and the banks by name, with the gateway first."""
         return {GATEWAY: self.gateway, **self.banks}
 
     @property
     def web(self) -> dict[str, ApiConfig | ConsoleConfig]:
-        """The API and the console by name, unless they are switched off."""
+        """The settings of the API and the console by name. A server that is switched off is omitted."""
         return {name: each for name, each in ((API, self.api), (CONSOLE, self.console)) if each}
 
     @property
     def web_members(self) -> list[Member]:
-        """The processes of `web`, which are not among `members`."""
+        """The processes of the API and the console. `members` does not include them."""
         return [
             Member(
                 f"{name}-{number}" if section.replicas else name,
@@ -609,7 +990,7 @@ class ClusterConfig(_Section):
 
     @property
     def exposures(self) -> list[str]:
-        """The settings by which other hosts can reach a login, as in ``console.listen is 0.0.0.0:5080``."""
+        """The settings that let other hosts log in, each described as in ``console.listen is 0.0.0.0:5080``."""
         servers: dict[str, ServerConfig] = {member.name: member.config for member in self.members_of(GATEWAY)}
         servers |= {**self.web, "envoy": self.envoy}
         for name, section in self.web.items():
@@ -632,12 +1013,12 @@ class ClusterConfig(_Section):
 
     @property
     def stores(self) -> dict[str, GatewayConfig | BankConfig | ApiConfig]:
-        """Whatever has a database, by name: the nodes, and the API."""
+        """The settings of everything that has a database, by name: the gateway, the banks and the API."""
         return {**self.nodes, **({API: self.api} if self.api else {})}
 
     @property
     def members(self) -> list[Member]:
-        """All processes of the nodes, the gateway's first."""
+        """All processes of the gateway and the banks, starting with the gateway's processes."""
         return [member for node in self.nodes for member in self.members_of(node)]
 
     @property
@@ -655,7 +1036,10 @@ class ClusterConfig(_Section):
         ] or [Member(node, node, config, is_local, bool(self.deployment))]
 
     def database(self, node: str, folder: ClusterFolder | None = None) -> Location:
-        """Return where one of `stores` keeps its data, if its files are in ``folder`` (default: the cluster's)."""
+        """Return the location of the database of ``node``, which is a key of `stores`.
+
+        File paths are relative to ``folder``, which defaults to the cluster's own directory.
+        """
         config, folder = self.stores[node], folder or self.folder
         if not config.database:
             return folder.database(node)
@@ -666,16 +1050,22 @@ class ClusterConfig(_Section):
         return PostgresLocation(config.database, self.folder.read_cluster_id(), password_file, require_standby)
 
     def commit_log(self, member: str, folder: ClusterFolder | None = None) -> Path:
-        """Return the commit log of a gateway's process whose files are in ``folder`` (default: the cluster's)."""
+        """Return the directory of the commit log of one gateway process.
+
+        The path is relative to ``folder``, which defaults to the cluster's own directory.
+        """
         return (folder or self.folder).root / self.gateway.commit_log / member
 
     def commit_logs(self, folder: ClusterFolder | None = None) -> list[LogLocation]:
-        """Return where each of the gateway's processes has its commit log, or where an operator must copy it."""
+        """Return the location of the commit log of each gateway process.
+
+        For a process on another host, this is the location to which an operator must copy its log.
+        """
         folder, names = folder or self.folder, [member.name for member in self.members_of(GATEWAY)]
         return [LogLocation(self.commit_log(name, folder), folder.audit_log(name).parent) for name in names]
 
     def supervised_database(self, node: str) -> PostgresLocation:
-        """Return the database that the supervised server has for a node. The cluster must have ``postgres``."""
+        """Return the location of a node's database on the supervised server. ``postgres`` must be configured."""
         assert self.postgres is not None
         name, certificate = role_name(node), quote(str(self.folder.postgres_ca))
         url = f"postgresql://{name}@{self.postgres.address}/{name}?sslmode=verify-full&sslrootcert={certificate}"
@@ -683,7 +1073,7 @@ class ClusterConfig(_Section):
 
     @property
     def example_ledgers(self) -> dict[str, ExampleLedger]:
-        """The servers of the banks with ``ledger: example``, by bank."""
+        """The ledger servers of the banks that have ``ledger: example``, by bank name."""
         return {
             name: self.folder.example_ledger(name) for name, bank in self.banks.items() if bank.has_example_ledger
         }
@@ -706,12 +1096,15 @@ class ClusterConfig(_Section):
 
     @property
     def addresses(self) -> dict[str, str]:
-        """Where this host reaches each node, by name, the gateway first. Commas separate those of replicas."""
+        """The address at which this host reaches each node, by node name, with the gateway first.
+
+        For a node with replicas, the value is the comma-separated addresses of the replicas.
+        """
         return {node: ",".join(member.address for member in self.members_of(node)) for node in self.nodes}
 
     @property
     def listen_addresses(self) -> dict[str, str]:
-        """The address that each process of this host binds, by name, the gateway's first."""
+        """The address on which each process of this host listens, by process name, starting with the gateway."""
         members = {
             each.name: each.config.listen_address for each in self.members + self.web_members if each.is_local
         }
@@ -719,7 +1112,7 @@ class ClusterConfig(_Section):
 
     @property
     def routes(self) -> dict[str, tuple[str, Member]]:
-        """The caller and the server's process of each link that a test cluster needs, by the link's name."""
+        """The links that a test cluster needs. Each link's name maps to its caller and its server process."""
         return {
             f"{caller}->{member.name}": (caller, member)
             for caller, server in list_routes(list(self.banks))
@@ -728,7 +1121,7 @@ class ClusterConfig(_Section):
 
     @property
     def links(self) -> tuple[Link, ...]:
-        """The connections that pass through the fault proxy; only a test cluster that has been up has any."""
+        """The connections that pass through the fault proxy. Empty, except in a test cluster that has started."""
         try:
             proxies = json.loads(self.folder.links.read_bytes()) if self.is_test and not self.deployment else {}
         except (FileNotFoundError, ValueError):  # `up` writes it
@@ -740,7 +1133,10 @@ class ClusterConfig(_Section):
         )
 
     def address_for(self, caller: str, server: str) -> str:
-        """Return where ``caller`` reaches ``server``, a node or one replica: in a test cluster, at the proxy."""
+        """Return the address at which ``caller`` reaches ``server``, which is a node or one of its replicas.
+
+        In a test cluster, this is an address of the fault proxy. Several addresses are separated by commas.
+        """
         if caller in self.remote_banks:
             return self.gateway.public_address
         proxied = {link.name: link.address for link in self.links}
@@ -754,28 +1150,29 @@ def role_name(node: str) -> str:
 
 
 def export_hint(name: str) -> str:
-    """Return the advice for getting new files to a remote bank or replica."""
-    return f"{name} runs elsewhere: run `cluster export {name}` and copy the result to its host"
+    """Return advice on how to deliver new files to a bank or replica on another host."""
+    return f"{name} runs elsewhere: run `cluster export {name}` and copy the exported files to its host"
 
 
 def delivery_hint(deployment: Deployment) -> str:
-    """Return the advice for getting new files to the nodes of a deployment."""
-    return f"run `cluster export {deployment.target}` again, and deliver its files as before"
+    """Return advice on how to deliver new files to the nodes of a deployment."""
+    return f"run `cluster export {deployment.target}` again, and install the exported files as you did before"
 
 
 def require_test_profile(config: ClusterConfig, feature: str) -> None:
-    """Raise `CommandError`, naming ``feature`` (a plural), unless this is a test cluster."""
+    """Raise `CommandError` unless this is a test cluster. ``feature`` is a plural noun for the message."""
     if not config.is_test:
         raise CommandError(
-            f"{feature} need a test cluster: if this one has no real money, write `profile: test` into "
+            f"{feature} need a test cluster: if this cluster handles no real money, write `profile: test` into "
             f"{config.folder.config}, then run `cluster down` and `cluster up`"
         )
 
 
 def load_config(path: Path) -> ClusterConfig:
-    """Read cluster.yaml, and make the path in ``users`` absolute. Raises `ConfigError`.
+    """Read and validate cluster.yaml, and make the path in ``users`` absolute. Raises `ConfigError`.
 
-    A command or a console works with one cluster, so this also scales the process's deadlines to that cluster.
+    This function also scales the deadlines of the current process to the cluster's payment timeout. That is safe
+    because a command or a console works with only one cluster.
     """
     path = path.absolute()
     try:
@@ -862,7 +1259,7 @@ def _suggest_key(key: tuple[str, ...]) -> str:
     similar = get_close_matches(key[-1], section.model_fields, n=1)
     if section is LedgerConfig and not similar:
         return "a connector's own settings belong in `options`"
-    return f"did you mean {similar[0]}?" if similar else "`cluster init` writes a cluster.yaml with all keys"
+    return f"did you mean {similar[0]}?" if similar else "docs/reference/cluster-yaml.md lists all keys"
 
 
 SectionT = TypeVar("SectionT", bound=_Section)
@@ -884,7 +1281,9 @@ def _check_names(document: YamlDocument) -> None:
     owners: dict[str, tuple[str, str]] = {}
     for key, name in names.items():
         if (owner := owners.setdefault(fold_user(name), key)) != key:
-            document.report(key, f"{name!r} is also the name of {'.'.join(owner)}; case is ignored, so rename one")
+            document.report(
+                key, f"{name!r} is also the name of {'.'.join(owner)}; case is ignored, so rename one of them"
+            )
 
 
 def _valid_nodes(document: YamlDocument) -> dict[KeyPath, _NodeConfig]:
@@ -917,14 +1316,17 @@ def _check_nodes(document: YamlDocument, nodes: dict[KeyPath, _NodeConfig | _Web
         if isinstance(node, BankConfig) and node.has_example_ledger:
             processes.append(f"{key[-1].lower()}-{LEDGER}")
             if any(is_elsewhere for _, _, is_elsewhere in _processes(key, node)):
-                message = "`example` is only for this host; name a connector that the bank's hosts can use"
+                message = (
+                    "`example` is only for a bank that runs on this host;"
+                    " configure a connector that the bank's own hosts can use"
+                )
                 document.report((*key, LEDGER), message)
         of_process = {"listen"} if isinstance(node, _WebConfig) else ProcessConfig.model_fields.keys()
         for name in node.model_fields_set & of_process if node.replicas else ():
-            document.report((*key, name), "cannot be combined with replicas: move it into an entry of that list")
+            document.report((*key, name), "cannot be combined with replicas: set this key in each replica instead")
         if node.replicas and isinstance(node, _StoreConfig) and not node.database:
             message = (
-                "share one PostgreSQL database: add `database: postgresql://...`,"
+                "replicas must share one PostgreSQL database: add `database: postgresql://...`,"
                 " and run `cluster migrate` if the node has data in SQLite"
             )
             document.report((*key, "replicas"), message)
@@ -943,13 +1345,21 @@ def _check_databases(document: YamlDocument, nodes: dict[KeyPath, _StoreConfig])
                 document.report((*key, name), "applies only with `database: postgresql://...`")
         if node.database == SUPERVISED:
             if POSTGRES not in document.section():
-                document.report((*key, "database"), "needs the server: add `postgres: {address: localhost:5433}`")
+                message = (
+                    "`supervised` requires the `postgres` section: add `postgres: {address: localhost:5433}`"
+                    " at the top level"
+                )
+                document.report((*key, "database"), message)
             elif isinstance(node, _NodeConfig) and any(elsewhere for _, _, elsewhere in _processes(key, node)):
-                document.report((*key, "database"), "is only for this host; write a URL that all hosts can reach")
+                message = (
+                    "`supervised` is only for a node that runs entirely on this host;"
+                    " write the URL of a database that all of the node's hosts can reach"
+                )
+                document.report((*key, "database"), message)
         elif node.database:
             servers_and_name = node.database.partition("://")[2].partition("?")[0].rpartition("@")[2]
             if (owner := owners.setdefault(servers_and_name, key)) != key:
-                message = f"is also the database of {'.'.join(owner)}; each node needs its own"
+                message = f"is also the database of {'.'.join(owner)}; each node needs its own database"
                 document.report((*key, "database"), message)
 
 
@@ -960,7 +1370,7 @@ def _check_addresses(
     if document.section().get("banks") == {}:
         document.report(("banks",), "needs at least one bank")
     processes = [process for key, node in nodes.items() for process in _processes(key, node)]
-    # The key that has each port, its value, and whether its process is on another host.
+    # For each port: the key that sets it, the address, and whether the process is on another host.
     ports: list[tuple[KeyPath, str, bool]] = []
     for key, process, is_elsewhere in processes:
         if is_elsewhere and not _is_local(process.address):
@@ -969,7 +1379,7 @@ def _check_addresses(
             ports.append(((*key, _bound_key(process)), process.listen_address, False))
             ports += [((*key, "monitoring"), process.monitoring, False)] if process.monitoring else []
         if is_test and is_elsewhere:
-            document.report((*key, "runs"), "in a test cluster, every bank runs here: remove this")
+            document.report((*key, "runs"), "a test cluster runs every node on this host: remove this key")
     if POSTGRES in document.section() and (postgres := _valid_section(document, PostgresConfig, POSTGRES)):
         ports.append(((POSTGRES, "address"), postgres.address, False))
     remote = [key[1] if key[0] == "banks" else "a replica" for key, _, is_remote in ports if is_remote]
@@ -978,10 +1388,13 @@ def _check_addresses(
     for key, address, is_remote in ports:
         host, port = split_address(address)
         if (owner := owners.setdefault((host if is_remote else "", port), key)) != key:
-            document.report(key, f"port {port} is also the port of {'.'.join(owner)}")
+            document.report(key, f"port {port} is also the port of {'.'.join(owner)}; choose another port")
     for key, process, _ in processes if remote and not is_test else ():
         if key[0] == GATEWAY and _is_local(process.address):
-            message = f"{remote[0]} runs elsewhere and must be able to reach it: write this host's name or address"
+            message = (
+                f"{remote[0]} runs elsewhere and cannot reach the gateway at a local address:"
+                " write a host name or an IP address that other hosts can reach"
+            )
             document.report((*key, "address"), message)
 
 

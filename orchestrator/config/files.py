@@ -1,4 +1,4 @@
-"""Writing the cluster's files, and their permissions."""
+"""Functions that write the cluster's files and check their permissions."""
 
 import errno
 import os
@@ -9,13 +9,16 @@ from orchestrator.output.errors import errors_with_path
 
 
 def atomic_write(path: Path, content: bytes, *, mode: int = 0o600) -> None:
-    """Write a file with `replace_file`. Every error names a path."""
+    """Replace a file atomically with `replace_file`. Every error that this raises includes a path."""
     with errors_with_path(path):
         replace_file(path, content, mode=mode)
 
 
 def chmod_own(path: Path, mode: int) -> bool:
-    """Change a mode and return True, unless the path is another user's or read-only, like a mounted secret."""
+    """Change the mode of a path, and return whether that was possible.
+
+    Returns False if the path belongs to another user or is on a read-only file system, as a mounted secret is.
+    """
     if path.stat().st_uid != os.geteuid():
         return False
     try:
@@ -28,6 +31,9 @@ def chmod_own(path: Path, mode: int) -> bool:
 
 
 def is_folder_exposed(path: Path) -> bool:
-    """Return whether a folder of keys is open to other users. Root may let the members of a group read it."""
+    """Return whether other users can access a directory of keys.
+
+    Read access for the group is allowed if the directory belongs to root.
+    """
     status = path.stat()
     return bool(status.st_mode & (0o027 if status.st_uid == 0 else 0o077))

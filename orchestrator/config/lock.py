@@ -1,7 +1,7 @@
-"""File locks: one daemon owns a cluster's folder, and one command at a time changes it.
+"""File locks, which ensure that one daemon owns a cluster's directory and one command at a time changes it.
 
-These are flock(2) locks, not pid files. The kernel releases one when its process dies, so none is ever stale.
-The file's content only identifies the owner.
+These are flock(2) locks, not PID files. The kernel releases a lock when its process dies, so a lock is never
+stale. The content of the file serves only to identify the owner.
 """
 
 import fcntl
@@ -19,31 +19,37 @@ POLL_INTERVAL_S = 0.02
 
 
 class LockHeld(CommandError):
-    """Another process holds the lock; the message names it."""
+    """Another process holds the lock. The message identifies that process."""
 
 
 def cluster_lock(state: Path, *, timeout_s: float = 10.0) -> AbstractContextManager[None]:
-    """Exclude every other command that starts or changes the cluster with this ``state`` folder.
+    """Lock out every other command that starts or changes the cluster with this ``state`` directory.
 
-    Raises `LockHeld` after ``timeout_s``.
+    Raises `LockHeld` if the lock is still held after ``timeout_s`` seconds.
     """
     return file_lock(state / "up.lock", timeout_s=timeout_s)
 
 
 def cluster_read_lock(state: Path) -> AbstractContextManager[None]:
-    """Take `cluster_lock` to read the files of stopped nodes, unless the disk is read-only and none can start."""
+    """Take `cluster_lock` in order to read the files of stopped nodes.
+
+    If the directory is read-only, no node can start, so no lock is taken.
+    """
     return cluster_lock(state) if os.access(state, os.W_OK) else nullcontext()
 
 
 @contextmanager
 def file_lock(path: Path, *, timeout_s: float = 0.0) -> Iterator[None]:
-    """Hold an exclusive lock on ``path``, which children do not inherit. Raises `LockHeld` after ``timeout_s``."""
+    """Hold an exclusive lock on ``path``. Child processes do not inherit the lock.
+
+    Raises `LockHeld` if another process still holds the lock after ``timeout_s`` seconds.
+    """
     deadline_s = time.monotonic() + timeout_s
     while (fd := _acquire(path)) is None:
         if time.monotonic() >= deadline_s:
             raise LockHeld(
                 f"{path} is held by process {owner_pid(path) or 'unknown'}, which is using this cluster:"
-                " wait for it, or stop it"
+                " wait for that process to finish, or stop it"
             )
         time.sleep(POLL_INTERVAL_S)
     try:
@@ -68,7 +74,7 @@ def is_held(path: Path) -> bool:
 
 
 def owner_pid(path: Path) -> int | None:
-    """Return the pid in the lock file, or None if that process is gone, even if its pid was reused."""
+    """Return the process ID in the lock file, or None if that process has exited, even if its ID was reused."""
     try:
         owner = json.loads(path.read_bytes())
         pid = int(owner["pid"])

@@ -1,6 +1,6 @@
-"""The paths of a cluster's files. All of them are in the folder of its cluster.yaml.
+"""The paths of a cluster's files. All of them are in the directory that contains its cluster.yaml.
 
-Names of banks and clients are safe in paths, because `interbank.names` permits only a few characters in them.
+The names of banks and clients are safe to use in paths, because `interbank.names` restricts their characters.
 """
 
 import json
@@ -23,89 +23,90 @@ POSTGRES = "postgres"
 LEDGER = "ledger"
 """The role of the PostgreSQL server of a bank with ``ledger: example``."""
 API, CONSOLE = WEB = "api", "console"
-"""The names and roles of the processes that serve HTTP. Payments depend on neither."""
+"""The names and roles of the processes that serve HTTP. Payments do not depend on either of them."""
 COMMIT_LOG = "commit-log"
-"""The default folder of the gateway's commit logs."""
+"""The default directory for the gateway's commit logs."""
 README = "README.md"
-"""In a checkout, certs/ and logs/ have this file before the cluster was ever up, and keep it after a wipe."""
+"""A file that certs/ and logs/ contain in a checkout, even before the first start. A wipe does not delete it."""
 _TEMPLATES = (CONFIG_NAME, "users.json")
 _DEMO_SETTING = re.compile(r"^( *)(?=demo: true|webhooks: )", re.MULTILINE)
 _FIRST_BANK = re.compile(r"^banks:\n.*\n", re.MULTILINE)
 _EXAMPLE_LEDGER = """\
-    # This bank's money is in a plain table, in a PostgreSQL server that `up` starts and funds from users.json.
-    # docs/how-to/own-ledger-operations.md shows how to name a real ledger instead.
+    # This bank keeps its money in an example ledger, which is a plain table in a separate PostgreSQL server.
+    # `cluster up` starts that server, and funds the accounts from users.json. To connect a real ledger instead,
+    # see docs/how-to/own-ledger-operations.md.
     ledger: example
 """
 _WEB_SECTION = re.compile(r"(?<=\n\n)(#.*\n)*(api|console):\n( .*\n)+\n")
 
 
 class Deployment(NamedTuple):
-    """What runs the nodes in place of this folder's supervisor, such as ``systemd``."""
+    """The system that runs the nodes instead of this directory's supervisor, such as ``systemd``."""
 
     target: str
     is_operator_copy: bool = False
-    """Whether the folder is from `cluster export operator`, and so has no other keys."""
+    """Whether `cluster export operator` wrote the directory, which then contains only the operator's key."""
 
 
 @dataclass(frozen=True, slots=True)
 class ExampleLedger:
-    """The files of the server of a bank with ``ledger: example``, in the folder ``root``."""
+    """The files of the PostgreSQL server for a bank with ``ledger: example``, in the directory ``root``."""
 
     root: Path
 
     @property
     def name(self) -> str:
-        """The name of its process, such as ``HDFC-ledger``."""
+        """The name of the server's process, such as ``HDFC-ledger``."""
         return self.root.name
 
     @property
     def data(self) -> Path:
-        """Its data directory."""
+        """The server's data directory."""
         return self.root / "data"
 
     @property
     def ca(self) -> Path:
-        """The certificate of the CA that signed its certificate."""
+        """The certificate of the CA that signed the server's certificate."""
         return self.root / "ca.crt"
 
     @property
     def password(self) -> Path:
-        """The password of its only role."""
+        """The file with the password of the server's only role."""
         return self.root / "password"
 
     @property
     def options(self) -> Path:
-        """The connector's keyword arguments, as JSON."""
+        """The JSON file with the connector's keyword arguments."""
         return self.root / "options.json"
 
     @property
     def service_file(self) -> Path:
-        """The same connection for psql, as PGSERVICEFILE."""
+        """The connection settings for psql, in the format that PGSERVICEFILE expects."""
         return self.root / "pg_service.conf"
 
     @property
     def linked(self) -> Path:
-        """The users whose accounts have been linked and funded, as JSON."""
+        """The JSON file that lists the users whose accounts have been linked and funded."""
         return self.root / "linked.json"
 
     @property
     def port(self) -> Path:
-        """The port that `up` has chosen for it."""
+        """The file with the port that `cluster up` has chosen for the server."""
         return self.root / "port"
 
     def read_port(self) -> int:
-        """Return the content of `port`, or 0 before the first start."""
+        """Return the port that is stored in `port`, or 0 before the first start."""
         return int(self.port.read_text()) if self.port.exists() else 0
 
     @property
     def address(self) -> str:
-        """Where it listens."""
+        """The address on which the server listens."""
         return f"localhost:{self.read_port()}"
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterFolder:
-    """The folder of one cluster; ``root`` is absolute."""
+    """The paths in the directory of one cluster. ``root`` is an absolute path."""
 
     root: Path
     config_name: str = CONFIG_NAME
@@ -117,34 +118,34 @@ class ClusterFolder:
 
     @property
     def certs(self) -> Path:
-        """Certificates and keys."""
+        """The directory for certificates and keys."""
         return self.root / "certs"
 
     @property
     def logs(self) -> Path:
-        """The logs of all processes, the audit logs, and the transaction log."""
+        """The directory for the logs of all processes, the audit logs and the transaction log."""
         return self.root / "logs"
 
     @property
     def state(self) -> Path:
-        """The databases, and the supervisor's lock and socket."""
+        """The directory for the databases, and for the supervisor's lock and socket."""
         return self.root / "state"
 
     # -- certs/ -----------------------------------------------------------------
 
     @property
     def has_certificates(self) -> bool:
-        """Whether certs/ has content, which means that the cluster has been up or was restored."""
+        """Whether certs/ contains any files, which means that the cluster has been started or restored."""
         return has_content(self.certs)
 
     @property
     def ca_certificate(self) -> Path:
-        """The certificate of the certificate authority (CA); during a rotation, those of both CAs."""
+        """The certificate of the certificate authority (CA). During a rotation, the file contains both CAs."""
         return self.certs / "ca" / "ca.crt"
 
     @property
     def ca_key(self) -> Path:
-        """The CA's private key, with which anyone can be impersonated."""
+        """The CA's private key. Anyone who holds this key can impersonate any node or client."""
         return self.certs / "ca" / "ca.key"
 
     @property
@@ -164,16 +165,16 @@ class ClusterFolder:
 
     @property
     def signed_revocations(self) -> Path:
-        """The revocation list as the CA has last signed it."""
+        """The most recent revocation list that the CA has signed."""
         return self.revoked.with_suffix(".crl")
 
     @property
     def cluster_id(self) -> Path:
-        """A random id, by which PostgreSQL databases and passkeys tell this cluster from others."""
+        """The file with a random ID that distinguishes this cluster in PostgreSQL databases and passkeys."""
         return self.certs / "ca" / "cluster-id"
 
     def read_cluster_id(self) -> str:
-        """Return the content of `cluster_id`, or an empty string if the cluster has never been up."""
+        """Return the ID that is stored in `cluster_id`, or an empty string if the cluster has never started."""
         return self.cluster_id.read_text().strip() if self.cluster_id.exists() else ""
 
     @property
@@ -182,20 +183,23 @@ class ClusterFolder:
         return self.certs / "gateway" / "token.key"
 
     def certificate(self, name: str) -> Path:
-        """Return the certificate of a node or a client, such as ``HDFC`` or ``operator``."""
+        """Return the path of the certificate of a node or a client, such as ``HDFC`` or ``operator``."""
         kind = name if name in (GATEWAY, PROXY, API) else "bank" if is_bank_name(name) else "client"
         return self.certs / kind / f"{name}.crt"
 
     def key(self, name: str) -> Path:
-        """Return the private key of that certificate."""
+        """Return the path of the private key of a node or a client."""
         return self.certificate(name).with_suffix(".key")
 
     def signing_request(self, name: str) -> Path:
-        """Return the request for that certificate, which is here in place of a key that its own host has."""
+        """Return the path of the certificate signing request of a node or a client.
+
+        This file exists instead of the private key if the key was created on another host and stays there.
+        """
         return self.certificate(name).with_suffix(".csr")
 
     def credentials(self, name: str, *, is_replica: bool = False) -> list[Path]:
-        """Return the key and the certificate to export, without what only the process's own host has."""
+        """Return the paths of the key and the certificate to export, omitting files that only their host has."""
         if not self.signing_request(name).exists():
             return [self.key(name), self.certificate(name)]
         return [] if is_replica else [self.certificate(name)]
@@ -203,7 +207,7 @@ class ClusterFolder:
     # -- logs/ ------------------------------------------------------------------
 
     def transaction_log(self, member: str) -> Path:
-        """Return the transactions.json of ``gateway``, or of a replica such as ``gateway-1``."""
+        """Return the path of transactions.json for ``gateway``, or for a replica such as ``gateway-1``."""
         return (self.logs if member == GATEWAY else self.logs / member) / "transactions.json"
 
     def transaction_logs(self) -> list[Path]:
@@ -219,47 +223,47 @@ class ClusterFolder:
     # -- state/ -----------------------------------------------------------------
 
     def database(self, node: str) -> Path:
-        """Return a node's database."""
+        """Return the path of a node's SQLite database."""
         return self.state / f"{node}.db"
 
     def increment(self, node: str) -> Path:
-        """Return the file that an incremental backup has in place of a node's `database`."""
+        """Return the path of the file that an incremental backup contains instead of a node's `database`."""
         return self.state / f"{node}.jsonl.zst"
 
     def certificate_store(self, member: str) -> Path:
-        """Return the folder in which a process keeps the certificates and revocations that it receives."""
+        """Return the directory in which a process stores the certificates and revocations that it receives."""
         return self.state / f"{member}.certs"
 
     def database_marker(self, node: str) -> Path:
-        """Return the file that names the PostgreSQL database which a node last used in place of `database`."""
+        """Return the path of the file that records which PostgreSQL database a node last used."""
         return self.state / f"{node}.url"
 
     @property
     def postgres(self) -> Path:
-        """The files of the supervised PostgreSQL server."""
+        """The directory for the files of the supervised PostgreSQL server."""
         return self.state / POSTGRES
 
     @property
     def postgres_data(self) -> Path:
-        """Its data directory."""
+        """The data directory of the supervised PostgreSQL server."""
         return self.postgres / "data"
 
     @property
     def postgres_ca(self) -> Path:
-        """The certificate of the CA that signed its certificate."""
+        """The certificate of the CA that signed the supervised PostgreSQL server's certificate."""
         return self.postgres / "ca.crt"
 
     def postgres_password(self, node: str) -> Path:
-        """Return the file with a node's password for it."""
+        """Return the path of the file with a node's password for the supervised PostgreSQL server."""
         return self.postgres / f"{node}.password"
 
     def example_ledger(self, bank: str) -> ExampleLedger:
-        """Return the files of a bank's ``ledger: example``."""
+        """Return the paths of the ledger server for a bank with ``ledger: example``."""
         return ExampleLedger(self.state / f"{bank}-{LEDGER}")
 
     @property
     def links(self) -> Path:
-        """The addresses of the fault proxy in a test cluster, as ``{"HDFC->gateway": "127.0.0.1:40123"}``."""
+        """The file with the fault proxy's addresses, such as ``{"HDFC->gateway": "127.0.0.1:40123"}``."""
         return self.state / "links.json"
 
     @property
@@ -269,12 +273,12 @@ class ClusterFolder:
 
     @property
     def shop_database(self) -> Path:
-        """The orders of the example shop."""
+        """The database in which the example shop stores its orders."""
         return self.state / "shop.sqlite"
 
     @property
     def restoring(self) -> Path:
-        """Exists while a restore replaces the databases."""
+        """A marker file that exists while a restore is replacing the databases."""
         return self.state / "restoring"
 
     @property
@@ -283,7 +287,7 @@ class ClusterFolder:
         return self.state / "shell_history"
 
     def clock_fault_file(self, process: str) -> Path:
-        """Return the file with the seconds that a process in a test cluster adds to its clock."""
+        """Return the path of the file with the clock offset, in seconds, for a process in a test cluster."""
         return self.state / "failpoints" / f"{process}.clock"
 
     def failpoint_file(self, process: str) -> Path:
@@ -297,16 +301,19 @@ class ClusterFolder:
 
     @property
     def passkey_hosts(self) -> Path:
-        """The console's host names as of the last start or export, one on each line."""
+        """The file that lists the console's host names at the last start or export, one per line."""
         return self.state / "passkey-hosts"
 
     @property
     def deployment_marker(self) -> Path:
-        """The `Deployment`, as an export records it."""
+        """The file in which an export records the `Deployment`."""
         return self.state / "deployment.json"
 
     def read_deployment(self) -> Deployment | None:
-        """Return where the nodes run. None if the folder was not exported, or its supervisor still runs."""
+        """Return the deployment that runs the nodes.
+
+        Returns None if the cluster was never exported, or if the supervisor of this directory is still running.
+        """
         if not self.deployment_marker.is_file() or is_held(self.supervisor_lock):
             return None
         try:
@@ -316,12 +323,15 @@ class ClusterFolder:
 
     @property
     def control_socket(self) -> Path:
-        """The socket on which the daemon takes requests."""
+        """The socket on which the daemon accepts requests."""
         return self.state / "control.sock"
 
 
 def has_content(directory: Path) -> bool:
-    """Return whether a folder exists and has more than a README. One that this user cannot list counts as full."""
+    """Return whether a directory exists and contains anything other than a README.
+
+    A directory that this user is not allowed to list is assumed to have content.
+    """
     try:
         return any(path.name != README for path in directory.iterdir())
     except FileNotFoundError:
@@ -331,18 +341,22 @@ def has_content(directory: Path) -> bool:
 
 
 def require_certificates(folder: ClusterFolder) -> None:
-    """Raise `CommandError` if the cluster has never been up."""
+    """Raise `CommandError` if the cluster has no certificates, because it has never been started."""
     if not folder.has_certificates:
         raise CommandError(
-            f"{folder.root} has no certificates yet: `cluster up` creates them, and starts the cluster"
+            f"{folder.root} has no certificates yet: run `cluster up`, which creates them and starts the cluster"
         )
 
 
 def find_config() -> Path:
-    """Return the cluster.yaml in this folder or the nearest above, else that of the checkout, else a missing one.
+    """Return the path of the cluster.yaml that a command uses by default.
 
-    Another user's file in a folder above is ignored, since that user would receive the passwords typed here. A
-    folder with a gateway database always counts, even without its file: any other would start a different cluster.
+    The search tries the current directory, then each parent directory, and then the checkout. If it finds nothing,
+    the result is the path of a nonexistent file in the current directory.
+
+    A file in a parent directory is ignored if it belongs to another user, because that user would receive the
+    passwords that are typed here. If the current directory contains a gateway database, it is chosen even without
+    a cluster.yaml, because any other choice would start a different cluster.
     """
     here = ClusterFolder(Path.cwd())
     # Unlike `Path.is_file`, this does not raise in an unreadable folder, where `sudo -u` can leave a user.
@@ -363,9 +377,9 @@ def init_folder(
 ) -> list[Path]:
     """Write the default cluster.yaml and users.json into ``root``, and return their paths.
 
-    What the checkout's file permits for a demo is commented out. Without ``has_web``, the API and the console are
-    left out. With ``has_own_ledger``, the first bank has ``ledger: example``. Raises `CommandError`, and writes
-    nothing, if either file exists.
+    The settings that the checkout's cluster.yaml enables only for the demo are commented out. If ``has_web`` is
+    False, the API and the console are omitted. If ``has_own_ledger`` is True, the first bank is given
+    ``ledger: example``. If either file already exists, this function raises `CommandError` and writes nothing.
     """
     paths = [root / name for name in _TEMPLATES]
     for path in paths:

@@ -1,4 +1,4 @@
-"""TCP ports: whether one is free, which process uses it, and how to reserve one."""
+"""Functions that check whether a TCP port is free, find the process that uses it, and reserve a free port."""
 
 import errno
 import re
@@ -16,7 +16,7 @@ from orchestrator.proxy.addresses import split_address
 
 _TEMPLATE_ADDRESS = re.compile(r"localhost:[0-9]+")
 _RESERVABLE_PORTS = range(12_000, 30_000)
-"""Below the node ports of Kubernetes, and below the default ephemeral ports of Linux and macOS."""
+"""This range lies below the node ports of Kubernetes and the default ephemeral ports of Linux and macOS."""
 _RESERVE_ATTEMPTS = 1000
 _NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 _USE_LISTEN = "write one of this machine's addresses, or, behind NAT or in a container, add `listen: 0.0.0.0`"
@@ -69,10 +69,11 @@ def _describe_port_owner(port: int) -> str:
 
 
 def reserve_port() -> int:
-    """Return a port of localhost that a node can bind, also after a restart. Raises `OSError` if none is free.
+    """Return a port of localhost that a node can bind, even after a restart.
 
-    It is not an ephemeral port, which the kernel could assign to another socket whenever the node is down.
-    It is left in TIME_WAIT, so that for a minute no other call returns it, in any process.
+    The port is outside the ephemeral range, from which the kernel could assign it to another socket while the node
+    is down. It is left in the TIME_WAIT state, so that no other call returns it for a minute, in any process.
+    Raises `OSError` if no port is free.
     """
     for _ in range(_RESERVE_ATTEMPTS):
         port = secrets.choice(_RESERVABLE_PORTS)
@@ -95,7 +96,10 @@ def reserve_port() -> int:
 
 
 def assign_free_ports(config: Path, *, always: bool) -> bool:
-    """Write reserved ports into a new cluster.yaml if any of its own is taken, and return whether it changed."""
+    """Replace the default ports in a new cluster.yaml with reserved ports, and return whether that happened.
+
+    Unless ``always`` is set, the ports are replaced only if at least one of them is unavailable.
+    """
     text = config.read_text(encoding="utf-8")
     defaults = set(_TEMPLATE_ADDRESS.findall(text))
     if not always and not any(map(bind_error, defaults)):

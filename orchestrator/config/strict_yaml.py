@@ -13,12 +13,15 @@ import yaml
 from nodes.common.errors import ConfigIssue
 
 KeyPath = tuple[str, ...]
-"""``("banks", "HDFC", "address")``, shown as ``banks.HDFC.address``."""
+"""The path to a key, such as ``("banks", "HDFC", "address")``, which is shown as ``banks.HDFC.address``."""
 _BARE_IPV6 = re.compile(r": +\[[0-9A-Fa-f]*:")
 
 
 class YamlDocument:
-    """A parsed text. ``content`` is None after a syntax error; ``issues`` lists that error or any others."""
+    """A parsed YAML document, with the errors that were found in it.
+
+    ``content`` is None after a syntax error. ``issues`` lists the syntax error, or else any other errors.
+    """
 
     def __init__(self, text: str) -> None:
         self.content: Any = None
@@ -33,14 +36,14 @@ class YamlDocument:
             line = error.problem_mark.line + 1 if error.problem_mark else 0
             is_ipv6 = _BARE_IPV6.search("".join(text.splitlines()[line - 1 : line]))
             hint = "; write an IPv6 address in quotes, as in '[::1]:50052'" if is_ipv6 else ""
-            self.issues = [ConfigIssue("", f"is not YAML: {error.problem}{hint}", line)]
+            self.issues = [ConfigIssue("", f"is not valid YAML: {error.problem}{hint}", line)]
         except yaml.YAMLError as error:
-            self.issues = [ConfigIssue("", f"is not YAML: {str(error).splitlines()[0]}")]
+            self.issues = [ConfigIssue("", f"is not valid YAML: {str(error).splitlines()[0]}")]
         except RecursionError:
             self.issues = [ConfigIssue("", "is nested too deeply")]
 
     def section(self, *key: str) -> Mapping[str, Any]:
-        """Return the mapping at ``key``; empty if there is none."""
+        """Return the mapping at ``key``, or an empty mapping if there is none."""
         content = self.content
         for name in key:
             content = content.get(name) if isinstance(content, dict) else None
@@ -54,7 +57,7 @@ class YamlDocument:
     def _convert(self, node: yaml.Node, key: KeyPath) -> Any:
         self._lines.setdefault(key, node.start_mark.line + 1)
         if node in self._visited:
-            self.report(key, "is an alias; write out its value")
+            self.report(key, "is a YAML alias, which is not supported; write out its value")
             return {}
         self._visited.add(node)
         if isinstance(node, yaml.SequenceNode):
@@ -67,7 +70,7 @@ class YamlDocument:
             if not isinstance(key_node, yaml.ScalarNode):
                 self.issues.append(ConfigIssue(".".join(key), "a key must be plain text", line))
             elif name in mapping:
-                message = f"is a duplicate of line {self._lines[*key, name]}; keep one"
+                message = f"is a duplicate of line {self._lines[*key, name]}; remove one of the two"
                 self.issues.append(ConfigIssue(".".join((*key, name)), message, line))
             else:
                 self._lines[*key, name] = line

@@ -1,4 +1,4 @@
-"""users.json as the orchestrator uses it: checked against cluster.yaml, and for demo passwords."""
+"""Reading users.json for the orchestrator, which checks it against cluster.yaml and looks for demo passwords."""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -14,7 +14,9 @@ from orchestrator.config.users_json import parse_users, read_users_file
 from orchestrator.output.errors import CommandError
 
 _UNKNOWN_BANK = "which is not a bank in cluster.yaml: correct the name, remove the account, or add the bank there"
-_OWN_LEDGER = "which has its own ledger: write 0 for every account at that bank, and fund them in its ledger"
+_OWN_LEDGER = (
+    "which has its own ledger: write 0 for every account at that bank, and fund the accounts in that ledger"
+)
 DEMO_HASHES = {
     "alice": "$argon2id$v=19$m=19456,t=2,p=1$wV9m2hG5t8z0MFeuJRJ9jQ$8KJA8D0n+nCcOBOeNjxd1ib1X7d+fii+tOVuEsCnBoU",
     "bob": "$argon2id$v=19$m=19456,t=2,p=1$vRSNFYN8+hTDaywq7Jky7Q$2+MWhJWMpNXSM2D8YL8WkEusTEiZocBVXQxBTmFN6iU",
@@ -23,23 +25,25 @@ DEMO_HASHES = {
     "eve": "$argon2id$v=19$m=19456,t=2,p=1$yYjO8ZJFvTzGyd26XfafQQ$lvn+s1LnlkJgz9ML7gfMfYksuN+Yk4KrpXtLNEZog6Y",
     "shop": "$argon2id$v=19$m=19456,t=2,p=1$svajWq0jDi5dttgPokFcvg$C35IVYaq766VS+5TU6MiZ6mPDMMRotMoHAw/cUnt4oo",
 }
-"""The hashes in the supplied users.json. In a checkout, that file may have been edited since."""
+"""The password hashes in the users.json that ships with the project. A checkout's copy may have been edited."""
 _FIRST_USERS = 10
-"""How many users are checked for a demo password whoever they are. Each check takes about 20 ms."""
+"""How many users at the start of the file are always checked for a demo password. Each check takes 20 ms."""
 _NAMES_SHOWN = 10
 _DEMO_FILE_MAX_BYTES = 1024 * 1024
 
 
 def read_users(config: ClusterConfig) -> tuple[DeclaredUser, ...]:
-    """Read users.json, with opening balances in minor units. Raises `ConfigError` with every issue.
+    """Read users.json, and return its users with their opening balances in minor units.
 
-    They are 0 at a bank with its own ledger. At an example ledger, the file's are `read_example_balances`.
+    The opening balance is 0 at a bank that has its own ledger. For a bank with ``ledger: example``,
+    `read_example_balances` returns the balances from the file. Raises `ConfigError` with every mistake in the
+    file.
     """
     return parse_declared(config, read_users_file(config.users))
 
 
 def parse_declared(config: ClusterConfig, text: str) -> tuple[DeclaredUser, ...]:
-    """Like `read_users`, for the text of the file."""
+    """Do the same as `read_users`, but parse ``text`` instead of reading the file."""
     name = config.users.name
     users = parse_users(text, config.currency, file=name)
     examples = config.example_ledgers
@@ -61,7 +65,7 @@ def parse_declared(config: ClusterConfig, text: str) -> tuple[DeclaredUser, ...]
 
 
 def read_example_balances(config: ClusterConfig, bank: str) -> dict[str, int]:
-    """Return the minor units with which an example ledger funds each user's account. Raises `ConfigError`."""
+    """Return the opening balances at a bank's example ledger, in minor units by user. Raises `ConfigError`."""
     users = parse_users(read_users_file(config.users), config.currency, file=config.users.name)
     return {user.name: user.accounts[bank] for user in users if bank in user.accounts}
 
@@ -72,7 +76,10 @@ def users_with_demo_password(config: ClusterConfig) -> list[str]:
 
 
 def peek_demo_passwords(config: ClusterConfig, *, enabling: str = "") -> dict[str, str]:
-    """Like `find_demo_passwords`, but empty if the file is invalid, or too large for a demo and slow to read."""
+    """Return the result of `find_demo_passwords`, or an empty result if users.json is invalid or large.
+
+    A large file is slow to read, and is unlikely to belong to a demo.
+    """
     with suppress(ConfigError, OSError):
         if config.users.stat().st_size < _DEMO_FILE_MAX_BYTES:
             return find_demo_passwords(config, enabling=enabling)
@@ -82,10 +89,12 @@ def peek_demo_passwords(config: ClusterConfig, *, enabling: str = "") -> dict[st
 def find_demo_passwords(
     config: ClusterConfig, *, enabling: str = "", users: Sequence[DeclaredUser] | None = None
 ) -> dict[str, str]:
-    """Return the demo password of each user who has one, and is enabled or is ``enabling``. Raises `ConfigError`.
+    """Return the demo password of each enabled user who has one, by user name. Raises `ConfigError`.
 
-    A demo user's hash is found wherever it was copied. Hashing is slow, so the name followed by 123 is tried only
-    for the demo's names, operators, auditors and the first few users.
+    ``enabling`` is the name of a user who is about to be enabled, and who therefore counts as enabled.
+
+    A hash that was copied from a demo user is recognized for any user. Hashing is slow, so the user's name
+    followed by 123 is tried only for the demo users, operators, auditors and the first few users in the file.
     """
     found, verify = {}, cache(verify_password)
     for index, user in enumerate(read_users(config) if users is None else users):
@@ -115,11 +124,11 @@ def refuse_demo_passwords(
     if config.allow_demo_passwords or not (is_export or config.exposures):
         return
     if names := list(find_demo_passwords(config, enabling=enabling, users=users)):
-        where = "in an export" if is_export else f"beyond loopback ({config.exposures[0]})"
+        where = "in an export" if is_export else f"when other hosts can log in ({config.exposures[0]})"
         shown = ", ".join(names[:_NAMES_SHOWN]) + (" and others" if names[_NAMES_SHOWN:] else "")
         raise CommandError(
-            f"{config.users.name} has demo passwords for {shown}. Everybody knows them, so they are refused"
-            f" {where}. For each user, run `cluster user passwd NAME` or `cluster user disable NAME`; both work"
-            " while the cluster is down. If it has no real money, you can instead write"
-            f" `allow_demo_passwords: true` into {config.folder.config}"
+            f"{config.users.name} has demo passwords for {shown}. These passwords are publicly known, so they are"
+            f" not allowed {where}. For each user, run `cluster user passwd NAME` or `cluster user disable NAME`."
+            " Both commands work while the cluster is down. If the cluster handles no real money, you can instead"
+            f" write `allow_demo_passwords: true` into {config.folder.config}"
         )

@@ -9,7 +9,8 @@
                 "limits": {"per_payment": "1,000.00", "per_day": "5,000.00"},
                 "merchant": {"name": "Alice's Books", "origins": ["https://books.example"]}}]}
 
-An error names its place by a path such as ``users[2].role``, and never contains a password hash.
+An error message identifies its location by a path such as ``users[2].role``, and never contains a password hash.
+The docstrings of the models and their fields are Markdown, from which the reference for users.json is generated.
 """
 
 import json
@@ -34,7 +35,7 @@ from nodes.security.passwords import validate_password_hash
 _Value = TypeVar("_Value")
 
 _VALUE_SHOWN_MAX = 64
-"""Shorter than a password hash, which may be in the wrong field."""
+"""The longest value that an error may quote. A password hash in the wrong field is longer, so it stays hidden."""
 _KEY_SHOWN_MAX = 30
 _PLAIN_KEY = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9_-]{{0,{_KEY_SHOWN_MAX}}}")
 _DUPLICATE = object()
@@ -48,16 +49,17 @@ _MESSAGES = {
     "bool_type": "must be true or false",
     "literal_error": "must be customer, operator or auditor",
 }
-"""By the type of pydantic's error, whose own messages use Python's terms."""
+"""The message for each type of pydantic error. Pydantic's own messages describe Python types, not JSON."""
 
 
 def read_users_file(path: Path) -> str:
-    """Return the text of a users file. Raises `ConfigError`."""
+    """Return the text of a users file. Raises `ConfigError` if the file cannot be read or decoded."""
     try:
         return decode_text(path.read_bytes())
     except FileNotFoundError as error:
         raise ConfigError(
-            f"{path}: is missing: put it back (every backup has a copy), or correct `users` in cluster.yaml"
+            f"{path}: is missing: restore the file (every backup contains a copy),"
+            " or correct `users` in cluster.yaml"
         ) from error
     except UnicodeError as error:
         raise ConfigError(f"{path}: {error}") from error
@@ -66,7 +68,10 @@ def read_users_file(path: Path) -> str:
 
 
 def parse_users(text: str, currency: str, *, file: object = "users.json") -> tuple[DeclaredUser, ...]:
-    """Return the users in the text of ``file``, with amounts in ``currency``. Raises `ConfigError`."""
+    """Parse the text of a users file whose amounts are in ``currency``, and return its users.
+
+    Raises `ConfigError` with every mistake in the text. ``file`` is the name that the messages show.
+    """
     rows = _parse_rows(text, file)
     issues: list[ConfigIssue] = []
     first_index: dict[str, int] = {}
@@ -103,7 +108,7 @@ def _validate_bank_names(accounts: dict[str, _Value]) -> dict[str, _Value]:
     spellings: dict[str, str] = {}
     for name in accounts:
         if (first := spellings.setdefault(normalize_bank(name[:_VALUE_SHOWN_MAX]), name)) != name:
-            raise ValueError(f"{first} and {name} are the same bank; keep one")
+            raise ValueError(f"{first} and {name} are the same bank; remove one of the two")
     return {bank: accounts[name] for bank, name in spellings.items()}
 
 
@@ -116,7 +121,7 @@ def _validate_iban(iban: str) -> str:
 def _validate_iban_banks(ibans: dict[str, str], info: ValidationInfo) -> dict[str, str]:
     ibans = _validate_bank_names(ibans)
     if lacking := sorted(ibans.keys() - info.data.get("accounts", ibans).keys()):
-        raise ValueError(f"the user has no account at {lacking[0]}; add it to accounts, or remove its IBAN")
+        raise ValueError(f"the user has no account at {lacking[0]}; add the account, or remove the IBAN")
     return ibans
 
 
@@ -140,17 +145,64 @@ class _Schema(BaseModel):
 
 
 class _FileSchema(_Schema):
+    """The top level of users.json, which declares users and their accounts.
+
+    `cluster apply` merges the file into the gateway's database. `cluster up` does so too, and so does a running
+    supervisor whenever you save the file. The merge applies only the fields that have changed since the file was
+    last applied. If the file is invalid, nothing changes.
+    """
+
     users: list[object]
+    """The list of users, with one JSON object for each user. If you remove a user from the list, that user is
+    disabled, not deleted. Users who were never in the file are not affected. This key is required, but the list
+    may be empty.
+    """
 
 
 class _LimitsSchema(_Schema):
+    """The limits on how much a user can pay, across all of the user's accounts.
+
+    A payment that would exceed a limit is declined with the reason `user_limit_exceeded`. An amount that equals
+    the limit is allowed.
+    """
+
     per_payment: _Limit = None
+    """The maximum amount of a single payment or authorization by this user. Write an amount of zero or more in the
+    cluster's currency, as a string such as `"1,000.00"` or as a number. By default, there is no limit.
+    """
     per_day: _Limit = None
+    """The maximum total that this user can pay in one calendar day, from all accounts together. Open
+    authorizations count towards the total. The day ends at midnight in the `time_zone` of cluster.yaml. Write an
+    amount of zero or more in the cluster's currency, as a string such as `"5,000.00"` or as a number. By default,
+    there is no limit.
+    """
 
 
 class _MerchantSchema(_Schema):
+    """The public details of a merchant, which is a customer who can request payments from other users.
+
+    When the file is applied, these details count as one field. If you edit either key, both are set, and they
+    replace any values that a command has set.
+    """
+
     name: Annotated[str, AfterValidator(validate_merchant_name)]
+    """The name of the merchant as payers see it, such as `"Example Shop"`. Names do not have to be unique, so the
+    approval page also shows the merchant's account. This key is required.
+
+    The name is one line of up to 64 Unicode code points in any script, with single spaces between words. It must
+    not contain control, bidirectional or invisible characters. A zero-width joiner or non-joiner is accepted where
+    it changes the shape of the letters, as in Marathi, Sinhala or Persian. Specifically, it is accepted where the
+    [IDNA rules](https://www.rfc-editor.org/rfc/rfc5892#appendix-A) allow it, and before a virama in Bengali,
+    Kannada and Sinhala.
+    """
     origins: list[Annotated[str, AfterValidator(validate_origin)]] = []
+    """The websites to which the approval page may send a payer back, as a list of up to 16 origins, such as
+    `["https://shop.example"]`. The default is `[]`.
+
+    Write each origin as a browser serializes it: in lower case, with the host in ASCII (punycode), and without a
+    default port, a path, a final slash, a user name or a wildcard. The scheme must be `https`, except that `http`
+    is accepted for `localhost`, its subdomains and loopback addresses.
+    """
 
     def to_merchant(self) -> Merchant:
         return parse_merchant(self.name, self.origins)
@@ -158,21 +210,67 @@ class _MerchantSchema(_Schema):
 
 def _validate_merchant(merchant: _MerchantSchema, info: ValidationInfo) -> _MerchantSchema:
     if info.data.get("role", "customer") != "customer":
-        raise ValueError("only a customer can be a merchant; remove it, or change the role")
+        raise ValueError("only a customer can be a merchant; remove this key, or change the role")
     merchant.to_merchant()
     return merchant
 
 
 class _UserSchema(_Schema):
+    """One user in users.json."""
+
     name: Annotated[str, AfterValidator(_validate_user_name)]
+    """The name with which the user logs in, such as `"bob.kumar"` or `"9000000001"`. It consists of 1 to 64
+    letters (a to z), digits, underscores, hyphens and dots, and starts with a letter or a digit. A dot cannot be
+    last or follow another dot. Names are case-insensitive and must be unique. This key is required.
+
+    A name is permanent. If you change it, you create a new user, whose accounts are opened with their opening
+    balances. The old user is disabled and keeps the old accounts.
+    """
     role: Literal["customer", "operator", "auditor"]
+    """What the user is allowed to do. A `"customer"` pays and receives money. An `"auditor"` can read the records
+    of all users, but cannot pay. An `"operator"` administers the cluster through the web console. Changing the
+    role ends the user's sessions. This key is required.
+    """
     password_hash: Annotated[str, AfterValidator(validate_password_hash)]
+    """The Argon2id hash of the user's password, which begins with `$argon2id$v=19$`. Create it with
+    `cluster user hash-password`. The hash must use 19 to 256 MiB of memory, 2 to 16 passes and 1 to 4 lanes, and
+    its salt and digest must each be at least 16 bytes long. A new hash is ignored if the user has a passkey. This
+    key is required.
+    """
     accounts: Annotated[dict[str, _Amount], AfterValidator(_validate_bank_names)] = {}
+    """The user's accounts, as an object that maps the name of each bank to the opening balance, such as
+    `{"HDFC": "5,000.00"}`. Each bank must be in cluster.yaml. Write the balance in the cluster's currency, as a
+    string or a number. At a bank that uses its own ledger, the balance must be `0`, unless that is
+    `ledger: example`. The default is `{}`.
+
+    You cannot change an opening balance after it has been applied; use `cluster account deposit` or
+    `cluster account withdraw` instead. Removing an account from the file does not close it; use
+    `cluster account close` for that.
+    """
     ibans: Annotated[dict[str, _Iban], AfterValidator(_validate_iban_banks)] = {}
+    """The IBANs of the user's accounts, as an object that maps the name of a bank to an IBAN, such as
+    `{"HDFC": "DE89 3704 0044 0532 0130 00"}`. Payment files can identify an account by its IBAN, and camt.053
+    statements show it. The user must have an account at each of these banks. Each IBAN must be unique and have
+    correct check digits. The default is `{}`.
+    """
     disabled: bool = False
+    """Whether the user is disabled. A disabled user cannot log in, but keeps their accounts. Write `true` or
+    `false`. The default is `false`.
+    """
     disabled_at: str = ""
+    """The time at which `cluster user disable` or `cluster user enable` last wrote `disabled` into this file, such
+    as `"2026-03-01T09:30:00+00:00"`. Those commands maintain this key, so you do not need to write it. Whenever
+    its value changes, the gateway applies `disabled` again and ends the user's sessions. By default, it is empty.
+    """
     limits: _LimitsSchema | None = None
+    """The limits on how much the user can pay, such as `{"per_payment": "1,000.00", "per_day": "5,000.00"}`. By
+    default, the user has no limits.
+    """
     merchant: Annotated[_MerchantSchema, AfterValidator(_validate_merchant)] | None = None
+    """The details that make this user a merchant, who can request payments from other users, such as
+    `{"name": "Example Shop", "origins": ["https://shop.example"]}`. Only a user with the role `"customer"` can be
+    a merchant. By default, the user is not a merchant.
+    """
 
     def to_user(self) -> DeclaredUser:
         limits = UserLimits(self.limits.per_payment, self.limits.per_day) if self.limits else None
@@ -188,11 +286,11 @@ def _parse_rows(text: str, file: object) -> list[object]:
         content = json.loads(text, object_pairs_hook=_mark_duplicates, parse_float=Decimal)
         return _FileSchema.model_validate(content).users
     except json.JSONDecodeError as error:
-        issues = [ConfigIssue("", f"column {error.colno}: not JSON: {error.msg}", error.lineno)]
+        issues = [ConfigIssue("", f"column {error.colno}: not valid JSON: {error.msg}", error.lineno)]
     except ValidationError as error:
         issues = [_to_issue(details, _FileSchema) for details in error.errors()]
     except (ValueError, ArithmeticError, RecursionError):
-        issues = [ConfigIssue("", "not usable JSON: a number is too long, or the nesting is too deep")]
+        issues = [ConfigIssue("", "the JSON cannot be read: a number is too long, or the nesting is too deep")]
     raise ConfigError.from_issues(file, issues)
 
 
@@ -207,9 +305,9 @@ def _to_issue(details: ErrorDetails, schema: type[_Schema], *prefix: str | int) 
     if details["type"] == "extra_forbidden":
         nested: dict[object, type[_Schema]] = {("limits",): _LimitsSchema, ("merchant",): _MerchantSchema}
         schema = nested.get(details["loc"][:-1], schema)
-        message = f"unknown key; known here: {', '.join(schema.model_fields)}"
+        message = f"unknown key; the valid keys here are: {', '.join(schema.model_fields)}"
     elif details["input"] is _DUPLICATE:
-        message = "appears twice; keep one"
+        message = "appears twice; remove one of the two"
     elif (details["type"], details["loc"]) == ("dict_type", ("ibans",)):
         message = 'must be an object like {"HDFC": "DE89370400440532013000"}'
     elif (details["type"], details["loc"]) == ("list_type", ("merchant", "origins")):

@@ -68,7 +68,7 @@ def is_ready(cluster):
 def test_up_starts_the_other_nodes_and_explains_what_the_banks_host_needs(cluster):
     done = cluster.run("up")
     assert (
-        "SBI runs elsewhere: run `cluster export SBI` and copy the result to its host, and start it there."
+        "SBI runs elsewhere: run `cluster export SBI` and copy the exported files to its host, and start it there."
         in done.stderr
     )
     sbi = cluster.nodes()["SBI"]

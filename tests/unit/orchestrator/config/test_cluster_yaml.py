@@ -63,8 +63,8 @@ PAIR = "replicas: [localhost:1, localhost:2]"
 @pytest.mark.parametrize(
     ("text", "error"),
     [
-        (f"gateway: {{{PAIR}}}", "gateway.replicas: share one PostgreSQL database"),
-        (f"api: {{{PAIR}}}", "api.replicas: share one PostgreSQL database"),
+        (f"gateway: {{{PAIR}}}", "gateway.replicas: replicas must share one PostgreSQL database"),
+        (f"api: {{{PAIR}}}", "api.replicas: replicas must share one PostgreSQL database"),
         (f"console: {{{PAIR}, listen: 0.0.0.0}}", "console.listen: cannot be combined with replicas"),
         ("console: {replicas: [a:1, b:1, a:1]}", "port 1 is also the port of console.replicas.0"),
         ("console: {replicas: [localhost:1001]}", "port 1001 is also the port of banks.HDFC"),
@@ -73,7 +73,7 @@ PAIR = "replicas: [localhost:1, localhost:2]"
         (f"gateway: {{replicas: [a:1, a:1], database: {URL}}}", "port 1 is also the port of gateway.replicas.0"),
         (f"gateway: {{replicas: [{{address: a:1, run: here}}], database: {URL}}}", "did you mean runs?"),
         ("gateway: {monitoring: localhost:1001}", "port 1001 is also the port of gateway.monitoring"),
-        ("gateway: {database: supervised}", "gateway.database: needs the server"),
+        ("gateway: {database: supervised}", "gateway.database: `supervised` requires the `postgres` section"),
         ("gateway: {require_standby: true}", "gateway.require_standby: applies only with `database"),
         ("gateway: {database: postgresql://u:hunter2@db/one}", "must not contain the password"),
         ("gateway: {address: postgresql://u:hunter2@db/one}", "gateway.address: a URL is not host:port"),
@@ -110,11 +110,11 @@ def test_a_mistake_about_replicas_or_databases_is_one_error_without_the_password
         ("api: {webhooks: {allow: 10.0.0.0/8}}", "must be a list, such as [10.1.0.0/16]"),
         ("api: {webhooks: {alow: []}}", "did you mean allow?"),
         ("console: {adress: a:1}", "did you mean address?"),
-        ("api: {database: supervised}", "api.database: needs the server"),
+        ("api: {database: supervised}", "api.database: `supervised` requires the `postgres` section"),
         ("api: {password_file: secret}", "api.password_file: applies only with"),
         (f"api: {{database: {URL}}}\ngateway: {{database: {URL}}}", "is also the database of gateway"),
         ("  Api: {address: a:1}", "'Api' is reserved"),
-        ("clients: [Console]", "'console' is the name of another certificate"),
+        ("clients: [Console]", "'console' is reserved for one of the cluster's own certificates"),
     ],
 )
 def test_a_mistake_about_the_api_or_the_console_is_one_error_with_its_line(read, text, error):
@@ -180,10 +180,10 @@ def test_a_bank_may_be_called_no(read):
     [
         ("banks: {}", "cluster.yaml:1: banks: needs at least one bank"),
         ("", "cluster.yaml:1: banks: is missing"),
-        ("a: [", "cluster.yaml:1: is not YAML: expected the node content"),
-        ("a: \x01", "cluster.yaml: is not YAML: unacceptable character #x0001"),
+        ("a: [", "cluster.yaml:1: is not valid YAML: expected the node content"),
+        ("a: \x01", "cluster.yaml: is not valid YAML: unacceptable character #x0001"),
         ("[" * 600, "cluster.yaml: is nested too deeply"),
-        (MINIMAL + "restart: &x {}\nliveness: *x", "cluster.yaml:4: liveness: is an alias"),
+        (MINIMAL + "restart: &x {}\nliveness: *x", "cluster.yaml:4: liveness: is a YAML alias"),
         (MINIMAL + "? [a]\n: b", "cluster.yaml:3: a key must be plain text"),
         (MINIMAL + "name: NO", "cluster.yaml:3: name: 'NO' is not a valid name for a cluster"),
         (MINIMAL + "users:", "cluster.yaml:3: users: '' is not the path of a file"),
@@ -197,7 +197,7 @@ def test_a_bank_may_be_called_no(read):
         ),
         (
             MINIMAL + "colour: 5",
-            "cluster.yaml:3: colour: there is no such key; `cluster init` writes a cluster.yaml",
+            "cluster.yaml:3: colour: there is no such key; docs/reference/cluster-yaml.md lists all keys",
         ),
         (MINIMAL + "banks: {}", "cluster.yaml:3: banks: is a duplicate of line 1"),
         (MINIMAL + "name: Payments", "cluster.yaml:3: name: 'Payments' is not a valid name for a cluster"),
@@ -214,7 +214,10 @@ def test_a_bank_may_be_called_no(read):
             "banks.HDFC.address: port 1001 is also the port of gateway.address",
         ),
         (MINIMAL + "gateway: {payment_timeout: 12:30}", "gateway.payment_timeout: '12:30' is not a duration"),
-        (MINIMAL + "retention: 400", "retention: '400' is not a number of days; write 400d, or forever"),
+        (
+            MINIMAL + "retention: 400",
+            "retention: '400' is not a number of days; write a value such as 400d, or `forever`",
+        ),
         (MINIMAL + "time_zone: India", "time_zone: 'India' is not an IANA time zone"),
         (MINIMAL + "time_zone: ../passwd", "time_zone: '../passwd' is not an IANA time zone"),
         ("banks: {A: {address: h:1, net_debit_cap: -1}}", "banks.A.net_debit_cap: '-1' is not an amount"),
@@ -245,11 +248,12 @@ def test_a_bank_may_be_called_no(read):
         ),
         (
             MINIMAL + "  SBI: {address: a.example:2, runs: elsewhere}\ngateway: {address: 0.0.0.0:3}",
-            "cluster.yaml:4: gateway.address: SBI runs elsewhere and must be able to reach it: write this",
+            "cluster.yaml:4: gateway.address: SBI runs elsewhere and cannot reach the gateway at a local address:"
+            " write a host name",
         ),
         (
             MINIMAL + "  SBI: {address: localhost:2, runs: elsewhere}\nprofile: test",
-            "cluster.yaml:3: banks.SBI.runs: in a test cluster, every bank runs here: remove this",
+            "cluster.yaml:3: banks.SBI.runs: a test cluster runs every node on this host: remove this key",
         ),
         ("banks: {Gateway: {address: localhost:1}}", "banks.Gateway: 'Gateway' is reserved"),
         (MINIMAL + "  hdfc: {address: localhost:2}", "3: banks.hdfc: 'hdfc' is also the name of banks.HDFC"),
@@ -262,7 +266,10 @@ def test_a_bank_may_be_called_no(read):
             MINIMAL + "clients: [till, my_shop]",
             "clients.1: 'my_shop' is not a valid name for a client: 1 to 32 characters from a-z",
         ),
-        (MINIMAL + "clients: [operator]", "clients.0: 'operator' is the name of another certificate"),
+        (
+            MINIMAL + "clients: [operator]",
+            "clients.0: 'operator' is reserved for one of the cluster's own certificates",
+        ),
     ],
 )
 def test_an_error_is_named_with_line_and_key(read, text, expected):

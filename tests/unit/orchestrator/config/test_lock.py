@@ -29,7 +29,9 @@ def path(tmp_path):
 def test_a_second_lock_names_the_owner_and_leaks_no_descriptor(path):
     with file_lock(path):
         descriptors = count_open_fds()
-        message = f"supervisor.lock is held by process {os.getpid()}, .*: wait for it, or stop it"
+        message = (
+            f"supervisor.lock is held by process {os.getpid()}, .*: wait for that process to finish, or stop it"
+        )
         with pytest.raises(LockHeld, match=message), file_lock(path, timeout_s=0.05):
             pass
         assert (is_held(path), count_open_fds()) == (True, descriptors)

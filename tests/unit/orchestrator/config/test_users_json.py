@@ -53,7 +53,7 @@ def test_a_balance_may_be_a_json_number_and_is_read_exactly(number, minor):
     [
         ({}, ".name: is missing"),
         ({"name": "a\u202eb"}, ".name: must be one line of visible characters: remove U+202E"),
-        ({"name": "a", "origin": []}, ".origin: unknown key; known here: name, origins"),
+        ({"name": "a", "origin": []}, ".origin: unknown key; the valid keys here are: name, origins"),
         ({"name": "a", "origins": "https://a"}, '.origins: must be a list like ["https://shop.example"]'),
         (
             {"name": "a", "origins": ["https://a/"]},
@@ -103,7 +103,7 @@ def test_all_errors_are_reported_at_once():
         ({"password_hash": 7}, "users[0].password_hash: must be a string"),
         ({"disabled": "yes"}, "users[0].disabled: must be true or false"),
         ({"disabled": 1}, "users[0].disabled: must be true or false"),
-        ({"paswword_hash": "x"}, "users[0].paswword_hash: unknown key; known here: name, role,"),
+        ({"paswword_hash": "x"}, "users[0].paswword_hash: unknown key; the valid keys here are: name, role,"),
         ({"a\n\x1b": "x"}, 'users[0]["a\\n\\u001b"]: unknown key'),
         ({"\ud800": "x"}, "users[0]"),
         ({"accounts": []}, "users[0].accounts: must be an object like"),
@@ -142,7 +142,9 @@ def test_no_error_contains_a_password_hash(change):
 )
 def test_a_duplicate_key_is_an_error(member, path):
     first = member.replace("[", "[]")
-    assert errors(to_json(ALICE).replace(member, f"{first}, {member}")) == [f"{path}: appears twice; keep one"]
+    assert errors(to_json(ALICE).replace(member, f"{first}, {member}")) == [
+        f"{path}: appears twice; remove one of the two"
+    ]
 
 
 @pytest.mark.parametrize(
@@ -152,9 +154,9 @@ def test_a_duplicate_key_is_an_error(member, path):
         ("{}", "users: is missing"),
         ('{"users": {"alice": "alice123"}}', "users: must be a list of users"),
         ('{"users": ["alice123"]}', "users[0]: must be an object"),
-        ('{"users": [], "more": 1}', "more: unknown key; known here: users"),
-        ('{"users": [\n  {} {}]}', "users.json:2: column 6: not JSON: Expecting ',' delimiter"),
-        ("[" * 100_000, "not usable JSON: a number is too long, or the nesting is too deep"),
+        ('{"users": [], "more": 1}', "more: unknown key; the valid keys here are: users"),
+        ('{"users": [\n  {} {}]}', "users.json:2: column 6: not valid JSON: Expecting ',' delimiter"),
+        ("[" * 100_000, "the JSON cannot be read: a number is too long, or the nesting is too deep"),
     ],
     ids=range(7),
 )
@@ -164,7 +166,7 @@ def test_a_file_of_another_shape_is_rejected(text, expected):
 
 def test_an_unreadable_file_is_named_with_the_remedy(tmp_path):
     path = tmp_path / "users.json"
-    with pytest.raises(ConfigError, match=r"users\.json: is missing: put it back"):
+    with pytest.raises(ConfigError, match=r"users\.json: is missing: restore the file"):
         read_users_file(path)
     with pytest.raises(ConfigError, match="cannot be read: Is a directory"):
         read_users_file(tmp_path)

@@ -490,7 +490,7 @@ def test_a_backup_cannot_install_a_program_as_its_users_file(folder, users):
     (backup / users).parent.mkdir(parents=True, exist_ok=True)
     (backup / users).write_text("import theirs")
     newest = folder.database("gateway").read_bytes()
-    with pytest.raises(ConfigError, match="not JSON"):
+    with pytest.raises(ConfigError, match="not valid JSON"):
         restore_backup(folder, backup)
     assert not (folder.root / users).exists()
     assert folder.database("gateway").read_bytes() == newest
