@@ -26,8 +26,11 @@ if _version_not_supported:
 
 
 class AccountServiceStub(object):
-    """Served by the gateway. Each change is a transaction, with the outcomes, errors and retry rules
-    of Pay (payment.proto). All operators share one set of payment ids.
+    """Lets operators manage customers' accounts. The gateway serves it.
+
+    Each change to an account is a transaction, with the same outcomes, errors and retry rules as
+    `PaymentService.Pay`. All operators share one set of payment IDs, so two operators cannot use the same ID for
+    different changes.
     """
 
     def __init__(self, channel):
@@ -54,26 +57,48 @@ class AccountServiceStub(object):
 
 
 class AccountServiceServicer(object):
-    """Served by the gateway. Each change is a transaction, with the outcomes, errors and retry rules
-    of Pay (payment.proto). All operators share one set of payment ids.
+    """Lets operators manage customers' accounts. The gateway serves it.
+
+    Each change to an account is a transaction, with the same outcomes, errors and retry rules as
+    `PaymentService.Pay`. All operators share one set of payment IDs, so two operators cannot use the same ID for
+    different changes.
     """
 
     def ChangeAccount(self, request, context):
-        """Deposits into an account, withdraws from it, or changes its status.
+        """Deposits money into an account, withdraws money from it, or freezes, unfreezes or closes it.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: a field is invalid.
+        - `NOT_FOUND`: the account's bank does not exist.
+        - `FAILED_PRECONDITION`: the `payment_id` was already used for a different change, or the change is waiting
+        for a second operator (see `ProposalService`).
+        - `UNAVAILABLE`: the bank is unavailable. Retry with the same `payment_id`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def VoidAuthorization(self, request, context):
-        """Ends anybody's authorization, and releases all of it.
+        """Voids an authorization of any user and releases the whole reserved amount, without involving the payee.
+
+        Errors:
+
+        - `NOT_FOUND`: the authorization does not exist.
+        - `INVALID_ARGUMENT`: a field is invalid, or `original_id` matches several transactions.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListAccounts(self, request, context):
-        """Returns a page of accounts, ordered by bank and user. The pages are not one snapshot.
+        """Returns a page of accounts with their balances, ordered by bank and then by user. Each page is read
+        separately, so the pages do not form a consistent snapshot.
+
+        Errors:
+
+        - `NOT_FOUND`: the specified bank does not exist.
+        - `INVALID_ARGUMENT`: a filter or the page token is invalid.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -106,8 +131,11 @@ def add_AccountServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class AccountService(object):
-    """Served by the gateway. Each change is a transaction, with the outcomes, errors and retry rules
-    of Pay (payment.proto). All operators share one set of payment ids.
+    """Lets operators manage customers' accounts. The gateway serves it.
+
+    Each change to an account is a transaction, with the same outcomes, errors and retry rules as
+    `PaymentService.Pay`. All operators share one set of payment IDs, so two operators cannot use the same ID for
+    different changes.
     """
 
     @staticmethod

@@ -26,12 +26,15 @@ if _version_not_supported:
 
 
 class AdminServiceStub(object):
-    """Served by the gateway. When a call returns, its change is durable, is in the hash chain and in the
-    audit log with its actor, and is in force on all replicas. Every call is safe to repeat.
+    """Lets operators apply the cluster's configuration and manage individual users. The gateway serves it.
 
-    At the console, a change that can create access needs fresh authentication, and otherwise fails with
-    PERMISSION_DENIED: `operator_password`, or a login at the provider within the last five minutes.
-    While there is a provider for staff, the console gives no operator or auditor a login with a password.
+    When a call returns, its change is durable and in effect on all replicas. The change and the person who made it
+    are recorded in the gateway's hash chain and audit log. Every call is safe to retry.
+
+    At the web console, a change that can grant access requires fresh authentication, and fails with
+    `PERMISSION_DENIED` without it. The operator must send `operator_password`, confirm the call with a passkey, or
+    have logged in through the OpenID Connect provider within the last five minutes. If the cluster has a provider
+    for staff, the console cannot give an operator or an auditor a password login.
     """
 
     def __init__(self, channel):
@@ -93,86 +96,128 @@ class AdminServiceStub(object):
 
 
 class AdminServiceServicer(object):
-    """Served by the gateway. When a call returns, its change is durable, is in the hash chain and in the
-    audit log with its actor, and is in force on all replicas. Every call is safe to repeat.
+    """Lets operators apply the cluster's configuration and manage individual users. The gateway serves it.
 
-    At the console, a change that can create access needs fresh authentication, and otherwise fails with
-    PERMISSION_DENIED: `operator_password`, or a login at the provider within the last five minutes.
-    While there is a provider for staff, the console gives no operator or auditor a login with a password.
+    When a call returns, its change is durable and in effect on all replicas. The change and the person who made it
+    are recorded in the gateway's hash chain and audit log. Every call is safe to retry.
+
+    At the web console, a change that can grant access requires fresh authentication, and fails with
+    `PERMISSION_DENIED` without it. The operator must send `operator_password`, confirm the call with a passkey, or
+    have logged in through the OpenID Connect provider within the last five minutes. If the cluster has a provider
+    for staff, the console cannot give an operator or an auditor a password login.
     """
 
     def ApplyUsers(self, request, context):
-        """Merges a page of users.json into the registry. Send all pages with `dry_run` first, so that a
-        conflict changes nothing. ABORTED means that another file is being applied.
+        """Merges one page of the users in `users.json` into the registry. First send all pages with `dry_run`, so that
+        any conflict is found before anything is changed.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: a user is invalid, or the users are not in ascending order.
+        - `FAILED_PRECONDITION`: the file conflicts with the registry.
+        - `ABORTED`: another file is being applied at the same time. Start again from the first page.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ApplyBanks(self, request, context):
-        """Replaces the admitted banks. It completes an apply, and so follows ApplyUsers.
+        """Replaces the list of admitted banks and their OpenID Connect providers, and puts the applied configuration
+        into effect. Call it after `ApplyUsers`, as the last step of applying a configuration.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: a bank or a provider is invalid.
+        - `FAILED_PRECONDITION`: the configuration conflicts with the gateway's state, for example because the
+        currency differs or no users have been applied yet.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CheckProvider(self, request, context):
-        """Tests a provider's settings from the gateway's host, without applying them.
+        """Tests the settings of an OpenID Connect provider from the gateway's host, without applying them. Problems with
+        the provider are returned as findings. The call fails with `INVALID_ARGUMENT` if the settings are malformed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AddUser(self, request, context):
-        """Adds a user. FAILED_PRECONDITION means that the name is taken, or once was.
+        """Creates a user, and starts opening the user's accounts. A user name can never be reused.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: a field is invalid.
+        - `FAILED_PRECONDITION`: the name belongs to an existing or former user, the user conflicts with the cluster's
+        configuration, or the change is waiting for a second operator (see `ProposalService`).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ChangeUser(self, request, context):
-        """Sets the fields that are present. A change of the password, the role or the status ends the
-        user's sessions, and suspends the user's webhook endpoints. A new password also revokes the
-        mandates that the user has granted, unless `keep_mandates` is set.
+        """Updates the fields that are set in the request, and leaves the others unchanged.
+
+        Changing a user's password, role or status revokes the user's sessions and API keys, and suspends the user's
+        webhook endpoints. Setting a new password also revokes the mandates that the user has granted, unless
+        `keep_mandates` is set.
+
+        Errors:
+
+        - `NOT_FOUND`: the user does not exist.
+        - `INVALID_ARGUMENT`: a field is invalid.
+        - `FAILED_PRECONDITION`: the change is not allowed for this user, or the change is waiting for a second
+        operator (see `ProposalService`).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SecureUser(self, request, context):
-        """Revokes everything that a thief of a user's credentials may have left behind. It first removes the
-        password and the passkeys, or disables a user who logs in at a provider, and ends the sessions, API
-        keys and webhook endpoints. It then revokes the mandates that the user has granted, and cancels the
-        user's open payment requests. After an error, repeat the call to complete it.
+        """Locks a user whose credentials were stolen, and revokes everything that the thief may have created. It
+        performs these steps in order:
+
+        1. It removes the user's password and passkeys. A user who logs in through an OpenID Connect provider is
+        disabled instead.
+        2. It revokes the user's sessions and API keys, and suspends the user's webhook endpoints.
+        3. It revokes the mandates that the user has granted, and cancels the user's open payment requests.
+
+        The call fails with `NOT_FOUND` if the user does not exist. If it fails partway, call it again to complete the
+        remaining steps.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListUserMandates(self, request, context):
-        """Returns a page of the mandates that a user has granted or received, newest first.
+        """Returns a page of the mandates that a user has granted or received, newest first. The call fails with
+        `NOT_FOUND` if the user does not exist.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RevokeUserMandate(self, request, context):
-        """Revokes a mandate that a user has granted or received, with the effect of RevokeMandate.
+        """Revokes a mandate that a user has granted or received. Charges that are in flight are declined, and no later
+        charge is committed. The call fails with `NOT_FOUND` if the user has no such mandate.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListUsers(self, request, context):
-        """Returns a page of users, ordered by name.
+        """Returns a page of users, ordered by name. The call fails with `INVALID_ARGUMENT` if the prefix or the page
+        token is malformed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def MatchUsers(self, request, context):
-        """Returns the users who still have a password hash that the caller knows, such as a demo user's.
-        The hash is salted, so this does not help to guess a password or a name.
+        """Reports which of the given users still have a password hash that the caller already knows. The console uses it
+        to find demo users whose passwords are unchanged. Password hashes are salted, so this call cannot be used to
+        guess passwords or user names.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -240,12 +285,15 @@ def add_AdminServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class AdminService(object):
-    """Served by the gateway. When a call returns, its change is durable, is in the hash chain and in the
-    audit log with its actor, and is in force on all replicas. Every call is safe to repeat.
+    """Lets operators apply the cluster's configuration and manage individual users. The gateway serves it.
 
-    At the console, a change that can create access needs fresh authentication, and otherwise fails with
-    PERMISSION_DENIED: `operator_password`, or a login at the provider within the last five minutes.
-    While there is a provider for staff, the console gives no operator or auditor a login with a password.
+    When a call returns, its change is durable and in effect on all replicas. The change and the person who made it
+    are recorded in the gateway's hash chain and audit log. Every call is safe to retry.
+
+    At the web console, a change that can grant access requires fresh authentication, and fails with
+    `PERMISSION_DENIED` without it. The operator must send `operator_password`, confirm the call with a passkey, or
+    have logged in through the OpenID Connect provider within the last five minutes. If the cluster has a provider
+    for staff, the console cannot give an operator or an auditor a password login.
     """
 
     @staticmethod

@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class ApiKeyServiceStub(object):
-    """A customer's own keys. Managing them needs a session, so that no key can make a wider one.
+    """Lets customers manage their own API keys. Creating, listing and revoking keys requires a session, so an API key
+    cannot be used to create a key with more permissions.
     """
 
     def __init__(self, channel):
@@ -63,47 +64,58 @@ class ApiKeyServiceStub(object):
 
 
 class ApiKeyServiceServicer(object):
-    """A customer's own keys. Managing them needs a session, so that no key can make a wider one.
+    """Lets customers manage their own API keys. Creating, listing and revoking keys requires a session, so an API key
+    cannot be used to create a key with more permissions.
     """
 
     def CreateApiKey(self, request, context):
-        """Returns a new key, which is never shown again. If no response arrives, list the keys, and
-        revoke the one whose secret was lost.
+        """Creates an API key and returns its secret, which cannot be retrieved later. The call is not idempotent. If you
+        receive no response, list your keys and revoke the key whose secret you did not receive.
 
-        PERMISSION_DENIED: the password is wrong. That counts as a failed login.
-        FAILED_PRECONDITION: the user has 20 active keys.
+        Errors:
+
+        - `PERMISSION_DENIED`: the password is missing or wrong, or a login through a provider is not recent enough. A
+        wrong password counts as a failed login.
+        - `FAILED_PRECONDITION`: the user already has 20 active keys, or must confirm the call with a passkey.
+        - `INVALID_ARGUMENT`: a field is invalid.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListApiKeys(self, request, context):
-        """Returns the active keys and at least the last ten that have ended, newest first.
+        """Returns the caller's active API keys, and at least the ten most recent keys that are no longer active, newest
+        first. Secrets are never returned.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RevokeApiKey(self, request, context):
-        """Ends a key for good, with its streams and its webhook endpoints.
+        """Permanently revokes one of the caller's API keys. Streams that were opened with the key are closed, and
+        webhook endpoints that were set up with it are suspended.
+
+        The call fails with `NOT_FOUND` if the caller has no key with this ID.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetCurrentApiKey(self, request, context):
-        """Returns the API key that made this call, and what a shop needs to check its own settings. A key
-        with any scope may call it.
+        """Returns the API key that made this call, together with its owner's accounts and merchant registration. A shop
+        can use it to check its own configuration. A key with any scope may call it.
 
-        NOT_FOUND: the call was made with a session, and not with an API key.
+        The call fails with `NOT_FOUND` if it is made with a session token instead of an API key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CheckScope(self, request, context):
-        """Returns who is calling, or PERMISSION_DENIED if the caller's key lacks a scope. A session has
-        every scope. The HTTP API asks this before it serves what it stores itself.
+        """Checks that the caller has a scope, and returns the caller's user name. A session has every scope. The HTTP
+        API calls this before it serves data that it stores itself, such as webhook endpoints.
+
+        The call fails with `PERMISSION_DENIED` if the caller's API key lacks the scope.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -146,7 +158,8 @@ def add_ApiKeyServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ApiKeyService(object):
-    """A customer's own keys. Managing them needs a session, so that no key can make a wider one.
+    """Lets customers manage their own API keys. Creating, listing and revoking keys requires a session, so an API key
+    cannot be used to create a key with more permissions.
     """
 
     @staticmethod
@@ -286,7 +299,7 @@ class ApiKeyService(object):
 
 
 class ApiKeyAdminServiceStub(object):
-    """Any user's keys, for operators. They cannot create one.
+    """Lets operators list and revoke the API keys of any user. Operators cannot create keys for users.
     """
 
     def __init__(self, channel):
@@ -308,18 +321,20 @@ class ApiKeyAdminServiceStub(object):
 
 
 class ApiKeyAdminServiceServicer(object):
-    """Any user's keys, for operators. They cannot create one.
+    """Lets operators list and revoke the API keys of any user. Operators cannot create keys for users.
     """
 
     def ListUserApiKeys(self, request, context):
-        """As ListApiKeys.
+        """Returns a user's active API keys, and at least the ten most recent keys that are no longer active, newest
+        first. The call fails with `NOT_FOUND` if the user does not exist.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RevokeUserApiKey(self, request, context):
-        """As RevokeApiKey.
+        """Permanently revokes one of a user's API keys, with the same effects as `ApiKeyService.RevokeApiKey`. The call
+        fails with `NOT_FOUND` if the user or the key does not exist.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -347,7 +362,7 @@ def add_ApiKeyAdminServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ApiKeyAdminService(object):
-    """Any user's keys, for operators. They cannot create one.
+    """Lets operators list and revoke the API keys of any user. Operators cannot create keys for users.
     """
 
     @staticmethod

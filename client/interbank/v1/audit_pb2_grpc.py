@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class AuditServiceStub(object):
-    """Missing associated documentation comment in .proto file."""
+    """Lets an audit or a backup read a node's records. The gateway and every bank serve it.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -57,33 +58,45 @@ class AuditServiceStub(object):
 
 
 class AuditServiceServicer(object):
-    """Missing associated documentation comment in .proto file."""
+    """Lets an audit or a backup read a node's records. The gateway and every bank serve it.
+    """
 
     def ReadSnapshot(self, request, context):
-        """Returns mutable state: a bank's accounts and holds as of a snapshot, or the gateway's
-        contradictions, heuristic decisions, recoveries and registry.
+        """Returns a page of the node's state other than its decisions or journal entries. A bank returns its accounts
+        and holds as of a snapshot. The gateway returns its current records of contradictions, manual decisions,
+        recoveries, settlement windows, payment files and users.
+
+        The call fails with `ABORTED` if the bank no longer retains the snapshot. Create a new snapshot and start
+        again.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadRecords(self, request, context):
-        """Returns append-only records: the gateway's decisions or a bank's journal entries.
+        """Returns a page of the node's append-only records. For the gateway, these are its decisions on transactions.
+        For a bank, they are its journal entries.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FindRecords(self, request, context):
-        """Gateway only. Returns the older decisions that an incremental audit needs to check newer ones,
-        such as the original of a refund and its earlier refunds.
+        """Returns older decisions that an incremental audit needs in order to check newer ones. For example, checking a
+        refund requires the original payment and its earlier refunds.
+
+        Errors:
+
+        - `UNIMPLEMENTED`: the node is a bank. Only the gateway supports this call.
+        - `INVALID_ARGUMENT`: the request contains more than 4,000 payment IDs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadChain(self, request, context):
-        """Returns the hash chain over the records, with the node's checkpoints of its peers' chains.
+        """Returns a page of the hash chain that covers the node's records, together with the checkpoints that the node
+        has stored of its peers' chains.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -121,7 +134,8 @@ def add_AuditServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class AuditService(object):
-    """Missing associated documentation comment in .proto file."""
+    """Lets an audit or a backup read a node's records. The gateway and every bank serve it.
+    """
 
     @staticmethod
     def ReadSnapshot(request,

@@ -26,7 +26,9 @@ if _version_not_supported:
 
 
 class BankServiceStub(object):
-    """Missing associated documentation comment in .proto file."""
+    """Lets the gateway run transactions at a bank, and lets the gateway and operators inspect the bank's ledger. Every
+    bank serves it.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -82,75 +84,92 @@ class BankServiceStub(object):
 
 
 class BankServiceServicer(object):
-    """Missing associated documentation comment in .proto file."""
+    """Lets the gateway run transactions at a bank, and lets the gateway and operators inspect the bank's ledger. Every
+    bank serves it.
+    """
 
     def Transact(self, request_iterator, context):
-        """One long-lived stream carries every payment of this bank. Each message, in either
-        direction, is one batch. The bank sends first: an opening message that lists its in-doubt
-        transactions. The gateway may send further requests before the earlier ones are acknowledged,
-        and the bank applies them in order.
+        """Carries all of the bank's transactions over one long-lived stream. Each message, in either direction, is one
+        batch. The bank sends the first message, which lists its in-doubt transactions. The gateway may send further
+        requests before earlier ones are acknowledged, and the bank applies them in order.
 
-        The gateway states its epoch in the metadata "x-epoch". While a stream of a newer epoch is
-        open, the bank ends those of older epochs with FAILED_PRECONDITION.
+        The gateway sends its epoch in the metadata entry `x-epoch`. While a stream from a newer epoch is open, the
+        bank ends streams from older epochs with `FAILED_PRECONDITION`. A malformed message ends the stream with
+        `INVALID_ARGUMENT`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CompareHeads(self, request, context):
-        """Compares each side's hash chain with the other side's checkpoint of it. The gateway calls
-        this before it opens a stream, to detect a database that is stale, truncated or rewritten.
+        """Exchanges the information with which the gateway and the bank check each other's hash chains against their
+        stored checkpoints. The gateway calls it before opening a `Transact` stream, in order to detect a stale,
+        truncated or rewritten database on either side.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetBalances(self, request, context):
-        """Returns the balance of a user, who has at most one account at each bank.
+        """Returns the balance of a user's account at this bank. The call fails with `UNAVAILABLE` if the bank keeps its
+        own ledger and that ledger is unavailable or must be reconciled first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListBalances(self, request, context):
-        """Returns a page of the customers' balances, ordered by user.
+        """Returns a page of the customers' balances, ordered by user name.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: `after` is not a user name, or `limit` exceeds 1,000.
+        - `UNAVAILABLE`: the bank keeps its own ledger, and that ledger is unavailable or must be reconciled first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetTransactions(self, request, context):
-        """Returns this bank's transactions with a payment id, for all payers and epochs.
+        """Returns this bank's records of every attempt with a given payment ID, for all initiators and epochs. The call
+        fails with `INVALID_ARGUMENT` if the ID is not 16 bytes long.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListInDoubt(self, request, context):
-        """Lists the in-doubt transactions, oldest first: prepared here, with the decision unknown.
+        """Lists the bank's in-doubt transactions, oldest first. These are the transactions for which the bank has voted
+        yes but has not received the decision.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SendInquiry(self, request, context):
-        """Makes the bank request the decisions on all in-doubt transactions from the gateway now.
+        """Makes the bank ask the gateway immediately for the decisions on all of its in-doubt transactions. The call
+        fails with `UNAVAILABLE` if the bank cannot reach the gateway.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetTotals(self, request, context):
-        """Returns the totals of the accounts, and verifies the balances against the journal.
+        """Returns the totals of the bank's accounts, and verifies every balance against the bank's journal.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Reconcile(self, request, context):
-        """Compares a bank's own ledger with the node's records, and on request corrects that ledger. It reads all
-        of the ledger's transfers. FAILED_PRECONDITION means that the bank has no ledger of its own, or has not
-        approved the corrections.
+        """For a bank that keeps its own ledger, compares that ledger with the records of the bank's node, and optionally
+        corrects the ledger. The call reads every transfer in the ledger.
+
+        Errors:
+
+        - `FAILED_PRECONDITION`: the bank does not keep its own ledger, or has not approved the corrections.
+        - `INVALID_ARGUMENT`: `correct` is set without a valid `actor` and `reason`.
+        - `UNAVAILABLE`: the ledger cannot be read.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -213,7 +232,9 @@ def add_BankServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class BankService(object):
-    """Missing associated documentation comment in .proto file."""
+    """Lets the gateway run transactions at a bank, and lets the gateway and operators inspect the bank's ledger. Every
+    bank serves it.
+    """
 
     @staticmethod
     def Transact(request_iterator,

@@ -26,8 +26,11 @@ if _version_not_supported:
 
 
 class CertificateServiceStub(object):
-    """Served by every replica for itself; calls are never forwarded to a leader. The API and the
-    console take the same messages at POST /certificates/<method>, from the operator only.
+    """Manages the certificate and the revocation lists of one process. Every replica handles these calls itself, and
+    never forwards them to its leader.
+
+    The HTTP API and the web console accept the same messages over HTTP at `POST /certificates/METHOD`, but only
+    from a caller with the operator's certificate.
     """
 
     def __init__(self, channel):
@@ -59,36 +62,47 @@ class CertificateServiceStub(object):
 
 
 class CertificateServiceServicer(object):
-    """Served by every replica for itself; calls are never forwarded to a leader. The API and the
-    console take the same messages at POST /certificates/<method>, from the operator only.
+    """Manages the certificate and the revocation lists of one process. Every replica handles these calls itself, and
+    never forwards them to its leader.
+
+    The HTTP API and the web console accept the same messages over HTTP at `POST /certificates/METHOD`, but only
+    from a caller with the operator's certificate.
     """
 
     def GetCertificate(self, request, context):
-        """Returns the certificate in use, and the signed revocation lists in force.
+        """Returns the certificate that the process is using, and the signed revocation lists that it enforces.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UpdateRevocations(self, request, context):
-        """Keeps a revocation list, and applies it before it returns. Fails with INVALID_ARGUMENT unless
-        a trusted authority has signed it, and with FAILED_PRECONDITION if the process has a newer one.
+        """Stores a revocation list, and starts enforcing it before the call returns.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: the list is not signed by a trusted certificate authority.
+        - `FAILED_PRECONDITION`: the process already has a newer list.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CreateSigningRequest(self, request, context):
-        """Returns a signing request for a new key, which stays on the process's host. Each call
-        replaces the key of the one before. Fails with FAILED_PRECONDITION after a revocation.
+        """Generates a new private key, and returns a certificate signing request for it. The key never leaves the
+        process's host. Each call discards the key that the previous call generated.
+
+        The call fails with `FAILED_PRECONDITION` if the process's certificate has been revoked.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def InstallCertificate(self, request, context):
-        """Keeps a certificate, and presents it from now on. Fails with INVALID_ARGUMENT unless it is
-        from a trusted authority, for the process's identity, and for the key of its signing request.
+        """Stores a new certificate, which the process presents from then on.
+
+        The call fails with `INVALID_ARGUMENT` unless the certificate was issued by a trusted certificate authority,
+        for the process's identity, and for the key in its most recent signing request.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -126,8 +140,11 @@ def add_CertificateServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class CertificateService(object):
-    """Served by every replica for itself; calls are never forwarded to a leader. The API and the
-    console take the same messages at POST /certificates/<method>, from the operator only.
+    """Manages the certificate and the revocation lists of one process. Every replica handles these calls itself, and
+    never forwards them to its leader.
+
+    The HTTP API and the web console accept the same messages over HTTP at `POST /certificates/METHOD`, but only
+    from a caller with the operator's certificate.
     """
 
     @staticmethod

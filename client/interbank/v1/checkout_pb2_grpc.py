@@ -26,7 +26,9 @@ if _version_not_supported:
 
 
 class CheckoutServiceStub(object):
-    """Missing associated documentation comment in .proto file."""
+    """Lets merchants create payment requests and charge mandates, and lets payers approve requests and revoke
+    mandates. The gateway serves it.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -92,89 +94,147 @@ class CheckoutServiceStub(object):
 
 
 class CheckoutServiceServicer(object):
-    """Missing associated documentation comment in .proto file."""
+    """Lets merchants create payment requests and charge mandates, and lets payers approve requests and revoke
+    mandates. The gateway serves it.
+    """
 
     def CreatePaymentRequest(self, request, context):
-        """Creates a request, once for each (merchant, request_id). A user who is not a merchant gets
-        PERMISSION_DENIED. A retry returns the request in its present state.
+        """Creates a payment request and returns it with the link for the payer. At most one request is created for each
+        combination of merchant and `request_id`. A retry returns the existing request in its current state.
+
+        Errors:
+
+        - `PERMISSION_DENIED`: the caller is not a merchant, or `payee_account` belongs to another user.
+        - `INVALID_ARGUMENT`: a field is invalid.
+        - `FAILED_PRECONDITION`: the `request_id` was already used for a different request or transaction.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetPaymentRequest(self, request, context):
-        """Returns one of the calling merchant's requests; an auditor names the merchant.
+        """Returns one of the calling merchant's payment requests. An auditor can read the requests of any merchant.
+
+        Errors:
+
+        - `NOT_FOUND`: the merchant has no such payment request.
+        - `PERMISSION_DENIED`: a customer specified another user.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListPaymentRequests(self, request, context):
-        """Lists the calling merchant's requests, newest first; an auditor names the merchant.
+        """Returns a page of the calling merchant's payment requests, newest first. An auditor can list the requests of
+        any merchant.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: a filter or the page token is invalid.
+        - `PERMISSION_DENIED`: a customer specified another user.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CancelPaymentRequest(self, request, context):
-        """Cancels an open request, after any attempt to pay it that is in flight. The request in the
-        response is never open: its status says whether the cancellation, a payment or the expiry won.
+        """Cancels an open payment request. If an attempt to pay the request is in flight, the call first waits for its
+        outcome. The returned request is never open. Check its status, because the request may have been paid or may
+        have expired before it could be cancelled.
+
+        Errors:
+
+        - `NOT_FOUND`: the caller has no such payment request.
+        - `UNAVAILABLE`: the request is just expiring, or the gateway's records are incomplete. Retry the call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetCheckout(self, request, context):
-        """Returns what a payer sees of a request. Its link is all that the caller needs. A wrong link
-        gets NOT_FOUND, and so does an open request whose merchant may no longer ask for money.
+        """Returns the details of a payment request that a payer sees. The caller needs the request's link, but does not
+        need to log in.
+
+        The call fails with `NOT_FOUND` if the link is invalid, or if the request is open but its creator is no longer
+        an enabled merchant.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetOwnCheckout(self, request, context):
-        """Like GetCheckout, and also returns what the request means for the calling user. If a recovery has lost
-        a request that the caller has recently paid, the response contains what the caller's approval shows of it.
+        """Returns the same details as `GetCheckout`, and also reports whether the calling user may approve the request
+        or has already done so. It fails with `NOT_FOUND` in the same cases as `GetCheckout`.
+
+        If the caller recently paid a request that was then lost in a recovery of the gateway's database, the response
+        is reconstructed from the caller's approval.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Approve(self, request, context):
-        """Pays a request from an account of the caller, and grants any mandate that it asks for, in one
-        transaction. At most one approval of a request ever commits. A declined one leaves it open.
-        If the request names another payer, the call fails with PERMISSION_DENIED. So does a new approval
-        that grants a mandate without fresh authentication (see ApproveRequest.password).
-        A repeat gets the recorded outcome, even if a recovery has lost the request and its link.
+        """Pays a payment request from one of the caller's accounts. If the request asks for a mandate, the same
+        transaction grants it. At most one approval of a request is ever committed. If an approval is declined, the
+        request stays open.
+
+        A retry returns the recorded outcome, even if the request and its link have since been lost in a recovery of
+        the gateway's database.
+
+        The retry rules and status codes of `PaymentService.Pay` apply. In addition:
+
+        - `NOT_FOUND`: the link is invalid.
+        - `PERMISSION_DENIED`: the request is reserved for another payer, or the approval would grant a mandate and
+        the caller has not authenticated recently (see `ApproveRequest.password`).
+        - `INVALID_ARGUMENT`: `grants_mandate` or `known_periods` does not match the request.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Charge(self, request, context):
-        """Takes a payment under a mandate. Only its merchant may call this; anybody else gets NOT_FOUND.
+        """Collects a payment from a payer under a mandate. Only the merchant who received the mandate may charge it.
+
+        The retry rules and status codes of `PaymentService.Pay` apply. In addition:
+
+        - `NOT_FOUND`: the mandate does not exist, or the caller is not a party to it.
+        - `PERMISSION_DENIED`: the caller is the mandate's payer or is no longer a merchant, or the payer is no longer
+        a user.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetMandate(self, request, context):
-        """Returns a mandate whose payer or merchant is the calling user; an auditor names the user.
+        """Returns a mandate that the calling user has granted or received. An auditor can read the mandates of any user.
+
+        Errors:
+
+        - `NOT_FOUND`: the user has no such mandate.
+        - `PERMISSION_DENIED`: a customer specified another user.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListMandates(self, request, context):
-        """Lists the mandates that the calling user has granted or received, newest first.
+        """Returns a page of the mandates that the calling user has granted or received, newest first. An auditor can
+        list the mandates of any user.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: the page token is invalid.
+        - `PERMISSION_DENIED`: a customer specified another user.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RevokeMandate(self, request, context):
-        """Revokes a mandate, as its payer or its merchant. It needs no bank. No charge commits after it,
-        and the charges in flight are declined.
+        """Revokes a mandate. Either its payer or its merchant may call this, and the call succeeds even if the banks are
+        unavailable. Charges that are in flight are declined, and no later charge is committed.
+
+        The call fails with `NOT_FOUND` if the caller has no such mandate.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -247,7 +307,9 @@ def add_CheckoutServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class CheckoutService(object):
-    """Missing associated documentation comment in .proto file."""
+    """Lets merchants create payment requests and charge mandates, and lets payers approve requests and revoke
+    mandates. The gateway serves it.
+    """
 
     @staticmethod
     def CreatePaymentRequest(request,

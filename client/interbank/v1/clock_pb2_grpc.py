@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class ClockServiceStub(object):
-    """Served by the leader of the gateway and of each bank. The gateway calls it at each bank, and
-    every other process calls it at the gateway, once a second.
+    """Reports a node's current time. The leader of the gateway and the leader of each bank serve it. Once per second,
+    the gateway calls it at each bank, and every other process calls it at the gateway.
     """
 
     def __init__(self, channel):
@@ -44,12 +44,12 @@ class ClockServiceStub(object):
 
 
 class ClockServiceServicer(object):
-    """Served by the leader of the gateway and of each bank. The gateway calls it at each bank, and
-    every other process calls it at the gateway, once a second.
+    """Reports a node's current time. The leader of the gateway and the leader of each bank serve it. Once per second,
+    the gateway calls it at each bank, and every other process calls it at the gateway.
     """
 
     def GetTime(self, request, context):
-        """Returns the time of the node's wall clock, and what the node knows about that clock.
+        """Returns the time on the node's wall clock, and reports whether that clock can be trusted.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -72,8 +72,8 @@ def add_ClockServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ClockService(object):
-    """Served by the leader of the gateway and of each bank. The gateway calls it at each bank, and
-    every other process calls it at the gateway, once a second.
+    """Reports a node's current time. The leader of the gateway and the leader of each bank serve it. Once per second,
+    the gateway calls it at each bank, and every other process calls it at the gateway.
     """
 
     @staticmethod

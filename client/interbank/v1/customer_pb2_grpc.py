@@ -26,9 +26,13 @@ if _version_not_supported:
 
 
 class CustomerServiceStub(object):
-    """Served by the gateway. The bank is the one in the caller's certificate, and must be admitted. When
-    a call returns, its change is durable, is in the hash chain and in the audit log, and is in force on
-    all replicas. Every call is safe to repeat.
+    """Lets a bank enrol, relink, remove and list its own customers. The gateway serves it.
+
+    The caller's certificate identifies the bank. Every call fails with `PERMISSION_DENIED` if that bank is not
+    admitted to the cluster.
+
+    When a call returns, its change is durable, is in effect on all replicas, and is recorded in the gateway's hash
+    chain and audit log. Every call is safe to retry.
     """
 
     def __init__(self, channel):
@@ -60,45 +64,63 @@ class CustomerServiceStub(object):
 
 
 class CustomerServiceServicer(object):
-    """Served by the gateway. The bank is the one in the caller's certificate, and must be admitted. When
-    a call returns, its change is durable, is in the hash chain and in the audit log, and is in force on
-    all replicas. Every call is safe to repeat.
+    """Lets a bank enrol, relink, remove and list its own customers. The gateway serves it.
+
+    The caller's certificate identifies the bank. Every call fails with `PERMISSION_DENIED` if that bank is not
+    admitted to the cluster.
+
+    When a call returns, its change is durable, is in effect on all replicas, and is recorded in the gateway's hash
+    chain and audit log. Every call is safe to retry.
     """
 
     def EnrolCustomers(self, request, context):
-        """Enrols all of the customers or none, and opens an empty account at the bank for each. A removed
-        customer is admitted again. Only RelinkCustomers changes the subject of a name.
+        """Enrols a batch of customers, and opens an empty account at the bank for each of them. The call is atomic: if
+        one customer is rejected, none is enrolled. Enrolling a customer that the bank removed earlier reinstates that
+        customer. To change a customer's subject, use `RelinkCustomers`.
 
-        FAILED_PRECONDITION: a name or a subject is taken, the bank has no provider, or it has used
-        100,000 names. RESOURCE_EXHAUSTED: it has sent more than 1,000 customers, and then 10 a second,
-        or has yet to open 100 accounts.
+        Errors:
+
+        - `INVALID_ARGUMENT`: the batch is empty, is too large, or contains an invalid or repeated name or subject.
+        - `FAILED_PRECONDITION`: a name or a subject is already taken, the bank has no OpenID Connect provider, or the
+        bank would exceed its limit of 100,000 names.
+        - `RESOURCE_EXHAUSTED`: the bank exceeded its rate limit of 10 customers per second after an initial burst of
+        1,000, or it still has 100 accounts to open from earlier calls.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RelinkCustomers(self, request, context):
-        """Gives all of the customers a new subject, under the provider's present issuer and claim, or gives
-        none. This ends their sessions and API keys, and suspends their webhook endpoints. Mandates stay in
-        force, and a customer who is removed or disabled stays so. It shares the rate limit of EnrolCustomers.
+        """Links a batch of customers to new subjects, under the provider's current issuer and subject claim. The call is
+        atomic: if one customer is rejected, none is changed.
 
-        NOT_FOUND: this bank has not enrolled a user of that name. FAILED_PRECONDITION: a customer has
-        neither subject, the new subject is taken, or the customer is a merchant whom no operator has disabled.
+        Relinking revokes a customer's sessions and API keys, and suspends their webhook endpoints. Their mandates
+        stay active. A removed or disabled customer remains removed or disabled.
+
+        Errors:
+
+        - `NOT_FOUND`: this bank has not enrolled a customer with one of the names.
+        - `FAILED_PRECONDITION`: a customer's current subject is neither the old nor the new subject, a new subject is
+        already taken, or a customer is a merchant and has not first been disabled by an operator.
+        - `RESOURCE_EXHAUSTED`: the bank exceeded the rate limit that this call shares with `EnrolCustomers`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveCustomer(self, request, context):
-        """Refuses a customer's logins, ends the sessions and API keys, and suspends the webhook endpoints.
-        The account can still receive. NOT_FOUND: this bank has not enrolled a user of that name.
+        """Prevents a customer from logging in, revokes their sessions and API keys, and suspends their webhook
+        endpoints. The customer's account can still receive money.
+
+        The call fails with `NOT_FOUND` if this bank has not enrolled a customer with that name.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListCustomers(self, request, context):
-        """Returns a page of the customers whom the bank has enrolled, ordered by name.
+        """Returns a page of the customers that the bank has enrolled, including removed and disabled customers, ordered
+        by name.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -136,9 +158,13 @@ def add_CustomerServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class CustomerService(object):
-    """Served by the gateway. The bank is the one in the caller's certificate, and must be admitted. When
-    a call returns, its change is durable, is in the hash chain and in the audit log, and is in force on
-    all replicas. Every call is safe to repeat.
+    """Lets a bank enrol, relink, remove and list its own customers. The gateway serves it.
+
+    The caller's certificate identifies the bank. Every call fails with `PERMISSION_DENIED` if that bank is not
+    admitted to the cluster.
+
+    When a call returns, its change is durable, is in effect on all replicas, and is recorded in the gateway's hash
+    chain and audit log. Every call is safe to retry.
     """
 
     @staticmethod

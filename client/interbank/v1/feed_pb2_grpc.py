@@ -26,7 +26,9 @@ if _version_not_supported:
 
 
 class FeedServiceStub(object):
-    """Missing associated documentation comment in .proto file."""
+    """Provides the events, statements and sales totals that are derived from a user's transactions. The gateway serves
+    it.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -62,46 +64,66 @@ class FeedServiceStub(object):
 
 
 class FeedServiceServicer(object):
-    """Missing associated documentation comment in .proto file."""
+    """Provides the events, statements and sales totals that are derived from a user's transactions. The gateway serves
+    it.
+    """
 
     def ListEvents(self, request, context):
-        """Returns a page of events, oldest first.
+        """Returns a page of the user's events, oldest first.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: the cursor or an event type is invalid.
+        - `PERMISSION_DENIED`: a customer specified another user.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WatchEvents(self, request, context):
-        """Sends the events after a cursor, and then each new one. The first message comes at once,
-        even if it has no events. The stream ends with UNAUTHENTICATED when its session does, and
-        with UNAVAILABLE when the gateway stops or fails over. Call again with the last cursor.
+        """Streams the user's events, starting after a cursor, and then sends each new event as it occurs. The first
+        message is sent immediately, even if it contains no events.
+
+        The stream ends with `UNAUTHENTICATED` when the caller's session expires or is revoked, and with `UNAVAILABLE`
+        when the gateway stops or fails over. To resume, call again with the last cursor that you received.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WatchUserEvents(self, request, context):
-        """Like WatchEvents, but for the sender of webhooks, which names any user and has no session.
-        It ends with NOT_FOUND, before any further event, if the user is disabled or does not exist.
-        A connection carries at most 80 calls at once, so spread these over connections of their own.
+        """Streams the events of any user to the HTTP API, which delivers them as webhooks. It works like `WatchEvents`,
+        but needs no session. If the user is disabled or does not exist, the stream ends with `NOT_FOUND` before any
+        further event is sent.
+
+        One connection carries at most 80 concurrent calls, so spread these long-lived streams over dedicated
+        connections.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetStatements(self, request, context):
-        """Sends a statement for each account, in parts, all as of one point in the user's feed.
-        They are complete only if the stream ends with OK. The accounts' banks must be available.
-        A user or an API key that already has 8 of these streams open gets RESOURCE_EXHAUSTED.
+        """Streams a statement for each of the user's accounts, split into parts. All the statements reflect the same
+        point in the user's history. They are complete only if the stream ends with the status `OK`.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: a date or the time zone is invalid.
+        - `NOT_FOUND`: the specified bank does not exist, or the user has no account there.
+        - `UNAVAILABLE`: the bank of one of the accounts is unavailable.
+        - `RESOURCE_EXHAUSTED`: the user or API key already has 8 statement streams open.
+        - `DATA_LOSS`: an account's movements do not add up to its stored totals. An operator must investigate.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetDailySales(self, request, context):
-        """Returns the sums of the user's sales and refunds on the present day in the cluster's time zone.
-        The first call of a day, or after a restart, reads that day's sales. If such a call exceeds its
-        deadline, the next call continues its work.
+        """Returns the totals of the calling user's sales and refunds for the current day in the cluster's time zone.
+
+        The first call of the day, and the first call after the gateway restarts, reads all of that day's sales and
+        can be slow. If it exceeds its deadline, the next call continues where it stopped.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -144,7 +166,9 @@ def add_FeedServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class FeedService(object):
-    """Missing associated documentation comment in .proto file."""
+    """Provides the events, statements and sales totals that are derived from a user's transactions. The gateway serves
+    it.
+    """
 
     @staticmethod
     def ListEvents(request,

@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class FileServiceStub(object):
-    """Missing associated documentation comment in .proto file."""
+    """Helps a client pay each payment file exactly once. The gateway serves it.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -52,28 +53,42 @@ class FileServiceStub(object):
 
 
 class FileServiceServicer(object):
-    """Missing associated documentation comment in .proto file."""
+    """Helps a client pay each payment file exactly once. The gateway serves it.
+    """
 
     def ResolveAccounts(self, request, context):
-        """Finds accounts in the gateway's list of users. It does not ask the banks, so a payment to an
-        account that it finds may still be declined.
+        """Converts account identifiers, such as IBANs, to the form `user@BANK`. The gateway looks them up in its
+        registry of users and does not ask the banks, so a payment to a resolved account can still be declined.
+
+        The call fails with `INVALID_ARGUMENT` if the request contains more than 1,000 accounts. An unknown account
+        does not fail the call, and is reported in its own result.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RegisterFile(self, request, context):
-        """Durably records the hash of a file under its name. Fails with FAILED_PRECONDITION if the user
-        has registered another hash under that name (a violation of `sha256`), or the same payments or bytes
-        under another name in the last 72 hours (a violation of `force`).
+        """Durably records a file's hash under the file's name, so that the gateway can detect a changed or duplicate
+        file.
+
+        The call fails with `FAILED_PRECONDITION` in two cases, which the field in the `BadRequest` detail
+        distinguishes:
+
+        - `sha256`: the user has already registered different content under this name.
+        - `force`: the user registered the same payments or the same bytes under another name within the last 72
+        hours.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FindOutcomes(self, request, context):
-        """Returns the recorded outcomes of payments that the caller has sent before, and starts none. It serves a
-        file that was paid and is no longer valid, for example because one of its IBANs has been removed.
+        """Returns the recorded outcomes of payments that the caller sent earlier, without starting any payment. Use it
+        for a file that has been paid but no longer passes validation, for example because one of its IBANs has since
+        been removed.
+
+        The call fails with `INVALID_ARGUMENT` if the request contains more than 1,024 payments or a malformed payment
+        ID.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -106,7 +121,8 @@ def add_FileServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class FileService(object):
-    """Missing associated documentation comment in .proto file."""
+    """Helps a client pay each payment file exactly once. The gateway serves it.
+    """
 
     @staticmethod
     def ResolveAccounts(request,

@@ -26,8 +26,10 @@ if _version_not_supported:
 
 
 class OidcServiceStub(object):
-    """Served by the gateway, which is the provider's client: it redeems the code and verifies the ID token.
-    The console only leads the browser to the provider and back.
+    """Lets the web console log a user in through an OpenID Connect provider. The gateway serves it.
+
+    The gateway is the provider's OAuth client: it redeems the authorization code and verifies the ID token. The
+    console only redirects the browser to the provider and receives it when it returns.
     """
 
     def __init__(self, channel):
@@ -54,28 +56,42 @@ class OidcServiceStub(object):
 
 
 class OidcServiceServicer(object):
-    """Served by the gateway, which is the provider's client: it redeems the code and verifies the ID token.
-    The console only leads the browser to the provider and back.
+    """Lets the web console log a user in through an OpenID Connect provider. The gateway serves it.
+
+    The gateway is the provider's OAuth client: it redeems the authorization code and verifies the ID token. The
+    console only redirects the browser to the provider and receives it when it returns.
     """
 
     def ListProviders(self, request, context):
-        """Returns the providers at which somebody can log in.
+        """Returns the names of the OpenID Connect providers through which users can log in.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def BeginLogin(self, request, context):
-        """Returns where to send the browser. NOT_FOUND: there is no such provider. UNAVAILABLE: the provider
-        does not respond as it should, and the message says how.
+        """Starts a login, and returns the provider's URL to which the browser should be redirected.
+
+        Errors:
+
+        - `NOT_FOUND`: there is no provider with this name.
+        - `INVALID_ARGUMENT`: `redirect_uri` is not an HTTP URL.
+        - `UNAVAILABLE`: the provider did not respond correctly. The error message describes the problem.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CompleteLogin(self, request, context):
-        """Starts a session, as PaymentService.Login does. A ticket starts at most one, within ten minutes,
-        and only until the gateway restarts or its leader changes. UNAUTHENTICATED: the message says why.
+        """Completes a login after the browser has returned from the provider, and starts a session like the one that
+        `PaymentService.Login` creates. Each ticket from `BeginLogin` can start only one session. It expires after ten
+        minutes, or earlier if the gateway restarts or its leader changes.
+
+        Errors:
+
+        - `UNAUTHENTICATED`: the login was rejected. The error message explains why.
+        - `NOT_FOUND`: there is no provider with this name.
+        - `UNAVAILABLE`: the provider did not respond correctly.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -108,8 +124,10 @@ def add_OidcServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class OidcService(object):
-    """Served by the gateway, which is the provider's client: it redeems the code and verifies the ID token.
-    The console only leads the browser to the provider and back.
+    """Lets the web console log a user in through an OpenID Connect provider. The gateway serves it.
+
+    The gateway is the provider's OAuth client: it redeems the authorization code and verifies the ID token. The
+    console only redirects the browser to the provider and receives it when it returns.
     """
 
     @staticmethod

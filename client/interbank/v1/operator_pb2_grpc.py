@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class NodeServiceStub(object):
-    """Served by every node.
+    """Reports the status of one node. The gateway and every bank serve it.
     """
 
     def __init__(self, channel):
@@ -43,11 +43,11 @@ class NodeServiceStub(object):
 
 
 class NodeServiceServicer(object):
-    """Served by every node.
+    """Reports the status of one node. The gateway and every bank serve it.
     """
 
     def GetStatus(self, request, context):
-        """Returns the node's readiness and a summary of its state.
+        """Reports whether the node is ready, and returns a summary of its state.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -70,7 +70,7 @@ def add_NodeServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class NodeService(object):
-    """Served by every node.
+    """Reports the status of one node. The gateway and every bank serve it.
     """
 
     @staticmethod
@@ -102,7 +102,8 @@ class NodeService(object):
 
 
 class OperatorServiceStub(object):
-    """Served by the gateway.
+    """Lets operators trace and search payments, take snapshots and resolve in-doubt transactions. The gateway serves
+    it.
     """
 
     def __init__(self, channel):
@@ -174,98 +175,137 @@ class OperatorServiceStub(object):
 
 
 class OperatorServiceServicer(object):
-    """Served by the gateway.
+    """Lets operators trace and search payments, take snapshots and resolve in-doubt transactions. The gateway serves
+    it.
     """
 
     def TracePayment(self, request, context):
-        """Returns all records of a payment id, from the gateway and from the banks. A customer gets
-        only the payments of their own history, without operators' notes and the banks' accounts.
+        """Returns everything that the gateway and the banks have recorded about a transaction. A customer can trace only
+        transactions in their own history, and does not see operators' notes or the banks' internal accounts.
+
+        Errors:
+
+        - `NOT_FOUND`: there is no such transaction, or the customer may not see it.
+        - `INVALID_ARGUMENT`: the ID is malformed.
+        - `UNAVAILABLE`: a customer's transaction was not found, but the gateway's records may be incomplete.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SearchPayments(self, request, context):
-        """Lists the decisions that meet all given conditions, newest first. Every page but the last is
-        full, unless amount_minor is combined with user or end_to_end_id. One call then reads a bounded
-        part of the index, so a page may be short or empty although older decisions match.
+        """Returns a page of the committed and declined transactions that meet all the given conditions, newest first.
+
+        Normally, every page except the last is full. However, if `amount_minor` is combined with `user` or
+        `end_to_end_id`, each call reads only a limited part of the search index. A page can then be short or empty
+        even though older transactions match.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: a condition is malformed.
+        - `NOT_FOUND`: the specified settlement window does not exist.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CreateSnapshot(self, request, context):
-        """Creates a consistent snapshot, in which every bank has applied exactly the same decisions.
-        Does not delay payments. Fails with UNAVAILABLE while a bank is unavailable.
+        """Creates a consistent snapshot of the cluster, in which every bank has applied exactly the same decisions.
+        Payments are not delayed while the snapshot is taken.
+
+        Errors:
+
+        - `UNAVAILABLE`: a bank is unavailable.
+        - `PERMISSION_DENIED`: `retain_state` is set, but the call does not use the operator's certificate.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetInDoubtStatus(self, request, context):
-        """Describes how the gateway would respond to a bank's inquiry about these transactions.
+        """Explains how the gateway would answer if a bank asked for the decisions on the given transactions. The call
+        fails with `INVALID_ARGUMENT` if a transaction key is malformed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ResolveInDoubt(self, request, context):
-        """Records a heuristic decision on a transaction that the gateway cannot decide, because its
-        epoch is unknown or its record was lost. The decision becomes the payment's final outcome.
-        Fails with FAILED_PRECONDITION if an outcome is recorded or the payment is in flight. A repeat
-        of the recorded decision, with the same actor and reason, succeeds and changes nothing.
+        """Manually commits or aborts an in-doubt transaction that the gateway cannot decide, because the gateway has
+        lost its record or does not know its epoch. This is known as a heuristic decision, and becomes the
+        transaction's final outcome. Repeating the call with the same decision, actor and reason succeeds and changes
+        nothing.
+
+        Errors:
+
+        - `FAILED_PRECONDITION`: the transaction already has an outcome or is still in flight, the decision
+        contradicts a bank's records, or the change is waiting for a second operator (see `ProposalService`).
+        - `NOT_FOUND`: the bank does not exist, or the transaction is not in doubt there.
+        - `UNAVAILABLE`: one of the transaction's banks is unavailable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CollectInDoubt(self, request, context):
-        """Lists the in-doubt transactions of all banks, oldest first, each with the gateway's status.
+        """Lists the in-doubt transactions of all banks, oldest first, together with the gateway's status for each one.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RetryInDoubt(self, request, context):
-        """Makes a bank ask the gateway about its in-doubt transactions now. It is safe to repeat.
+        """Makes a bank ask the gateway immediately for the decisions on all of its in-doubt transactions. The call is
+        safe to repeat.
+
+        Errors:
+
+        - `NOT_FOUND`: the bank does not exist.
+        - `UNAVAILABLE`: the bank is unavailable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SearchAuditLog(self, request, context):
-        """Lists records of the audit log, newest first. Each replica has a log of its own, and responds
-        from that once the leader has authorized the call. The log has no index. A call continues
-        until it has found a record, so a page may be short. It is empty with a next_page_token only if
-        the call has used half of its deadline, or 30 seconds.
+        """Returns a page of records from the gateway's audit log, newest first. Each replica keeps its own log. The
+        replica that receives the call searches its own log, after the leader has authorized the call.
+
+        The log has no index, so the call scans it until it finds at least one matching record, and a page can be
+        short. The call returns an empty page with a `next_page_token` only if it has searched for half of its
+        deadline, or for 30 seconds.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CollectTotals(self, request, context):
-        """Returns the totals of every bank, to check that no money was created or lost.
+        """Returns the account totals of every bank, with which the caller can check that no money was created or lost.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RecordBackup(self, request, context):
-        """Records in the audit log, and for monitoring, that a backup has been completed.
+        """Records that a backup has been completed. The gateway writes this to its audit log, and reports the time for
+        monitoring.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AuthorizeOverview(self, request, context):
-        """Succeeds if the user may see the nodes' status, which the console collects once for all viewers.
+        """Checks that the calling user may see the status of the nodes, and has no other effect. The console needs this
+        check because it collects the status once and shows it to all viewers. The call fails with `PERMISSION_DENIED`
+        unless the user is an operator or an auditor.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AuthorizeChaos(self, request, context):
-        """Succeeds if the user may break a demo cluster. The console then has the supervisor do so.
+        """Checks that the calling user may inject faults into a demo cluster. If the call succeeds, the console asks the
+        supervisor to inject the fault. The call fails with `PERMISSION_DENIED` unless the user is an operator.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -343,7 +383,8 @@ def add_OperatorServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class OperatorService(object):
-    """Served by the gateway.
+    """Lets operators trace and search payments, take snapshots and resolve in-doubt transactions. The gateway serves
+    it.
     """
 
     @staticmethod

@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class PasskeyServiceStub(object):
-    """Served by the gateway, which is the relying party. The console only carries the messages between
-    the gateway and the browser.
+    """Lets users log in with a passkey and manage their own passkeys. The gateway serves it, and is the WebAuthn
+    relying party. The web console only relays messages between the gateway and the browser.
     """
 
     def __init__(self, channel):
@@ -74,19 +74,26 @@ class PasskeyServiceStub(object):
 
 
 class PasskeyServiceServicer(object):
-    """Served by the gateway, which is the relying party. The console only carries the messages between
-    the gateway and the browser.
+    """Lets users log in with a passkey and manage their own passkeys. The gateway serves it, and is the WebAuthn
+    relying party. The web console only relays messages between the gateway and the browser.
     """
 
     def BeginPasskeyLogin(self, request, context):
-        """Returns a challenge for a login. FAILED_PRECONDITION means that passkeys do not work at this origin.
+        """Starts a passkey login, and returns a challenge for the browser to sign. The call fails with
+        `FAILED_PRECONDITION` if passkeys cannot be used at the given origin.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CompletePasskeyLogin(self, request, context):
-        """Starts a session of the passkey's user, as PaymentService.Login does for a password.
+        """Verifies the signed challenge, and starts a session for the passkey's owner, like the one that
+        `PaymentService.Login` creates.
+
+        Errors:
+
+        - `PERMISSION_DENIED`: the credential was not accepted.
+        - `RESOURCE_EXHAUSTED`: there have been too many failed attempts.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -100,31 +107,50 @@ class PasskeyServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def BeginPasskeyRegistration(self, request, context):
-        """Returns the options with which the browser creates a passkey. The first passkey needs the
-        password, and a further passkey needs a confirmation. A user of an OpenID provider can have none.
+        """Starts adding a passkey, and returns the options with which the browser creates it. To add their first
+        passkey, the caller must send their password. To add another, the caller must confirm this call with an
+        existing passkey.
+
+        Errors:
+
+        - `PERMISSION_DENIED`: the password is missing or wrong.
+        - `FAILED_PRECONDITION`: the caller logs in through an OpenID Connect provider, already has 10 passkeys or
+        must confirm the call, or passkeys cannot be used at the given origin.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AddPasskey(self, request, context):
-        """Stores the passkey that the browser has created. The first passkey erases the password, ends all
-        sessions and API keys, and suspends the webhook endpoints, as a change of the password does.
+        """Stores the passkey that the browser has created. Adding the first passkey removes the user's password. As with
+        a password change, this revokes all of the user's sessions and API keys, and suspends their webhook endpoints.
+
+        Errors:
+
+        - `PERMISSION_DENIED`: the credential was not accepted.
+        - `FAILED_PRECONDITION`: the caller has already added this passkey, or already has 10 passkeys.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RenamePasskey(self, request, context):
-        """Changes the name of one of the caller's passkeys.
+        """Changes the name of one of the caller's passkeys. The call fails with `NOT_FOUND` if the caller has no passkey
+        with this ID.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemovePasskey(self, request, context):
-        """Removes one of the caller's passkeys after a confirmation, and ends all of the caller's sessions.
-        Only an operator can remove the last passkey (ChangeUserRequest.remove_passkeys).
+        """Removes one of the caller's passkeys, and revokes all of the caller's sessions. The caller must confirm the
+        call with a passkey.
+
+        Errors:
+
+        - `NOT_FOUND`: the caller has no passkey with this ID.
+        - `FAILED_PRECONDITION`: the call must be confirmed, or this is the caller's last passkey. Only an operator
+        can remove the last passkey, with `ChangeUserRequest.remove_passkeys`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -177,8 +203,8 @@ def add_PasskeyServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class PasskeyService(object):
-    """Served by the gateway, which is the relying party. The console only carries the messages between
-    the gateway and the browser.
+    """Lets users log in with a passkey and manage their own passkeys. The gateway serves it, and is the WebAuthn
+    relying party. The web console only relays messages between the gateway and the browser.
     """
 
     @staticmethod

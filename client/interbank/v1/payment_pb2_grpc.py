@@ -26,7 +26,9 @@ if _version_not_supported:
 
 
 class PaymentServiceStub(object):
-    """Missing associated documentation comment in .proto file."""
+    """Lets a user log in, send and refund payments, reserve money with authorizations, and read transactions and
+    balances. The gateway serves it.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -97,99 +99,169 @@ class PaymentServiceStub(object):
 
 
 class PaymentServiceServicer(object):
-    """Missing associated documentation comment in .proto file."""
+    """Lets a user log in, send and refund payments, reserve money with authorizations, and read transactions and
+    balances. The gateway serves it.
+    """
 
     def Login(self, request, context):
-        """Starts a session: exchanges a user name and password for a token that is valid for at
-        most an hour and bound to the client certificate. If new_password is set, it replaces
-        the password, and all other sessions of the user end.
+        """Starts a session by exchanging a user name and password for a token. The token is valid for at most one hour,
+        and only with the client certificate that made this call. If `new_password` is set, the call also changes the
+        password and revokes all other sessions of the user.
+
+        Errors:
+
+        - `UNAUTHENTICATED`: the user name or the password is wrong.
+        - `INVALID_ARGUMENT`: a field is malformed, or the new password is not acceptable.
+        - `RESOURCE_EXHAUSTED`: there have been too many failed logins. Retry after the delay in `RetryInfo`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Logout(self, request, context):
-        """Ends the session of the call's token, or all sessions of its user.
+        """Revokes the calling session, another session of the same user, or all of the user's sessions.
+
+        Errors:
+
+        - `NOT_FOUND`: the user has no active session with the given `session_id`.
+        - `PERMISSION_DENIED`: the call was made with an approval token, which can revoke only its own session.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListSessions(self, request, context):
-        """Lists the active sessions of the calling user, newest first.
+        """Lists the calling user's active sessions, newest first, and describes the user. A call with an approval token
+        lists only that token's own session.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Pay(self, request, context):
-        """Moves money exactly once for each (user, payment_id). A retry of the same request
-        returns the recorded outcome. A different request with the same idempotency key fails
-        with FAILED_PRECONDITION and the name of the field that differs. The comment at the top
-        of payment.proto explains what each error means for the payment.
+        """Sends a payment from one of the caller's accounts, and responds when the payment has been committed or
+        declined. The money moves at most once for each combination of user and `payment_id`: a retry of the same
+        request returns the recorded outcome.
+
+        The introduction to `payment.proto` explains when to retry. The most common errors are:
+
+        - `INVALID_ARGUMENT`: a field is invalid.
+        - `PERMISSION_DENIED`: `payer_account` belongs to another user.
+        - `NOT_FOUND`: one of the banks does not exist.
+        - `FAILED_PRECONDITION`: the `payment_id` was already used for a different request. The error reports the
+        field that differs.
+        - `RESOURCE_EXHAUSTED`: the caller exceeded its rate limit, or too many payments are in flight.
+        - `UNAVAILABLE`: a bank or the gateway cannot process the payment now. Retry with the same `payment_id`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PayMany(self, request_iterator, context):
-        """Like Pay, with many payments per message. Each gets one result, in any order. An invalid
-        payment does not affect the others. The stream ends once the client has closed its side
-        and every payment has a result. If it ends earlier, with any code, the outcome of the
-        payments without a result is unknown: retry them. Each payment counts towards the client's
-        rate limit, and one over that limit gets RESOURCE_EXHAUSTED and retry_after_ms in its result.
+        """Sends many payments over one stream. Each payment is processed as by `Pay` and receives exactly one result,
+        but the results can arrive in any order. An invalid payment does not affect the others.
+
+        The stream ends when the client has closed its side and every payment has a result. If the stream ends
+        earlier, with any status code, the outcome of each payment without a result is unknown, so retry those
+        payments.
+
+        Each payment counts towards the client's rate limit. The result of a payment that exceeds the limit contains
+        the code `RESOURCE_EXHAUSTED` and a delay in `retry_after_ms`. A session of a user who has a passkey is
+        rejected with `PERMISSION_DENIED`; such a user must send batches with an API key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Refund(self, request, context):
-        """Returns all or a part of a payment or a capture to its payer. Only its payee may call this;
-        anybody else gets NOT_FOUND. The refunds of a payment never exceed its amount.
+        """Returns all or part of a payment or a capture to its payer. Only the payee of the original transaction may
+        refund it. The total of the refunds never exceeds the original amount.
+
+        The retry rules and status codes of `PaymentService.Pay` apply. In addition:
+
+        - `NOT_FOUND`: the original transaction does not exist, or the caller is not a party to it.
+        - `PERMISSION_DENIED`: the caller is the payer of the original transaction, not its payee.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Authorize(self, request, context):
-        """Reserves an amount in the caller's account for a payee, who can capture it until it expires.
+        """Reserves an amount in the caller's account for a payee, without moving any money. The payee can collect the
+        money with `Capture` until the authorization expires, or release it with `Void`.
+
+        The retry rules and status codes of `PaymentService.Pay` apply.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Capture(self, request, context):
-        """Ends an authorization: pays all or a part of it, and releases the rest. Only its payee may
-        call this; anybody else gets NOT_FOUND. A capture that is declined leaves it as it was.
+        """Completes an authorization by paying all or part of the reserved amount to the payee and releasing the
+        remainder. Only the payee may capture an authorization. If the capture is declined, the authorization is
+        unchanged.
+
+        The retry rules and status codes of `PaymentService.Pay` apply. In addition:
+
+        - `NOT_FOUND`: the authorization does not exist, or the caller is not a party to it.
+        - `PERMISSION_DENIED`: the caller is the payer of the authorization, not its payee.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Void(self, request, context):
-        """Ends an authorization, and releases all of it. Only its payee may call this, as for Capture.
+        """Cancels an authorization and releases the whole reserved amount. Only the payee may void an authorization.
+
+        The retry rules and status codes of `PaymentService.Pay` apply. In addition:
+
+        - `NOT_FOUND`: the authorization does not exist, or the caller is not a party to it.
+        - `PERMISSION_DENIED`: the caller is the payer of the authorization, not its payee.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetPayment(self, request, context):
-        """Returns one payment of the calling user; an auditor may read any user's. NOT_FOUND
-        means that no such payment has arrived yet; it may still arrive.
+        """Returns one transaction that the calling user ordered, sent or received. An auditor can read the transactions
+        of any user.
+
+        Errors:
+
+        - `NOT_FOUND`: the gateway has not received such a transaction. A request that is still on its way may create
+        it later.
+        - `INVALID_ARGUMENT`: the ID is malformed, or is a bare payment ID that matches several transactions.
+        - `PERMISSION_DENIED`: a customer specified another user.
+        - `UNAVAILABLE`: the transaction was not found, but the gateway's records may be incomplete. Retry later.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListPayments(self, request, context):
-        """Lists the completed payments of the calling user, newest first; an auditor names the user.
+        """Returns a page of the calling user's committed and declined transactions, newest first. Transactions that are
+        still in flight are not listed. An auditor can list the transactions of any user.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: the filter or the page token is invalid.
+        - `NOT_FOUND`: the filter contains a request ID that does not belong to any of the user's payment requests.
+        - `PERMISSION_DENIED`: a customer specified another user.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetBalance(self, request, context):
-        """Returns the calling user's balances at one bank or at all; an auditor names the user.
+        """Returns the calling user's balance at one bank, or at all of the user's banks. An auditor can read the
+        balances of any user.
+
+        Errors:
+
+        - `NOT_FOUND`: the specified bank does not exist, or the user has no account there.
+        - `UNAVAILABLE`: the specified bank is unavailable. If the request specifies no bank, the call succeeds and
+        lists such banks in `unavailable_banks`.
+        - `PERMISSION_DENIED`: a customer specified another user.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -267,7 +339,9 @@ def add_PaymentServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class PaymentService(object):
-    """Missing associated documentation comment in .proto file."""
+    """Lets a user log in, send and refund payments, reserve money with authorizations, and read transactions and
+    balances. The gateway serves it.
+    """
 
     @staticmethod
     def Login(request,

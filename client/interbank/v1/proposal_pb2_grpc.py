@@ -26,12 +26,16 @@ if _version_not_supported:
 
 
 class ProposalServiceStub(object):
-    """Served by the gateway. While a second approver is required (ApplyBanksRequest.second_approver), a call
-    that needs approval (AccessRule.one_operator_suffices) does not run. It fails with FAILED_PRECONDITION,
-    and the error's details contain the Proposal. Repeating the call returns the same proposal while that waits.
+    """Lets operators list, accept and reject proposed changes. The gateway serves it.
 
-    Proposals are only in the leader's memory. A proposal waits for an hour, and is listed for another hour
-    after it has ended. After that, or after a restart or a failover, its id is NOT_FOUND.
+    If the cluster requires a second approver (`ApplyBanksRequest.second_approver`), a call that needs approval does
+    not run immediately. It fails with `FAILED_PRECONDITION`, and the error details contain the new `Proposal`.
+    Repeating the call returns the same proposal for as long as that proposal is waiting.
+    `AccessRule.one_operator_suffices` explains which calls need approval.
+
+    Proposals are kept only in the memory of the gateway's leader. A proposal expires after one hour, and remains
+    listed for up to one more hour after it has ended. After that time, or after a restart or a failover, calls with
+    its ID fail with `NOT_FOUND`.
     """
 
     def __init__(self, channel):
@@ -58,31 +62,42 @@ class ProposalServiceStub(object):
 
 
 class ProposalServiceServicer(object):
-    """Served by the gateway. While a second approver is required (ApplyBanksRequest.second_approver), a call
-    that needs approval (AccessRule.one_operator_suffices) does not run. It fails with FAILED_PRECONDITION,
-    and the error's details contain the Proposal. Repeating the call returns the same proposal while that waits.
+    """Lets operators list, accept and reject proposed changes. The gateway serves it.
 
-    Proposals are only in the leader's memory. A proposal waits for an hour, and is listed for another hour
-    after it has ended. After that, or after a restart or a failover, its id is NOT_FOUND.
+    If the cluster requires a second approver (`ApplyBanksRequest.second_approver`), a call that needs approval does
+    not run immediately. It fails with `FAILED_PRECONDITION`, and the error details contain the new `Proposal`.
+    Repeating the call returns the same proposal for as long as that proposal is waiting.
+    `AccessRule.one_operator_suffices` explains which calls need approval.
+
+    Proposals are kept only in the memory of the gateway's leader. A proposal expires after one hour, and remains
+    listed for up to one more hour after it has ended. After that time, or after a restart or a failover, calls with
+    its ID fail with `NOT_FOUND`.
     """
 
     def ListProposals(self, request, context):
-        """Returns all proposals, newest first.
+        """Returns the proposals that are waiting, are running or have recently ended, newest first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AcceptProposal(self, request, context):
-        """Runs another operator's request, and returns the proposal with the result. A proposal that is no
-        longer waiting is returned unchanged, so its request runs at most once.
+        """Accepts another operator's proposal, runs the proposed request, and returns the proposal with the result. If
+        the proposal is no longer waiting, it is returned unchanged, so its request runs at most once.
+
+        Errors:
+
+        - `NOT_FOUND`: the proposal does not exist.
+        - `PERMISSION_DENIED`: the caller made the proposal.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RejectProposal(self, request, context):
-        """Ends a proposal, which may be the caller's own. One that is no longer waiting is returned unchanged.
+        """Rejects a proposal, so that its request never runs. Operators can also use it to withdraw their own proposals.
+        If the proposal is no longer waiting, it is returned unchanged. The call fails with `NOT_FOUND` if the
+        proposal does not exist.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -115,12 +130,16 @@ def add_ProposalServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ProposalService(object):
-    """Served by the gateway. While a second approver is required (ApplyBanksRequest.second_approver), a call
-    that needs approval (AccessRule.one_operator_suffices) does not run. It fails with FAILED_PRECONDITION,
-    and the error's details contain the Proposal. Repeating the call returns the same proposal while that waits.
+    """Lets operators list, accept and reject proposed changes. The gateway serves it.
 
-    Proposals are only in the leader's memory. A proposal waits for an hour, and is listed for another hour
-    after it has ended. After that, or after a restart or a failover, its id is NOT_FOUND.
+    If the cluster requires a second approver (`ApplyBanksRequest.second_approver`), a call that needs approval does
+    not run immediately. It fails with `FAILED_PRECONDITION`, and the error details contain the new `Proposal`.
+    Repeating the call returns the same proposal for as long as that proposal is waiting.
+    `AccessRule.one_operator_suffices` explains which calls need approval.
+
+    Proposals are kept only in the memory of the gateway's leader. A proposal expires after one hour, and remains
+    listed for up to one more hour after it has ended. After that time, or after a restart or a failover, calls with
+    its ID fail with `NOT_FOUND`.
     """
 
     @staticmethod

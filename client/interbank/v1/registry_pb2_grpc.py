@@ -26,7 +26,9 @@ if _version_not_supported:
 
 
 class RegistryServiceStub(object):
-    """Missing associated documentation comment in .proto file."""
+    """Lets a bank tell the gateway its address, and ask for the decisions on its in-doubt transactions. The gateway
+    serves it. Every call fails with `PERMISSION_DENIED` if the calling bank is not admitted to the cluster.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -47,18 +49,30 @@ class RegistryServiceStub(object):
 
 
 class RegistryServiceServicer(object):
-    """Missing associated documentation comment in .proto file."""
+    """Lets a bank tell the gateway its address, and ask for the decisions on its in-doubt transactions. The gateway
+    serves it. Every call fails with `PERMISSION_DENIED` if the calling bank is not admitted to the cluster.
+    """
 
     def RegisterBank(self, request, context):
-        """Registers a bank's address. A bank can register only under the name in its certificate.
-        The gateway stores the address durably and connects to it.
+        """Registers the calling bank's address. The gateway stores the address durably and connects to it.
+
+        Errors:
+
+        - `PERMISSION_DENIED`: `name` differs from the name in the caller's certificate.
+        - `INVALID_ARGUMENT`: the address is malformed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetDecisions(self, request, context):
-        """The inquiry of two-phase commit: returns the decisions on a bank's in-doubt transactions.
+        """Returns the gateway's decisions on transactions that are in doubt at the calling bank, meaning that the bank
+        has voted yes but has not received the decision. In two-phase commit, this is called an inquiry.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: the request contains a malformed key, or more than 1,000 keys.
+        - `PERMISSION_DENIED`: the bank is not a participant in one of the transactions.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -86,7 +100,9 @@ def add_RegistryServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class RegistryService(object):
-    """Missing associated documentation comment in .proto file."""
+    """Lets a bank tell the gateway its address, and ask for the decisions on its in-doubt transactions. The gateway
+    serves it. Every call fails with `PERMISSION_DENIED` if the calling bank is not admitted to the cluster.
+    """
 
     @staticmethod
     def RegisterBank(request,

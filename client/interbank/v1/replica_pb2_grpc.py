@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class ReplicaServiceStub(object):
-    """Missing associated documentation comment in .proto file."""
+    """Receives batches of calls that other processes forward to the leader of a node.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -42,13 +43,19 @@ class ReplicaServiceStub(object):
 
 
 class ReplicaServiceServicer(object):
-    """Missing associated documentation comment in .proto file."""
+    """Receives batches of calls that other processes forward to the leader of a node.
+    """
 
     def Forward(self, request_iterator, context):
-        """Runs batches of idempotent unary calls, each as if the caller had sent it by itself. Only a replica
-        of the same node may call, and at the gateway also the HTTP API. The first response is empty, and
-        means that the stream has reached the leader. The leader does not write a payment that it accepts
-        to its request log: the caller does. Calls without a result when the stream ends have an unknown outcome.
+        """Runs batches of idempotent unary calls, each as if its original caller had sent it directly. The first
+        response is empty, and confirms that the stream has reached the leader. If the stream ends before a call has a
+        result, the outcome of that call is unknown.
+
+        The leader does not write the payments that it accepts on this stream to its request log. The forwarding
+        process logs them instead.
+
+        Only a replica of the same node may call this RPC. At the gateway, the HTTP API may also call it. Any other
+        caller receives `PERMISSION_DENIED`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -71,7 +78,8 @@ def add_ReplicaServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ReplicaService(object):
-    """Missing associated documentation comment in .proto file."""
+    """Receives batches of calls that other processes forward to the leader of a node.
+    """
 
     @staticmethod
     def Forward(request_iterator,

@@ -26,8 +26,7 @@ if _version_not_supported:
 
 
 class SettlementServiceStub(object):
-    """Served by the gateway. A window that does not exist yet is NOT_FOUND.
-    In a call with a token, `actor` is ignored, and the token's user is recorded.
+    """Lets operators view, close and settle settlement windows. The gateway serves it.
     """
 
     def __init__(self, channel):
@@ -59,35 +58,48 @@ class SettlementServiceStub(object):
 
 
 class SettlementServiceServicer(object):
-    """Served by the gateway. A window that does not exist yet is NOT_FOUND.
-    In a call with a token, `actor` is ignored, and the token's user is recorded.
+    """Lets operators view, close and settle settlement windows. The gateway serves it.
     """
 
     def ListWindows(self, request, context):
-        """Lists the windows, newest first, without `banks` and `debts`.
+        """Returns a page of settlement windows, newest first. The `banks` and `debts` of each window are omitted; use
+        `GetWindow` to read them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetWindow(self, request, context):
-        """Returns a window with its report. The report of a closed window never changes.
+        """Returns a settlement window with its report, which consists of each bank's position and the debts between the
+        banks. The report of a closed window never changes. The call fails with `NOT_FOUND` if the window does not
+        exist yet.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CloseWindow(self, request, context):
-        """Closes a window after the newest decision, and opens the next. Needs no bank.
-        Fails with UNAVAILABLE while the gateway's database may be stale.
+        """Closes the open settlement window after the most recent decision, and opens the next window. It works even if
+        the banks are unavailable. Closing a window that is already closed changes nothing.
+
+        Errors:
+
+        - `NOT_FOUND`: the window does not exist yet.
+        - `UNAVAILABLE`: the gateway's database may be stale, or its clock is not trusted.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SettleWindow(self, request, context):
-        """Confirms that a window's debts were paid outside the cluster, and cancels each at both of its banks.
-        Fails with FAILED_PRECONDITION if the window is open, or an earlier one is not settled.
+        """Confirms that the banks have paid a window's debts outside the cluster, and clears each debt in the ledgers of
+        both banks. Windows must be settled in order.
+
+        Errors:
+
+        - `NOT_FOUND`: the window does not exist yet.
+        - `FAILED_PRECONDITION`: the window is still open, an earlier window is not settled, or the change is waiting
+        for a second operator (see `ProposalService`).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -125,8 +137,7 @@ def add_SettlementServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class SettlementService(object):
-    """Served by the gateway. A window that does not exist yet is NOT_FOUND.
-    In a call with a token, `actor` is ignored, and the token's user is recorded.
+    """Lets operators view, close and settle settlement windows. The gateway serves it.
     """
 
     @staticmethod

@@ -26,7 +26,9 @@ if _version_not_supported:
 
 
 class WebhookServiceStub(object):
-    """Missing associated documentation comment in .proto file."""
+    """Authorizes changes to webhook endpoints, and checks whether an endpoint may still receive events. The gateway
+    serves it.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -52,27 +54,38 @@ class WebhookServiceStub(object):
 
 
 class WebhookServiceServicer(object):
-    """Missing associated documentation comment in .proto file."""
+    """Authorizes changes to webhook endpoints, and checks whether an endpoint may still receive events. The gateway
+    serves it.
+    """
 
     def AuthorizeEndpointChange(self, request, context):
-        """Writes a change that the caller asks for to the audit log, and returns the endpoint's grant
-        from now on. The API calls it with its caller's session or key, before it makes the change.
+        """Records a requested change to a webhook endpoint in the audit log, and returns the grant to store with the
+        endpoint. The HTTP API calls it with its own caller's session or API key, before it makes the change.
+
+        The call fails with `FAILED_PRECONDITION` if `confirm` is set and an operator has secured the user (see
+        `AdminService.SecureUser`) since the endpoint was created.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ConfirmEndpointChange(self, request, context):
-        """Verifies the caller's password, passkey or recent login at a provider, as CreateApiKey does, and
-        changes nothing. The console calls it before it asks the API for an endpoint's secret, because
-        the console's cookie works without a certificate. It fails with PERMISSION_DENIED.
+        """Verifies the caller's password, passkey, or recent login through an OpenID Connect provider, and changes
+        nothing. The web console calls it before asking the HTTP API for an endpoint's secret. This extra check is
+        needed because a stolen console cookie works without a client certificate.
+
+        Errors:
+
+        - `PERMISSION_DENIED`: the verification failed.
+        - `FAILED_PRECONDITION`: the caller must confirm the call with a passkey.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CheckEndpoint(self, request, context):
-        """Returns whether an endpoint may still receive events. The API calls it before each attempt.
+        """Reports whether a webhook endpoint may still receive events. The HTTP API calls it before each delivery
+        attempt.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -105,7 +118,9 @@ def add_WebhookServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class WebhookService(object):
-    """Missing associated documentation comment in .proto file."""
+    """Authorizes changes to webhook endpoints, and checks whether an endpoint may still receive events. The gateway
+    serves it.
+    """
 
     @staticmethod
     def AuthorizeEndpointChange(request,
