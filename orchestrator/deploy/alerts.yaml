@@ -1,4 +1,5 @@
-# Prometheus alert rules for the metrics of the nodes, or of `cluster metrics --listen`. Name the job "interbank".
+# Prometheus alert rules for the metrics that the nodes or `cluster metrics --listen` serve.
+# The rules assume that the scrape job is named "interbank".
 groups:
   - name: interbank
     rules:
@@ -6,12 +7,12 @@ groups:
         expr: max by (cluster, node) (interbank_node_leader) == 0
         for: 1m
         labels: {severity: critical}
-        annotations: {summary: "No replica of {{ $labels.node }} holds the lease. Check its database."}
+        annotations: {summary: "No replica of {{ $labels.node }} holds the lease, so the node has no leader. Check its database."}
       - alert: InterbankNoReadyReplica
         expr: max by (cluster, node) (interbank_node_ready) == 0
         for: 1m
         labels: {severity: critical}
-        annotations: {summary: "No replica of {{ $labels.node }} is ready. /readyz gives the reason."}
+        annotations: {summary: "No replica of {{ $labels.node }} is ready. Request /readyz at its monitoring address to see why."}
       - alert: InterbankProcessDown
         expr: up{job="interbank"} == 0 or interbank_supervisor_responding == 0
         for: 1m
@@ -34,7 +35,7 @@ groups:
         expr: interbank_node_clock_error_seconds != 0
         for: 15s
         labels: {severity: critical}
-        annotations: {summary: "The clock of {{ $labels.node }} ({{ $labels.instance }}) is wrong. Correct it."}
+        annotations: {summary: "The clock of {{ $labels.node }} ({{ $labels.instance }}) is wrong. Correct the clock of that host."}
       - alert: InterbankBankClockWrong
         expr: interbank_gateway_bank_clock_error_seconds != 0
         for: 15s
@@ -51,7 +52,7 @@ groups:
       - alert: InterbankOwnLedgerStopped
         expr: interbank_own_ledger_stopped == 1
         labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }} declines payments until it is reconciled. Run `cluster reconcile`."}
+        annotations: {summary: "{{ $labels.node }} declines payments until it is reconciled with its own ledger. Run `cluster reconcile`."}
       - alert: InterbankOwnLedgerFailing
         expr: interbank_own_ledger_failing == 1
         for: 2m
@@ -64,19 +65,19 @@ groups:
       - alert: InterbankOwnLedgerUnapplied
         expr: delta(max by (cluster, node) (interbank_own_ledger_unapplied_total)[1h:1m]) > 0
         labels: {severity: warning}
-        annotations: {summary: "An account at {{ $labels.node }} has refused a transfer. `cluster reconcile` names it."}
+        annotations: {summary: "An account at {{ $labels.node }} has rejected a transfer. Run `cluster reconcile` to identify it."}
       - alert: InterbankNetDebitCapNearlyUsed
         expr: interbank_net_debit_cap_used_minor >= 0.8 * interbank_net_debit_cap_minor
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.bank }} has used 80 % of its net debit cap. Settle, or raise the cap."}
+        annotations: {summary: "{{ $labels.bank }} has used 80 % of its net debit cap. Settle its debt, or raise the cap."}
       - alert: InterbankCertificateExpiring
         expr: interbank_node_certificate_expiry_seconds - time() < 30 * 86400
         labels: {severity: warning}
-        annotations: {summary: "The certificate of {{ $labels.node }} expires within 30 days. Run cluster certs renew."}
+        annotations: {summary: "The certificate of {{ $labels.node }} expires within 30 days. Run `cluster certs renew`."}
       - alert: InterbankClientCertificateExpiring
         expr: max by (cluster, identity) (interbank_client_certificate_expiry_seconds) - time() < 30 * 86400
         labels: {severity: warning}
-        annotations: {summary: "The certificate of {{ $labels.identity }} expires within 30 days. Renew and deliver it."}
+        annotations: {summary: "The certificate of {{ $labels.identity }} expires within 30 days. Renew it, and deliver the new certificate to that client."}
       - alert: InterbankAuthorityExpiring
         expr: min by (cluster) (interbank_authority_expiry_seconds) - time() < 30 * 86400
         labels: {severity: warning}
@@ -89,7 +90,7 @@ groups:
         expr: interbank_disk_free_bytes < 0.15 * interbank_disk_size_bytes
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "A disk of {{ $labels.node }} is 85 % full. Enlarge it, or move archives of the logs away."}
+        annotations: {summary: "A disk of {{ $labels.node }} is 85 % full. Enlarge the disk, or move the log archives to another disk."}
       - alert: InterbankBackupOverdue
         expr: time() - max by (cluster) (interbank_last_backup_seconds) > 2 * 86400
         for: 5m
@@ -98,9 +99,9 @@ groups:
       - alert: InterbankCommitLogBehind
         expr: interbank_commit_log_lag_seconds > 60
         labels: {severity: critical}
-        annotations: {summary: "The commit log at {{ $labels.instance }} is behind, so a recovery would not be exact. `cluster status` gives the cause."}
+        annotations: {summary: "The commit log at {{ $labels.instance }} is behind, so a recovery would not be exact. Run `cluster status` to see why."}
       - alert: InterbankNeedsAttention
         expr: interbank_warnings > 0
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.node }} reports a problem. `cluster status` shows it."}
+        annotations: {summary: "{{ $labels.node }} reports a problem. Run `cluster status` to see it."}

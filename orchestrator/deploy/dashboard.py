@@ -1,4 +1,4 @@
-"""The Grafana dashboard that each export brings, for the metrics of `nodes.telemetry.monitoring`."""
+"""The Grafana dashboard that each export includes, which shows the metrics of `nodes.telemetry.monitoring`."""
 
 from typing import Any, NamedTuple
 

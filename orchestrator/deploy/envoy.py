@@ -33,7 +33,7 @@ _FRAME_HEADER_BYTES = 5
 
 
 def export_envoy(config: ClusterConfig, target: Path) -> None:
-    """Write envoy.yaml and the proxy's certificate, which is issued if need be. Raises `CommandError`."""
+    """Write envoy.yaml and Envoy's certificate, issuing the certificate if necessary. Raises `CommandError`."""
     folder, envoy = config.folder, config.envoy
     gateway = Identity(config.name, PeerKind.GATEWAY)
     prepare_sources(config)

@@ -1,7 +1,8 @@
-"""What all deployment targets share: each process's command line and files, and the folder of an export.
+"""The parts that all deployment targets share: each process's command line and files, and writing the export.
 
-A deployed process reads its keys from one folder, and writes its database and its permanent logs to
-another. Its command line is the supervisor's, with the paths moved into these two, and its request log on stdout.
+A deployed process reads its keys from one directory, and writes its database and its permanent logs to another. It
+has the same command line as under the supervisor, except that the paths point into these two directories and the
+request log goes to stdout.
 """
 
 import json
@@ -39,7 +40,7 @@ from orchestrator.supervisor.planner import node_command
 from orchestrator.supervisor.up import refresh
 
 Files = dict[str, bytes]
-"""Contents by relative path."""
+"""The content of each exported file, by its relative path."""
 
 _FILE_PARAMETERS = ("sslrootcert", "sslcert", "sslkey", "sslcrl")
 _WEB_PROBE = """import ssl, sys, urllib.request as r
@@ -50,7 +51,7 @@ for pair in [renewed], given:
         r.urlopen(url, context=c); sys.exit()
     except OSError as e: error = e
 sys.exit(error)"""
-"""It tries both certificates that the process may have, since either may have expired."""
+"""The readiness probe. It tries both certificates that the process may have, since either may have expired."""
 _WEB_LIVENESS_PROBE = "import ssl, sys; ssl.get_server_certificate(('127.0.0.1', int(sys.argv[1])))"
 _TEMPLATES = jinja2.Environment(  # noqa: S701 - not HTML
     loader=jinja2.PackageLoader(__package__),
@@ -63,7 +64,7 @@ _TEMPLATES = jinja2.Environment(  # noqa: S701 - not HTML
 
 @dataclass(frozen=True, slots=True)
 class Process:
-    """A deployed member. ``arguments`` follow the Python program, and expect ``files`` in ``files_path``."""
+    """A deployed process. ``arguments`` are passed to Python, and expect to find ``files`` in ``files_path``."""
 
     member: Member
     arguments: list[str]
@@ -71,21 +72,24 @@ class Process:
     files_path: PurePosixPath
     data_path: PurePosixPath
     host_files: list[str]
-    """What it also expects in ``files_path``, and only its own host has."""
+    """The other files that the process expects in ``files_path``. They exist only on the process's host."""
 
     @property
     def name(self) -> str:
-        """The member's name in lower case, as host and user names must be."""
+        """The name of the process in lower case, as host names and user names require."""
         return self.member.name.lower()
 
     @property
     def port(self) -> int:
-        """The port on which it listens."""
+        """The port on which the process listens."""
         return split_address(self.member.config.listen_address)[1]
 
     @property
     def web_probe(self) -> list[str]:
-        """For the API and the console, a command that requests /readyz. A kubelet has no client certificate."""
+        """A command that requests /readyz from the API or the console. Empty for other processes.
+
+        An HTTP probe would not work, because a kubelet has no client certificate.
+        """
         if self.member.node not in WEB:
             return []
         flags = "--ca", "--certificate-store", "--certificate", "--key"
@@ -103,9 +107,9 @@ class Process:
 
     @property
     def web_liveness_probe(self) -> list[str]:
-        """A command that makes a TLS handshake, which takes a working event loop.
+        """A command that performs a TLS handshake, which succeeds only if the process's event loop works.
 
-        It verifies nothing, because a restart does not renew a certificate.
+        The command does not verify the certificate, because restarting the process would not renew it.
         """
         return ["python", "-S", "-c", _WEB_LIVENESS_PROBE, str(self.port)]
 
@@ -123,29 +127,38 @@ def prepare_sources(config: ClusterConfig) -> None:
 
 
 def list_omissions(config: ClusterConfig) -> Iterator[str]:
-    """Yield what an export lacks, and the operator must provide."""
+    """Yield a note for each thing that the export does not contain and that the operator must provide."""
     for member in config.members + config.web_members:
         if config.folder.signing_request(member.node).exists():
             own = f"{member.node}.key" + (f" and {member.node}.crt" if member.is_replica else "")
-            yield f"{member.name} has its own key: put {own} with its other files, on its host"
+            yield f"{member.name} keeps its own key: on its host, put {own} next to its other files"
     if config.gateway.commit_log != Path(COMMIT_LOG):
-        yield f"a deployed gateway writes its commit log to {COMMIT_LOG}/ in its data folder: mount a disk there"
+        yield (
+            f"a deployed gateway writes its commit log to {COMMIT_LOG}/ in its data directory, regardless of"
+            " `gateway.commit_log`: mount a separate disk there"
+        )
     for name, bank in config.banks.items():
         if bank.ledger and bank.ledger.connector:
             source = bank.ledger.find_source(config.folder.root)
             needed = f"whatever {source.name} imports" if source else bank.ledger.connector.partition(":")[0]
-            yield f"{name} has its own ledger: its Python needs {needed}, and any file that its options name"
+            yield (
+                f"{name} has its own ledger: install {needed} in its Python environment, and provide any file"
+                " that the connector's options refer to"
+            )
     for name, node in config.stores.items():
         data = config.folder.postgres_data if node.database == SUPERVISED else config.folder.database(name)
         if node.database in ("", SUPERVISED):
             if data.exists():
-                yield f"{name} has data in {data}: move it before the first start, or {name} starts without it"
+                yield (
+                    f"{name} has data in {data}: move that data to the deployment before the first start, or"
+                    f" {name} starts without it"
+                )
         elif not node.password_file:
             yield f"{name} has no password_file, so the export has no password for its database"
 
 
 def relocate(config: ClusterConfig, place: Callable[[Member], ReplicaConfig]) -> ClusterConfig:
-    """Return the cluster with every member on a host of its own, at the addresses that ``place`` gives it."""
+    """Return a copy of the cluster in which each process has its own host, at the address from ``place``."""
     nodes = {}
     for name, node in config.nodes.items():
         placed = tuple(
@@ -156,13 +169,13 @@ def relocate(config: ClusterConfig, place: Callable[[Member], ReplicaConfig]) ->
 
 
 def replace_nodes(config: ClusterConfig, changed: Mapping[str, BaseModel]) -> ClusterConfig:
-    """Return the cluster with other settings for some nodes, the API or the console."""
+    """Return a copy of the cluster with new settings for some nodes, the API or the console."""
     banks = {name: changed.get(name, bank) for name, bank in config.banks.items()}
     return config.model_copy(update={"banks": banks} | {key: changed[key] for key in changed.keys() - banks})
 
 
 def describe_process(config: ClusterConfig, member: Member, subfolder: str = "") -> Process:
-    """Return a member of a `relocate`d cluster with the files that it needs, and no others. Raises OSError."""
+    """Return one process of a cluster from `relocate`, with exactly the files that it needs. Raises OSError."""
     folder, node = config.folder, member.node
     files_path, data_path = (PurePosixPath(root, "interbank", subfolder) for root in ("/etc", "/var/lib"))
     own = [folder.ca_certificate, folder.revoked, *folder.credentials(node, is_replica=member.is_replica)]
@@ -238,7 +251,7 @@ def _web_section(section: ApiConfig | ConsoleConfig) -> dict[str, object]:
 
 
 def renewal_folder(config: ClusterConfig) -> dict[Path, str]:
-    """Return the files of an operator's folder inside Kubernetes, without any key."""
+    """Return the files of the operator's directory for the renewal job in Kubernetes. They contain no key."""
     folder, settings = config.folder, yaml.safe_load(_console_yaml(config))
     if config.console:
         settings[CONSOLE] = _web_section(config.console)
@@ -249,7 +262,7 @@ def renewal_folder(config: ClusterConfig) -> dict[Path, str]:
 
 
 def render(template: str, **context: object) -> bytes:
-    """Render a file of templates/."""
+    """Render a template from the templates/ directory."""
     return _TEMPLATES.get_template(f"{template}.j2").render(context).encode()
 
 

@@ -1,7 +1,8 @@
-"""The exports for systemd, Compose and Kubernetes. Each raises `CommandError` or OSError before it writes.
+"""The exports for systemd, Compose and Kubernetes.
 
-Under systemd, nodes keep the addresses of cluster.yaml. In containers they reach each other by name,
-and a bank with ``runs: elsewhere`` is left out.
+Each export raises any `CommandError` or OSError before it writes its files. Under systemd, the nodes keep the
+addresses from cluster.yaml. In containers, they reach each other by their container names, and a bank with
+``runs: elsewhere`` is left out.
 """
 
 import json
@@ -44,7 +45,10 @@ _IMAGE_USER = 65532
 """As in the Dockerfile."""
 _CONTAINER = {"GRPC_PORT": _GRPC_PORT, "MONITORING_PORT": _MONITORING_PORT, "IMAGE_USER": _IMAGE_USER}
 _USER_NAME_MAX = 31
-_SUPERVISED = {SUPERVISED: "needs the supervisor or Compose: write the URL of a PostgreSQL server"}
+_SUPERVISED = {
+    SUPERVISED: "is `supervised`, which works only with `cluster up` or Compose: write the URL of a PostgreSQL"
+    " server"
+}
 _LOOPBACK = {
     r"\w+://([^@/]*@)?(localhost|127\.[0-9.]+|\[::1\])[:/]": "is on localhost, which in a container is the"
     " container itself: write the server's host name"
@@ -66,21 +70,26 @@ def _reject_ledgers(config: ClusterConfig, *, in_containers: bool) -> None:
             continue
         source, problem = ledger.find_source(config.folder.root), ""
         if bank.has_example_ledger:
-            problem = "is the example, which only the supervisor runs: name a connector or a URL"
+            problem = "is the example ledger, which only `cluster up` can run: configure a connector or a URL"
         elif source and source.is_dir():
             problem = (
-                f"is the package {source}, and only a single module is exported: install it, and move it away"
+                f"is the package {source}, but an export can include only a single module: install the package"
+                " on the host or in the image, and move it out of the cluster's directory"
             )
         elif missing := [path for path in ledger.files.values() if not (config.folder.root / path).is_file()]:
-            problem = f"needs {missing[0]}, which is missing: put it there, or correct the path"
+            problem = f"needs {missing[0]}, which is missing: provide the file, or correct the path"
         elif in_containers and any(_LOCALHOST.search(each) for each in (ledger.url, *ledger.options.values())):
-            problem = "is on localhost, which in a container is the container itself: write its host name"
+            problem = "is on localhost, which in a container is the container itself: write the ledger's host name"
         if problem:
             raise CommandError(f"{config.folder.config}: the ledger of {name} {problem}")
 
 
 def _select_for_firewall(config: ClusterConfig, members: list[Member]) -> list[Member]:
-    """Return those of ``members`` that get a firewall script, which must not lock out the operator unawares."""
+    """Return the ``members`` that get a firewall script.
+
+    Raises `CommandError` if cluster.yaml has no ``bank_firewall``, because the script could then lock the operator
+    out unexpectedly.
+    """
     exposed = [member for member in members if needs_firewall(config, member)]
     if exposed and "bank_firewall" not in config.model_fields_set:
         raise CommandError(
@@ -93,7 +102,7 @@ def _select_for_firewall(config: ClusterConfig, members: list[Member]) -> list[M
 
 
 def export_systemd(config: ClusterConfig, target: Path, python: str) -> None:
-    """Write a folder for each member, with its unit, its files and a script that installs them."""
+    """Write a directory for each process, with its unit, its files and a script that installs them."""
     _reject_databases(config, _SUPERVISED)
     _reject_ledgers(config, in_containers=False)
     firewalls = {
@@ -142,7 +151,11 @@ def _remove_operator_key(console_files: Path) -> None:
     """Delete the folder in which an export of 1.0.0 gave the console the operator's key."""
     if (console_files / "certs").exists():
         shutil.rmtree(console_files / "certs")
-        click.echo("the console had the operator's key: run `cluster certs rotate operator --revoke`", err=True)
+        click.echo(
+            "an earlier export gave the console the operator's key: to replace that key, run"
+            " `cluster certs rotate operator --revoke`",
+            err=True,
+        )
 
 
 def _quote_for_systemd(argument: str) -> str:
@@ -151,9 +164,9 @@ def _quote_for_systemd(argument: str) -> str:
 
 
 def export_compose(config: ClusterConfig, target: Path, image: str) -> list[str]:
-    """Write compose.yaml and each node's files, and return what else the operator must do.
+    """Write compose.yaml and each node's files, and return the remaining steps for the operator.
 
-    Every port is published where the supervisor would listen.
+    Each port is published at the address on which the process would listen under the supervisor.
     """
     _reject_databases(config, _LOOPBACK)
     _reject_ledgers(config, in_containers=True)

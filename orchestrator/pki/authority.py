@@ -1,7 +1,7 @@
 """The cluster's certificate authority (CA): its files, and the states of a CA rotation.
 
-``ca/ca.crt`` holds every trusted CA. ``ca/ca.key`` is the key of the one that signs; it may be kept offline until
-something must be signed. During a rotation, ``ca/next.pem`` holds the key and certificate of the new CA:
+``ca/ca.crt`` contains every trusted CA. ``ca/ca.key`` is the key of the CA that signs, and may be kept offline
+until something must be signed. During a rotation, ``ca/next.pem`` contains the key and certificate of the new CA:
 
     ==================  =============  ============  ==========================================
     trusted (ca.crt)    signs (ca.key) next.pem      next step
@@ -40,7 +40,9 @@ from orchestrator.pki.x509 import (
 )
 
 AUTHORITY_LIFETIME = timedelta(days=3650)
-_NEW_CA = "creates another authority and locks out every certificate of this one on other machines"
+_NEW_CA = (
+    "to create a new authority, which locks out every host that still uses a certificate from the old authority"
+)
 
 
 def load_trusted(folder: ClusterFolder) -> list[x509.Certificate]:
@@ -49,7 +51,7 @@ def load_trusted(folder: ClusterFolder) -> list[x509.Certificate]:
 
 
 def load_authority(folder: ClusterFolder) -> KeyPair | None:
-    """Return the signing CA with its key; None if either is missing."""
+    """Return the signing CA's certificate and key, or None if either is missing."""
     return load_pair(folder.ca_certificate, folder.ca_key)
 
 
@@ -63,7 +65,7 @@ def install_new_authority(config: ClusterConfig) -> None:
     """Create a CA and trust only it, which invalidates every existing certificate."""
     folder, authority = config.folder, _create_authority(config)
     folder.next_authority.unlink(missing_ok=True)
-    # Delete the certificate first. After a crash, one without its key would look like a CA whose key is offline.
+    # Delete the certificate first. After a crash, a certificate without its key would look like an offline CA.
     folder.ca_certificate.unlink(missing_ok=True)
     atomic_write(folder.ca_key, key_pem(authority.key))
     failpoint("up.certificates.after-ca-key")
@@ -87,7 +89,7 @@ def _write_trusted(folder: ClusterFolder, *certificates: x509.Certificate) -> No
 
 
 def diagnose_authority(config: ClusterConfig, *, margin: timedelta = timedelta()) -> str | None:
-    """Describe why the CA's certificate is unusable or expires within ``margin``; otherwise return None."""
+    """Return why the CA's certificate is unusable or expires within ``margin``, or None if it is fine."""
     if not config.folder.ca_certificate.exists():
         return "missing"
     certificate = load_signing_certificate(config.folder)
@@ -99,11 +101,11 @@ def diagnose_authority(config: ClusterConfig, *, margin: timedelta = timedelta()
 
 
 def explain_unusable_authority(folder: ClusterFolder, problem: str) -> str:
-    """Return the remedy for a ``problem`` of the CA while nodes run, which would not trust a new one."""
+    """Return the message for a ``problem`` with the CA while nodes are running and would not trust a new CA."""
     return (
-        f"the authority {folder.ca_certificate} cannot be used ({problem}): put back a copy, such as the one in"
-        " each backup; if the clock is correct and there is no copy, `cluster down`, then `cluster up` creates"
-        " another"
+        f"the authority {folder.ca_certificate} cannot be used ({problem}): restore the file from a copy, such as"
+        " a backup. If the clock is correct and you have no copy, run `cluster down` and then `cluster up` to"
+        " create a new authority"
     )
 
 
@@ -114,18 +116,18 @@ def require_usable_authority(config: ClusterConfig) -> None:
 
 
 def require_not_postdated(folder: ClusterFolder) -> None:
-    """Raise `CommandError` if the CA is not valid yet. It must not be replaced: the clock may be wrong."""
+    """Raise `CommandError` if the CA is not valid yet. Such a CA is not replaced, as the clock may be wrong."""
     certificate = load_signing_certificate(folder)
     if certificate is not None and certificate.not_valid_before_utc > datetime.now(UTC):
         start = f"{certificate.not_valid_before_utc:%Y-%m-%d %H:%M} UTC"
         raise CommandError(
-            f"{folder.ca_certificate} is not valid before {start}: check this machine's clock; if it is correct,"
-            f" delete that file, and `cluster up` {_NEW_CA}"
+            f"{folder.ca_certificate} is not valid before {start}: check this machine's clock. If the clock is"
+            f" correct, delete that file and run `cluster up` {_NEW_CA}"
         )
 
 
 def require_signing_key(folder: ClusterFolder, purpose: str) -> KeyPair:
-    """Return the signing CA with its key, or raise `CommandError`, which says that it is needed for ``purpose``.
+    """Return the signing CA with its key, or raise a `CommandError` saying that ``purpose`` needs the key.
 
     A missing key never causes a new CA to be created, because the key may be offline.
     """
@@ -134,12 +136,12 @@ def require_signing_key(folder: ClusterFolder, purpose: str) -> KeyPair:
         return authority
     if (deployment := folder.read_deployment()) and deployment.is_operator_copy:
         raise CommandError(
-            f"the authority's key is needed for {purpose}, and {folder.root} does not have it: run this in the"
-            " cluster's own folder, or bring the key here with `cluster export operator --with-ca-key`"
+            f"the authority's key is needed for {purpose}, and {folder.root} does not have it: run this command"
+            " in the cluster's own directory, or bring the key here with `cluster export operator --with-ca-key`"
         )
     raise CommandError(
-        f"{folder.ca_key}, the authority's key, is missing or invalid, and is needed for {purpose}: put it back;"
-        f" if it is lost, delete {folder.ca_certificate}, and `cluster up` {_NEW_CA}"
+        f"{folder.ca_key}, the authority's key, is missing or invalid, and is needed for {purpose}: put it back."
+        f" If the key is lost, delete {folder.ca_certificate} and run `cluster up` {_NEW_CA}"
     )
 
 
@@ -172,7 +174,7 @@ def trust_next(folder: ClusterFolder) -> None:
 
 
 def promote_next(folder: ClusterFolder) -> None:
-    """Make the next CA the signing one. Every node must already trust it."""
+    """Make the next CA the CA that signs. Every node must already trust it."""
     staged = _load_next(folder)
     if staged is not None:
         assert staged.certificate in load_trusted(folder), "a CA must be trusted before it signs"
@@ -181,7 +183,10 @@ def promote_next(folder: ClusterFolder) -> None:
 
 
 def drop_old(folder: ClusterFolder) -> bool:
-    """Trust only the signing CA; return whether there was another. No certificate in use may depend on that."""
+    """Stop trusting every CA except the signing CA, and return whether there was any other.
+
+    No certificate that is still in use may depend on the dropped CAs.
+    """
     authority = load_authority(folder)
     if authority is None or load_trusted(folder) == [authority.certificate]:
         return False

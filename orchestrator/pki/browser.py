@@ -1,7 +1,8 @@
-"""The CA's certificate for browsers, which is valid only for the names of the API and the console.
+"""A version of the CA's certificate for browsers, which is valid only for the names of the API and the console.
 
-It has the CA's name and key, so it verifies the same leaves, and adds name constraints (RFC 5280, 4.2.1.10). The
-CA's own certificate cannot have them: a new host in cluster.yaml would then need a new CA everywhere.
+It has the same name and key as the CA, so it verifies the same certificates, but it adds name constraints (RFC
+5280, 4.2.1.10). The CA's own certificate cannot have name constraints, because adding a host to cluster.yaml would
+then require a new CA everywhere.
 """
 
 from datetime import UTC, datetime
@@ -18,8 +19,8 @@ from orchestrator.pki.x509 import BACKDATE, KeyPair, Validity, certificate_build
 
 
 def create_browser_authority(config: ClusterConfig, ca: KeyPair) -> tuple[x509.Certificate, list[str]]:
-    """Return the certificate, and the names for which it is valid. Raises `CommandError`."""
-    # A console without TLS here has it in a container.
+    """Return the CA certificate for browsers, and the names for which it is valid. Raises `CommandError`."""
+    # A console that serves plain HTTP on this host still uses TLS when it is deployed in a container.
     web = [
         leaf._replace(hosts=leaf.hosts or host_names(config.web[leaf.name].address))
         for leaf in list_leaves(config)

@@ -1,11 +1,14 @@
 """The cluster's leaf certificates: which ones it needs, their status, and issuing and renewing them.
 
-The CA signs one certificate for each node, for the operator, for the shells and for each other client. Each has
-exactly one URI, its SPIFFE ID, and repeats that identity as a DNS name (`interbank.names`). Only the gateway's is
-also valid for host names. Clients in other languages may verify nothing else, so a bank with a certificate for the
-same host could impersonate the gateway. The exception is the proxy, which answers clients in the gateway's name.
-Its certificate exists only after `cluster export envoy`. The API, and a console with TLS, have host names too:
-curl and browsers need them, and both processes see users' passwords anyway.
+The CA signs one certificate for each node, one for the operator, one for the shell, and one for each other client.
+Each certificate has exactly one URI, which is its SPIFFE ID, and repeats that identity as a DNS name (see
+`interbank.names`).
+
+Of the nodes' certificates, only the gateway's is also valid for host names. Clients in other languages may verify
+nothing but the host name, so a bank with a certificate for the same host could impersonate the gateway. The Envoy
+proxy is an exception, because it answers clients in the gateway's name. Its certificate exists only after
+`cluster export envoy`. The certificates of the API, and of a console that uses TLS, contain host names too,
+because curl and browsers need them, and both processes see users' passwords anyway.
 
 Every decision is based on the files alone, so `ensure_certificates` repairs whatever a crash or an edit has left.
 """
@@ -70,8 +73,8 @@ RENEWAL_WINDOW = timedelta(days=30)
 _AUTHORITY_REPLACEMENT_WINDOW = timedelta(days=7)
 """Replacing the CA in one step locks out other hosts, so the operator first gets some weeks to rotate it."""
 REVOKED = "was revoked"
-REVOKED_KEY = "its key is that of a revoked certificate; ask for a request with a new key"
-PROXY_HINT = "run `cluster export envoy`, and restart Envoy with the result"
+REVOKED_KEY = "its key belongs to a revoked certificate; ask its owner for a signing request with a new key"
+PROXY_HINT = "run `cluster export envoy`, and restart Envoy with the exported files"
 _MISSING = "missing"
 _WAIT_S_MAX = 10.0
 
@@ -85,23 +88,23 @@ class LeafSpec(NamedTuple):
     certificate: Path
     key: Path
     request: Path
-    """Exists in place of ``key`` if that was made on another host (`orchestrator.pki.signing_requests`)."""
+    """The signing request, which exists instead of ``key`` if the key was created on another host."""
     address: str
-    """Where this host reaches its node, with commas between replicas; empty for a client."""
+    """The address at which this host reaches the node, with commas between replicas. Empty for a client."""
     remote: tuple[str, ...]
-    """The processes of its node that run on other hosts."""
+    """The names of the node's processes that run on other hosts."""
     revoked_before: int
-    """Its entry in the revocation list, or 0."""
+    """The Unix time before which this identity's certificates are revoked, or 0 if none is revoked."""
     folder: ClusterFolder
 
     @property
     def has_own_key(self) -> bool:
-        """Whether its key is on another host, and not in the folder."""
+        """Whether the private key is kept on another host instead of in the cluster's directory."""
         return self.request.exists()
 
     @property
     def is_server(self) -> bool:
-        """Whether it belongs to a process that serves TLS."""
+        """Whether the certificate belongs to a process that accepts TLS connections."""
         return self.identity.kind is PeerKind.BANK or bool(self.hosts)
 
 
@@ -127,7 +130,10 @@ class CertificateStatus(NamedTuple):
 
 
 def list_leaves(config: ClusterConfig, *, with_proxy: bool = False) -> list[LeafSpec]:
-    """Return the leaf certificates that the cluster needs; raises `CertificateError` for a bad revocation list."""
+    """Return the leaf certificates that the cluster needs.
+
+    Raises `CertificateError` if the revocation list is invalid.
+    """
     identities = {
         GATEWAY: Identity(config.name, PeerKind.GATEWAY),
         **{name: Identity(config.name, PeerKind.BANK, name) for name in config.banks},
@@ -168,12 +174,12 @@ def list_leaves(config: ClusterConfig, *, with_proxy: bool = False) -> list[Leaf
 
 
 def list_held_leaves(config: ClusterConfig) -> list[LeafSpec]:
-    """Return the leaves whose files belong in this folder. An operator's has only one."""
+    """Return the leaves whose files belong in this directory. An operator's copy holds only the operator's."""
     return [leaf for leaf in list_leaves(config) if leaf.name == "operator" or not config.is_operator_copy]
 
 
 def host_names(addresses: str) -> tuple[str, ...]:
-    """Return the hosts for the certificate of a server at these addresses, which commas separate."""
+    """Return the host names for the certificate of a server that has these comma-separated addresses."""
     # A certificate has no place for the zone of an IPv6 address, or for the final dot of a name.
     hosts = (split_address(each)[0].partition("%")[0].removesuffix(".").lower() for each in addresses.split(","))
     return "localhost", "127.0.0.1", "::1", *hosts
@@ -187,10 +193,11 @@ def _load_revocations(folder: ClusterFolder) -> RevocationList:
 
 
 def ensure_certificates(config: ClusterConfig) -> Iterator[CertificateChange]:
-    """Create or replace every certificate and key that is missing or unusable; yield each change once it is made.
+    """Create or replace every certificate and key that is missing or unusable, and yield each change.
 
-    Call it only while no node runs. It completes an interrupted CA rotation without waiting, unless that could
-    lock out a bank on another host. The CA's key is needed only for signing. Raises `CommandError`.
+    Call this only while no node is running. It completes an interrupted CA rotation without waiting, unless that
+    could lock out a bank on another host. The CA's key is needed only if something must be signed. Raises
+    `CommandError`.
     """
     folder = config.folder
     authority.require_not_postdated(folder)
@@ -222,20 +229,23 @@ def ensure_certificates(config: ClusterConfig) -> Iterator[CertificateChange]:
 
 
 def require_local_keys(config: ClusterConfig) -> None:
-    """Raise `CommandError` if a process that is to run here has its key on another host."""
+    """Raise `CommandError` if a process should run on this host, but its private key is on another host."""
     for member in config.members + config.web_members:
         if member.is_local and (request := config.folder.signing_request(member.node)).exists():
             raise CommandError(f"{member.name} has its key on another host: to run it here, delete {request}")
 
 
 def ensure_cluster_id(folder: ClusterFolder) -> None:
-    """Create the id that the cluster's PostgreSQL databases record, unless it exists or certs/ is read-only."""
+    """Create the ID that the cluster's PostgreSQL databases record, unless it exists or certs/ is read-only."""
     if not folder.read_cluster_id() and os.access(folder.cluster_id.parent, os.W_OK):
         atomic_write(folder.cluster_id, f"{uuid4()}\n".encode())
 
 
 def renew_leaves(config: ClusterConfig, *, only_operator: bool = False) -> Iterator[CertificateChange]:
-    """Replace leaves that are unusable or about to expire; running nodes reload them. Raises `CommandError`."""
+    """Replace the leaves that are unusable or about to expire, which running nodes then reload.
+
+    Raises `CommandError`.
+    """
     ca = authority.load_signing_certificate(config.folder)
     for leaf in list_held_leaves(config):
         if only_operator and leaf.name != "operator":
@@ -249,17 +259,20 @@ def renew_leaves(config: ClusterConfig, *, only_operator: bool = False) -> Itera
 
 
 def ensure_proxy_certificate(config: ClusterConfig) -> None:
-    """Issue the proxy's certificate, unless it has a usable one. Raises `CommandError`, also if it was revoked."""
+    """Issue Envoy's certificate, unless a usable certificate exists.
+
+    Raises `CommandError` if the certificate cannot be issued or was revoked.
+    """
     proxy = list_leaves(config, with_proxy=True)[-1]
     problem = diagnose_leaf(proxy, authority.load_signing_certificate(config.folder))
     if problem == REVOKED:
-        raise CommandError(f"the certificate of the proxy {REVOKED}: first `cluster certs rotate {PROXY}`")
+        raise CommandError(f"the certificate of the proxy {REVOKED}: first run `cluster certs rotate {PROXY}`")
     if problem:
         issue_leaf(proxy, authority.require_signing_key(config.folder, f"{proxy.certificate.name} ({problem})"))
 
 
 def ensure_token_key(folder: ClusterFolder) -> Iterator[CertificateChange]:
-    """Create the key that signs tokens, unless there is a usable one; a running gateway reloads it."""
+    """Create the key that signs tokens, unless a usable key exists. A running gateway reloads the key."""
     if not any(isinstance(key.curve, ec.SECP256R1) for key in load_keys(folder.token_key)[:1]):
         problem = "does not hold a P-256 key" if folder.token_key.exists() else _MISSING
         atomic_write(folder.token_key, key_pem(generate_key()))
@@ -267,7 +280,10 @@ def ensure_token_key(folder: ClusterFolder) -> Iterator[CertificateChange]:
 
 
 def issue_leaf(leaf: LeafSpec, ca: KeyPair, start: int | None = None) -> x509.Certificate:
-    """Replace a leaf's certificate, and its key if the folder has that. Raises like `sign_certificate`."""
+    """Replace a leaf's certificate, and also its key unless that is kept on another host.
+
+    Raises the same errors as `sign_certificate`.
+    """
     start = start or next_start(leaf)
     if not leaf.has_own_key:
         key = generate_key()
@@ -282,7 +298,10 @@ def issue_leaf(leaf: LeafSpec, ca: KeyPair, start: int | None = None) -> x509.Ce
 
 
 def next_start(leaf: LeafSpec, *in_use: x509.Certificate | None) -> int:
-    """Return the Unix time from which the successor of a leaf's certificate, and of those ``in_use``, is valid."""
+    """Return the Unix time at which a leaf's next certificate becomes valid.
+
+    This is later than the start of the current certificate and of the certificates ``in_use``.
+    """
     now, older = time.time(), filter(None, [load_certificate(leaf.certificate), *in_use])
     # Start after the predecessors, so that they can be revoked alone, unless a wrong clock postdated one.
     after_older = [valid_from(each) + 1 for each in older if valid_from(each) <= now]
@@ -290,12 +309,12 @@ def next_start(leaf: LeafSpec, *in_use: x509.Certificate | None) -> int:
 
 
 def sign_certificate(leaf: LeafSpec, ca: KeyPair, key: PublicKey, start: int) -> x509.Certificate:
-    """Return a leaf's certificate for ``key``, once its ``start`` has come.
+    """Sign and return a leaf's certificate for ``key``, waiting if necessary until the Unix time ``start``.
 
-    Raises `CommandError` if the key was ever revoked, or the leaf's last revocation is dated far in the future.
+    Raises `CommandError` if the key was ever revoked, or if the leaf's last revocation is dated far in the future.
     """
     if is_key_revoked(leaf.folder, key):
-        raise CommandError(f"{leaf.name} gets no certificate: {REVOKED_KEY}")
+        raise CommandError(f"{leaf.name} cannot be given a certificate: {REVOKED_KEY}")
     now = time.time()
     validity = Validity(datetime.fromtimestamp(start, UTC), datetime.now(UTC) + LEAF_LIFETIME)
     if start - now > _WAIT_S_MAX:
@@ -315,12 +334,15 @@ def _renew(folder: ClusterFolder, leaf: LeafSpec, ca: x509.Certificate | None, p
     """Replace a leaf if that is allowed and possible; return what happened."""
     if problem == REVOKED or has_revoked_key(leaf):
         state = "stays revoked" if problem == REVOKED else "its key was revoked, so it is not renewed"
-        return f"{state} until `cluster certs {'sign' if leaf.has_own_key else 'rotate'} {leaf.name}`"
+        return f"{state} until you run `cluster certs {'sign' if leaf.has_own_key else 'rotate'} {leaf.name}`"
     was_usable = not diagnose_leaf(leaf, ca)
     if authority.load_authority(folder) is None and was_usable:
         return f"to renew it, put {folder.ca_key} back and run `cluster certs renew`"
     if leaf.certificate.exists() and not os.access(leaf.certificate.parent, os.W_OK):
-        return f"{leaf.certificate.parent} is read-only: run `cluster certs renew` where its files come from"
+        return (
+            f"{leaf.certificate.parent} is read-only: run `cluster certs renew` in the directory from which"
+            " these files were copied"
+        )
     issue_leaf(leaf, authority.require_signing_key(folder, f"{leaf.certificate.name} ({problem})"))
     if leaf.name == PROXY:
         return f"replaced; {PROXY_HINT}"
@@ -333,7 +355,7 @@ def _renew(folder: ClusterFolder, leaf: LeafSpec, ca: x509.Certificate | None, p
 def _report_removed_clients(config: ClusterConfig, ca: x509.Certificate | None) -> Iterator[CertificateChange]:
     """Report valid certificates of clients that are no longer in cluster.yaml: removal does not revoke them."""
     needed, revoked = {leaf.certificate for leaf in list_leaves(config)}, _load_revocations(config.folder)
-    needed.add(config.folder.certificate(CONSOLE))  # switched off; its key was given to nobody
+    needed.add(config.folder.certificate(CONSOLE))  # even if switched off, as its key was never handed out
     for path in sorted(set(config.folder.certs.glob("client/*.crt")) - needed):
         certificate, identity = load_certificate(path), Identity(config.name, PeerKind.CLIENT, path.stem)
         is_trusted = certificate is not None and ca is not None and is_issued_by(certificate, ca)
@@ -355,7 +377,7 @@ def _restrict_permissions(folder: ClusterFolder) -> Iterator[CertificateChange]:
 
 
 def leaf_names(leaf: LeafSpec, *revocation_times: int) -> x509.SubjectAlternativeName:
-    """Return the names in a leaf's certificate that is issued after revocations at these times."""
+    """Return the alternative names for a leaf's certificate that is issued after revocations at these times."""
     reissued = [reissued_name(leaf.identity, revoked_at) for revoked_at in revocation_times if revoked_at]
     names = [leaf.identity.tls_name, *reissued]
     direct = map(direct_name, names) if leaf.name == GATEWAY else ()
@@ -375,7 +397,7 @@ def list_certificates(config: ClusterConfig) -> list[CertificateStatus]:
     ca = authority.load_signing_certificate(config.folder)
     problem = authority.diagnose_authority(config)
     if not problem and authority.is_rotating(config.folder):
-        problem = "is being replaced: `cluster certs rotate --ca` completes that"
+        problem = "is being replaced: run `cluster certs rotate --ca` to complete the rotation"
     leaves = [
         certificate_status(leaf.name, load_certificate(leaf.certificate), diagnose_leaf(leaf, ca))
         for leaf in list_held_leaves(config)
@@ -384,7 +406,7 @@ def list_certificates(config: ClusterConfig) -> list[CertificateStatus]:
 
 
 def expiry_times(folder: ClusterFolder) -> dict[str, str]:
-    """Return the expiry of each certificate on disk by name, in RFC 3339."""
+    """Return when each certificate on disk expires, in RFC 3339 format, by the name of the certificate."""
     certificates = {path.stem: load_certificate(path) for path in folder.certs.glob("*/*.crt")}
     return {name: each.not_valid_after_utc.isoformat() for name, each in certificates.items() if each}
 
@@ -393,7 +415,7 @@ def is_leaf_revoked(leaf: LeafSpec) -> bool:
     """Return whether a leaf was revoked and not reissued, even if its files were deleted since."""
     certificate = load_certificate(leaf.certificate)
     if certificate is None:
-        # The gateway and the operator get a new certificate before each revocation, so theirs is merely lost.
+        # The gateway and the operator get a new certificate before each revocation, so theirs is only missing.
         return leaf.revoked_before > 0 and leaf.identity.kind in (PeerKind.BANK, PeerKind.CLIENT, PeerKind.API)
     return valid_from(certificate) < leaf.revoked_before
 
@@ -405,7 +427,7 @@ def has_revoked_key(leaf: LeafSpec) -> bool:
 
 
 def diagnose_leaf(leaf: LeafSpec, ca: x509.Certificate | None, *, margin: timedelta = timedelta()) -> str | None:
-    """Describe why a leaf is unusable under ``ca`` or expires within ``margin``; otherwise return None."""
+    """Return why a leaf is unusable under ``ca`` or expires within ``margin``, or None if it is fine."""
     if is_leaf_revoked(leaf):
         return REVOKED
     certificate = _load_matching(leaf)

@@ -1,4 +1,4 @@
-"""Certificates for trying a connector over HTTP. An institution's real ones come from its own CA."""
+"""Test certificates for a ledger connector over HTTP. In production, the institution's own CA issues them."""
 
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

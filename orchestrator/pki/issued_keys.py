@@ -1,7 +1,8 @@
 """The record of the keys that the CA has certified, ``ca/issued.json``, so that no revoked key is signed again.
 
-The revocation list names identities and times, not keys. A key is revoked if that list covers any certificate that
-was issued for it. The record therefore also applies to revocations that a restored folder learns from the nodes.
+The revocation list contains identities and times, not keys. A key counts as revoked if the list covers any
+certificate that was issued for that key. The record therefore also works for the revocations that a restored
+cluster learns from its nodes.
 """
 
 from collections.abc import Iterable
@@ -28,13 +29,16 @@ class IssuedKey(Struct, frozen=True, order=True):
 
 
 def load_issued_keys(folder: ClusterFolder) -> set[IssuedKey]:
-    """Return the record, and the folder's certificates, which may be older than it. Raises `CertificateError`."""
+    """Return the recorded keys, plus the keys of the certificates on disk, which may predate the record.
+
+    Raises `CertificateError` if the record is damaged.
+    """
     in_folder = (certificate for path in folder.certs.glob("*/*.crt") for certificate in load_certificates(path))
     return _load_record(folder) | _describe(in_folder)
 
 
 def record_keys(folder: ClusterFolder, certificates: Iterable[x509.Certificate]) -> None:
-    """Add ``certificates`` and the folder's own to the record. Raises `CertificateError`."""
+    """Add ``certificates``, and the certificates on disk, to the record. Raises `CertificateError`."""
     _extend_record(folder, load_issued_keys(folder) | _describe(certificates))
 
 
@@ -44,7 +48,7 @@ def copy_record(source: ClusterFolder, target: ClusterFolder) -> None:
 
 
 def learn_keys(folder: ClusterFolder, certificates: Iterable[x509.Certificate] = ()) -> None:
-    """Like `record_keys`, but a damaged or read-only record is no error, because it must not stop a revocation."""
+    """Do the same as `record_keys`, but ignore a damaged or read-only record, which must not stop a revocation."""
     with suppress(CertificateError, OSError):
         record_keys(folder, certificates)
 
@@ -71,7 +75,7 @@ def _load_record(folder: ClusterFolder) -> set[IssuedKey]:
         return set()
     except DecodeError as error:
         raise CertificateError(
-            f"{folder.issued_keys} is damaged: put back the copy from a backup, or delete it, after which"
+            f"{folder.issued_keys} is damaged: restore it from a backup, or delete it. If you delete it,"
             " `cluster certs sign` no longer recognizes the keys of replaced certificates as revoked"
         ) from error
 

@@ -1,6 +1,7 @@
 """Writes the revocation list, ``ca/revoked.json``. `interbank.tls` defines its format and reads it.
 
-``ca/revoked.crl`` is the same list as the CA has last signed it, for the processes that get it over the network.
+``ca/revoked.crl`` is the latest version of the list that the CA has signed, for the processes that receive the
+list over the network.
 
 An entry is never removed. To readmit a bank or client, ``cluster certs rotate NAME`` issues a newer certificate.
 """
@@ -22,7 +23,7 @@ from orchestrator.pki.x509 import load_certificates, valid_from
 
 
 def resolve_identity(config: ClusterConfig, name: str) -> Identity:
-    """Return the identity of ``HDFC``, ``client/till``, ``api`` or ``proxy``. Raises `CommandError`."""
+    """Return the identity for a name such as ``HDFC``, ``client/till`` or ``api``. Raises `CommandError`."""
     clients = ("shell", *config.clients, *([CONSOLE] if config.console else []))
     name = match_name(name, ["gateway", "operator", PROXY, API, *config.banks, *clients])
     if name in ("gateway", "operator"):
@@ -41,13 +42,14 @@ def resolve_identity(config: ClusterConfig, name: str) -> Identity:
     if identity.kind is PeerKind.CLIENT and "/" not in name and name not in clients:
         known = ", ".join([*config.banks, *clients])
         raise CommandError(
-            f"there is no certificate {name!r} here ({known}); for one issued by hand, write client/{name}"
+            f"there is no certificate {name!r} in this cluster ({known}); for a client certificate that was"
+            f" issued by hand, write client/{name}"
         )
     return identity
 
 
 def revoke_all(folder: ClusterFolder, identity: Identity) -> int:
-    """Revoke every existing certificate of ``identity``; return the Unix time from which new ones are valid."""
+    """Revoke every existing certificate of ``identity``, and return the Unix time when new ones may start."""
     # Times are whole seconds, so a certificate that became valid in this second is revoked as of the next.
     after_local_ones = [
         valid_from(certificate) + 1
@@ -61,9 +63,10 @@ def revoke_all(folder: ClusterFolder, identity: Identity) -> int:
 
 
 def revoke_before(folder: ClusterFolder, identity: Identity, before: int) -> None:
-    """Revoke the certificates of ``identity`` that are valid from before a Unix time. Never shortens an entry.
+    """Revoke the certificates of ``identity`` that became valid before the Unix time ``before``.
 
-    Raises `CertificateError` if the list is invalid or missing, since a new one would readmit everybody else.
+    An existing revocation is never moved to an earlier time. Raises `CertificateError` if the list is invalid or
+    missing, because starting a new list would readmit every other revoked identity.
     """
     revoked = dict(load_revocations(folder.revoked))
     revoked[identity] = max(before, revoked.get(identity, 0))
@@ -72,7 +75,7 @@ def revoke_before(folder: ClusterFolder, identity: Identity, before: int) -> Non
 
 
 def learn_revocations(folder: ClusterFolder, received: Sequence[SignedList] = ()) -> None:
-    """Add the entries of the ``received`` lists and of the folder's signed ones. Raises `CertificateError`."""
+    """Add the entries of the ``received`` lists and of the signed lists on disk. Raises `CertificateError`."""
     if lists := [*received, *_load_signed(folder)]:
         known = load_revocations(folder.revoked)
         if (revoked := merge([known, *(each.revoked for each in lists)])) != known:
@@ -80,17 +83,17 @@ def learn_revocations(folder: ClusterFolder, received: Sequence[SignedList] = ()
 
 
 def sign_revocations(folder: ClusterFolder, received: Sequence[SignedList]) -> SignedList:
-    """Return a signed list with all the folder's entries that is not older than any of those ``received``.
+    """Return a signed list that contains every local entry and is at least as new as the ``received`` lists.
 
-    Raises `CommandError` if that takes a new one, and the CA's key is missing.
+    Raises `CommandError` if a new list must be signed and the CA's key is missing.
     """
     revoked, lists = load_revocations(folder.revoked), [*received, *_load_signed(folder)]
     number = max((each.number for each in lists), default=0)
     signed, *rivals = {each.pem: each for each in lists if each.number == number}.values() or [None]
     if signed is None or rivals or not covers(signed.revoked, revoked):
         ca = authority.require_signing_key(folder, "signing the revocation list")
-        # The time is higher than the number at a process that cannot be asked now, and that a restored folder has
-        # forgotten.
+        # An unreachable process may have a higher number than a restored directory remembers. The current time in
+        # milliseconds exceeds any such number.
         signed = sign_list(ca.certificate, ca.key, max(number + 1, time.time_ns() // 1_000_000), revoked)
     if signed not in load_lists(folder.signed_revocations, authority.load_trusted(folder)):
         atomic_write(folder.signed_revocations, signed.pem)

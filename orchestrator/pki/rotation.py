@@ -55,7 +55,7 @@ _RUN_AGAIN = ", then run the same command again"
 
 
 class RotationStep(NamedTuple):
-    """A completed step, after which ``certificate`` has this ``serial``."""
+    """A completed step of a rotation, after which the certificate named ``certificate`` has this ``serial``."""
 
     certificate: str
     serial: str
@@ -63,9 +63,10 @@ class RotationStep(NamedTuple):
 
 
 def served_serial(folder: ClusterFolder, address: str, identity: Identity) -> str | None:
-    """Return the serial that a TLS handshake with ``address`` presents; None unless ``identity`` answers there.
+    """Return the serial number of the certificate that ``address`` presents in a TLS handshake.
 
-    A node's status or log could be wrong, whereas this is what its clients see.
+    Returns None unless ``identity`` answers at that address. A node's status or log could be wrong, whereas a
+    handshake shows what the node's clients actually see.
     """
     try:
         context = ssl.create_default_context(cafile=folder.ca_certificate)
@@ -82,11 +83,12 @@ def served_serial(folder: ClusterFolder, address: str, identity: Identity) -> st
 
 
 class Rollout:
-    """Waits until the nodes have loaded changed files, and raises `CommandError` after ``timeout_s`` for any node.
+    """Waits until the nodes have loaded changed files. Raises `CommandError` if a node takes over ``timeout_s``.
 
-    ``list_nodes`` returns nothing while the cluster is down. A stopped local node is not awaited, since it starts
-    with the new files. A bank or replica on another host is always awaited. With ``is_resumable``, the error for
-    one of those asks to repeat the command. A deployment is never awaited: it does not read this folder.
+    ``list_nodes`` returns an empty list while the cluster is down. A stopped local node is not awaited, because it
+    loads the new files when it starts. A bank or replica on another host is always awaited. If ``is_resumable`` is
+    True, the error for such a process asks the user to repeat the command. A deployment is never awaited, because
+    it does not read this directory.
     """
 
     def __init__(
@@ -106,7 +108,10 @@ class Rollout:
         self._resume = _RUN_AGAIN if is_resumable else ""
 
     def wait_served(self, leaf: LeafSpec, serial: str, *, only_local: bool = False) -> None:
-        """Wait until every replica of the node of ``leaf``, or each one here, uses this certificate throughout."""
+        """Wait until each process of the node of ``leaf`` uses the certificate ``serial`` on all connections.
+
+        With ``only_local``, processes on other hosts are not awaited.
+        """
 
         def is_served(node: NodeReport) -> bool:
             served = served_serial(self._folder, node["address"], leaf.identity) if leaf.is_server else serial
@@ -117,7 +122,11 @@ class Rollout:
         self._wait(names, is_served, "does not use its new certificate")
 
     def wait_trusted(self, serials: set[str], *, only_remote: bool = False, only_local: bool = False) -> None:
-        """Wait until every node, or every node on another host or on this one, trusts exactly these CAs."""
+        """Wait until every node trusts exactly the CAs with these serial numbers.
+
+        ``only_remote`` restricts the wait to the nodes on other hosts, and ``only_local`` to the nodes on this
+        host.
+        """
         names = [name for name in self._names() if not (only_local if name in self._remote else only_remote)]
         self._wait(
             names,
@@ -134,7 +143,7 @@ class Rollout:
         )
 
     def wait_revoked(self, identity: Identity, before: int) -> None:
-        """Wait until every node on this host has loaded this revocation. The others get it over the network."""
+        """Wait until every local node has loaded this revocation. Other nodes receive it over the network."""
         self._wait(
             [name for name in self._names() if name not in self._remote],
             lambda node: node["certificate"].get("revoked", {}).get(identity.uri, 0) >= before,
@@ -162,15 +171,15 @@ class Rollout:
                 time.sleep(_POLL_INTERVAL_S)
             if node is None and is_remote:
                 raise CommandError(
-                    f"{name} runs elsewhere, and only a running cluster can check it: `cluster up`"
+                    f"{name} runs elsewhere, and only a running cluster can check it: run `cluster up`"
                     f" (after `cluster down`, if cluster.yaml has changed){self._resume}"
                 )
 
 
 def select_leaves(config: ClusterConfig, names: Collection[str]) -> list[LeafSpec]:
-    """Return the named leaves; raises `CommandError` for an unknown name.
+    """Return the leaves with these names. Raises `CommandError` for an unknown name.
 
-    Without names, return all but the revoked ones, which are readmitted only explicitly.
+    If ``names`` is empty, the result is every leaf that is not revoked. A revoked leaf is readmitted only by name.
     """
     leaves = {leaf.name: leaf for leaf in list_leaves(config)}
     names = [match_name(name, leaves) for name in names]
@@ -182,7 +191,7 @@ def select_leaves(config: ClusterConfig, names: Collection[str]) -> list[LeafSpe
 
 
 def rotate_leaves(config: ClusterConfig, leaves: Sequence[LeafSpec], rollout: Rollout) -> Iterator[RotationStep]:
-    """Replace certificates and their keys; yield each step once it is complete. Raises `CommandError`."""
+    """Replace certificates and their keys, and yield each step when it is complete. Raises `CommandError`."""
     ca = authority.require_signing_ca(config)
     for leaf in leaves:
         if not leaf.remote:
@@ -199,7 +208,7 @@ def revoke_older(
     rollout: Rollout,
     issued: Mapping[str, x509.Certificate] | None = None,
 ) -> Iterator[RotationStep]:
-    """Revoke all but the current certificate of each leaf: that in ``issued``, or else the folder's."""
+    """Revoke every certificate of each leaf except the current one, which is in ``issued`` or else on disk."""
     revoked = []
     for leaf in leaves:
         current = (issued or {}).get(leaf.name) or load_certificate(leaf.certificate)
@@ -218,10 +227,10 @@ def rotate_authority(config: ClusterConfig, rollout: Rollout) -> Iterator[Rotati
     leaves = list_leaves(config)
     for leaf in leaves:
         if is_leaf_revoked(leaf):
-            remedy = f"sign {leaf.name}` a new request" if leaf.has_own_key else f"rotate {leaf.name}`"
-            raise CommandError(f"{leaf.name} {REVOKED}: first `cluster certs {remedy}, or remove it")
+            remedy = f"sign {leaf.name}` with a new request" if leaf.has_own_key else f"rotate {leaf.name}`"
+            raise CommandError(f"{leaf.name} {REVOKED}: first run `cluster certs {remedy}, or remove it")
         if has_revoked_key(leaf):
-            raise CommandError(f"{leaf.name} would get no certificate from the new authority: {REVOKED_KEY}")
+            raise CommandError(f"{leaf.name} cannot get a certificate from the new authority: {REVOKED_KEY}")
     if len(authority.load_trusted(folder)) == 1:
         authority.stage_next(config)
         authority.trust_next(folder)
@@ -242,14 +251,15 @@ def rotate_authority(config: ClusterConfig, rollout: Rollout) -> Iterator[Rotati
                 rollout.wait_trusted({serial}, only_remote=True)
     authority.drop_old(folder)
     rollout.wait_trusted({serial}, only_local=keep_both)
-    effect = "every other certificate that it signed is invalid, except for the open sessions of clients"
+    effect = "any other certificate that it signed is now invalid, except in the open sessions of clients"
     yield RotationStep("ca", serial, f"ca: the old authority is no longer trusted; {effect}")
     for member in config.remote_members if keep_both else ():
-        yield RotationStep("ca", serial, f"ca: {export_hint(member.name)}, or it keeps trusting the old authority")
+        advice = f"{export_hint(member.name)}; until then, it keeps trusting the old authority"
+        yield RotationStep("ca", serial, f"ca: {advice}")
 
 
 def rotate_token_key(folder: ClusterFolder, overlap_s: float, rollout: Rollout) -> Iterator[RotationStep]:
-    """Sign tokens with a new key. Existing tokens stay valid for ``overlap_s``; zero ends every session."""
+    """Sign tokens with a new key. Existing tokens stay valid for ``overlap_s`` seconds; 0 ends every session."""
     now, retired_path = int(time.time()), retired_keys_path(folder.token_key)
     retired = []
     if overlap_s:
@@ -267,7 +277,7 @@ def rotate_token_key(folder: ClusterFolder, overlap_s: float, rollout: Rollout) 
 
 
 def describe_issue(name: str, certificate: x509.Certificate) -> RotationStep:
-    """Return the step after which the leaf or process ``name`` uses ``certificate``."""
+    """Return the `RotationStep` that reports that the leaf or process ``name`` now uses ``certificate``."""
     serial, until = serial_of(certificate), f"{certificate.not_valid_after_utc:%Y-%m-%d}"
     hint = f"; {PROXY_HINT}" if name == PROXY else ""
     return RotationStep(name, serial, f"{name}: serial {serial}, until {until}{hint}")

@@ -1,7 +1,8 @@
-"""Certificate signing requests (PKCS #10), with which a private key stays on the host that made it.
+"""Certificate signing requests (PKCS #10), which let a private key stay on the host that created it.
 
-The CA takes only the public key from a request. Names, usages and validity come from cluster.yaml.
-The folder keeps the request in place of the key, and signs it again whenever it would have replaced the key.
+The CA takes only the public key from a request. The names, usages and validity come from cluster.yaml. The
+cluster's directory stores the request instead of the key, and the CA signs the request again whenever it would
+otherwise have replaced the key.
 """
 
 import time
@@ -25,16 +26,22 @@ from orchestrator.pki.x509 import BACKDATE, KeyPair, PublicKey, certificate_pem
 _RSA_BITS_MIN = 2048
 _CURVES = ec.SECP256R1, ec.SECP384R1
 _USED_IN_THE_FOLDER = "operator", "shell"
-_NEW_REQUEST = "`cluster certs request` makes one"
+_NEW_REQUEST = "create a request with `cluster certs request`"
 
 
 def create_request(name: str, directory: Path) -> tuple[Path, Path]:
-    """Write a new key and a request for ``name`` into ``directory``; return their paths. Raises `CommandError`."""
+    """Write a new key and a signing request for ``name`` into ``directory``, and return their paths.
+
+    Raises `CommandError` if the name is invalid or the key already exists.
+    """
     if not is_bank_name(name) and not is_client_name(name):
-        raise CommandError(f"{quote(name)} is not a name as in cluster.yaml, such as gateway, HDFC or till")
+        raise CommandError(
+            f"{quote(name)} is not a valid name: write the name as it appears in cluster.yaml, such as gateway,"
+            " HDFC or till"
+        )
     key, request = directory / f"{name}.key", directory / f"{name}.csr"
     if key.exists():
-        raise CommandError(f"{key} exists, and may be in use: give another folder, or delete it")
+        raise CommandError(f"{key} exists, and may be in use: choose another directory, or delete the key")
     private_pem = key_pem(generate_key())
     atomic_write(request, signing_request(private_pem, name), mode=0o644)
     atomic_write(key, private_pem)
@@ -42,7 +49,7 @@ def create_request(name: str, directory: Path) -> tuple[Path, Path]:
 
 
 def read_request(content: bytes, leaf: LeafSpec) -> x509.CertificateSigningRequest:
-    """Return a request in PEM or DER that may be signed for ``leaf``. Raises ValueError, which says why not."""
+    """Parse a request in PEM or DER format. Raises ValueError with the reason if it is invalid for ``leaf``."""
     try:
         request = (x509.load_pem_x509_csr if b"-----BEGIN" in content else x509.load_der_x509_csr)(content)
         key, is_signed = request.public_key(), request.is_signature_valid
@@ -62,12 +69,14 @@ def read_request(content: bytes, leaf: LeafSpec) -> x509.CertificateSigningReque
             f"its key must be P-256, P-384, or RSA with at least {_RSA_BITS_MIN} bits; {_NEW_REQUEST}"
         )
     if not is_signed:
-        raise ValueError("its signature is invalid, so it was altered or uses SHA-1: ask for it again")
+        raise ValueError("its signature is invalid, so it was altered or uses SHA-1: ask for a new request")
     own = {leaf.name, leaf.identity.path, *(str(each.value) for each in leaf_names(leaf))}
     alternatives = [each for each in extensions if isinstance(each, x509.SubjectAlternativeName)]
     for name in [*(common_names or [""]), *(str(each.value) for names in alternatives for each in names)]:
         if name.lower() not in map(str.lower, own):
-            raise ValueError(f"it is for {quote(name)}, not for {leaf.name}: ask for one with /CN={leaf.name}")
+            raise ValueError(
+                f"it is for {quote(name)}, not for {leaf.name}: ask for a request with /CN={leaf.name}"
+            )
     return request
 
 
@@ -81,7 +90,8 @@ def public_key_of(request: x509.CertificateSigningRequest) -> PublicKey:
 def sign_request(config: ClusterConfig, leaf: LeafSpec, ca: KeyPair, source: Path, target: Path) -> None:
     """Write a certificate for the request in ``source`` to ``target``. Raises `CommandError`.
 
-    It replaces the folder's own certificate and key, unless the folder needs that key or is an operator's.
+    The new certificate and the request replace the certificate and the key in the cluster's directory. That does
+    not happen if local commands need the key, or if the directory is an operator's copy.
     """
     try:
         request = read_request(source.read_bytes(), leaf)
@@ -89,7 +99,7 @@ def sign_request(config: ClusterConfig, leaf: LeafSpec, ca: KeyPair, source: Pat
         raise CommandError(f"{source} was not signed: {error}") from None
     key = public_key_of(request)
     is_recorded = leaf.name not in _USED_IN_THE_FOLDER and not config.is_operator_copy
-    # One that the folder forgets starts before any that it issues later, so that `rotate --revoke` covers it.
+    # A certificate that is not stored here must start before any later one, so that `rotate --revoke` covers it.
     early = max(int(time.time() - BACKDATE.total_seconds()) - 1, leaf.revoked_before)
     pem = certificate_pem(sign_certificate(leaf, ca, key, next_start(leaf) if is_recorded else early))
     if not is_recorded:  # A revocation would miss a certificate that is valid from the same second.

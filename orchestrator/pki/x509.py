@@ -1,7 +1,7 @@
 """X.509 primitives: creating P-256 keys and certificates, and reading and writing them as PEM files.
 
-A missing or malformed file reads as empty, so that it gets replaced. Any other read error is raised; otherwise
-wrong permissions would cause a new CA to be created.
+A missing or malformed file is treated as empty, so that it gets replaced. Any other read error is raised, because
+wrong permissions would otherwise cause a new CA to be created.
 """
 
 from collections.abc import Iterable
@@ -99,7 +99,7 @@ def sign_leaf(
 def certificate_builder(
     subject: x509.Name, key: PublicKey, validity: Validity, *, is_ca: bool
 ) -> x509.CertificateBuilder:
-    """Return what every certificate has, except for its issuer."""
+    """Return a builder with the fields that every certificate has. The caller must add the issuer."""
     usage = x509.KeyUsage(
         digital_signature=not is_ca,
         key_cert_sign=is_ca,
@@ -147,7 +147,7 @@ def get_extension(certificate: x509.Certificate, kind: type[_Extension]) -> _Ext
 
 
 def diagnose_validity(certificate: x509.Certificate, margin: timedelta) -> str | None:
-    """Describe a certificate that is not valid now or expires within ``margin``; otherwise return None."""
+    """Return why a certificate is not valid now or expires within ``margin``, or None if it is fine."""
     now, start, end = datetime.now(UTC), certificate.not_valid_before_utc, certificate.not_valid_after_utc
     if end < now + margin:
         return f"{'expired' if end < now else 'expires'} on {end:%Y-%m-%d}"
@@ -176,7 +176,7 @@ def load_certificate(path: Path) -> x509.Certificate | None:
 
 
 def load_keys(path: Path) -> list[PrivateKey]:
-    """Return the elliptic curve keys in a file; none if any key in it is malformed."""
+    """Return the elliptic curve keys in a file, or an empty list if any key in the file is malformed."""
     try:
         blocks = PRIVATE_KEY_BLOCK.findall(decode_text(path.read_bytes()).encode())
         keys = [serialization.load_pem_private_key(block, password=None) for block in blocks]
@@ -195,7 +195,7 @@ def load_requested_key(path: Path) -> PublicKey | None:
 
 
 def load_pair(certificate_path: Path, key_path: Path) -> KeyPair | None:
-    """Return the first certificate in one file whose key is in the other."""
+    """Return the first certificate in ``certificate_path`` whose key is in ``key_path``, with that key."""
     keys = load_keys(key_path)
     pairs = (KeyPair(certificate, key) for certificate in load_certificates(certificate_path) for key in keys)
     return next((pair for pair in pairs if pair.key.public_key() == pair.certificate.public_key()), None)
@@ -216,7 +216,7 @@ def write_pair(certificate_path: Path, key_path: Path, pair: KeyPair) -> None:
 
 
 def remove_unused_keys(certificate_path: Path, key_path: Path) -> bool:
-    """Clean up after an interrupted `write_pair`; return whether that was necessary."""
+    """Clean up after an interrupted `write_pair`, and return whether that was necessary."""
     pair = load_pair(certificate_path, key_path)
     if pair is None or len(load_keys(key_path)) == 1:
         return False

@@ -1,1 +1,1 @@
-"""The fault proxy, which carries the network links of a test cluster: their addresses, faults and relay."""
+"""The fault proxy, which forwards the connections of a test cluster and injects network faults into them."""

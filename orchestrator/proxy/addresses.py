@@ -1,4 +1,4 @@
-"""Addresses, and the links of a test cluster, in which every connection leads through the fault proxy."""
+"""Network addresses, and the links of a test cluster, where every connection passes through the fault proxy."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -8,16 +8,17 @@ GATEWAY = "gateway"
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Return host and port of ``host:port``, with the host's IPv6 brackets removed."""
+    """Return the host and the port of ``host:port``. The brackets around an IPv6 host are removed."""
     host, _, port = address.rpartition(":")
     return host.strip("[]"), int(port)
 
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """The network link from ``caller`` to ``server``: the proxy listens at ``address``, the node at ``target``.
+    """The network link from ``caller`` to ``server``. The proxy listens at ``address`` and forwards to ``target``.
 
-    A server with replicas has a link to each ``replica``. Faults are between nodes, and affect all of those links.
+    A server with replicas has one link for each ``replica``. A fault applies between two nodes, so it affects the
+    links to all replicas.
     """
 
     caller: str
@@ -33,5 +34,5 @@ class Link:
 
 
 def list_routes(banks: Sequence[str]) -> list[tuple[str, str]]:
-    """Return the caller and the server of each link of a cluster, the client's first."""
+    """Return the caller and the server of each link in a cluster, starting with the client's link."""
     return [(CLIENT, GATEWAY), *((GATEWAY, bank) for bank in banks), *((bank, GATEWAY) for bank in banks)]

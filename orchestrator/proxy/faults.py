@@ -1,4 +1,4 @@
-"""Network faults and their effect on traffic. Pure rules, with no clock or randomness.
+"""Network faults and their effect on traffic. These are pure rules, which use no clock and no randomness.
 
 A fault has a direction: ``cut HDFC->gateway`` stops everything that HDFC sends to the gateway, on every
 connection between the two, whichever side opened it. As on a real network, TCP loses nothing: delayed bytes
@@ -44,7 +44,7 @@ class FaultKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A fault from ``source`` to ``target``; either may be `ANY`. ``owner`` names the command that holds it."""
+    """A fault from ``source`` to ``target``, either of which may be `ANY`. ``owner`` is the injecting command."""
 
     id: str
     kind: FaultKind
@@ -88,7 +88,7 @@ class Impairment:
     bytes_per_s: float = 0.0
 
     def transit_s(self, random: Callable[[], float]) -> float:
-        """Return how long a packet is in transit; ``random`` returns a fraction from 0 to 1."""
+        """Return a packet's transit time in seconds. ``random`` must return a number from 0 to 1."""
         transit_s = self.delay_s + (self.jitter_s * random() if self.jitter_s else 0.0)
         for retransmit in range(_MAX_RETRANSMITS if self.loss else 0):
             if random() >= self.loss:

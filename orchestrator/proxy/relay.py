@@ -1,11 +1,12 @@
-"""The proxy process, ``python -m orchestrator.proxy.relay``: forwards TCP connections subject to the faults.
+"""The proxy process, ``python -m orchestrator.proxy.relay``, which forwards TCP connections and applies faults.
 
-Each direction of a connection forwards bytes at once while no fault affects it. Otherwise it queues packets in
-order, each until it is due. The end of the stream is queued behind them, so that a partitioned peer does not
-learn that the other side has died. TLS runs between the two ends; the proxy has no key.
+Each direction of a connection forwards bytes immediately while no fault affects it. Otherwise it queues the
+packets in order, and forwards each packet when it is due. The end of the stream is queued behind the packets, so
+that a partitioned peer does not learn that the other side has died. TLS runs from end to end, and the proxy has no
+key.
 
-The process is a child of the supervisor. Each line of its input lists all active faults, ``{"faults": [...]}``, so
-it can be restarted at any time. It exits at the end of its input.
+The process is a child of the supervisor. Each line of its input lists all active faults, as ``{"faults": [...]}``,
+so the process can be restarted at any time. It exits at the end of its input.
 """
 
 import asyncio
@@ -45,7 +46,7 @@ class _Direction:
         self._timer: asyncio.TimerHandle | None = None
 
     def impair(self, impairment: Impairment) -> None:
-        """Apply the impairment from now on, also to the packets that are queued."""
+        """Apply the impairment from now on, even to the packets that are already queued."""
         if impairment != self.impairment:
             self.impairment = impairment
             self._last_due_s = 0.0

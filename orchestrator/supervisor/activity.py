@@ -1,8 +1,9 @@
-"""Whether a process that does not respond is busy or hung.
+"""Determines whether a process that does not respond is busy or hung.
 
-Its share of the CPU cannot tell: the background threads of a hung node use about 1 % of a core, and a slow machine
-may give a healthy node no more. But the main thread of a hung process sleeps, while that of a slow one waits for
-the CPU or the disk. A frozen process does not sleep either, but its CPU time stands still.
+The share of the CPU that the process uses is not enough to tell the two apart. The background threads of a hung
+node use about 1 % of a core, and a slow machine may give a healthy node no more than that. However, the main
+thread of a hung process sleeps, whereas the main thread of a slow process waits for the CPU or the disk. A frozen
+process does not sleep either, but its CPU time does not increase.
 """
 
 from collections import deque
@@ -12,7 +13,7 @@ import psutil
 
 _WINDOW_S = 30.0
 _BUSY_CPU_SHARE = 0.05
-"""A process that uses more of one core is busy, whatever its main thread does."""
+"""A process that uses more than this share of one core counts as busy, even if its main thread sleeps."""
 
 
 class CpuReading(NamedTuple):
@@ -23,7 +24,7 @@ class CpuReading(NamedTuple):
 
 
 def read_cpu(pid: int) -> CpuReading:
-    """Read a process. One that has exited counts as asleep."""
+    """Return the CPU time and the state of a process. A process that has exited counts as sleeping."""
     try:
         process = psutil.Process(pid)
         times = process.cpu_times()
@@ -33,14 +34,14 @@ def read_cpu(pid: int) -> CpuReading:
 
 
 class Activity:
-    """The readings of one process that span the last 30 seconds."""
+    """The CPU readings of one process during the last 30 seconds."""
 
     def __init__(self) -> None:
         self._readings: deque[tuple[float, CpuReading]] = deque()
         self._first: tuple[float, CpuReading] | None = None
 
     def add(self, now_s: float, reading: CpuReading) -> None:
-        """Add a reading, with its time on a monotonic clock."""
+        """Add a reading that was taken at ``now_s``, in seconds on a monotonic clock."""
         self._first = self._first or (now_s, reading)
         self._readings.append((now_s, reading))
         while len(self._readings) > 1 and self._readings[1][0] <= now_s - _WINDOW_S:
@@ -57,7 +58,7 @@ class Activity:
 
     @property
     def is_busy(self) -> bool:
-        """Whether the process uses much of the CPU, or uses some and mostly waits for more."""
+        """Whether the process uses a large share of the CPU, or uses a little and rarely sleeps."""
         if not self._readings:
             return False
         mostly_sleeps = sum(reading.is_sleeping for _, reading in self._readings) > len(self._readings) / 2

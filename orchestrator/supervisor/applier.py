@@ -1,4 +1,7 @@
-"""Runs `cluster apply` when the cluster starts, and whenever users.json changes. The daemon cannot load gRPC."""
+"""Runs `cluster apply` when the cluster starts, and whenever users.json changes.
+
+The command runs as a child process, because the daemon must not load gRPC.
+"""
 
 import asyncio
 from pathlib import Path
@@ -14,7 +17,7 @@ _LINES_MAX = 10
 
 
 class Applier:
-    """Keep `run` running. The command exits when ``lifeline_fd`` is closed."""
+    """Applies the files for as long as `run` is running. The command exits when ``lifeline_fd`` is closed."""
 
     def __init__(self, plan: Plan, record: RecordEvent, lifeline_fd: int) -> None:
         self._plan = plan
@@ -26,7 +29,7 @@ class Applier:
 
     @property
     def error(self) -> str:
-        """Why the files were refused; empty if they were not, or have been changed since."""
+        """The reason why the files were rejected. Empty if they were accepted, or have changed since."""
         return "" if self._is_due() else self._error
 
     def request(self) -> None:
@@ -34,7 +37,7 @@ class Applier:
         self._seen = None
 
     async def run(self) -> None:
-        """Apply the files whenever that is due, until cancelled."""
+        """Apply the files whenever they change or `request` is called, until the task is cancelled."""
         command = [*self._plan.apply_command, "--lifeline-fd", str(self._lifeline_fd)]
         while self._plan.apply_command:
             if not self._is_due():
@@ -53,6 +56,6 @@ class Applier:
         return file_versions(*map(Path, self._plan.declarations))
 
     def _is_due(self) -> bool:
-        """Ignore cluster.yaml, which `up` applies, unless it may be the cause of an error."""
+        """Return whether to apply the files. A change of cluster.yaml counts only if it may fix an error."""
         count = None if self._error else 1
         return self._seen is None or self._versions()[:count] != self._seen[:count]

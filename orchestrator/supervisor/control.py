@@ -1,8 +1,8 @@
 """The client of the control socket, through which commands talk to the daemon of their cluster.
 
-A connection carries one request, such as ``{"do": "status"}``, and one response or a stream of them. Each is a
-line of JSON, and an error is ``{"error": "..."}``. `daemon` lists the requests. This module uses plain
-sockets, which spares `cluster status` the import of asyncio.
+A connection carries one request, such as ``{"do": "status"}``, and then one response or a stream of responses.
+Each message is one line of JSON, and an error has the form ``{"error": "..."}``. The `daemon` module lists the
+requests. This module uses plain sockets, so that `cluster status` does not have to import asyncio.
 """
 
 import json
@@ -26,19 +26,20 @@ Node = Mapping[str, Any]
 Nodes = Sequence[Node]
 
 PROGRAM_CHANGED = (
-    "the program has changed since the cluster was started: `cluster down`, then `cluster up` runs the new version"
+    "the program has changed since the cluster was started: run `cluster down` and then `cluster up` to use the"
+    " new version"
 )
 RESPONSE_TIMEOUT_S = 5.0
-"""The wait for a response, or for the next heartbeat of a stream."""
+"""How long a command waits for a response, or for the next heartbeat of a stream."""
 _TAKEOVER_S = 10.0
 
 
 class SupervisorNotRunning(Exception):
-    """No daemon runs in this folder."""
+    """No daemon is running for this cluster."""
 
 
 class SupervisorTimeout(Exception):
-    """A daemon runs, but does not respond."""
+    """A daemon is running, but does not respond."""
 
 
 def stream_command(
@@ -62,20 +63,20 @@ def stream_command(
         except TimeoutError as error:
             pid, _ = peer_credentials(connection)
             name = f"the supervisor (process {pid})" if pid else "the supervisor"
-            raise SupervisorTimeout(f"{name} does not respond; `cluster down` stops it") from error
+            raise SupervisorTimeout(f"{name} does not respond; run `cluster down` to stop it") from error
         except ConnectionError:
             return
 
 
 def send_command(path: Path, request: Message, *, timeout_s: float = RESPONSE_TIMEOUT_S) -> Message:
-    """Return the first response to a request. Raises what `stream_command` does."""
+    """Send a request and return its first response. Raises the same errors as `stream_command`."""
     for response in stream_command(path, request, timeout_s=timeout_s):
         return response
     raise SupervisorNotRunning(f"the supervisor exited before it responded to {request['do']!r}")
 
 
 def fetch_nodes(path: Path) -> Nodes:
-    """Return the status of all nodes, the gateway first. Raises what `stream_command` does."""
+    """Return the status of all nodes, with the gateway first. Raises the same errors as `stream_command`."""
     nodes: Nodes = send_command(path, {"do": "status"})["nodes"]
     return nodes
 
@@ -95,7 +96,7 @@ def is_responding(path: Path) -> bool:
 
 
 def all_ready(nodes: Nodes) -> bool:
-    """Return whether every node that payments depend on serves, which leaves out the API and the console."""
+    """Return whether every node that payments depend on is ready. The API and the console are ignored."""
     return all(node["is_ready"] or node["role"] in WEB for node in nodes)
 
 
@@ -112,10 +113,10 @@ def wait_for_nodes(
     watch: Callable[[Nodes], None] = lambda _: None,
     extends: bool = False,
 ) -> Nodes:
-    """Return the nodes once ``condition`` holds or the timeout expires. Until then, ``watch`` sees each change.
+    """Wait until ``condition`` is true or the timeout expires, and return the status of the nodes.
 
-    With ``extends``, the timeout begins only when no starting node makes progress any more.
-    Raises `SupervisorNotRunning` if the daemon exits first.
+    ``watch`` is called with each change in the meantime. If ``extends`` is True, the timeout starts again for as
+    long as any starting node makes progress. Raises `SupervisorNotRunning` if the daemon exits first.
     """
     deadline_s = time.monotonic() + timeout_s
     silence_s = max(RESPONSE_TIMEOUT_S, timeout_s if extends else 0)  # the daemon is as slow as its nodes
@@ -130,31 +131,32 @@ def wait_for_nodes(
 
 
 def require_nodes(path: Path, condition: Callable[[Nodes], bool], *, timeout_s: float) -> Nodes:
-    """Like `wait_for_nodes`, but raise `CommandError` on timeout, naming the nodes that are not ready."""
+    """Wait like `wait_for_nodes`, but on a timeout raise a `CommandError` that lists the unready nodes."""
     nodes = wait_for_nodes(path, condition, timeout_s=timeout_s)
     if not condition(nodes):
         late = ", ".join(f"{node['name']} ({node['reason']})" for node in nodes if not node["is_ready"])
-        raise CommandError(f"not serving within {timeout_s:g} s: {late}")
+        raise CommandError(f"these nodes are still not serving after {timeout_s:g} s: {late}")
     return nodes
 
 
 def find_process(path: Path, name: str) -> str:
-    """Return the process that ``name`` means, in any case. The name of a node with replicas means its leader.
+    """Return the name of the process that ``name`` refers to, ignoring case.
 
-    Raises `CommandError` if that node stays without a leader, and what `stream_command` does.
+    The name of a node with replicas refers to its leader. Raises `CommandError` if that node remains without a
+    leader, and the same errors as `stream_command`.
     """
 
     def candidates(nodes: Nodes) -> list[str]:
         replicas = [node for node in nodes if node["node"] == name != node["name"]]
         if replicas and name == CONSOLE:
-            raise CommandError(f"the replicas of {name} have no leader: name one of them, such as {name}-1")
+            raise CommandError(f"the replicas of {name} have no leader: specify one of them, such as {name}-1")
         leaders = [each for each in replicas if each["is_responding"] and (each["replica"] or {}).get("is_leader")]
         return [each["name"] for each in leaders] if replicas else [match_name(name, (n["name"] for n in nodes))]
 
     # During a takeover, the last health checks may show no leader, or two.
     found = candidates(wait_for_nodes(path, lambda nodes: len(candidates(nodes)) == 1, timeout_s=_TAKEOVER_S))
     if len(found) != 1:
-        raise CommandError(f"{name} has no leader at present: name one of its replicas, such as {name}-1")
+        raise CommandError(f"{name} has no leader at present: specify one of its replicas, such as {name}-1")
     return found[0]
 
 
@@ -168,9 +170,10 @@ def program_fingerprint() -> str:
 
 
 def has_program_changed(path: Path) -> bool:
-    """Return whether a daemon runs that was started from other source files, as after `git pull`.
+    """Return whether the source files have changed since the running daemon started, as after `git pull`.
 
-    It would restart nodes from the new files with the old command lines, so they might not come back.
+    Such a daemon would restart nodes from the new files but with the old command lines, so they might fail to
+    start.
     """
     try:
         return bool(fetch_supervisor(path)["program"] != program_fingerprint())
@@ -184,7 +187,7 @@ def _connect(connection: socket.socket, path: Path) -> None:
             connection.connect(address)
     except (FileNotFoundError, ConnectionRefusedError) as error:
         raise SupervisorNotRunning(
-            f"the cluster in {path.parent.parent} is not running: `cluster up` starts it"
+            f"the cluster in {path.parent.parent} is not running: run `cluster up` to start it"
         ) from error
     except BlockingIOError as error:  # its backlog is full of abandoned connections
-        raise SupervisorTimeout("the supervisor does not respond; `cluster down` stops it") from error
+        raise SupervisorTimeout("the supervisor does not respond; run `cluster down` to stop it") from error

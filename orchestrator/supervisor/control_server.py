@@ -1,6 +1,7 @@
 """The server of the control socket. `control` is its client, and `daemon` handles the requests.
 
-Only the daemon's own user is served: the socket has mode 0600, and Linux also reports the peer's user id.
+Only the user who runs the daemon can connect. The socket has mode 0600, and on Linux the server also checks the
+user ID of the peer.
 """
 
 import asyncio

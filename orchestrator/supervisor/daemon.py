@@ -1,10 +1,11 @@
 """The daemon that owns the nodes: ``python -m orchestrator.supervisor.daemon < plan``.
 
-It holds the supervisor lock, keeps every node of its plan running, renews certificates, applies users.json,
-and serves the control socket. It must not load gRPC, because it forks.
+The daemon holds the supervisor lock, keeps every node of its plan running, renews certificates, applies
+users.json, and serves the control socket. It must not load gRPC, because it forks.
 
-A kill -9 leaves nothing behind: the nodes exit through their lifeline, the kernel releases the lock, and the next
-daemon replaces the socket. The daemon outlives the command that started it, unless it has a lifeline of its own.
+Killing the daemon with SIGKILL leaves nothing behind. The nodes exit because their lifeline (a pipe from the
+daemon) closes, the kernel releases the lock, and the next daemon replaces the socket. The daemon outlives the
+command that started it, unless that command gave it a lifeline of its own.
 
 =========================================  =============================================================
 request (``do``) and its keys              responses
@@ -78,12 +79,12 @@ class Supervisor:
         """The banks that are opening accounts, according to the gateway's last health check."""
         self._nodes: dict[str, ManagedNode | RemoteNode] = {}
         self._changed = asyncio.Event()
-        """Set and replaced at each event."""
+        """An event that is set, and then replaced, whenever the state of the cluster changes."""
         self._stopping = asyncio.Event()
         self._recreated_locks = ExitStack()
 
     async def run(self, lifeline_fd: int | None) -> None:
-        """Run the nodes until a ``stop`` request, a signal or the end of ``lifeline_fd``; then stop them."""
+        """Run the nodes, and stop them after a ``stop`` request, a signal, or the closing of ``lifeline_fd``."""
         failpoint("supervisor.start.before-listen")
         self._server = await serve_control_socket(self._folder.control_socket, self._handle)
         failpoint("supervisor.start.listening")
@@ -260,7 +261,7 @@ class Supervisor:
         name = match_name(str(request.get("node")), self._nodes)
         node = self._nodes.get(name)
         if isinstance(node, RemoteNode):
-            raise CommandError(f"{name} runs elsewhere, at {node.spec.address}: this can only be done there")
+            raise CommandError(f"{name} runs elsewhere, at {node.spec.address}: you can do this only on that host")
         if node is None:
             known = ", ".join(node.spec.name for node in self._managed)
             raise CommandError(f"there is no node {name[:50]!r}; known nodes: {known}")
@@ -307,9 +308,9 @@ class Supervisor:
 
 
 async def renew_periodically(command: Sequence[str], record: RecordEvent) -> None:
-    """Run ``command``, which renews certificates, after every interval and when the clock is set back.
+    """Run ``command``, which renews certificates, every 12 hours and whenever the clock is set back.
 
-    Certificates are valid by the wall clock, so the interval includes the time in which the machine is suspended.
+    Certificates expire by the wall clock, so the interval includes any time during which the machine is suspended.
     """
     renewed_s = time.time()
     while True:
@@ -321,7 +322,7 @@ async def renew_periodically(command: Sequence[str], record: RecordEvent) -> Non
 
 
 def supervise(plan: Plan, on_event: EventListener = lambda _: None, lifeline_fd: int | None = None) -> None:
-    """Be the daemon until the cluster is stopped. Raises `LockHeld` if another daemon owns the folder."""
+    """Run as the daemon until the cluster is stopped. Raises `LockHeld` if another daemon owns the directory."""
     os.umask(0o077)  # the nodes inherit it, so their databases and logs are private
     enable_failpoints(plan.folder.failpoint_file("supervisor") if plan.is_test else None)
     avoid_child_watcher_threads()

@@ -1,4 +1,4 @@
-"""Stopping a cluster, whatever the state of its daemon, and deleting its data."""
+"""Stopping a cluster, regardless of the state of its daemon, and deleting its data."""
 
 import shutil
 import time
@@ -20,9 +20,10 @@ _EXIT_TIMEOUT_S = 5.0
 
 
 def stop_cluster(folder: ClusterFolder, *, watch: Callable[[Nodes], None] = lambda _: None) -> bool:
-    """Stop every node and the daemon, and return whether the cluster was up. ``watch`` sees each change.
+    """Stop every node and the daemon, and return whether the cluster was running.
 
-    A daemon that does not respond is killed, and its nodes then exit by themselves. Raises `CommandError`.
+    ``watch`` is called with each change in the status of the nodes. If the daemon does not respond, it is killed,
+    and its nodes then exit by themselves. Raises `CommandError`.
     """
     lock = folder.supervisor_lock
     was_up = False
@@ -45,11 +46,12 @@ def stop_cluster(folder: ClusterFolder, *, watch: Callable[[Nodes], None] = lamb
 
 
 def wipe_cluster(folder: ClusterFolder, commit_logs: Iterable[Path] = ()) -> None:
-    """Delete the certificates, all logs and the state of a stopped cluster, whose lock the caller must hold.
+    """Delete the certificates, logs and state of a stopped cluster. The caller must hold the cluster lock.
 
-    A folder stays if it has a README, or is a mount point or a symbolic link to another disk.
+    A directory is emptied but not removed if it contains a README, or is a mount point or a symbolic link to
+    another disk.
     """
-    # A copy of the folder shares the target of a link, so there only the claimed ``commit_logs`` are deleted.
+    # A copy of the cluster may share the target of a symbolic link, so delete only the ``commit_logs`` there.
     default_logs = [] if (folder.root / COMMIT_LOG).is_symlink() else [folder.root / COMMIT_LOG]
     for directory in (folder.certs, folder.logs, *commit_logs, *default_logs, folder.state):
         for path in list(directory.glob("*")):

@@ -1,4 +1,4 @@
-"""The supervisor's events: the latest in memory, and all of them in logs/supervisor.log.
+"""The supervisor's events. All of them are written to logs/supervisor.log, and the latest stay in memory.
 
 An event has the keys ``time`` (RFC 3339), ``node`` (empty for the supervisor itself), ``event`` and ``text``.
 
@@ -7,7 +7,7 @@ event                                           meaning
 ==============================================  ==========================================================
 started, terminated                             a node's process was spawned, or is gone
 running, stopping, stopped                      a node entered that state
-backoff, fatal                                  the same, after an exit that nobody requested
+backoff, fatal                                  a node entered that state after an unexpected exit
 file-recreated                                  the lock or the control socket had been deleted
 ready, not-ready                                a node began or ceased to serve payments
 killed                                          a node hung, or ignored SIGTERM
@@ -15,6 +15,7 @@ chaos, fault-injected, fault-healed             a fault in a process, or in the 
 supervisor-started, supervisor-stopped          the daemon's first and last event
 parent-exited                                   the command that owns a temporary cluster is gone
 health-checker-exited, proxy-exited             a helper process exited, and is restarted
+applied, not-applied                            one line of the output of an automatic `cluster apply`
 certificate-renewal                             one line of the output of a periodic renewal
 ==============================================  ==========================================================
 """
@@ -41,7 +42,7 @@ _FILE_MAX_BYTES = 4 * 1024 * 1024
 
 
 class EventRecorder:
-    """Stores events, and streams them to followers."""
+    """Stores events, and streams them to the commands that follow them."""
 
     def __init__(self, path: Path) -> None:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -60,7 +61,7 @@ class EventRecorder:
         return entry
 
     async def read(self, count: int, *, follow: bool) -> AsyncGenerator[SupervisorEvent, None]:
-        """Yield the latest ``count`` events, oldest first; with ``follow``, then every new one."""
+        """Yield the latest ``count`` events, oldest first. With ``follow``, then yield each new event too."""
         queue: asyncio.Queue[SupervisorEvent] = asyncio.Queue()
         self._followers.add(queue)
         try:

@@ -1,7 +1,7 @@
 """The PostgreSQL server that the supervisor runs for a bank with ``ledger: example``, and its accounts.
 
-It stands for an institution's core banking system, so it shares nothing with the server of the nodes' databases.
-`orchestrator.config.paths.ExampleLedger` lists its files.
+The server imitates an institution's core banking system, so it shares nothing with the server that holds the
+nodes' databases. `orchestrator.config.paths.ExampleLedger` lists its files.
 """
 
 import json
@@ -23,11 +23,14 @@ from orchestrator.supervisor.planner import postgres_command
 from orchestrator.supervisor.process import module_command
 
 _ROLE = "ledger"
-"""Also the name of its database, and of the service for psql."""
+"""The name of the server's only role, which is also the name of its database and of the service for psql."""
 
 
 def ensure_example_ledgers(config: ClusterConfig) -> Iterator[ExampleLedger]:
-    """Prepare each stopped server, with its accounts, and yield the new ones. Raises `CommandError`."""
+    """Prepare each stopped ledger server and its accounts, and yield the servers that were newly created.
+
+    Raises `CommandError`.
+    """
     for bank, ledger in config.example_ledgers.items():
         if is_new := not ledger.data.exists():
             postgres.create_server(ledger.data, ledger.ca)
@@ -42,7 +45,7 @@ def ensure_example_ledgers(config: ClusterConfig) -> Iterator[ExampleLedger]:
 
 
 def link_new_accounts(config: ClusterConfig) -> None:
-    """Link and fund the accounts that are new in users.json, at the running servers. Raises `CommandError`."""
+    """Link and fund the accounts that are new in users.json, on the running servers. Raises `CommandError`."""
     for bank, ledger in config.example_ledgers.items():
         if ledger.linked.exists():  # Otherwise the next start creates the server.
             _link_accounts(config, bank, is_running=True)
@@ -78,6 +81,6 @@ def _link_accounts(config: ClusterConfig, bank: str, *, is_running: bool) -> Non
     if done.returncode:
         raise CommandError(
             f"{ledger.name} cannot link the new accounts of {config.users.name}: {done.stderr.strip()};"
-            " run `cluster up` when it serves again"
+            " run `cluster up` again when the ledger is available"
         )
     atomic_write(ledger.linked, json.dumps(sorted({*linked, *new})).encode())

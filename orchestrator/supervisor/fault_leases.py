@@ -1,7 +1,8 @@
-"""Faults as leases: the daemon grants them to clients, and passes them to the fault proxy or to a process's clock.
+"""The injected faults, which the daemon grants to commands as leases.
 
-A fault ends when its lease expires, when it is healed, or when its client disconnects. So no fault outlives the
-command that injected it, and none is lost when the proxy or a node restarts.
+The daemon passes each fault to the fault proxy, or applies it to the clock of a process. A fault ends when its
+lease expires, when it is healed, or when its command disconnects. Therefore no fault outlives the command that
+injected it, and no fault is lost when the proxy or a node restarts.
 """
 
 import asyncio
@@ -19,7 +20,7 @@ from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.process import HelperProcess
 
 HEARTBEAT_S = 1.0
-"""A stream of status sends something at least this often, so that its client can detect a hung daemon."""
+"""A status stream sends a message at least this often, so that its client can detect a hung daemon."""
 
 
 class _Lease(NamedTuple):
@@ -42,7 +43,7 @@ class FaultLeases:
         self._record = record
         self._leases: dict[str, _Lease] = {}
         self._last_id = 0
-        for process in self._clocks:  # A supervisor that was killed has left its faults.
+        for process in self._clocks:  # A supervisor that was killed may have left clock faults behind.
             self._folder.clock_fault_file(process).unlink(missing_ok=True)
         self._proxy = HelperProcess("proxy", plan.proxy_command, plan.folder.logs, lambda: [self._proxy_message()])
 
@@ -70,7 +71,9 @@ class FaultLeases:
             self._require_link(fields["source"], fields["target"])
         elif fields["target"] not in self._clocks:
             known = ", ".join(self._clocks)
-            raise ValueError(f"cannot set the clock of {fields['target'][:50]!r}; name one of: {known}")
+            raise ValueError(
+                f"cannot set the clock of {fields['target'][:50]!r}; specify one of these processes: {known}"
+            )
         self._last_id += 1
         fault = Fault(f"f{self._last_id}", **fields)
         lease = self._leases[fault.id] = _Lease(fault, time.monotonic() + for_s, asyncio.Event())
@@ -87,7 +90,7 @@ class FaultLeases:
             self.heal(fault.id, "its command has exited")
 
     def heal(self, fault_id: str, cause: str = "healed") -> list[Fault]:
-        """End one fault, or all for `ANY`, and return those that were active."""
+        """End one fault, or all faults if ``fault_id`` is `ANY`, and return the faults that were ended."""
         faults = [lease.fault for lease in self._leases.values() if fault_id in (ANY, lease.fault.id)]
         for fault in faults:
             self._leases.pop(fault.id).healed.set()
@@ -118,5 +121,5 @@ class FaultLeases:
         pairs |= {(server, client) for client, server in pairs}
         if not any(source in (ANY, one) and target in (ANY, other) for one, other in pairs):
             peers = ", ".join(sorted({one for one, _ in pairs} - {"gateway"}))
-            note = " (name a node, not one of its replicas)" if any(link.replica for link in self._links) else ""
+            note = " (specify a node, not a replica)" if any(link.replica for link in self._links) else ""
             raise ValueError(f"there is no connection {source}->{target}{note}; the gateway's peers are: {peers}")

@@ -1,16 +1,16 @@
 """The health checker: a helper process that polls the nodes' status for the daemon.
 
 The daemon cannot do this itself, because a process that has loaded gRPC can deadlock when it forks (grpc#14258).
-The two exchange JSON lines, and the checker exits at the end of its input::
+The daemon and the checker exchange JSON lines, and the checker exits at the end of its input::
 
     in   {"node": "HDFC", "target": {"role": "bank", "node": "HDFC", "address": "...", "instance": "..."}}
     in   {"node": "HDFC", "target": null}
     out  {"node": "HDFC", "instance": "...", "responder": "...", "health": {"is_ready": true, ...}}
     out  {"node": "HDFC", "instance": "...", "error": "...", "waited_s": 1.0}
 
-An error has ``is_certificate_error`` if the node's certificate or the checker's is not valid at present.
-A target with a ``url`` is checked over HTTP, any other over gRPC.
-``instance`` repeats that of the target. ``responder`` is the instance id in the node's response.
+An error includes ``is_certificate_error`` if the certificate of the node or of the checker is not currently valid.
+A target with a ``url`` is checked over HTTP, and any other target over gRPC. In a result, ``instance`` repeats the
+instance ID of the target, and ``responder`` is the instance ID that the node returned.
 """
 
 import asyncio
@@ -43,9 +43,9 @@ from orchestrator.supervisor.control import Message
 
 _STARTUP_INTERVAL_PER_NODE_S = 0.0125
 _STARTUP_SHARE = 0.1
-"""The checks of a node that has not been ready yet are this share of its age apart, or more in a large cluster.
+"""The interval between the checks of a starting node, as a share of its age. A large cluster waits longer.
 
-On a busy machine, more checks would only take the processor from the nodes that are starting.
+On a busy machine, more frequent checks would only take CPU time from the nodes that are starting.
 """
 _HTTP_TIMEOUT_MIN_S = 3.0
 _RESPONSE_MAX_BYTES = 2 * 1024 * 1024
@@ -83,7 +83,7 @@ class HealthProbe:
         self._connect(get_tls())
 
     async def check(self) -> Message:
-        """Return ``responder`` and ``health``, or ``error``."""
+        """Check the node once. The result has the keys ``responder`` and ``health``, or the key ``error``."""
         if (tls := self._get_tls()) != self._tls:
             await self.close()  # a channel cannot reload its certificates
             self._connect(tls)
@@ -128,7 +128,7 @@ class _HttpProbe:
         self._loaded: tuple[Tls, ssl.SSLContext] | None = None
 
     async def check(self) -> Message:
-        """Return ``responder`` and ``health``, or ``error``."""
+        """Check the server once. The result has the keys ``responder`` and ``health``, or the key ``error``."""
         timeout_s = max(_HTTP_TIMEOUT_MIN_S, deadlines.health_check_s)
         try:
             body = await asyncio.wait_for(self._get_despite_clock(), timeout_s)
@@ -140,7 +140,7 @@ class _HttpProbe:
             return {"error": "invalid status"}
 
     async def close(self) -> None:
-        """Nothing stays open."""
+        """Do nothing, because no connection stays open between checks."""
 
     def _context(self) -> ssl.SSLContext:
         tls = self._get_tls()
@@ -294,7 +294,7 @@ async def _poll(node: str, target: Message, get_tls: Callable[[], Tls], interval
             if "error" in result:
                 result["waited_s"] = round(time.monotonic() - started_s, 3)
                 if problem := diagnose_certificate(get_tls()):
-                    result["error"] = f"the operator cannot call, because {problem}"
+                    result["error"] = f"the health check cannot connect as the operator, because {problem}"
                 result["is_certificate_error"] = bool(problem or _VALIDITY_ERROR.search(result["error"]))
             elif result["health"]["is_ready"] and not result["health"]["counters"].get("opening_banks"):
                 is_starting = False

@@ -1,8 +1,8 @@
-"""The nodes as the daemon sees them: a `ManagedNode` runs here, a `RemoteNode` on another host.
+"""The daemon's view of the nodes: a `ManagedNode` runs on this host, and a `RemoteNode` on another host.
 
-A managed node feeds the restart policy with commands, health checks, exits and timers, performs the resulting
-actions, and records every change of state. Each start has a new instance id, which a health check must return.
-So neither an earlier process nor another program on the same port can pass for the node.
+A managed node passes commands, health checks, exits and timers to the restart policy, performs the resulting
+actions, and records every change of state. Each start is given a new instance ID, which a health check must
+return. That prevents an earlier process, or another program on the same port, from being mistaken for the node.
 
 Call every method on the daemon's event loop.
 """
@@ -70,10 +70,10 @@ class Health:
     checked_at: float = 0.0
     """When the node reported this, as Unix time."""
     connected_at: float = 0.0
-    """For a bank: the first of its unbroken series of reports that the gateway is connected; 0 if unknown."""
+    """For a bank, the Unix time since which it has always reported a connected gateway, or 0 if unknown."""
 
     def describe(self, spec: NodeSpec) -> Message:
-        """Return the status of a node without a local process, except for its ``state``."""
+        """Return the status of the node as if it had no local process. The caller adds ``state``."""
         return {
             "name": spec.name,
             "node": spec.node,
@@ -145,7 +145,7 @@ class RemoteNode:
         self._health = Health(reason="not checked yet")
 
     def start(self) -> None:
-        """Start checking its health."""
+        """Start checking the node's health."""
         self._monitor.watch(self.spec, instance="")
 
     def on_health_check(self, result: Message) -> None:
@@ -159,7 +159,7 @@ class RemoteNode:
             _record_readiness(self._record, self.spec.name, self._health.is_ready, self._health.reason)
 
     def describe(self) -> Message:
-        """Return the node's status, without what only its own host knows."""
+        """Return the node's status, without the details that only the node's own host knows."""
         return {**self._health.describe(self.spec), "state": "REMOTE"}
 
 
@@ -188,9 +188,12 @@ class ManagedNode:
         self._pause_reason = ""
         self._is_killed_by_chaos = False
         self._activity = Activity()
-        """Since the process started or last responded."""
+        """The CPU readings since the process started or last responded."""
         self._warm_up: Activity | None = Activity()
-        """Until the process is first ready. On PostgreSQL, a gateway responds while it builds its indexes."""
+        """The CPU readings until the process is first ready.
+
+        On PostgreSQL, a gateway already responds while it is still building its indexes.
+        """
 
     @property
     def is_down(self) -> bool:
@@ -204,7 +207,7 @@ class ManagedNode:
 
     @property
     def is_starting(self) -> bool:
-        """Whether its process has yet to respond for the first time."""
+        """Whether the node's process has started, but has not yet responded to a health check."""
         return self._node.state is ProcessState.STARTING
 
     @property
@@ -213,7 +216,7 @@ class ManagedNode:
         return bool(self._pause_reason)
 
     def start(self) -> None:
-        """Start the node; if it is stopping, as soon as it has exited."""
+        """Start the node. If it is stopping, start it as soon as it has exited."""
         self._apply(Start())
 
     def stop(self) -> None:
@@ -228,7 +231,10 @@ class ManagedNode:
         process.send_signal(signal.SIGKILL)
 
     def pause(self, *, is_held: bool) -> None:
-        """Send SIGSTOP; a held node does not count as hung. Raises `CommandError` if the node has no process."""
+        """Pause the process with SIGSTOP. Raises `CommandError` if the node has no process.
+
+        If ``is_held`` is True, the node does not count as hung while it is paused.
+        """
         process = self._require_process()
         self._pause_reason = "paused and held" if is_held else "paused"
         self._record(self.spec.name, "chaos", f"{self._pause_reason}: process {process.pid}")

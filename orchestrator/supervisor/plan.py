@@ -1,7 +1,7 @@
-"""The plan: what the daemon runs. `up` writes it to the daemon's standard input as JSON.
+"""The plan, which describes the processes that the daemon runs. `up` sends it to the daemon as JSON.
 
-The daemon never reads cluster.yaml, so it loads none of the libraries that validate configuration and
-certificates. Every path in a plan is absolute.
+The daemon reads the plan from its standard input and never reads cluster.yaml, so it does not have to load the
+libraries that validate configuration and certificates. Every path in a plan is absolute.
 """
 
 import json
@@ -22,19 +22,19 @@ class NodeSpec:
     role: str
     """``gateway``, ``bank``, ``postgres``, ``ledger``, ``api`` or ``console``."""
     address: str
-    """host:port at which this host reaches it."""
+    """The ``host:port`` at which this host reaches the node."""
     command: list[str]
-    """Empty for a remote node."""
+    """The command line that starts the node. Empty for a node on another host."""
     certificate_ends_at: str = ""
-    """RFC 3339; empty if unknown."""
+    """When the node's certificate expires, in RFC 3339 format. Empty if that is unknown."""
     listen: str = ""
-    """host:port that it binds; empty for a remote node."""
+    """The ``host:port`` on which the node listens. Empty for a node on another host."""
     replica_of: str = ""
     """For a replica such as ``HDFC-2``, the name of its node."""
     url: str = ""
-    """Where users reach the API or the console."""
+    """The URL at which users reach the API or the console. Empty for other nodes."""
     data: str = ""
-    """The data directory, if it is a PostgreSQL server."""
+    """The data directory of a PostgreSQL server. Empty for other nodes."""
 
     @property
     def node(self) -> str:
@@ -44,33 +44,33 @@ class NodeSpec:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The nodes and helper processes of the cluster in the folder ``root``."""
+    """The nodes and helper processes of the cluster in the directory ``root``."""
 
     root: str
     nodes: list[NodeSpec]
-    """In start order, the gateway first."""
+    """The nodes in the order in which they start, with the gateway first."""
     policy: RestartPolicy
     health_check_command: list[str]
     renewal_command: list[str]
     apply_command: list[str] = field(default_factory=list)
     declarations: list[str] = field(default_factory=list)
-    """The paths of users.json and cluster.yaml, which that command applies."""
+    """The paths of users.json and cluster.yaml, which ``apply_command`` applies."""
     is_test: bool = False
     links: list[Link] = field(default_factory=list)
-    """The connections that pass through the fault proxy; only a test cluster has any."""
+    """The connections that pass through the fault proxy. Empty, except in a test cluster."""
     proxy_command: list[str] = field(default_factory=list)
     settings: dict[str, Any] = field(default_factory=dict)
     """The cluster-wide settings at the start, from which later commands detect configuration drift."""
 
     @property
     def folder(self) -> ClusterFolder:
-        """The paths of the cluster."""
+        """The paths of the cluster's files."""
         return ClusterFolder(Path(self.root))
 
     def awaiting_apply(self, start_id: str) -> Self:
-        """Return the plan in which the gateway serves nobody until `apply_command` has run.
+        """Return a copy of the plan in which the gateway serves no user until `apply_command` has run.
 
-        Otherwise a user who was disabled while the cluster was down could pay just after its start.
+        Otherwise a user who was disabled while the cluster was down could pay just after the cluster starts.
         """
         nodes = [
             replace(spec, command=[*spec.command, "--await-apply", start_id])

@@ -1,4 +1,7 @@
-"""Turns cluster.yaml into the daemon's plan. Nodes are configured by flags, and only this module writes them."""
+"""Turns cluster.yaml into the daemon's plan.
+
+Nodes are configured through command-line options, and this is the only module that generates those options.
+"""
 
 from pathlib import Path
 from typing import Any
@@ -62,7 +65,10 @@ def make_plan(config: ClusterConfig) -> Plan:
 
 
 def cluster_settings(config: ClusterConfig) -> dict[str, Any]:
-    """Return the cluster-wide settings by key of cluster.yaml, without addresses and what `apply` sends."""
+    """Return the cluster-wide settings by their key in cluster.yaml.
+
+    The result omits the addresses, and the settings that `cluster apply` sends to the gateway.
+    """
     settings = config.model_dump(
         mode="json",
         exclude={"banks": True, "clients": True, "gateway": {"address", "listen"}, API: True, CONSOLE: True},
@@ -79,11 +85,12 @@ def cluster_settings(config: ClusterConfig) -> dict[str, Any]:
 
 
 def addable_banks(config: ClusterConfig, nodes: Nodes) -> list[str]:
-    """Return the banks of cluster.yaml that are not among the running ``nodes``, and can be added to them.
+    """Return the banks in cluster.yaml that are not among the running ``nodes`` and can be added to them.
 
-    None can if a running bank is missing from cluster.yaml: it was probably renamed, and the new name would open
-    the same accounts again. None can in a test cluster either, whose proxy is configured at the start.
-    Databases on the supervised server are created only while that is stopped, and example ledgers at a start.
+    No bank can be added if a running bank is missing from cluster.yaml. That bank was probably renamed, and the
+    new name would open the same accounts again. No bank can be added to a test cluster either, because its proxy
+    is configured at the start. A bank that uses the supervised PostgreSQL server or an example ledger is also
+    excluded, because those databases are created only when the cluster starts.
     """
     running = {node["node"] for node in nodes if node["role"] in ("gateway", "bank")}
     if config.is_test or not running <= config.nodes.keys():
@@ -115,7 +122,7 @@ def postgres_command(data: Path, address: str) -> list[str]:
 
 
 def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -> list[str]:
-    """Return the command line of a member or web member whose files are in ``folder``, on this host or another."""
+    """Return the command line of a process whose files are in ``folder``, on this host or on another host."""
     flags = {
         "listen": member.config.listen_address,
         **({"monitoring": member.config.monitoring} if member.config.monitoring else {}),
@@ -175,9 +182,9 @@ def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -
 
 
 def bank_addresses(config: ClusterConfig, name: str) -> str:
-    """Return where the gateway may dial a bank before that has registered again, separated by commas.
+    """Return the comma-separated addresses at which the gateway may call a bank before the bank registers.
 
-    A remote bank has no such address, so that a copy of this cluster never contacts it.
+    The result is empty for a bank on another host, so that a copy of this cluster never contacts that bank.
     """
     members = config.members_of(name) if name in config.local_banks else []
     return ",".join(_advertised_address(config, member) for member in members)

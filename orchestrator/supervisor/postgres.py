@@ -1,10 +1,11 @@
-"""The PostgreSQL server that the supervisor runs for ``postgres:`` in cluster.yaml: its files, and temporary runs.
+"""The PostgreSQL server that the supervisor runs for the ``postgres`` section of cluster.yaml.
 
-Each node has its own role, password and database, and can connect to nothing else. The superuser cannot log in at
-all, so roles are created in single-user mode while the server is stopped. The server's certificate has a CA of its
-own, which `certs rotate --ca` does not replace. Everything is in state/postgres.
+This module creates the server's files in state/postgres, and runs the server temporarily for commands on a stopped
+cluster. Each node has its own role, password and database, and cannot connect to any other database. The superuser
+cannot log in at all, so roles are created in single-user mode while the server is stopped. The server's
+certificate has its own CA, which `certs rotate --ca` does not replace.
 
-The server of an example ledger is made and run in the same way.
+The server of an example ledger is created and run in the same way.
 """
 
 import os
@@ -37,13 +38,14 @@ from orchestrator.supervisor.postmaster import find_programs, read_state
 from orchestrator.supervisor.process import module_command, open_output
 
 _CERTIFICATE_LIFETIME = timedelta(days=100 * 365)
-"""Nothing renews it, and its key never leaves the data directory."""
+"""The lifetime is long because the certificate is never renewed. Its key never leaves the data directory."""
 
 
 def ensure_databases(config: ClusterConfig) -> bool:
-    """Create the stopped server's data directory, and a database for each node, where they are missing.
+    """Create the stopped server's data directory and a database for each node, if they are missing.
 
-    Returns whether the data directory is new. Does nothing without ``postgres``. Raises `CommandError`.
+    Returns whether the data directory is new. Does nothing if cluster.yaml has no ``postgres`` section. Raises
+    `CommandError`.
     """
     folder = config.folder
     if config.postgres is None:
@@ -62,9 +64,10 @@ def ensure_databases(config: ClusterConfig) -> bool:
 
 @contextmanager
 def running(config: ClusterConfig) -> Iterator[None]:
-    """Keep the server running, for a command on a stopped cluster. Raises `CommandError`.
+    """Run the server during the ``with`` block, for a command on a stopped cluster. Raises `CommandError`.
 
-    Does nothing without ``postgres``, or if the supervisor or an enclosing call runs the server.
+    Does nothing if cluster.yaml has no ``postgres`` section, or if the supervisor or an enclosing call already
+    runs the server.
     """
     folder = config.folder
     if config.postgres is None or is_responding(folder.control_socket) or read_state(folder.postgres_data)[0]:
@@ -95,14 +98,18 @@ def serving(command: list[str], data: Path, log: Path) -> Iterator[None]:
 
 
 def create_roles(data: Path, passwords: Mapping[str, str]) -> None:
-    """Give the stopped server each role, with its password and a database of that name. Raises `CommandError`."""
+    """Create each role on the stopped server, with its password and a database of the same name.
+
+    Raises `CommandError`.
+    """
     _run(data, "sql", provisioning_script(passwords))
 
 
 def create_server(target: Path, ca_file: Path) -> None:
-    """Empty the folder above ``target``, and create that data directory. Raises `CommandError`.
+    """Empty the parent directory of ``target``, and create a data directory at ``target``.
 
-    It is built under another name, so that an interrupted start leaves no half of one.
+    The data directory is built under another name and then renamed, so that an interruption cannot leave it
+    incomplete. Raises `CommandError`.
     """
     data, root = target.with_suffix(".new"), target.parent
     shutil.rmtree(root, ignore_errors=True)

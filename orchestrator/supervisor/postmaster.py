@@ -1,10 +1,12 @@
 """The launcher of PostgreSQL's programs: ``python -m orchestrator.supervisor.postmaster --data DIR --do serve``.
 
-It becomes the owner of the data directory, clears away what a killed server has left, and replaces itself with the
-program. So the process that the daemon started is the postmaster, and it ends with its parent.
+The launcher switches to the user who owns the data directory, cleans up after a killed server, and replaces itself
+with the PostgreSQL program. The process that the daemon started therefore becomes the postmaster, and exits with
+its parent.
 
-PostgreSQL refuses to run as root, and the user that runs it instead cannot enter state/ or the folders above. It
-therefore reaches its data directory through an inherited descriptor, and nothing else.
+PostgreSQL refuses to run as root, and the user that runs it instead cannot enter state/ or its parent directories.
+The server therefore reaches its data directory through an inherited file descriptor, and has access to nothing
+else.
 """
 
 import os
@@ -31,9 +33,10 @@ _SETTINGS = (
 
 
 def find_programs() -> Path:
-    """Return the folder with initdb and postgres: from PATH, pg_config, or Debian's newest version.
+    """Return the directory that contains initdb and postgres.
 
-    Raises `CommandError`, which says what to install.
+    The search tries the PATH, then pg_config, and then the newest version that Debian has installed. If it finds
+    nothing, it raises a `CommandError` that explains what to install.
     """
     folders = [Path(initdb).resolve().parent] if (initdb := shutil.which("initdb")) else []
     if not folders and (pg_config := shutil.which("pg_config")):
@@ -44,15 +47,15 @@ def find_programs() -> Path:
         if all((folder / name).exists() for name in ("initdb", "postgres")):
             return folder
     raise CommandError(
-        "PostgreSQL is not installed: install version 15 or newer, as with `apt install postgresql` or"
+        "PostgreSQL is not installed: install version 15 or newer, for example with `apt install postgresql` or"
         " `brew install postgresql@17`, and put its initdb on the PATH"
     )
 
 
 def read_state(data: Path) -> tuple[int, str]:
-    """Return the pid of the server that uses ``data``, and its state, such as ``ready``; 0 if there is none.
+    """Return the process ID of the server that uses ``data``, and the server's state, such as ``ready``.
 
-    Source: postgresql/src/include/utils/pidfile.h.
+    The process ID is 0 if no server is running. Source: postgresql/src/include/utils/pidfile.h.
     """
     with suppress(OSError, ValueError, IndexError, psutil.Error):
         lines = (data / "postmaster.pid").read_text().splitlines()

@@ -1,7 +1,8 @@
-"""Preflight checks: what must be true of a stopped cluster's files and databases before any node starts.
+"""Preflight checks on the files and databases of a stopped cluster, which must pass before any node starts.
 
-A new gateway opens the accounts of users.json with their opening balances. So a lost state folder or
-a renamed bank would create money, and must stop `cluster up`. `cluster doctor` runs the same checks.
+A gateway with a new database opens the accounts in users.json with their opening balances. A lost state directory
+or a renamed bank would therefore create money, so `cluster up` must refuse to start. `cluster doctor` runs the
+same checks.
 """
 
 import os
@@ -22,25 +23,28 @@ from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor import postgres
 
 _OWNER = "owner"
-"""The file in a commit log's folder that has the path of the cluster's folder."""
+"""The name of the file in a commit log's directory that contains the path of the cluster that owns the log."""
 
 
 def require_databases(config: ClusterConfig) -> None:
-    """Raise `CommandError` if all databases are lost, one is not where cluster.yaml says, or a restore broke off.
+    """Raise `CommandError` if the cluster's databases are lost, misplaced or only partly restored.
 
-    Call this before anything is created, so that a missing state folder can be moved back.
+    Call this before anything is created, so that a missing state directory can still be moved back.
     """
     if config.folder.increment(GATEWAY).exists():
         raise CommandError(
-            f"{config.folder.root} is an incremental backup, which has no databases of its own: create a folder"
-            f" with `cluster init`, and run `cluster restore {config.folder.root}` there"
+            f"{config.folder.root} is an incremental backup, which has no databases of its own: create a new"
+            f" directory with `cluster init`, and run `cluster restore {config.folder.root}` there"
         )
     if explanation := explain_missing_databases(config):
         raise CommandError(explanation)
 
 
 def explain_missing_databases(config: ClusterConfig) -> str:
-    """Return the message of `require_databases`; empty if there are databases, or there never was a payment."""
+    """Return the error message for `require_databases`, or an empty string if nothing is wrong.
+
+    Missing databases are not an error in a cluster that has never processed a payment.
+    """
     folder = config.folder
     if folder.restoring.exists():
         return (
@@ -59,12 +63,12 @@ def explain_missing_databases(config: ClusterConfig) -> str:
             return ""
     except DatabaseError:
         return ""  # `require_usable_databases` reports it.
-    place, remedy = (" or PostgreSQL", "correct the URLs") if servers else ("", "put the folder back")
+    place, remedy = (" or PostgreSQL", "correct the URLs") if servers else ("", "put the directory back")
     return (
-        f"there are no databases in {folder.state}{place}, although {transactions} has payments: {remedy},"
-        " `cluster restore` a backup, or, if banks run elsewhere, rebuild the gateway's database from theirs with"
-        " `cluster recover gateway --reason WHY`; to start again with the balances in users.json, first run"
-        " `cluster down --wipe`"
+        f"there are no databases in {folder.state}{place}, although {transactions} contains payments: {remedy},"
+        " or restore a backup with `cluster restore`. If the banks run on other hosts, you can rebuild the"
+        " gateway's database from their databases with `cluster recover gateway --reason WHY`. To start again"
+        " with the balances in users.json, first run `cluster down --wipe`"
     )
 
 
@@ -74,29 +78,30 @@ def _check_stores(config: ClusterConfig) -> Iterator[str]:
         file, marker = config.folder.database(node), config.folder.database_marker(node)
         if config.stores[node].database and file.exists():
             yield (
-                f"cluster.yaml gives {node} a PostgreSQL database, but {file} has its data: move that with"
-                f" `cluster migrate {node} --to URL`, or, if it is only a copy, move the file away"
+                f"cluster.yaml gives {node} a PostgreSQL database, but its data is in {file}: move the data with"
+                f" `cluster migrate {node} --to URL`. If that file is only a copy, move it away instead"
             )
         elif not config.stores[node].database and not file.exists() and marker.exists():
             yield (
-                f"cluster.yaml gives {node} no `database`, but its data is in {marker.read_text().strip()}: name"
-                f" that one again, or `cluster restore` a backup; to start with an empty file, delete {marker}"
+                f"cluster.yaml gives {node} no `database`, but its data is in {marker.read_text().strip()}:"
+                " configure that database again, or restore a backup with `cluster restore`. To start with an"
+                f" empty SQLite file, delete {marker}"
             )
 
 
 def _check_commit_logs(config: ClusterConfig) -> Iterator[str]:
-    """Yield an error for each commit log that belongs to another folder, such as the original of a backup."""
+    """Yield an error for each commit log that belongs to another cluster, such as the source of a backup."""
     for log in _outside_commit_logs(config):
         if (owner := _read_owner(log)) not in (None, config.folder.root.resolve()):
             yield (
-                f"the commit log in {log} belongs to the cluster in {owner}: give this cluster another"
-                f" `gateway.commit_log` in {config.folder.config}; if this cluster has replaced that one, delete"
+                f"the commit log in {log} belongs to the cluster in {owner}: set `gateway.commit_log` to another"
+                f" directory in {config.folder.config}. If this cluster has replaced the other cluster, delete"
                 f" {log / _OWNER} instead"
             )
 
 
 def own_commit_logs(config: ClusterConfig) -> list[Path]:
-    """Return the folders of the commit logs that are inside the cluster's folder, or that `up` has claimed."""
+    """Return the directories of the commit logs that are inside the cluster's directory or that `up` claimed."""
     outside, root = _outside_commit_logs(config), config.folder.root.resolve()
     logs = (location.folder for location in config.commit_logs())
     return [log for log in logs if log not in outside or _read_owner(log) == root]
@@ -115,9 +120,10 @@ def _read_owner(log: Path) -> Path | None:
 
 
 def record_stores(config: ClusterConfig) -> None:
-    """Note which nodes start on PostgreSQL, so that none falls back to an empty SQLite file later.
+    """Record which nodes start on PostgreSQL, so that none of them later falls back to an empty SQLite file.
 
-    This also claims the commit logs, so that no copy of the cluster's folder writes or deletes them.
+    This function also claims the commit logs, so that a copy of the cluster's directory cannot write or delete
+    them.
     """
     for log in _outside_commit_logs(config):
         with suppress(OSError):  # The gateway serves without its log, and reports why it cannot write it.
@@ -139,7 +145,7 @@ def _local_stores(config: ClusterConfig) -> list[str]:
 
 
 def local_databases(config: ClusterConfig, *, with_api: bool = False) -> dict[str, Database]:
-    """Return the databases of the local nodes, except those that the supervised server has yet to get."""
+    """Return the databases of the nodes on this host, except any that the supervised server does not have yet."""
     return {
         node: database_at(config.database(node))
         for node in (_local_stores if with_api else _local_nodes)(config)
@@ -148,7 +154,7 @@ def local_databases(config: ClusterConfig, *, with_api: bool = False) -> dict[st
 
 
 def existing_server(config: ClusterConfig) -> AbstractContextManager[None]:
-    """Run the supervised PostgreSQL server, unless it has yet to be created. The checks below need it."""
+    """Run the supervised PostgreSQL server for the checks below, unless it has not been created yet."""
     return postgres.running(config) if config.folder.postgres_data.exists() else nullcontext()
 
 
@@ -172,14 +178,15 @@ def check_removed_banks(config: ClusterConfig) -> list[str]:
             if is_bank_name(path.stem) and path.stem not in config.banks and database_at(path).has_payments():
                 removed.add(path.stem)
     return [
-        f"{name} has taken part in payments, but is not in {config.folder.config}: put it back, since the audit"
-        " needs its ledger; under another name it would be a new bank, whose accounts are opened again"
+        f"{name} has taken part in payments, but is not in {config.folder.config}: put it back, because the audit"
+        " needs its ledger. You cannot rename a bank, because that would create a new bank and open its accounts"
+        " again"
         for name in sorted(removed)
     ]
 
 
 def nodes_with_lost_database(config: ClusterConfig) -> list[str]:
-    """Return the local nodes whose database is missing: the gateway, or banks that have payments."""
+    """Return the local nodes whose database is missing. A bank counts only if it has taken part in payments."""
     databases = local_databases(config)
     with suppress(DatabaseError):
         present = [name for name, database in databases.items() if database.exists()]
@@ -199,9 +206,9 @@ def check_local_databases(config: ClusterConfig) -> Iterator[tuple[str, Database
 
 
 def require_usable_databases(config: ClusterConfig) -> None:
-    """Raise `DatabaseError` or `CommandError` before any node writes, if the cluster does not fit its databases.
+    """Raise `DatabaseError` or `CommandError` if the cluster cannot use its databases, before any node writes.
 
-    A damaged SQLite file is left for its node to report, so that the other nodes can start.
+    A damaged SQLite file is left for its own node to report, so that the other nodes can start.
     """
     with existing_server(config):
         for node, error in check_local_databases(config):
@@ -211,12 +218,12 @@ def require_usable_databases(config: ClusterConfig) -> None:
 
 
 def check_api_database(config: ClusterConfig) -> Iterator[str]:
-    """Yield the error of the API's database, if that is on an outside server. It does not prevent a start."""
+    """Yield a warning if the API's database on an external server is unusable. The cluster starts anyway."""
     if config.api and config.api.database not in ("", SUPERVISED):
         try:
             database_at(config.database(API)).check(API)
         except DatabaseError as error:
-            yield f"{API}: {error}. Webhooks wait for that database, but payments do not depend on it."
+            yield f"{API}: {error}. Webhooks are delayed until that database works, but payments are not affected."
 
 
 def restrict_access(config: ClusterConfig) -> Iterator[str]:
@@ -241,7 +248,7 @@ def restrict_access(config: ClusterConfig) -> Iterator[str]:
 
 
 def _clear_mode_bits(path: Path, bits: int, access: str) -> Iterator[str]:
-    """Skip a sticky folder such as /tmp, where files are safe."""
+    """Remove permission bits from a path, unless it is a sticky directory such as /tmp, where files are safe."""
     mode = stat.S_IMODE(path.stat().st_mode)
     if mode & bits and not mode & stat.S_ISVTX and chmod_own(path, mode & ~bits):
         yield f"{path}: was world-{access}; access removed"

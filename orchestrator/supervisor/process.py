@@ -1,13 +1,13 @@
-"""Child processes: nodes (`ChildProcess`), helpers (`HelperProcess`), and the files that take their output.
+"""Child processes: nodes (`ChildProcess`), helpers (`HelperProcess`), and the files that receive their output.
 
 Invariants:
 
-- A signal goes only to a child that is not yet reaped, so its pid cannot have been reused.
-- A node's process group is killed before its leader is reaped, so nothing that it started is left behind.
-- No child outlives this process. A node exits at the end of its `Lifeline`, a helper at the end of its input.
+- A signal is sent only to a child that has not been reaped yet, so its process ID cannot have been reused.
+- A node's process group is killed before its leader is reaped, so no process that the node started is left behind.
+- No child outlives this process. A node exits when its `Lifeline` closes, and a helper when its input closes.
 - A crash loop cannot grow an output file without bound.
 
-Spawn from the main thread only: the nodes' parent-death signal fires when the spawning thread ends.
+Spawn children only from the main thread, because a node's parent-death signal fires when the spawning thread ends.
 """
 
 import asyncio
@@ -43,7 +43,7 @@ _HELPER_LINE_MAX_BYTES = 16 * 1024 * 1024
 def module_command(module: str, **flags: object) -> list[str]:
     """Return the command line that runs a Python module. ``token_key=path`` becomes ``--token-key path``.
 
-    A flag whose value is True stands alone.
+    A flag whose value is True is passed without a value.
     """
     # -P keeps a file in the working directory from shadowing a module.
     command = [sys.executable, "-P", "-m", module]
@@ -81,9 +81,10 @@ async def run_command(command: Sequence[str], *pass_fds: int) -> tuple[int, list
 
 
 def open_output(path: Path) -> BinaryIO:
-    """Open a private file to append a child's output to, after trimming it.
+    """Trim a private output file, and open it so that a child can append to it.
 
-    Creates the file's folder, but not the one above: if the cluster was moved, a new folder would be in its way.
+    This creates the file's directory, but not the parent of that directory. If the cluster has been moved, a new
+    directory at its old path would prevent moving it back.
     """
     path.parent.mkdir(mode=0o700, exist_ok=True)
     trim_output(path)
@@ -91,7 +92,7 @@ def open_output(path: Path) -> BinaryIO:
 
 
 def trim_output(path: Path) -> None:
-    """Reduce an output file to its last lines if it exceeds `OUTPUT_MAX_BYTES`. Ignores IO errors."""
+    """Reduce an output file to its last lines if it exceeds `OUTPUT_MAX_BYTES`. I/O errors are ignored."""
     with suppress(OSError), path.open("r+b") as file:
         if file.seek(0, os.SEEK_END) > OUTPUT_MAX_BYTES:
             file.seek(-_OUTPUT_KEPT_BYTES, os.SEEK_END)
@@ -118,7 +119,7 @@ class ProcessUsage(NamedTuple):
     """The resources that a process uses."""
 
     cpu_percent: float = 0.0
-    """Of one core, since the previous measurement."""
+    """The CPU usage since the previous measurement, as a percentage of one core."""
     rss_bytes: int = 0
 
 
@@ -162,7 +163,7 @@ class ChildProcess:
                 os.killpg(self.pid, number)
 
     def usage(self) -> ProcessUsage:
-        """Return the child's resource usage; zeros if it has exited."""
+        """Return the child's resource usage, which is zero if the child has exited."""
         try:
             return ProcessUsage(self._stats.cpu_percent(), self._stats.memory_info().rss)
         except psutil.Error:
@@ -190,7 +191,7 @@ class ChildProcess:
 
 
 class Postmaster(ChildProcess):
-    """A PostgreSQL server. Each of its backends has a session of its own, and so is not in its process group."""
+    """A PostgreSQL server. Each of its backends has its own session, and so is outside its process group."""
 
     def terminate(self) -> None:
         """Request a fast shutdown. After SIGTERM, the server would wait for its clients."""
@@ -209,7 +210,8 @@ class Postmaster(ChildProcess):
 class HelperProcess:
     """A child that exchanges JSON lines with the daemon, and is restarted whenever it exits.
 
-    Each new process is first sent ``initial_messages()``, the current state. Its stderr goes to ``output``.
+    Each new process first receives ``initial_messages()``, which describe the current state. Its standard error is
+    appended to the file ``output``.
     """
 
     def __init__(
@@ -222,7 +224,7 @@ class HelperProcess:
         self._process: asyncio.subprocess.Process | None = None
 
     def send(self, message: Message) -> None:
-        """Send a message. It is dropped between two processes, since the next one receives the current state."""
+        """Send a message, or drop it if no process is running. The next process receives the current state."""
         if self._process is not None and self._process.stdin is not None:
             self._process.stdin.write(json.dumps(message).encode() + b"\n")
 

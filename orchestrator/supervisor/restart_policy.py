@@ -1,6 +1,7 @@
-"""When a node is started, stopped and restarted. These rules use no clock, no randomness and no process.
+"""The rules for starting, stopping and restarting a node. They use no clock, no randomness and no process.
 
-An event (row) in a state (column) gives the next state and the action on the process. A dot means no change.
+For each event (row) and state (column), the table shows the next state and the action on the process. A dot means
+that nothing changes.
 
     =============  ========  ===========  ===========  ============  ==========  ========
     event          STOPPED   STARTING     RUNNING      BACKOFF       STOPPING    FATAL
@@ -25,11 +26,12 @@ Invariants:
 - Only a failed health check counts against a node, so a dead health checker cannot make a node look hung.
 - An unresponsive node that uses the CPU is busy, not hung, and gets a longer timeout. Killing it would delay
   every client, and would let anyone who can overload a node also kill it.
-- A busy node that is starting gets the longer the less of the CPU it has, because a restart only repeats its work.
+- The less CPU time a busy node gets while it starts, the longer it may take, because a restart would only repeat
+  its work.
 - Exit code 78 is fatal at once: the configuration is wrong, and a restart will not help.
 - External causes never count towards the start limit: exit code 75 (a full disk, a port in use, a certificate
-  that is not valid now), a spawn that fails, and a SIGKILL from elsewhere, usually the
-  OOM killer. The node is restarted with exponential backoff until the cause is gone.
+  that is not valid now), a spawn that fails, and a SIGKILL from elsewhere, usually the OOM killer. The node is
+  restarted with exponential backoff until the cause is gone.
 
 Sources: supervisord.org/subprocess.html (the states), systemd.service(5) (the start limit), and "Timeouts,
 retries and backoff with jitter" in aws.amazon.com/builders-library.
@@ -44,7 +46,7 @@ from typing import TypeAlias
 _BUSY_FACTOR = 12
 """A busy node may stay unresponsive this many times longer than an idle one."""
 _CPU_SHARE_MIN = 0.1
-"""Limits the time for a start to an hour, so that an endless loop ends on a slow machine too."""
+"""This minimum limits a start to one hour, so that an endless loop is stopped even on a slow machine."""
 
 
 class ProcessState(StrEnum):
@@ -87,12 +89,12 @@ class CheckPassed:
 
 @dataclass(frozen=True, slots=True)
 class CheckFailed:
-    """The process did not respond to a health check for ``waited_s``; ``is_busy`` if it is using the CPU."""
+    """The process did not answer a health check for ``waited_s`` seconds. ``is_busy`` means that it uses CPU."""
 
     waited_s: float = 0.0
     is_busy: bool = False
     cpu_share: float = 1.0
-    """How much of one core it has used, on average since its start."""
+    """The average share of one core that the process has used since it started."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +139,11 @@ class RestartPolicy:
     stop_grace_s: float = 4.0
 
     def delay_s(self, failures: int, jitter: float) -> float:
-        """Return the backoff after consecutive ``failures``. ``jitter``, from 0 to 1, decides half of it."""
+        """Return the backoff in seconds after a number of consecutive ``failures``.
+
+        ``jitter`` is a number from 0 to 1, which selects a delay between half of the full backoff and the full
+        backoff.
+        """
         ceiling_s = min(self.max_backoff_s, self.backoff_s * 2.0 ** min(failures - 1, 30))
         return ceiling_s * (0.5 + 0.5 * jitter)
 
@@ -152,13 +158,13 @@ class NodeState:
     is_held: bool = False
     restarts: int = 0
     failures: int = 0
-    """Consecutive exits without a stable run between them."""
+    """The number of consecutive exits without a stable run between them."""
     starts_s: tuple[float, ...] = ()
-    """The latest starts that count towards the start limit."""
+    """The times of the latest starts that count towards the start limit."""
     running_since_s: float = 0.0
     unresponsive_since_s: float | None = None
     kill_reason: str = ""
-    """Set if the rules had the process killed."""
+    """The reason why these rules killed the process, or an empty string if they did not."""
     next_start_s: float | None = None
     kill_at_s: float | None = None
 

@@ -1,7 +1,7 @@
-"""Starting a cluster, applying changes to one that runs, and restarting its nodes.
+"""Starting a cluster, applying changes to a running cluster, and restarting its nodes.
 
-`bring_up` is `cluster up`. If no daemon runs, it calls `prepare` and starts one. Otherwise it calls `refresh`,
-applies the files, adds new banks and restarts FATAL nodes. Messages go to stderr.
+`bring_up` implements `cluster up`. If no daemon is running, it calls `prepare` and starts a daemon. Otherwise it
+calls `refresh`, applies the configuration files, adds new banks and restarts FATAL nodes. Messages go to stderr.
 """
 
 import json
@@ -65,7 +65,10 @@ _RELOAD_DELAY_S = 0.5
 """The longest that a node takes to notice a changed file."""
 
 Apply = Callable[[list[str]], int | None]
-"""Runs `cluster apply` with these banks about to start, and counts its changes; None if there was no response."""
+"""A function that runs `cluster apply`, given the banks that are about to start.
+
+It returns the number of changes, or None if the gateway did not respond.
+"""
 
 
 def bring_up(
@@ -76,10 +79,10 @@ def bring_up(
     extends: bool = True,
     apply: Apply = lambda _: None,
 ) -> tuple[Nodes, bool]:
-    """Start the cluster or update the running one, and wait at most ``timeout_s`` until it `is_settled`.
+    """Start the cluster or update the running cluster, and wait at most ``timeout_s`` until it `is_settled`.
 
-    With ``extends``, that time begins only when no starting node makes progress any more.
-    Returns the nodes, and whether this call started the daemon. Raises `CommandError` and `ConfigError`.
+    If ``extends`` is True, the timeout starts again for as long as any starting node makes progress. Returns the
+    status of the nodes, and whether this call started the daemon. Raises `CommandError` and `ConfigError`.
     """
     folder = config.folder
     is_new = join_or_start(folder, lambda: prepare(config, _notify), timeout_s=timeout_s, lifeline_fd=lifeline_fd)
@@ -88,28 +91,30 @@ def bring_up(
     try:
         return _wait_with_progress(folder, is_settled, timeout_s, extends=extends), is_new
     except KeyboardInterrupt:
-        _notify("The cluster is still starting: `cluster status -w` shows its progress, `cluster down` stops it.")
+        _notify(
+            "The cluster is still starting. Run `cluster status -w` to watch it, or `cluster down` to stop it."
+        )
         raise
 
 
 def run_in_foreground(
     config: ClusterConfig, timeout_s: float, on_event: EventListener, lifeline_fd: int | None
 ) -> None:
-    """Be the daemon until the cluster is stopped. Waits at most ``timeout_s`` for an earlier daemon to exit."""
+    """Run as the daemon until the cluster stops. Waits at most ``timeout_s`` for an earlier daemon to exit."""
     with cluster_lock(config.folder.state):
         if _is_up_after_transition(config.folder, timeout_s):
-            raise CommandError("the cluster is already running in the background; `cluster down` stops it")
+            raise CommandError("the cluster is already running in the background; run `cluster down` to stop it")
         plan = prepare(config, _notify)
         _require_ports(plan.nodes)
     supervise(plan, on_event, lifeline_fd)
 
 
 def is_settled(nodes: Nodes) -> bool:
-    """Return whether every local node is ready, or cannot become ready without an operator.
+    """Return whether every local node either is ready or cannot become ready without an operator's help.
 
-    A bank never becomes ready if the gateway is FATAL, rejects it, or awaits files that it has refused.
-    No node does without its database. The API or the console is not awaited once it has failed, as it does for
-    as long as its port is taken.
+    A bank never becomes ready if the gateway is FATAL, rejects the bank, or has rejected its configuration files
+    and waits for valid ones. No node becomes ready without its database. The API and the console are not awaited
+    once they have failed, which they keep doing while their port is in use.
     """
     roles = {node["role"] for node in nodes}
     is_blocked = bool({"gateway", POSTGRES} & roles - {node["role"] for node in nodes if node["state"] != "FATAL"})
@@ -149,9 +154,10 @@ def _wait_with_progress(
 
 
 def prepare(config: ClusterConfig, notify: Callable[[str], None] = lambda _: None) -> Plan:
-    """Create whatever a stopped cluster needs to start, and return its plan. ``notify`` receives each change.
+    """Create everything that a stopped cluster needs in order to start, and return the cluster's plan.
 
-    Raises `CommandError`, `ConfigError` and `DatabaseError`.
+    ``notify`` is called with a description of each change. Raises `CommandError`, `ConfigError` and
+    `DatabaseError`.
     """
     folder = config.folder
     if config.needs_postgres:
@@ -203,7 +209,7 @@ def refresh(config: ClusterConfig) -> Iterator[tuple[str, str]]:
 
 
 def _write_links(config: ClusterConfig) -> None:
-    """Give each link a port of the fault proxy. It keeps its earlier one if it can, for running clients."""
+    """Assign a port of the fault proxy to each link, keeping its previous port if possible for running clients."""
     deadline_s = time.monotonic() + _PORT_RELEASE_TIMEOUT_S
     taken = {split_address(address)[1] for address in config.listen_addresses.values()}
     kept = {
@@ -223,10 +229,11 @@ def _write_links(config: ClusterConfig) -> None:
 def join_or_start(
     folder: ClusterFolder, get_plan: Callable[[], Plan], *, timeout_s: float, lifeline_fd: int | None = None
 ) -> bool:
-    """Make sure that a daemon runs in ``folder``, and return whether this call started it.
+    """Make sure that a daemon is running in ``folder``, and return whether this call started it.
 
-    ``get_plan`` is called under the cluster lock, and only if no daemon runs. With ``lifeline_fd``, a new daemon
-    stops when that pipe is closed. Raises `CommandError` and what ``get_plan`` raises, and then starts nothing.
+    ``get_plan`` is called under the cluster lock, and only if no daemon is running. If ``lifeline_fd`` is given, a
+    new daemon stops when that pipe is closed. Raises `CommandError`, and any error from ``get_plan``, in which
+    case nothing is started.
     """
     deadline_s = time.monotonic() + timeout_s
     if is_responding(folder.control_socket):
@@ -264,7 +271,7 @@ def _require_ports(nodes: Iterable[NodeSpec]) -> None:
             problem = f"{node.name} cannot listen at {node.listen}: {error.cause}; {error.remedy} in cluster.yaml"
             if node.role not in WEB:
                 raise CommandError(f"{problem}, then run `cluster up` again")
-            _notify(f"{problem}. Payments do not depend on it.")
+            _notify(f"{problem}. Payments work without this process.")
 
 
 def _wait_for_port(address: str, deadline_s: float) -> BindError | None:
@@ -340,7 +347,7 @@ def _update_running_cluster(config: ClusterConfig, apply: Apply) -> None:
             send_command(socket, {"do": "add", "spec": asdict(spec)})
         if new_banks:
             _notify(f"added to the running cluster: {', '.join(new_banks)}")
-        # Also after a refusal, which may have kept the gateway from serving since its start.
+        # Apply again after a rejection too, which may have kept the gateway from serving since it started.
         if applied is None or any(node.get("apply_error") for node in nodes):
             send_command(socket, {"do": "apply"})
     if applied or new_banks or any(name in running for name, _ in changes):
@@ -356,10 +363,10 @@ def restart_nodes(
 ) -> Iterator[Node]:
     """Restart the process ``name``, the local replicas of the node ``name``, or all local nodes, one at a time.
 
-    Yields each process when it is ready again. Followers come first, so that the lease changes hands only once.
+    Yields each process when it is ready again. Followers restart first, so that the leader changes only once.
 
-    Raises `CommandError` unless every node that was ready before is ready again within ``timeout_s``.
-    ``extends`` is as in `bring_up`.
+    Raises `CommandError` unless every node that was ready before is ready again within ``timeout_s``. ``extends``
+    has the same meaning as in `bring_up`.
     """
     socket = folder.control_socket
     if has_program_changed(socket):
@@ -371,8 +378,8 @@ def restart_nodes(
         for node in reversed(before.values())
         if node["state"] != "REMOTE" and node["role"] not in (POSTGRES, LEDGER)
     ]
-    # The gateway after the banks: without it every payment fails, without a bank only that bank's payments.
-    # The API and the console last, so that their failure does not end the restart of the others.
+    # The gateway follows the banks, because every payment needs it, whereas a bank affects only its own payments.
+    # The API and the console come last, so that their failure does not prevent the restart of the other nodes.
     local.sort(key=lambda node: (node["role"] in WEB, node["role"] == "gateway", is_leader(node)))
     for each in [node["name"] for node in local if name in (None, node["node"])] or [str(name)]:
         send_command(socket, {"do": "restart", "node": each})

@@ -65,7 +65,7 @@ def test_a_network_fault_affects_every_replica_of_a_node(cluster):
 @pytest.mark.parametrize(
     ("command", "message"),
     [
-        ("chaos cut gateway-1:HDFC", "name a node, not one of its replicas"),
+        ("chaos cut gateway-1:HDFC", "specify a node, not a replica"),
         ("chaos crash gateway-1 --at gateway.decision.before-dispatch", "name gateway, not a replica"),
         ("chaos crash HDFC --at bank.batch.after-commit --action commit-then-error", "possible: kill, raise"),
         ("chaos run --replicated --only disk-full", "needs nodes on SQLite"),

@@ -569,8 +569,8 @@ def test_no_export_has_a_key_that_a_node_has_made_and_its_installation_needs_tha
 @pytest.mark.parametrize(
     ("target", "database", "error"),
     [
-        ("systemd", "supervised", "the database of HDFC needs the supervisor or Compose"),
-        ("kubernetes", "supervised", "the database of HDFC needs the supervisor or Compose"),
+        ("systemd", "supervised", "the database of HDFC is `supervised`, which works only with"),
+        ("kubernetes", "supervised", "the database of HDFC is `supervised`, which works only with"),
         ("compose", "postgresql://hdfc@localhost/hdfc", "the database of HDFC is on localhost"),
         ("systemd", "postgresql://hdfc@db/hdfc?sslrootcert=lost.crt", "lost.crt"),
     ],

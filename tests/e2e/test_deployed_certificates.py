@@ -109,7 +109,7 @@ def cluster(tmp_path_factory):
 
 
 def test_the_timer_renews_what_expires_with_keys_that_the_folder_never_sees(cluster):
-    assert "ICICI has its own key" in cluster.exported.stderr
+    assert "ICICI keeps its own key" in cluster.exported.stderr
     assert not list(cluster.folder.rglob("ICICI.key"))
     before = cluster.serials()
     unit = (cluster.folder / "systemd/interbank-renewal.service").read_text()

@@ -155,8 +155,8 @@ def test_an_export_gives_the_bank_alone_every_file_that_its_flags_name(read, tmp
 def test_an_export_refuses_what_it_cannot_carry_and_writes_nothing(read, tmp_path, target):
     (tmp_path / "package").mkdir()
     problems = {
-        "example": "only the supervisor runs",
-        "{connector: 'package.core:Ledger'}": "only a single module is exported",
+        "example": "only `cluster up` can run",
+        "{connector: 'package.core:Ledger'}": "an export can include only a single module",
         PYTHON: "needs core.json, which is missing",
     }
     if target != "systemd":

@@ -49,7 +49,9 @@ def test_up_does_not_replace_a_revoked_certificate(folder):
     revoke_hdfc(folder)
     assert hdfc(folder).is_revoked
     assert problems(folder) == {"HDFC": "was revoked"}
-    assert ensure(folder) == ["bank/HDFC.crt: was revoked; stays revoked until `cluster certs rotate HDFC`"]
+    assert ensure(folder) == [
+        "bank/HDFC.crt: was revoked; stays revoked until you run `cluster certs rotate HDFC`"
+    ]
     assert hdfc(folder).is_revoked
 
 
@@ -58,7 +60,9 @@ def test_up_readmits_nobody_because_the_revoked_files_were_deleted(folder, delet
     revoke_hdfc(folder)
     for kind in deleted:
         getattr(folder, kind)("HDFC").unlink()
-    assert ensure(folder) == ["bank/HDFC.crt: was revoked; stays revoked until `cluster certs rotate HDFC`"]
+    assert ensure(folder) == [
+        "bank/HDFC.crt: was revoked; stays revoked until you run `cluster certs rotate HDFC`"
+    ]
     reissue(folder)
     assert not hdfc(folder).is_revoked
     assert not problems(folder)
@@ -111,7 +115,9 @@ def test_a_configured_client_is_revoked_by_its_name_alone(folder):
     folder.config.write_text(f"{folder.config.read_text()}clients: [till]\n")
     ensure(folder)
     revoke_all(folder, resolve_identity(load_config(folder.config), "TILL"))
-    assert ensure(folder) == ["client/till.crt: was revoked; stays revoked until `cluster certs rotate till`"]
+    assert ensure(folder) == [
+        "client/till.crt: was revoked; stays revoked until you run `cluster certs rotate till`"
+    ]
 
 
 @pytest.mark.parametrize(
@@ -119,7 +125,7 @@ def test_a_configured_client_is_revoked_by_its_name_alone(folder):
     [
         ("gateway", "without a certificate of the gateway: use `cluster certs rotate gateway --revoke`"),
         ("Operator", "`cluster certs rotate operator --revoke`"),
-        ("axis", r"no certificate 'axis' here \(HDFC, SBI, shell\)"),
+        ("axis", r"no certificate 'axis' in this cluster \(HDFC, SBI, shell\)"),
         ("../x", "is not the name of a bank or client"),
         ("bank/..%2f", "is not the name of a bank or client"),
         ("", "is not the name of a bank or client"),

@@ -188,7 +188,7 @@ def test_an_unfinished_authority_rotation_is_listed_as_a_problem(folder):
     with pytest.raises(CommandError, match="a node does not answer"):
         rotate_ca(folder, FakeRollout(folder, 2))
     [ca, *_] = list_certificates(load_config(folder.config))
-    assert ca.problem == "is being replaced: `cluster certs rotate --ca` completes that"
+    assert ca.problem == "is being replaced: run `cluster certs rotate --ca` to complete the rotation"
 
 
 def test_older_certificates_are_revoked_once_their_reissued_certificate_is_in_use(folder):
@@ -216,7 +216,7 @@ def test_a_revoked_certificate_is_rotated_only_by_name(folder):
     config = load_config(folder.config)
     revoke_all(folder, resolve_identity(config, "HDFC"))
     assert [leaf.name for leaf in select_leaves(config, ())] == ["gateway", "SBI", "operator", "shell"]
-    with pytest.raises(CommandError, match="HDFC was revoked: first `cluster certs rotate HDFC`"):
+    with pytest.raises(CommandError, match="HDFC was revoked: first run `cluster certs rotate HDFC`"):
         rotate_ca(folder, FakeRollout(folder))
     list(rotate_leaves(config, select_leaves(config, ["HDFC"]), FakeRollout(folder)))
     rotate_ca(folder, FakeRollout(folder))
@@ -228,7 +228,9 @@ def test_rotation_needs_an_authority(folder):
     with pytest.raises(CommandError, match=r"is needed for new certificates: put it back"):
         rotate(folder, FakeRollout(folder))
     folder.ca_certificate.unlink()
-    with pytest.raises(CommandError, match=r"\(missing\): put back a copy.* `cluster down`, then `cluster up`"):
+    with pytest.raises(
+        CommandError, match=r"\(missing\): restore the file.* `cluster down` and then `cluster up`"
+    ):
         rotate(folder, FakeRollout(folder))
 
 
@@ -285,7 +287,7 @@ def test_a_running_node_is_awaited_while_it_uses_its_old_certificate(folder, mon
 @pytest.mark.parametrize(
     ("nodes", "expected"),
     [
-        ([], "SBI runs elsewhere, and only a running cluster can check it: `cluster up`"),
+        ([], "SBI runs elsewhere, and only a running cluster can check it: run `cluster up`"),
         ([{"name": "SBI", "pid": None}], "run `cluster export SBI`"),
     ],
     ids=["the cluster is down", "it does not answer"],

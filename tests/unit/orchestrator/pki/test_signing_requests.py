@@ -111,8 +111,8 @@ def test_only_a_new_key_readmits_a_revoked_node(config, tmp_path):
     _, stolen = create_request("SBI", tmp_path / "old")
     sign(config, stolen)
     revoke_all(config.folder, resolve_identity(config, "SBI"))
-    assert "stays revoked until `cluster certs sign SBI`" in str(*ensure_certificates(config))
-    with pytest.raises(CommandError, match="its key is that of a revoked certificate"):
+    assert "stays revoked until you run `cluster certs sign SBI`" in str(*ensure_certificates(config))
+    with pytest.raises(CommandError, match="its key belongs to a revoked certificate"):
         sign(config, stolen)
     key, request = create_request("SBI", tmp_path / "new")
     sign(config, request)
@@ -140,7 +140,7 @@ def test_a_revoked_key_is_never_signed_again_under_any_name(config, tmp_path, fi
     revoke(config, first)
     sign(config, create_request(first, tmp_path / "third")[1], first)
     for name in (first, "HDFC", "operator"):
-        with pytest.raises(CommandError, match="its key is that of a revoked certificate"):
+        with pytest.raises(CommandError, match="its key belongs to a revoked certificate"):
             sign(config, request_with(key, name), name)
         assert not key.with_name(f"as-{name}.crt").exists()
 
@@ -150,7 +150,7 @@ def test_a_revoked_key_that_the_folder_made_before_it_kept_a_record_is_not_signe
     config.folder.issued_keys.unlink()
     revoke(config, "SBI")
     config.folder.certificate("SBI").unlink()
-    with pytest.raises(CommandError, match="its key is that of a revoked certificate"):
+    with pytest.raises(CommandError, match="its key belongs to a revoked certificate"):
         sign(config, request_with(stolen, "SBI"))
 
 
@@ -164,7 +164,7 @@ def test_a_key_that_was_revoked_under_another_name_is_not_renewed(config, tmp_pa
     assert any(
         "its key was revoked, so it is not renewed" in change.reason for change in ensure_certificates(config)
     )
-    with pytest.raises(CommandError, match="its key is that of a revoked certificate"):
+    with pytest.raises(CommandError, match="its key belongs to a revoked certificate"):
         certificates.issue_leaf(*select_leaves(config, ["HDFC"]), load_authority(config.folder))
     assert config.folder.certificate("HDFC").read_bytes() == before
     assert {"SBI", "HDFC"}.isdisjoint(leaf.name for leaf in select_leaves(config, []))
@@ -189,7 +189,7 @@ def test_a_backup_and_an_operators_folder_know_the_revoked_keys(config, tmp_path
     sign(config, create_request("SBI", tmp_path_factory.mktemp("new"))[1])
     config.users.touch()
     copy(config, target := ClusterFolder(tmp_path_factory.mktemp("copy")))
-    with pytest.raises(CommandError, match="its key is that of a revoked certificate"):
+    with pytest.raises(CommandError, match="its key belongs to a revoked certificate"):
         sign(load_config(target.config), stolen)
 
 

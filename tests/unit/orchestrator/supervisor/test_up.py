@@ -181,7 +181,7 @@ def test_a_restart_fails_if_another_node_is_no_longer_ready(make_cluster, tmp_pa
     (tmp_path / "disconnected").touch()
     cluster.wait(lambda nodes: nodes["HDFC"]["reason"] == "warming up")
     monkeypatch.setattr(control, "wait_for_nodes", lambda path, *_, **__: control.fetch_nodes(path))
-    with pytest.raises(CommandError, match=r"not serving within 60 s: HDFC \(warming up\)"):
+    with pytest.raises(CommandError, match=r"still not serving after 60 s: HDFC \(warming up\)"):
         next(restart)
 
 
