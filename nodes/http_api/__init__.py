@@ -1,4 +1,5 @@
-"""The HTTP API: a node that translates JSON over mutual TLS into calls of the gateway, and sends webhooks.
+"""The HTTP API: a node that translates JSON requests into gRPC calls to the gateway, and sends webhooks.
 
-It keeps no state of payments. It passes on each caller's certificate and token, and the gateway decides.
+The API stores nothing about payments. It forwards each caller's client certificate and token or API key to the
+gateway, which authenticates the caller and decides the outcome.
 """

@@ -1,4 +1,4 @@
-"""``python -m nodes.http_api``."""
+"""The entry point for ``python -m nodes.http_api``."""
 
 from nodes.common.startup import quick_imports
 

@@ -17,7 +17,7 @@ from interbank.v1 import feed_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.http_api import schemas
 from nodes.http_api.caller import Caller, CurrentCaller
-from nodes.http_api.openapi import SESSION_ONLY
+from nodes.http_api.openapi import EVENT_STREAM, SESSION_ONLY
 from nodes.http_server.problems import to_problem
 from nodes.http_server.statements import Parts, download, read_parts
 
@@ -32,9 +32,22 @@ class _XmlResponse(Response):
     media_type = "application/xml"
 
 
-@router.post("/sessions", tags=["Sessions"], status_code=201, openapi_extra={"security": [{"certificate": []}]})
+@router.post(
+    "/sessions",
+    tags=["Sessions"],
+    status_code=201,
+    openapi_extra={"security": [{"certificate": []}]},
+    response_description="The login succeeded. The response contains the session token.",
+)
 async def create_session(caller: CurrentCaller, body: schemas.SessionRequest) -> schemas.NewSession:
-    """Log in for at most an hour, and optionally change the password, which also ends the user's API keys."""
+    """Log in with a user name and password, and receive a session token.
+
+    The request requires a client certificate. The token is valid for at most an hour, and only together with that
+    certificate.
+
+    To change the password at the same time, send `new_password`. That ends the user's other sessions and
+    invalidates all of the user's API keys.
+    """
     message = pb.LoginRequest(**body.model_dump())
     with caller.connect() as gateway:
         login = await gateway.payments.Login(message, metadata=caller.metadata, timeout=deadlines.attempt_s)
@@ -42,7 +55,9 @@ async def create_session(caller: CurrentCaller, body: schemas.SessionRequest) ->
     return schemas.NewSession.model_validate(session | {"expires_at": login.expires_at.ToJsonString()})
 
 
-@router.get("/sessions", tags=["Sessions"], openapi_extra=SESSION_ONLY)
+@router.get(
+    "/sessions", tags=["Sessions"], openapi_extra=SESSION_ONLY, response_description="The user's active sessions."
+)
 async def list_sessions(caller: CurrentCaller) -> schemas.SessionList:
     """List the active sessions of the calling user, newest first."""
     message = pb.ListSessionsRequest()
@@ -52,26 +67,50 @@ async def list_sessions(caller: CurrentCaller) -> schemas.SessionList:
     return schemas.SessionList.whole(sessions, user=found.user, role=describe_role(found.role))
 
 
-@router.delete("/sessions/current", tags=["Sessions"], status_code=204, openapi_extra=SESSION_ONLY)
+@router.delete(
+    "/sessions/current",
+    tags=["Sessions"],
+    status_code=204,
+    openapi_extra=SESSION_ONLY,
+    response_description="The session has ended, and its token no longer works.",
+)
 async def end_session(caller: CurrentCaller) -> None:
-    """End the session of this request."""
+    """Log out by ending the session that makes this request. The user's other sessions stay active."""
     with caller.connect() as gateway:
         await gateway.payments.Logout(pb.LogoutRequest(), metadata=caller.metadata, timeout=deadlines.call_s)
 
 
-@router.delete("/sessions", tags=["Sessions"], status_code=204, openapi_extra=SESSION_ONLY)
+@router.delete(
+    "/sessions",
+    tags=["Sessions"],
+    status_code=204,
+    openapi_extra=SESSION_ONLY,
+    response_description="All of the user's sessions have ended.",
+)
 async def end_all_sessions(caller: CurrentCaller) -> None:
-    """End all sessions of the calling user, including those of gRPC and the console."""
+    """Log out everywhere by ending all sessions of the calling user.
+
+    This includes sessions that were started over gRPC or in the web console. API keys are not affected.
+    """
     message = pb.LogoutRequest(everywhere=True)
     with caller.connect() as gateway:
         await gateway.payments.Logout(message, metadata=caller.metadata, timeout=deadlines.call_s)
 
 
-@router.get("/balances", tags=["Accounts"])
+@router.get(
+    "/balances",
+    tags=["Accounts"],
+    response_description="The balances of the accounts whose banks could be reached.",
+)
 async def list_balances(
     caller: CurrentCaller, query: Annotated[schemas.BankQuery, Query()]
 ) -> schemas.BalanceList:
-    """List the user's balances at all banks, or at one."""
+    """List the balances of your accounts at all banks, or at one bank.
+
+    If a bank cannot be reached, the response omits its balance and lists the bank in `unavailable_banks`.
+
+    An API key needs the `read` scope.
+    """
     message = pb.GetBalanceRequest(**query.model_dump())
     with caller.connect() as gateway:
         found = await gateway.payments.GetBalance(message, metadata=caller.metadata, timeout=deadlines.call_s)
@@ -118,50 +157,104 @@ def _read_statements(caller: Caller, query: schemas.StatementsQuery, *, own_ledg
     return read_parts(caller.connect, request, caller.metadata)
 
 
-@router.get("/statements", tags=["Accounts"], response_model=schemas.StatementList)
+@router.get(
+    "/statements",
+    tags=["Accounts"],
+    response_model=schemas.StatementList,
+    response_description="The statements for the requested period.",
+)
 async def list_statements(caller: CurrentCaller, query: Annotated[schemas.StatementsQuery, Query()]) -> Response:
-    """Return a statement for each account, all as of one moment. Their banks must be available.
+    """Return a statement for each of your accounts, as JSON.
 
-    In every format, a long response is streamed. If it fails midway, the connection closes before the last chunk.
+    All statements reflect the same moment, even while payments continue. The request fails if the bank of a
+    selected account is unavailable.
+
+    A long statement is streamed, in this and every other format. If an error occurs partway through, the server
+    closes the connection before the final chunk, so your HTTP client reports an incomplete response.
+
+    An API key needs the `read` scope.
     """
     return await download(
         _read_statements(caller, query, own_ledgers_last=True), _JsonEncoder(), "application/json"
     )
 
 
-@router.get("/statements.csv", tags=["Accounts"], response_class=_CsvResponse, response_model=str)
+@router.get(
+    "/statements.csv",
+    tags=["Accounts"],
+    response_class=_CsvResponse,
+    response_model=str,
+    response_description="The statements as CSV, encoded in UTF-8.",
+    summary="Export statements as CSV",
+)
 async def export_statements(caller: CurrentCaller, query: Annotated[schemas.StatementsQuery, Query()]) -> Response:
-    """Return the statements as CSV, with amounts in major units and times in the statement's time zone."""
+    """Download the statements of your accounts as one CSV file.
+
+    Unlike in JSON, amounts are in major units, such as `250.00`, and times are in the statement's time zone.
+
+    An API key needs the `read` scope.
+    """
     return await download(_read_statements(caller, query), feed.CsvEncoder(), _CsvResponse.media_type)
 
 
-@router.get("/statements.camt053", tags=["Accounts"], response_class=_XmlResponse)
+@router.get(
+    "/statements.camt053",
+    tags=["Accounts"],
+    response_class=_XmlResponse,
+    response_description="The statement as a camt.053 XML document.",
+    summary="Export a statement as camt.053",
+)
 async def export_account_camt053(
     caller: CurrentCaller, query: Annotated[schemas.Camt053Query, Query()]
 ) -> Response:
-    """Return the statement of one account as ISO 20022 camt.053, for an accounting program.
+    """Download the statement of one account in ISO 20022 camt.053 format, for import into an accounting program.
 
-    A user with several accounts must choose one with `bank`, or the status is 400. An account at a bank with its
-    own ledger cannot be chosen, because camt.053 requires balances.
+    If you have several accounts, select one with `bank`. Otherwise the request fails with status 400.
+
+    The camt.053 format requires balances, so it is not available for an account at a bank that keeps its own
+    ledger.
+
+    An API key needs the `read` scope.
     """
     encoder = camt053.Camt053Encoder(query.version)
     return await download(_read_statements(caller, query), encoder, _XmlResponse.media_type)
 
 
-@router.get("/statements.xml", tags=["Accounts"], response_class=_XmlResponse, deprecated=True)
+@router.get(
+    "/statements.xml",
+    tags=["Accounts"],
+    response_class=_XmlResponse,
+    deprecated=True,
+    response_description="The statements as one camt.053 XML document.",
+    summary="Export all statements as camt.053",
+)
 async def export_camt053(caller: CurrentCaller, query: Annotated[schemas.Camt053Query, Query()]) -> Response:
-    """Return the statements of all accounts in one camt.053 document. Use `/v1/statements.camt053` instead.
+    """Download the statements of all your accounts in a single camt.053 document.
 
-    Many importers drop or merge the accounts of this document. Accounts at banks with their own ledgers are left
-    out. If there are no others, the status is 400.
+    This operation is deprecated, because many accounting programs drop or merge accounts when they import such a
+    document. Use `GET /v1/statements.camt053` instead.
+
+    Accounts at banks that keep their own ledger are left out. If you have no other accounts, the request fails
+    with status 400.
+
+    An API key needs the `read` scope.
     """
     encoder = camt053.Camt053Encoder(query.version, is_legacy=True)
     return await download(_read_statements(caller, query), encoder, _XmlResponse.media_type)
 
 
-@router.get("/events", tags=["Events"])
+@router.get(
+    "/events", tags=["Events"], response_description="A page of events, with a cursor for the events that follow."
+)
 async def list_events(caller: CurrentCaller, query: Annotated[schemas.EventsQuery, Query()]) -> schemas.EventList:
-    """List the user's events, oldest first. A payee sees no declines."""
+    """List the events in your event feed, oldest first.
+
+    You receive an event for each transaction that you create, whether it is committed or declined, and for each
+    committed transaction to which you are a party. You do not see other users' declined attempts to pay you. The
+    feed also reports changes to your payment requests and mandates.
+
+    An API key needs the `read` or `webhooks` scope.
+    """
     types = parse_event_types(query.type, "type")
     message = feed_pb2.ListEventsRequest(user=query.user, after=query.cursor, page_size=query.limit, types=types)
     with caller.connect() as gateway:
@@ -170,14 +263,18 @@ async def list_events(caller: CurrentCaller, query: Annotated[schemas.EventsQuer
     return schemas.EventList(data=events, has_more=page.has_more, next_cursor=page.cursor)
 
 
+_LAST_EVENT_ID = (
+    "The `id` of the last server-sent event that you received. Send it when you reconnect, to resume the stream"
+    " after that event. It takes precedence over `cursor`."
+)
 _Watch = tuple[feed_pb2.WatchEventsResponse, AsyncIterator[feed_pb2.WatchEventsResponse]]
-"""The first message of a stream, and the others."""
+"""The first message of an event stream, and an iterator over the remaining messages."""
 
 
 async def _open_watch(
     caller: CurrentCaller,
     query: Annotated[schemas.FeedQuery, Query()],
-    last_event_id: Annotated[str, Header(alias="Last-Event-ID", description="Overrides `cursor`.")] = "",
+    last_event_id: Annotated[str, Header(alias="Last-Event-ID", description=_LAST_EVENT_ID)] = "",
 ) -> AsyncIterator[_Watch]:
     """Wait for the first message before the response starts, so that an error can still have its status."""
     message = feed_pb2.WatchEventsRequest(user=query.user, after=last_event_id or query.cursor)
@@ -191,13 +288,24 @@ async def _open_watch(
             call.cancel()
 
 
-@router.get("/events/stream", tags=["Events"], response_class=EventSourceResponse)
+@router.get(
+    "/events/stream",
+    tags=["Events"],
+    response_class=EventSourceResponse,
+    responses=EVENT_STREAM,
+    response_description="A stream of server-sent events, which stays open for new events.",
+)
 async def stream_events(watch: Annotated[_Watch, Depends(_open_watch)]) -> AsyncIterator[ServerSentEvent]:
-    """Send the events after a cursor, and then each new one, as server-sent events.
+    """Receive your events in real time, as a stream of server-sent events.
 
-    Each has its type as `event`, the event as `data`, and its cursor as `id`. An idle stream has a comment every
-    15 seconds. When the session ends or the gateway stops, the last event is a `problem`: reconnect with the last
-    `id` as `Last-Event-ID`.
+    The stream first sends the existing events after `cursor`, and then each new event as it occurs. In each
+    message, `event` is the type of the event, `data` is the event as JSON, and `id` is its cursor. An idle stream
+    sends a comment every 15 seconds.
+
+    If your session ends or the gateway stops, the stream ends with a message of the type `problem`, which contains
+    an error. To resume without missing an event, reconnect and send the last `id` in the `Last-Event-ID` header.
+
+    An API key needs the `read` scope.
     """
     message: feed_pb2.WatchEventsResponse | None
     message, messages = watch

@@ -1,4 +1,4 @@
-"""The routes for a customer's API keys. Docstrings of routes and models appear in the OpenAPI document."""
+"""The routes for a customer's API keys. The docstrings of routes and models appear in the OpenAPI document."""
 
 from datetime import datetime, timedelta
 from typing import Annotated, Literal
@@ -17,70 +17,114 @@ from nodes.http_server.problems import Problem
 
 router = APIRouter(prefix="/v1", tags=["API keys"], route_class=JsonRoute)
 
+_KeyId = Annotated[str, Path(alias="id", description="The ID of the API key, which begins with `key_`.")]
+
 
 class ApiKeyRequest(StrictModel):
-    """A new API key."""
+    """The request body for creating an API key."""
 
     password: str = Field(examples=["alice123"], json_schema_extra={"format": "password"})
-    """Your password again. A wrong one is a 403, and counts as a failed login."""
+    """Your password, to confirm your identity. A wrong password results in a 403 response and counts as a failed
+    login."""
     name: str = Field(examples=["web shop"])
-    """What the key is for, in 1 to 64 characters."""
+    """A name that reminds you what the API key is for, from 1 to 64 characters long."""
     scopes: list[Literal["read", "requests", "refunds", "charge", "webhooks", "pay"]] = Field(min_length=1)
+    """The permissions to grant to the API key. Choose at least one:
+
+    - `read`: Read balances, transactions, statements, events, payment requests and mandates.
+    - `requests`: Create, read and cancel payment requests.
+    - `refunds`: Refund, capture and void.
+    - `charge`: Charge, read and revoke mandates.
+    - `webhooks`: Manage webhook endpoints, and list events.
+    - `pay`: Make payments and authorizations and pay files, up to the key's daily limit.
+    """
     daily_limit_minor: Amount = ""
-    """The most that the key may pay and authorize in a calendar day. Required with `pay`, and only then."""
+    """The maximum total that the API key may pay and authorize in one calendar day, as a string of digits in minor
+    units. Required if `scopes` includes `pay`, and not allowed otherwise."""
     expires_in: int | None = Field(None, ge=1, le=LIFETIME_S_MAX)
-    """In seconds. Without it, the key does not expire."""
+    """The lifetime of the API key in seconds, up to 3,650 days. If you omit it, the key does not expire."""
 
 
 class ApiKey(Resource):
-    """An API key without its secret."""
+    """An API key, without its secret."""
 
     id: str
+    """The ID of the API key, which begins with `key_`. The ID is not a secret, and cannot be used
+    to authenticate."""
     name: str
+    """The name that you gave the API key when you created it."""
     scopes: list[str]
+    """The permissions that the API key has, such as `read` or `refunds`."""
     status: str = open_enum(pb.ApiKeyStatus)
-    """A key is `invalidated` by a change of your password, role or status."""
+    """The status of the API key. Only an `active` key works. A key becomes `invalidated` when your password, role
+    or user status changes."""
     daily_limit_minor: Minor | None
+    """The maximum total that the API key may pay and authorize in one calendar day, in minor units of `currency`.
+    Null if the key does not have the `pay` scope."""
     currency: str
+    """The currency of `daily_limit_minor`, as an ISO 4217 code such as `INR`."""
     created_at: datetime
+    """The time at which the API key was created."""
     expires_at: datetime | None
+    """The time at which the API key expires. Null if the key does not expire."""
     revoked_at: datetime | None
+    """The time at which the API key was revoked. Null if the key has not been revoked."""
     last_used_at: datetime | None
+    """The time at which the API key was last used, or null if no use is on record. After the gateway restarts,
+    this time can be up to 15 minutes earlier than the actual last use."""
 
 
 class ApiKeyWithSecret(ApiKey):
-    """An API key with its secret, which is never shown again."""
+    """A newly created API key, including its secret. Store the secret now, because it is never shown again."""
 
     secret: str
-    """Send it as `Authorization: Bearer SECRET`."""
+    """The secret with which your program authenticates. Send it in the header `Authorization: Bearer SECRET`."""
 
 
 class Merchant(Resource):
-    """A merchant's registration, which only an operator can change."""
+    """A user's registration as a merchant. Only an operator can change it."""
 
     name: str
-    """The name that payers see."""
+    """The merchant's name, as payers see it at checkout."""
     origins: list[str]
-    """The origins at which a `return_url` may be, such as `https://shop.example`."""
+    """The origins that the merchant may use in the `return_url` of a payment request, such as
+    `https://shop.example`."""
 
 
 class CurrentApiKey(ApiKey):
-    """The API key that made the request, and the user who owns it."""
+    """The API key that made the request, with details of the user who owns it."""
 
     user: str
+    """The name of the user who owns the API key."""
     accounts: list[str]
-    """The user's accounts, such as `shop@HDFC`."""
+    """The accounts of the user who owns the API key, each in the form `user@BANK`."""
     merchant: Merchant | None
-    """Null unless the user is a merchant, who may create payment requests."""
+    """The user's registration as a merchant. Null if the user is not a merchant, and therefore cannot create
+    payment requests."""
 
 
 class ApiKeyList(Page[ApiKey]):
-    """Your active keys and the last that have ended, newest first."""
+    """Your active API keys and the keys that most recently stopped working, newest first, on a single page."""
 
 
-@router.post("/api_keys", status_code=201, responses=CONFLICT, openapi_extra=SESSION_ONLY)
+@router.post(
+    "/api_keys",
+    status_code=201,
+    responses=CONFLICT,
+    openapi_extra=SESSION_ONLY,
+    response_description="The API key was created. The response contains its secret.",
+    summary="Create API key",
+)
 async def create_api_key(caller: CurrentCaller, body: ApiKeyRequest) -> ApiKeyWithSecret:
-    """Create a key. You may have 20 active keys. If no response arrives, revoke the key whose secret was lost."""
+    """Create an API key, with which a program can call the API without a password or a client certificate.
+
+    The response is the only place where the key's secret is shown. You can have up to 20 active keys.
+
+    If you receive no response, the key may still have been created. List your keys, and revoke the key whose
+    secret you did not receive.
+
+    This operation requires a session. You cannot call it with an API key.
+    """
     expires_in = timedelta(seconds=body.expires_in) if body.expires_in else None
     limit_minor = int(body.daily_limit_minor or 0)
     message = api_keys.creation_request(body.password, body.name, body.scopes, limit_minor, expires_in)
@@ -94,18 +138,37 @@ async def create_api_key(caller: CurrentCaller, body: ApiKeyRequest) -> ApiKeyWi
     return ApiKeyWithSecret(**dict(_to_resource(new.api_key)), secret=new.secret)
 
 
-@router.get("/api_keys", openapi_extra=SESSION_ONLY)
+@router.get(
+    "/api_keys",
+    openapi_extra=SESSION_ONLY,
+    response_description="Your API keys, newest first.",
+    summary="List API keys",
+)
 async def list_api_keys(caller: CurrentCaller) -> ApiKeyList:
-    """List your keys, without their secrets."""
+    """List your API keys, without their secrets.
+
+    The list includes keys that recently expired or were revoked or invalidated.
+
+    This operation requires a session. You cannot call it with an API key.
+    """
     message = pb.ListApiKeysRequest()
     with caller.connect() as gateway:
         found = await gateway.api_keys.ListApiKeys(message, metadata=caller.metadata, timeout=deadlines.call_s)
     return ApiKeyList.whole(map(_to_resource, found.api_keys))
 
 
-@router.get("/api_keys/current", openapi_extra=API_KEY_ONLY)
+@router.get(
+    "/api_keys/current",
+    openapi_extra=API_KEY_ONLY,
+    response_description="The calling API key and details of its owner.",
+    summary="Get current API key",
+)
 async def get_current_api_key(caller: CurrentCaller) -> CurrentApiKey:
-    """Describe the key that makes this request, whatever its scopes. A shop checks its settings with this."""
+    """Return the API key that makes this request, with its owner's accounts and merchant registration.
+
+    A key with any scope can call this operation, so a shop can use it to check its settings before a customer
+    tries to pay.
+    """
     message = pb.GetCurrentApiKeyRequest()
     with caller.connect() as gateway:
         found = await gateway.api_keys.GetCurrentApiKey(
@@ -116,9 +179,20 @@ async def get_current_api_key(caller: CurrentCaller) -> CurrentApiKey:
     return CurrentApiKey(**key, user=found.user, accounts=[*found.accounts], merchant=merchant)
 
 
-@router.post("/api_keys/{id}/revoke", openapi_extra=SESSION_ONLY)
-async def revoke_api_key(caller: CurrentCaller, key_id: Annotated[str, Path(alias="id")]) -> ApiKey:
-    """End a key for good, with its streams and its webhook endpoints. It is safe to repeat."""
+@router.post(
+    "/api_keys/{id}/revoke",
+    openapi_extra=SESSION_ONLY,
+    response_description="The API key, which no longer works.",
+    summary="Revoke API key",
+)
+async def revoke_api_key(caller: CurrentCaller, key_id: _KeyId) -> ApiKey:
+    """Revoke an API key permanently.
+
+    The key stops working immediately, its open event streams are closed, and the webhook endpoints that it created
+    or changed are suspended. You can safely repeat this request.
+
+    This operation requires a session. You cannot call it with an API key.
+    """
     message = pb.RevokeApiKeyRequest(id=key_id)
     with caller.connect() as gateway:
         revoked = await gateway.api_keys.RevokeApiKey(message, metadata=caller.metadata, timeout=deadlines.call_s)

@@ -1,4 +1,4 @@
-"""The route from which `cluster backup` reads the store of webhooks. It is not part of the customers' API."""
+"""The route from which `cluster backup` reads the webhook database. It is not part of the customers' API."""
 
 from collections.abc import AsyncIterator
 
@@ -16,10 +16,14 @@ router = APIRouter(include_in_schema=False)
 
 @router.get("/operator/webhooks")
 async def dump_webhooks(request: Request) -> Response:
-    """Send the store with its secrets: a line of JSON for each page, then ``null`` or an error as a string."""
+    """Stream the contents of the webhook database, including the signing secrets, as JSON Lines.
+
+    Each line is one page of the dump. The last line is ``null`` after a complete dump, or an error message as a
+    string.
+    """
     server: WebServer = request.app.state.server
     if not server.is_operator(request.scope):
-        raise Problem(403, "permission_denied", "this needs the operator's valid certificate")
+        raise Problem(403, "permission_denied", "this request requires a valid operator certificate")
     server.log.info("webhooks_dumped", host=request.client.host if request.client else "")
     store: WebhookStore = request.app.state.webhooks.store
 

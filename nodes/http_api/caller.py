@@ -1,4 +1,4 @@
-"""The caller of the current request, on whose behalf the gateway is called."""
+"""The caller of the current HTTP request, on whose behalf the API calls the gateway."""
 
 import ssl
 from collections.abc import Awaitable, Callable
@@ -20,9 +20,11 @@ _NO_CREDENTIALS = "send 'Authorization: Bearer KEY' with an API key; a login or 
 
 
 class Caller:
-    """Pass ``metadata`` with every call: without it, the gateway would see this node instead of its caller.
+    """The credentials of an HTTP request, in the form in which the gateway expects them.
 
-    Raises `Problem` for a request with neither a client certificate nor an API key, for the same reason.
+    Pass ``metadata`` with every call to the gateway. Without it, the gateway would authenticate this node instead
+    of the caller. For the same reason, the constructor raises `Problem` if the request has neither a client
+    certificate nor an API key.
     """
 
     def __init__(self, request: Request) -> None:
@@ -39,7 +41,7 @@ class Caller:
         if has_token:
             self.metadata += (("authorization", f"Bearer {token}"),)
         self.certificate: bytes | None = request.scope["state"].get("client_certificate")
-        """As DER."""
+        """The caller's client certificate in DER format, or None if the caller presented none."""
         if self.certificate:
             self.metadata += ((FORWARDED_CERTIFICATE_KEY, _encode_certificate(self.certificate)),)
         elif not (has_token and token.startswith(API_KEY_PREFIX)):
@@ -54,9 +56,10 @@ CurrentCaller = Annotated[Caller, Depends(_current_caller)]
 
 
 def customer_with(scope: access_pb2.Scope.ValueType) -> Callable[[Caller], Awaitable[str]]:
-    """Return a dependency for what this node does itself: the name of the customer who is calling.
+    """Return a FastAPI dependency that authenticates the calling customer and provides the user name.
 
-    The gateway confirms the session, or the API key and that it has ``scope``.
+    Use it for operations that this node performs itself instead of forwarding them. The gateway verifies the
+    session or the API key, and checks that an API key has ``scope``.
     """
 
     async def confirm(caller: CurrentCaller) -> str:

@@ -1,4 +1,4 @@
-"""The routes for payment requests and mandates. A charge is a payment, so `payments` has its route."""
+"""The routes for payment requests and mandates. Charges are payments, so their route is in `payments`."""
 
 from datetime import UTC, datetime, timedelta
 from typing import Annotated
@@ -26,7 +26,7 @@ from nodes.http_server.problems import Problem
 
 router = APIRouter(prefix="/v1", route_class=schemas.JsonRoute)
 
-_MandateId = Annotated[str, Path(alias="id", description="The id of a mandate.")]
+_MandateId = Annotated[str, Path(alias="id", description="The ID of the mandate.")]
 _UserQuery = Annotated[schemas.UserQuery, Query()]
 
 
@@ -34,7 +34,14 @@ _UserQuery = Annotated[schemas.UserQuery, Query()]
 async def create_payment_request(
     request: Request, response: Response, caller: CurrentCaller, body: schemas.NewPaymentRequest
 ) -> schemas.PaymentRequestResult:
-    """As a merchant, ask for money, and get the `url` at which the payer approves it."""
+    """Create a payment request, which asks a payer for a payment, a mandate, or both.
+
+    Redirect the payer to the `url` in the response, where they can approve the request. Fulfil the order only once
+    the request's status is `paid`. The `payment_request.paid` event notifies you when that happens.
+
+    Only a user whom the operator has registered as a merchant can create payment requests. An API key needs the
+    `requests` scope.
+    """
     fields = order_fields(request, body, "request_id")
     fields["is_manual_capture"] = fields.pop("capture") == "manual"
     fields["expires_in"] = Duration(seconds=body.expires_in)
@@ -49,11 +56,18 @@ async def create_payment_request(
     return result
 
 
-@router.get("/payment_requests", tags=["Payment requests"])
+@router.get(
+    "/payment_requests",
+    tags=["Payment requests"],
+    response_description="A page of the payment requests that match the filters.",
+)
 async def list_payment_requests(
     caller: CurrentCaller, query: Annotated[schemas.PaymentRequestsQuery, Query()]
 ) -> schemas.PaymentRequestList:
-    """List the merchant's payment requests, newest first."""
+    """List the payment requests that you have created, newest first.
+
+    An API key needs the `read` or `requests` scope.
+    """
     message = pb.ListPaymentRequestsRequest(
         user=query.user,
         page_size=query.limit,
@@ -69,11 +83,18 @@ async def list_payment_requests(
     return schemas.PaymentRequestList(data=data, has_more=bool(cursor), next_cursor=cursor)
 
 
-@router.get("/payment_requests/{id:path}", tags=["Payment requests"])
+@router.get(
+    "/payment_requests/{id:path}",
+    tags=["Payment requests"],
+    response_description="The payment request in its current state.",
+)
 async def get_payment_request(
     caller: CurrentCaller, key: IdOrKey, query: _UserQuery
 ) -> schemas.PaymentRequestResource:
-    """Return a payment request of the merchant in its present state."""
+    """Return the current state of a payment request that you created.
+
+    An API key needs the `read` or `requests` scope.
+    """
     message = pb.GetPaymentRequestRequest(request_id=to_id(key, "id"), user=query.user)
     with errors_naming(key), caller.connect() as gateway:
         found = await gateway.checkout.GetPaymentRequest(
@@ -84,7 +105,13 @@ async def get_payment_request(
 
 @router.post("/payment_requests/{id:path}/cancel", tags=["Payment requests"], **CANCELLATION)
 async def cancel_payment_request(caller: CurrentCaller, key: IdOrKey) -> schemas.PaymentRequestResource:
-    """End a payment request, after any attempt to pay it that is in flight. It is safe to repeat."""
+    """Cancel an open payment request, so that it can no longer be paid.
+
+    If the payer's approval is being processed, the cancellation waits for its outcome. If the request turns out to
+    be paid, the response has status 409. You can safely repeat this request.
+
+    An API key needs the `requests` scope.
+    """
     message = pb.CancelPaymentRequestRequest(request_id=to_id(key, "id"))
     with errors_naming(key), caller.connect() as gateway:
         result = await gateway.checkout.CancelPaymentRequest(
@@ -103,7 +130,12 @@ async def capture_payment_request(
     key: IdOrKey,
     body: schemas.CaptureRequest = schemas.CaptureRequest(),  # noqa: B008
 ) -> Response:
-    """Take all or a part of what the payer has reserved for a request with `manual` capture."""
+    """Collect the money that the payer has reserved for a payment request with `manual` capture.
+
+    You can capture all or part of the amount, but only once. The rest is released to the payer.
+
+    An API key needs the `refunds` scope.
+    """
     message = payment_pb2.CaptureRequest(**order_fields(request, body), request_id=to_id(key, "id"))
     with errors_naming(key):
         return await submit(request, lambda gateway: gateway.payments.Capture, message)
@@ -115,15 +147,30 @@ async def void_payment_request(
     key: IdOrKey,
     body: schemas.VoidRequest = schemas.VoidRequest(),  # noqa: B008
 ) -> Response:
-    """Release what the payer has reserved for a request with `manual` capture."""
+    """Release the money that the payer has reserved for a payment request with `manual` capture.
+
+    No money moves, and you can no longer capture the request.
+
+    An API key needs the `refunds` scope.
+    """
     message = payment_pb2.VoidRequest(**order_fields(request, body), request_id=to_id(key, "id"))
     with errors_naming(key):
         return await submit(request, lambda gateway: gateway.payments.Void, message)
 
 
-@router.post("/checkout/lookup", tags=["Checkout"], openapi_extra=SESSION_ONLY)
+@router.post(
+    "/checkout/lookup",
+    tags=["Checkout"],
+    openapi_extra=SESSION_ONLY,
+    response_description="The payment request, as the payer sees it.",
+)
 async def look_up_checkout(caller: CurrentCaller, body: schemas.CheckoutRequest) -> schemas.Checkout:
-    """As a payer, see what a payment link asks for. It changes nothing."""
+    """Show the payer what a payment link asks for, without approving it.
+
+    This operation changes nothing. It uses POST only to keep the secret link out of access logs.
+
+    This operation requires the payer's session. You cannot call it with an API key.
+    """
     message = pb.GetOwnCheckoutRequest(link=body.url)
     with caller.connect() as gateway:
         view = await gateway.checkout.GetOwnCheckout(message, metadata=caller.metadata, timeout=deadlines.call_s)
@@ -132,18 +179,27 @@ async def look_up_checkout(caller: CurrentCaller, body: schemas.CheckoutRequest)
 
 @router.post("/checkout/approve", tags=["Checkout"], **APPROVAL)
 async def approve_checkout(request: Request, body: schemas.ApprovalRequest) -> Response:
-    """As a payer, pay a link and grant any mandate that it asks for. At most one approval of a request commits."""
+    """Approve a payment request as its payer.
+
+    The approval pays the requested amount, or reserves it if the request has `manual` capture. It also grants any
+    mandate that the request asks for. A request can be paid only once, and a declined approval leaves it open.
+
+    This operation requires the payer's session. You cannot call it with an API key.
+    """
     fields = order_fields(request, body)
     fields["known_periods"] = map(_period_to_proto, body.known_periods)
     message = pb.ApproveRequest(link=fields.pop("url"), **fields)
     return await submit(request, lambda gateway: gateway.checkout.Approve, message)
 
 
-@router.get("/mandates", tags=["Mandates"])
+@router.get("/mandates", tags=["Mandates"], response_description="A page of your mandates.")
 async def list_mandates(
     caller: CurrentCaller, query: Annotated[schemas.PageQuery, Query()]
 ) -> schemas.MandateList:
-    """List the mandates that the user has granted or received, newest first."""
+    """List the mandates that you have granted as a payer or received as a merchant, newest first.
+
+    An API key needs the `read` or `charge` scope.
+    """
     message = pb.ListMandatesRequest(user=query.user, page_size=query.limit, page_token=query.cursor)
     with caller.connect() as gateway:
         page = await gateway.checkout.ListMandates(message, metadata=caller.metadata, timeout=deadlines.call_s)
@@ -151,18 +207,31 @@ async def list_mandates(
     return schemas.MandateList(data=data, has_more=bool(page.next_page_token), next_cursor=page.next_page_token)
 
 
-@router.get("/mandates/{id}", tags=["Mandates"])
+@router.get("/mandates/{id}", tags=["Mandates"], response_description="The mandate in its current state.")
 async def get_mandate(caller: CurrentCaller, mandate_id: _MandateId, query: _UserQuery) -> schemas.MandateDetails:
-    """Return a mandate whose payer or merchant is the user."""
+    """Return a mandate, with the amount that has been charged in its current period.
+
+    You must be the mandate's payer or its merchant.
+
+    An API key needs the `read` or `charge` scope.
+    """
     message = pb.GetMandateRequest(mandate_id=mandate_id, user=query.user)
     with caller.connect() as gateway:
         found = await gateway.checkout.GetMandate(message, metadata=caller.metadata, timeout=deadlines.call_s)
     return schemas.MandateDetails.from_proto(found.mandate)
 
 
-@router.post("/mandates/{id}/revoke", tags=["Mandates"])
+@router.post(
+    "/mandates/{id}/revoke", tags=["Mandates"], response_description="The mandate, which can no longer be charged."
+)
 async def revoke_mandate(caller: CurrentCaller, mandate_id: _MandateId) -> schemas.MandateDetails:
-    """As its payer or its merchant, end a mandate. No charge commits afterwards. It is safe to repeat."""
+    """Revoke a mandate permanently.
+
+    Either the payer or the merchant can revoke it. Once you receive the response, no further charge can succeed,
+    and charges that were still being processed are declined. You can safely repeat this request.
+
+    An API key needs the `charge` scope.
+    """
     message = pb.RevokeMandateRequest(mandate_id=mandate_id)
     with caller.connect() as gateway:
         ended = await gateway.checkout.RevokeMandate(

@@ -1,7 +1,8 @@
-"""Which replica of the API sends the webhooks: the one that holds the lease of their shared database.
+"""Elects the replica of the API that sends webhooks.
 
-The others only serve requests, which needs no lease. A sender that is replaced repeats at most the attempts that
-it had in flight, because the database refuses it everything else.
+The sender is the replica that holds the lease in the shared webhook database. The other replicas only serve
+requests, which requires no lease. A sender that has lost the lease can repeat at most the attempts that it already
+had in flight, because the database rejects all of its further operations.
 """
 
 import asyncio
@@ -18,12 +19,16 @@ from nodes.storage.webhooks import WebhookStore
 from nodes.telemetry.logs import EventLog
 
 _LEASE_DURATION_MS = 3000
-"""Twice a node's default: no client waits for this takeover, and a needless one repeats events."""
+"""Twice the default lease of a node. No client waits for this failover, and an unnecessary failover causes
+duplicate webhooks."""
 _POLL_INTERVAL_S = 0.25
 
 
 class Election:
-    """Runs the sender from ``start_sender`` whenever this process, at ``address``, may send."""
+    """Runs a webhook sender whenever this process is entitled to send.
+
+    ``start_sender`` creates the sender, and ``address`` identifies this process in the lease.
+    """
 
     def __init__(
         self, database: Database, address: str, start_sender: Callable[[WebhookStore], Sender], log: EventLog
@@ -34,7 +39,11 @@ class Election:
         self._error = ""
 
     async def run(self, store: WebhookStore) -> None:
-        """Compete and send until cancelled. ``store`` is the one that serves requests."""
+        """Compete for the lease, and send webhooks while holding it, until cancelled.
+
+        ``store`` is the store that serves HTTP requests. If the database is not shared, the sender uses that store
+        and needs no lease.
+        """
         if not self._database.is_shared:
             return await self._send(store)
         while True:
@@ -47,7 +56,7 @@ class Election:
                 await asyncio.sleep(_POLL_INTERVAL_S)
 
     def describe(self, status: GetStatusResponse, store: WebhookStore) -> None:
-        """Add this replica's role to its status, and why it cannot use the database."""
+        """Add this replica's role to ``status``, with a warning if the replica cannot use the database."""
         if error := store.error or (self._leased.error if self._leased else self._error):
             status.warnings.append(f"webhooks are delayed: {error}")
         if self._database.is_shared:

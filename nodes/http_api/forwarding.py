@@ -1,7 +1,8 @@
-"""Hands payments to the gateway in batches, as a follower does, and writes their lines of the request log.
+"""Forwards payments to the gateway in batches, and writes a line to the request log for each payment.
 
-The stream is opened by the first payment. While there is none, as with a gateway of release 1.0, each payment is
-a call of its own.
+Batches travel over one stream, in the same way as calls that a gateway follower forwards to its leader. The first
+payment opens the stream. While no stream is open, for example because the gateway runs release 1.0, each payment
+is sent as a separate call.
 """
 
 import asyncio
@@ -30,12 +31,13 @@ from nodes.telemetry.logs import EventLog
 
 _REOPEN_INTERVAL_S = 1.0
 _DENIED_INTERVAL_S = 600.0
-"""A replica of release 1.0 denies the stream, and writes each denial to its audit log."""
+"""How long to wait before reopening a stream that was denied. A gateway replica of release 1.0 always denies the
+stream, and writes each denial to its audit log."""
 _NO_CERTIFICATE = Peer("", None, "", -math.inf)
 
 
 class PaymentForwarder:
-    """Makes the API's calls of Pay. Close it at the end."""
+    """Makes the API's ``Pay`` calls to the gateway. Call `aclose` when it is no longer needed."""
 
     def __init__(self, gateway: Gateway, log: EventLog) -> None:
         self._gateway = gateway
@@ -45,13 +47,16 @@ class PaymentForwarder:
         self._reopen_at_s = -math.inf
 
     async def pay(self, request: pb.PayRequest, caller: Caller) -> pb.PayResponse:
-        """Return the gateway's response. Raises `interbank.errors.ClientError`."""
+        """Send a payment on behalf of ``caller``, and return the gateway's response.
+
+        Raises `interbank.errors.ClientError` if the call fails.
+        """
         peer = read_der_peer(caller.certificate) if caller.certificate else _NO_CERTIFICATE
         call = Call(PAY, cast(Context, None), peer, caller.metadata, False, request, None)
         return cast(pb.PayResponse, await self._logging.intercept(call, self._forward))
 
     async def aclose(self) -> None:
-        """End the stream, and write the pending lines."""
+        """Close the stream, and flush the pending lines of the request log."""
         await cancel_all(*self._tasks)
         self._logging.close()
 
@@ -79,7 +84,9 @@ class PaymentForwarder:
             call.error = LeaderError(Status(code=error.code().value[0], message=error.details() or ""))
             # The caller would conclude that nothing happened, because it knows of only one attempt.
             if may_have_run:
-                raise errors.Unavailable("the gateway was lost during the call; retry with the same key") from None
+                raise errors.Unavailable(
+                    "the connection to the gateway was lost during the call; retry with the same key"
+                ) from None
             raise errors.from_rpc_error(error) from None
 
     def _current_batcher(self) -> CallBatcher | None:

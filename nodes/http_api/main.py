@@ -1,4 +1,4 @@
-"""The process of the HTTP API."""
+"""The command line, application and main loop of the HTTP API process."""
 
 import asyncio
 import re
@@ -47,16 +47,16 @@ _HTTP_NAMES = {
     "link": "url",
     "mandate_id": "mandate",
 }
-"""The fields that have another name in gRPC."""
+"""Maps gRPC field names to their HTTP names, where the two differ."""
 _HTTP_NAMES_WITH_ID = _HTTP_NAMES | {"mandate_id": "id", "request_id": "id"}
-"""The same, for a route with an id in its path."""
+"""The same mapping for routes that have an ``id`` in their path."""
 _GRPC_NAME = re.compile(r"(^|(?<=; ))\w+(?=: )|\b(next_)?page_token\b|\b\w+(?= differs)")
-"""The places of a message that can name a field."""
+"""Matches the places in a gateway error message where a field name can appear."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class ApiOptions(WebOptions, DatabaseOptions):
-    """The values of the command line."""
+    """The values of the API's command-line options."""
 
     payment_timeout: float
     webhook_allow: tuple[str, ...]
@@ -93,7 +93,7 @@ def main(**values: Any) -> None:
 
 
 def create_app(gateway: Gateway) -> FastAPI:
-    """Return the application."""
+    """Return the FastAPI application, with its routes, documentation and error handlers."""
     app = FastAPI(
         openapi_url=None,
         redirect_slashes=False,

@@ -1,4 +1,4 @@
-"""The OpenAPI document, with the errors that the API really sends, and the reference page made from it."""
+"""Builds the OpenAPI document, including the API's real error responses, and the reference page at /docs."""
 
 import html
 import re
@@ -13,6 +13,7 @@ from markupsafe import Markup
 from pydantic.json_schema import models_json_schema
 
 from interbank import __version__
+from nodes.http_api import descriptions
 from nodes.http_api.schemas import (
     OPEN_ENUM_KEY,
     OPEN_ENUMS,
@@ -29,19 +30,24 @@ from nodes.http_server.problems import MEDIA_TYPE
 KEY_HEADER = "Idempotency-Key"
 REPLAYED_HEADER = "Idempotent-Replayed"
 
-_DESCRIPTION = """Payments between banks, as JSON over TLS. Send an API key as `Authorization: Bearer KEY`, or
-create a session with a client certificate, and send its token with the same certificate.
-Amounts are strings of digits in minor units: `"25000"` of INR is ₹250.00.
-
-Store each request that moves money together with its `Idempotency-Key` before you send it, and repeat it until you
-know its outcome. Every error is a problem document, whose `retry` says whether and how."""
 _SECURITY_SCHEMES = {
-    "certificate": {"type": "mutualTLS", "description": "A client certificate from the cluster's CA."},
-    "token": {"type": "http", "scheme": "bearer", "description": "From `create_session`."},
+    "certificate": {
+        "type": "mutualTLS",
+        "description": "A TLS client certificate issued by the cluster's certificate authority. You need it to"
+        " log in, and for every request that uses the session token.",
+    },
+    "token": {
+        "type": "http",
+        "scheme": "bearer",
+        "description": "A session token from `POST /v1/sessions`. It is valid for at most an hour, and only"
+        " together with the client certificate that was used to log in.",
+    },
     "api_key": {
         "type": "http",
         "scheme": "bearer",
-        "description": "From `create_api_key`, with a scope that allows the operation. It needs no certificate.",
+        "description": "The secret of an API key, which you create in the web console or with"
+        " `POST /v1/api_keys`. The key must have a scope that allows the operation. No client certificate is"
+        " needed.",
     },
 }
 _RENAMED_SCHEMAS = {"PaymentRequest": "PaymentOrder", "PaymentFile": "FileResult"}
@@ -54,13 +60,25 @@ _KEY = {
     "name": KEY_HEADER,
     "in": "header",
     "required": True,
-    "description": "A UUID or any text, with or without quotes. It never expires, and is shared with gRPC.",
+    "description": "A unique key that lets you repeat this request safely. It can be a UUID or any other text,"
+    " with or without surrounding quotes. If you repeat the request with the same key, you receive the recorded"
+    " result and nothing is done twice. Keys never expire, and all of a user's HTTP and gRPC requests share one"
+    " set of keys.",
     "schema": {"type": "string", "minLength": 1, "examples": ["order-1042"]},
 }
 _REPLAYED = {
-    REPLAYED_HEADER: {"description": "`true` if the outcome was on record.", "schema": {"type": "string"}}
+    REPLAYED_HEADER: {
+        "description": "Set to `true` if the idempotency key had been used before, so that the response shows the"
+        " recorded result and nothing new was done. Absent otherwise.",
+        "schema": {"type": "string"},
+    }
 }
-_RETRY_AFTER = {"Retry-After": {"description": "In seconds.", "schema": {"type": "integer"}}}
+_RETRY_AFTER = {
+    "Retry-After": {
+        "description": "The number of seconds to wait before the request is repeated.",
+        "schema": {"type": "integer"},
+    }
+}
 
 
 def _reference(name: str) -> dict[str, str]:
@@ -73,30 +91,59 @@ def _problem(description: str, schema: str = "ProblemDocument", **more: object) 
 
 
 _ERRORS = {
-    "400": _problem("The request is invalid. `errors` names the fields."),
-    "401": _problem("The credentials are wrong or have ended. Log in or use a valid key, and repeat the request."),
-    "403": _problem("The user, the certificate or the origin is not allowed, or the API key lacks a scope."),
-    "404": _problem("The object or the bank does not exist, or belongs to another user."),
-    "408": _problem("The request stalled on its way. Repeat it."),
-    "413": _problem("The body has more than 16 KiB, or a payment file is too large."),
-    "415": _problem("The body is not `application/json`, or of the type of a payment file."),
-    "421": _problem("The `Host` header does not name this server."),
-    "429": _problem("A limit was exceeded. Repeat the request after `Retry-After`.", headers=_RETRY_AFTER),
-    "431": _problem("The URL and the headers have more than 16 KiB."),
-    "503": _problem("A node is unavailable. The outcome is unknown: repeat the request with the same key."),
-    "504": _problem("The gateway did not respond. The outcome is unknown: repeat the request with the same key."),
+    "400": _problem("The request is invalid. The `errors` array lists the invalid fields."),
+    "401": _problem(
+        "The credentials are missing, wrong or no longer valid. Log in again or use a valid API key, and then"
+        " repeat the request."
+    ),
+    "403": _problem(
+        "The request is not allowed for this user, client certificate or `Origin` header, or the API key lacks"
+        " the required scope."
+    ),
+    "404": _problem("The requested object or bank does not exist, or the object belongs to another user."),
+    "408": _problem("The server timed out while waiting for the rest of the request. Repeat the request."),
+    "413": _problem("The request body is too large. The limit is 16 KiB, or 128 MiB for a payment file."),
+    "415": _problem(
+        "The `Content-Type` of the request is not supported. Send `application/json`, or `application/xml` or"
+        " `text/csv` for a payment file."
+    ),
+    "421": _problem("The `Host` header of the request does not match any name of this server."),
+    "429": _problem(
+        "You have exceeded a rate limit or a concurrency limit. Wait for the number of seconds in the"
+        " `Retry-After` header, and then repeat the request.",
+        headers=_RETRY_AFTER,
+    ),
+    "431": _problem("The URL and the headers of the request together exceed 16 KiB."),
+    "503": _problem(
+        "A part of the cluster is unavailable, and the request may or may not have taken effect. Repeat it, with"
+        " the same idempotency key if it has one."
+    ),
+    "504": _problem(
+        "The gateway did not respond in time, and the request may or may not have taken effect. Repeat it, with"
+        " the same idempotency key if it has one."
+    ),
 }
-CONFLICT: dict[int | str, dict[str, Any]] = {409: _problem("The present state forbids it. `code` says why.")}
-_KEY_CONFLICT = _problem("The key belongs to another request. `errors` names the field that differs.")
+CONFLICT: dict[int | str, dict[str, Any]] = {
+    409: _problem(
+        "The request conflicts with the current state, for example because you have reached the maximum number of"
+        " API keys or webhook endpoints, or because the endpoint is disabled. The `code` field gives the reason."
+    )
+}
+_KEY_CONFLICT = _problem(
+    "The idempotency key has already been used for a different request. The `errors` array identifies the field"
+    " that differs."
+)
 IDEMPOTENT: dict[str, Any] = {
     "status_code": 201,
     "response_model": TransactionResult,
-    "response_description": "Committed.",
+    "response_description": "The transaction was committed, either by this request or by an earlier request with"
+    " the same idempotency key.",
     "responses": {
         201: {"headers": _REPLAYED},
         402: _problem(
-            "Declined, which is final for this key unless the gateway loses both its database and its log."
-            " `payment` has the reason.",
+            "The transaction was declined, and `payment.reason` tells you why. Repeating the request with the same"
+            " idempotency key returns the same decline, so use a new key to try again. A decline can be forgotten"
+            " only if the gateway loses both its database and its commit log.",
             "Declined",
             headers=_REPLAYED,
         ),
@@ -104,52 +151,111 @@ IDEMPOTENT: dict[str, Any] = {
     },
     "openapi_extra": {"parameters": [_KEY]},
 }
-"""The arguments of a route that creates a transaction."""
+"""The decorator arguments for a route that creates a transaction."""
 APPROVAL: dict[str, Any] = IDEMPOTENT | {"openapi_extra": IDEMPOTENT["openapi_extra"] | SESSION_ONLY}
 IDEMPOTENT_REQUEST: dict[str, Any] = {
     "status_code": 201,
-    "response_description": "Created. A replay returns the request in its present state.",
+    "response_description": "The payment request was created. If the idempotency key had been used before, the"
+    " response shows the earlier payment request in its current state.",
     "responses": {201: {"headers": _REPLAYED}, 422: _KEY_CONFLICT},
     "openapi_extra": {"parameters": [_KEY]},
 }
-"""The arguments of the route that creates a payment request, which nothing can decline."""
+"""The decorator arguments for the route that creates a payment request, which cannot be declined."""
 CANCELLATION: dict[str, Any] = {
-    "response_description": "It is cancelled or has expired, and will never be paid.",
-    "responses": {409: _problem("It was paid first. `payment_request` has its payment.", "AlreadyPaid")},
+    "response_description": "The payment request is cancelled or has already expired, and can never be paid.",
+    "responses": {
+        409: _problem(
+            "The payment request was paid before it could be cancelled. The `payment_request` field contains the"
+            " paid request.",
+            "AlreadyPaid",
+        )
+    },
 }
+_EVENT_STREAM_FIELDS = {
+    "data": "The event as JSON, or a problem document if `event` is `problem`.",
+    "event": "The type of the event, such as `payment.committed`, or `problem` if the stream ends with an error.",
+    "id": "The cursor of the event. To resume after this event, send it in the `Last-Event-ID` header.",
+    "retry": "The reconnection delay that server-sent events define, in milliseconds. This API does not send it.",
+}
+_EVENT_STREAM_ITEM = {"properties": {name: {"description": text} for name, text in _EVENT_STREAM_FIELDS.items()}}
+EVENT_STREAM: dict[int | str, dict[str, Any]] = {
+    200: {"content": {"text/event-stream": {"itemSchema": _EVENT_STREAM_ITEM}}}
+}
+"""The ``responses`` of the event stream. FastAPI merges them into its own schema of a server-sent event."""
 _FILE = {media_type: {"schema": {"type": "string"}} for media_type in ("application/xml", "text/csv")}
 PAYMENT_FILE: dict[str, Any] = {
     "response_model": FileResult,
     "responses": {
-        200: {"description": "Every payment is paid, or a dry run found no mistake.", "content": _FILE},
+        200: {
+            "description": "Every payment in the file has been made, or a dry run found no mistakes.",
+            "content": _FILE,
+        },
         400: _problem(
-            "The file is refused whole. `mistakes` has the `line`, `reason` and `message` of each.", "FileProblem"
+            "The request is invalid, and it made no payments. If the file contains mistakes, the whole file is"
+            " rejected and the `mistakes` array lists them.",
+            "FileProblem",
         ),
         409: _problem(
-            "Some payments were declined, and all others are paid. `file` is the FileResult.", "FileProblem"
+            "Some payments were declined, and all of the others were made. The `file` field contains the outcome"
+            " of each payment.",
+            "FileProblem",
         ),
         422: _problem(
-            "The name belongs to a file with other content, or a recent file has the same payments.", "FileProblem"
+            "Either the file's name has already been used for a file with different content"
+            " (`idempotency_conflict`), or you recently submitted the same payments under another name"
+            " (`duplicate_file`).",
+            "FileProblem",
         ),
-        503: _problem("Some payments may have no outcome. Send the same file again.", "FileProblem"),
+        503: _problem(
+            "A part of the cluster is unavailable, so some payments may have no outcome yet. Submit the same file"
+            " again to complete it.",
+            "FileProblem",
+        ),
     },
     "openapi_extra": {
-        "parameters": [_KEY | {"required": False, "description": "The name of a CSV, which requires it."}],
-        "requestBody": {"required": True, "content": _FILE},
+        "parameters": [
+            _KEY
+            | {
+                "required": False,
+                "description": "A unique name for the file, which ensures that its payments are made only once."
+                " Required for a CSV file. A pain.001 file is identified by its `MsgId` instead.",
+            }
+        ],
+        "requestBody": {
+            "description": "The contents of the pain.001 or CSV file, with up to 200,000 payments and 128 MiB.",
+            "required": True,
+            "content": _FILE,
+        },
     },
 }
 _WEBHOOK_HEADERS = {
-    "webhook-id": "The event's id, the same in every attempt.",
-    "webhook-timestamp": "The time of this attempt, in seconds since 1970.",
-    "webhook-signature": "As Standard Webhooks specifies. After a rotation there are two, separated by a space.",
+    "webhook-id": "The ID of the event. It is the same in every delivery attempt, so use it to detect duplicates.",
+    "webhook-timestamp": "The time of this delivery attempt, as a Unix timestamp in seconds.",
+    "webhook-signature": "The signature of the webhook, as defined by the Standard Webhooks specification. Verify"
+    " it with the endpoint's secret before you trust the body. For 24 hours after you rotate the secret, the"
+    " header contains two signatures, separated by a space.",
+}
+_WEBHOOK_DELIVERY = (
+    "Verify the signature, store the event, and respond with a 2xx status within 15 seconds. Events can arrive"
+    " more than once and in any order."
+)
+_WEBHOOK_RESPONSES = {
+    "2XX": {"description": "Respond with any 2xx status to confirm that you have stored the event."},
+    "410": {"description": "Respond with status 410 to disable the endpoint, so that it receives no more events."},
+    "default": {
+        "description": "Any other response, including a redirect, counts as a failed delivery. The event is sent"
+        " again at increasing intervals for about three days. You can choose the next delay with `Retry-After`.",
+        "headers": _RETRY_AFTER,
+    },
 }
 
 
-def _webhook(name: str, summary: str, schema: str) -> dict[str, Any]:
+def _webhook(name: str, summary: str, description: str, schema: str) -> dict[str, Any]:
     content = {"application/json": {"schema": _reference(schema)}}
     operation = {
         "operationId": f"receive_{name}",
         "summary": summary,
+        "description": f"{description}\n\n{_WEBHOOK_DELIVERY}",
         "tags": ["Webhooks"],
         "security": [],
         "parameters": [
@@ -157,17 +263,13 @@ def _webhook(name: str, summary: str, schema: str) -> dict[str, Any]:
             for header, text in _WEBHOOK_HEADERS.items()
         ],
         "requestBody": {"required": True, "content": content},
-        "responses": {
-            "2XX": {"description": "The receiver has stored the event."},
-            "410": {"description": "Disables the endpoint."},
-            "default": {"description": "The event is sent again.", "headers": _RETRY_AFTER},
-        },
+        "responses": _WEBHOOK_RESPONSES,
     }
     return {name: {"post": operation}}
 
 
 def add_documentation(app: FastAPI) -> None:
-    """Describe the routes that ``app`` has so far at /openapi.json and /docs."""
+    """Serve the documentation of the routes that ``app`` has so far, at /openapi.json and /docs."""
     document = _describe(app)
     app.openapi = lambda: document  # type: ignore[method-assign]
     environment = jinja2.Environment(autoescape=True, trim_blocks=True, lstrip_blocks=True)
@@ -187,7 +289,13 @@ def add_documentation(app: FastAPI) -> None:
 
 
 def _describe(app: FastAPI) -> dict[str, Any]:
-    document = get_openapi(title="Payments API", version=__version__, description=_DESCRIPTION, routes=app.routes)
+    document = get_openapi(
+        title="Payments API",
+        version=__version__,
+        description=descriptions.INTRODUCTION,
+        routes=app.routes,
+        tags=[{"name": name, "description": text} for name, text in descriptions.TAGS.items()],
+    )
     models = [
         (each, "serialization") for each in (ProblemDocument, Declined, AlreadyPaid, FileProblem, WebhookTestEvent)
     ]
@@ -195,9 +303,9 @@ def _describe(app: FastAPI) -> dict[str, Any]:
     schemas = others["$defs"] | document["components"]["schemas"]
     del schemas["HTTPValidationError"], schemas["ValidationError"]
     for member in (each for schema in schemas.values() for each in schema.get("properties", {}).values()):
-        # Generators take a member with a default for one that is always present, also in a request.
+        # Client generators treat a field that has a default as always present, even in a request.
         if default := member.pop("default", None):
-            member["description"] = f"{member.get('description', '')} By default, `{default}`.".lstrip()
+            member["description"] = f"{member.get('description', '')} Defaults to `{default}`.".lstrip()
     _describe_open_enums(schemas)
     _describe_event_unions(schemas)
     _allow_null_for_optional_members(schemas)
@@ -205,15 +313,44 @@ def _describe(app: FastAPI) -> dict[str, Any]:
         schemas[former] = {
             **_reference(current),
             "deprecated": True,
-            "description": f"Deprecated: this schema is now named `{current}`.",
+            "description": f"A deprecated name for `{current}`, kept for existing generated clients.",
         }
     document["servers"] = [{"url": "https://localhost:5443"}]
     document["webhooks"] = {
-        **_webhook("any_event", "Receive an event of any type", "WebhookEvent"),
-        **_webhook("event", "Receive the decision on a transaction", "Event"),
-        **_webhook("payment_request_event", "Receive a change of a payment request", "PaymentRequestEvent"),
-        **_webhook("mandate_event", "Receive a change of a mandate", "MandateEvent"),
-        **_webhook("test_event", "Receive a test", "WebhookTestEvent"),
+        **_webhook(
+            "any_event",
+            "Receive an event of any type",
+            "The request that your webhook endpoint receives for each event. Check the `type` field first, and"
+            " acknowledge any type that you do not recognize, because later releases may add types.",
+            "WebhookEvent",
+        ),
+        **_webhook(
+            "event",
+            "Receive a transaction event",
+            "Sent to your webhook endpoint when one of your transactions is committed or declined. Anyone can pay"
+            " you any amount, so compare the type, payee, amount and currency with your order.",
+            "Event",
+        ),
+        **_webhook(
+            "payment_request_event",
+            "Receive a payment request event",
+            "Sent to your webhook endpoint when one of your payment requests is created, is paid, is cancelled or"
+            " expires. Most shops need only `payment_request.paid`.",
+            "PaymentRequestEvent",
+        ),
+        **_webhook(
+            "mandate_event",
+            "Receive a mandate event",
+            "Sent to the webhook endpoints of both the payer and the merchant when a mandate is granted or"
+            " revoked.",
+            "MandateEvent",
+        ),
+        **_webhook(
+            "test_event",
+            "Receive a test event",
+            "Sent to your webhook endpoint when you request a test. It does not report any payment.",
+            "WebhookTestEvent",
+        ),
     }
     document["components"] = {"schemas": dict(sorted(schemas.items())), "securitySchemes": _SECURITY_SCHEMES}
     document["paths"] = dict(sorted(document["paths"].items(), key=lambda path: "/sessions" not in path[0]))
@@ -222,7 +359,8 @@ def _describe(app: FastAPI) -> dict[str, Any]:
         if "application/json" in responses.get("422", {}).get("content", ()):  # FastAPI's own, which is never sent
             del responses["422"]
         operation["responses"] = dict(sorted(responses.items()))
-        operation["summary"] = operation["summary"].capitalize()
+        if operation["summary"].istitle():  # FastAPI has derived it from the function's name.
+            operation["summary"] = operation["summary"].capitalize()
         operation.setdefault("security", [{"api_key": []}, _SESSION])
     return document
 
@@ -232,7 +370,7 @@ def _describe_open_enums(schemas: dict[str, Any]) -> None:
     for member in [member for schema in schemas.values() for member in schema.get("properties", {}).values()]:
         if name := member.pop(OPEN_ENUM_KEY, None):
             member["anyOf"] = [_reference(name), *(member.get("anyOf") or [{"type": member.pop("type")}])]
-            description = "The values that this release knows. A later release may add others."
+            description = f"{descriptions.ENUMS[name]}\n\nLater releases may add values, so accept any string."
             schemas[name] = {"title": name, "description": description, "type": "string", "enum": OPEN_ENUMS[name]}
 
 
@@ -247,14 +385,18 @@ def _describe_event_unions(schemas: dict[str, Any]) -> None:
             for event_type in member.get("enum") or [member["const"]]
         }
         return {
-            "description": f"{description} Later releases add types, so ignore a `type` that you do not know.",
+            "description": f"{description} Later releases may add types, so ignore unknown types.",
             "oneOf": [*map(_reference, names)],
             "discriminator": {"propertyName": "type", "mapping": mapping},
         }
 
     events = "Event", "PaymentRequestEvent", "MandateEvent"
-    schemas["FeedEvent"] = union("Any event of the feed.", *events)
-    schemas["WebhookEvent"] = union("The body of any webhook.", *events, "WebhookTestEvent")
+    schemas["FeedEvent"] = union(
+        "An event in the event feed. Its `type` determines what `data` contains.", *events
+    )
+    schemas["WebhookEvent"] = union(
+        "The body of a webhook. Its `type` determines what `data` contains.", *events, "WebhookTestEvent"
+    )
     schemas["EventList"]["properties"]["data"]["items"] = _reference("FeedEvent")
 
 
@@ -268,5 +410,14 @@ def _allow_null_for_optional_members(schemas: dict[str, Any]) -> None:
 
 
 def _prose(text: str) -> Markup:
-    """Render the only Markdown that descriptions have: code spans."""
-    return Markup(re.sub(r"``?([^`]+)``?", r"<code>\1</code>", html.escape(text)))  # noqa: S704 - escaped
+    """Render the subset of Markdown that descriptions use: paragraphs, headings, flat lists and code spans."""
+    blocks = []
+    for block in filter(None, re.sub(r"``?([^`]+)``?", r"<code>\1</code>", html.escape(text)).split("\n\n")):
+        if block.startswith("## "):
+            blocks.append(f"<h3>{block.removeprefix('## ')}</h3>")
+        elif block.startswith("- "):
+            items = block.removeprefix("- ").split("\n- ")
+            blocks.append(f"<ul><li>{'</li><li>'.join(items)}</li></ul>")
+        else:
+            blocks.append(f"<p>{block}</p>")
+    return Markup("".join(blocks))  # noqa: S704 - escaped

@@ -1,4 +1,4 @@
-"""The route that pays a file. Only a file that is paid in full, or a dry run, gets a 2xx."""
+"""The route that pays a payment file. It responds with 2xx only for a fully paid file or a valid dry run."""
 
 import asyncio
 import re
@@ -39,19 +39,28 @@ _Customer = Annotated[str, Depends(customer_with(access_pb2.SCOPE_PAY))]
 _UPLOAD_TIMEOUT_S = 120.0
 _CHARSET = re.compile(r';[ \t]*charset="?([^";\s]*)', re.IGNORECASE)
 _in_progress = ConcurrencyLimit("files", per_identity=2, total=4)
-"""A file is in memory from its upload until its response."""
+"""Limits concurrent uploads, because each file stays in memory from its upload until the response."""
 _in_progress_by_user = ConcurrencyLimit("files", per_identity=2)
-"""Or one user with two clients could take every place."""
+"""Prevents a single user with two clients from occupying all upload slots."""
 
 
 @router.post("/payment_files", tags=["Payments"], **PAYMENT_FILE)
 async def pay_file(
     request: Request, caller: CurrentCaller, user: _Customer, query: Annotated[schemas.FileQuery, Query()]
 ) -> Response:
-    """Pay a pain.001 (`application/xml`) or a CSV (`text/csv`). The same file again pays only what is left.
+    """Make all payments in an ISO 20022 pain.001 file (`application/xml`) or a CSV file (`text/csv`).
 
-    With the file's own type in `Accept`, the body of a 200, a 409 and a refusal is its pain.002 or CSV report.
-    A CSV that is not in UTF-8 and has no byte order mark needs a charset, as in `text/csv; charset=windows-1252`.
+    The whole file is validated before the first payment. Each payment is then committed or declined on its own. If
+    you submit the same file again, only the payments that have no outcome yet are made.
+
+    The response is JSON by default. To receive a status report instead, send the file's own media type in the
+    `Accept` header. The report is a pain.002 for a pain.001 file and a CSV for a CSV file. It replaces the body of
+    a 200 or 409 response, and of the response that rejects an invalid or duplicate pain.001 file.
+
+    If a CSV file is not in UTF-8 and has no byte order mark, state its encoding, as in
+    `Content-Type: text/csv; charset=windows-1252`.
+
+    An API key needs the `pay` scope.
     """
     media_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()
     if media_type not in ("application/xml", "text/xml", "text/csv"):
@@ -82,7 +91,7 @@ async def pay_file(
     except RpcError as error:
         raise ResourceExhausted(error.message, retry_after_s=1.0) from None
     except InvalidFile as error:
-        status, code, detail = 400, "invalid_file", "the file is refused, and this request paid nothing"
+        status, code, detail = 400, "invalid_file", "the file was rejected, and this request paid nothing"
         if isinstance(error, DuplicateFile):
             status, code, detail = 422, "duplicate_file", f"{error.mistakes[0].message} (?force=true)"
         if wants_report and (report := error.report()):
@@ -105,7 +114,7 @@ def _respond(result: FileResult, report_type: str) -> Response:
     if result.pending:
         problem = Problem(503, "unavailable", f"{result.pending} payments have no outcome; send the file again")
     elif result.rejected:  # not 402, whose advice to use a new key would pay the others twice
-        problem = Problem(409, "payments_declined", f"{result.rejected} payments were declined, for good")
+        problem = Problem(409, "payments_declined", f"{result.rejected} payments were declined, which is final")
     status = problem.status if problem else HTTPStatus.OK
     if report_type and not result.pending:
         return Response(result.report(), status, media_type=report_type)

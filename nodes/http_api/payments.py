@@ -1,4 +1,4 @@
-"""The routes that move or reserve money, and those that look transactions up."""
+"""The routes that move or reserve money, and the routes that retrieve transactions."""
 
 import re
 from collections.abc import Callable
@@ -23,19 +23,28 @@ from nodes.http_server.problems import Problem, invalid_request
 router = APIRouter(prefix="/v1", route_class=schemas.JsonRoute)
 
 _ID_OR_KEY = (
-    "A `transaction_id`, or an idempotency key of your own. A bare UUID also works, unless several transactions"
-    " that you can see have it."
+    "The `transaction_id` of the transaction or payment request, or the idempotency key with which you created it."
+    " You can also send its `id` (a UUID), unless several transactions that you can see share that UUID."
 )
 IdOrKey = Annotated[str, Path(alias="id", description=_ID_OR_KEY, examples=["order-1042"])]
 _Parsed = TypeVar("_Parsed")
 _QUOTED = re.compile(r'"((?:[^"\\]|\\["\\])*)"')
-"""A string of RFC 9651, which is how the IETF's draft writes an idempotency key."""
+"""Matches a quoted string (RFC 9651), the form that the IETF draft specifies for an idempotency key."""
 
 
 # The hot path does without FastAPI's dependencies and header parameters, which are slow.
 @router.post("/payments", tags=["Payments"], **IDEMPOTENT)
 async def create_payment(request: Request, body: schemas.PaymentOrCharge) -> Response:
-    """Move money from an account of the caller, or charge a mandate, exactly once for each idempotency key."""
+    """Send money from one of your accounts, or charge a mandate.
+
+    To send money, pass `payer_account` and `payee_account`. To charge a mandate as its merchant, pass `mandate`
+    instead.
+
+    The response arrives once the payment has been committed or declined. The money moves at most once for each
+    idempotency key, so you can safely repeat the request with the same key.
+
+    An API key needs the `pay` scope to send money, or the `charge` scope to charge a mandate.
+    """
     if isinstance(body, schemas.ChargeRequest):
         fields = order_fields(request, body)
         charge = checkout_pb2.ChargeRequest(mandate_id=fields.pop("mandate"), **fields)
@@ -68,11 +77,19 @@ async def create_payment(request: Request, body: schemas.PaymentOrCharge) -> Res
     return _respond(payment, is_replayed=result.replayed)
 
 
-@router.get("/payments", tags=["Payments"])
+@router.get(
+    "/payments", tags=["Payments"], response_description="A page of the transactions that match the filters."
+)
 async def list_payments(
     caller: CurrentCaller, query: Annotated[schemas.PaymentsQuery, Query()]
 ) -> schemas.PaymentList:
-    """List the user's decided transactions of every kind, newest first."""
+    """List your transactions of every kind, newest first.
+
+    The list includes refunds, authorizations and captures as well as payments. It omits transactions that are
+    still being processed. If you send several filters, a transaction must match all of them.
+
+    An API key needs the `read` scope.
+    """
     where = filter_to_proto(cast(PaymentFilter, query.model_dump(exclude={"user", "limit", "cursor"})))
     message = pb.ListPaymentsRequest(user=query.user, page_size=query.limit, page_token=query.cursor, filter=where)
     with errors_naming(query.request_id, "request_id"), caller.connect() as gateway:
@@ -81,11 +98,22 @@ async def list_payments(
     return schemas.PaymentList(data=data, has_more=bool(page.next_page_token), next_cursor=page.next_page_token)
 
 
-@router.get("/payments/{id:path}", tags=["Payments"])
+@router.get(
+    "/payments/{id:path}",
+    tags=["Payments"],
+    response_description="The transaction, with any refunds, capture, void or expiry applied to it.",
+)
 async def get_payment(
     caller: CurrentCaller, key: IdOrKey, query: Annotated[schemas.PaymentQuery, Query()]
 ) -> schemas.PaymentDetails:
-    """Return a transaction of any kind. A 404 is final only five minutes after the last attempt to create it."""
+    """Return one transaction of any kind, such as a payment, refund or authorization.
+
+    If you are checking on a request that received no response, a 404 does not yet prove that it failed, because
+    the request may still arrive. The 404 is final only five minutes after your last attempt to create the
+    transaction.
+
+    An API key needs the `read` scope.
+    """
     found_id, own_key = _parse(split_name, key, "id")
     message = pb.GetPaymentRequest(payment_id=found_id, idempotency_key=own_key, **query.model_dump())
     with caller.connect() as gateway:
@@ -95,7 +123,13 @@ async def get_payment(
 
 @router.post("/refunds", tags=["Refunds"], **IDEMPOTENT)
 async def create_refund(request: Request, body: schemas.RefundRequest) -> Response:
-    """Return all or a part of a payment or a capture to its payer. Only its payee may do this."""
+    """Return all or part of a payment or capture to its payer.
+
+    Only the payee can refund a transaction. You can refund it several times, until the refunds add up to the
+    original amount.
+
+    An API key needs the `refunds` scope.
+    """
     fields = order_fields(request, body)
     if bool(body.original_id) == bool(body.request_id):
         raise invalid_request(("original_id", "is required, unless you send request_id instead"))
@@ -109,7 +143,13 @@ async def create_refund(request: Request, body: schemas.RefundRequest) -> Respon
 
 @router.post("/authorizations", tags=["Authorizations"], **IDEMPOTENT)
 async def create_authorization(request: Request, body: schemas.AuthorizationRequest) -> Response:
-    """Reserve an amount in an account of the caller, which the payee can capture until it expires."""
+    """Reserve money in one of your accounts for a payee.
+
+    No money moves until the payee captures the authorization. If the payee voids it or lets it expire, the money
+    is released.
+
+    An API key needs the `pay` scope.
+    """
     fields = order_fields(request, body)
     duration = Duration(seconds=fields.pop("duration_seconds"))
     return await submit(
@@ -123,7 +163,13 @@ async def capture_authorization(
     key: IdOrKey,
     body: schemas.CaptureRequest = schemas.CaptureRequest(),  # noqa: B008
 ) -> Response:
-    """As its payee, take all or a part of an authorization, and release the rest."""
+    """Collect the money that an authorization has reserved for you.
+
+    Only the payee can capture an authorization. You can capture all or part of the amount, but only once. The rest
+    is released to the payer.
+
+    An API key needs the `refunds` scope.
+    """
     message = pb.CaptureRequest(**order_fields(request, body), **_original_fields(key, "id"))
     return await submit(request, lambda gateway: gateway.payments.Capture, message)
 
@@ -134,7 +180,12 @@ async def void_authorization(
     key: IdOrKey,
     body: schemas.VoidRequest = schemas.VoidRequest(),  # noqa: B008
 ) -> Response:
-    """As its payee, release all of an authorization."""
+    """Cancel an authorization, and release the reserved money to the payer.
+
+    Only the payee can void an authorization.
+
+    An API key needs the `refunds` scope.
+    """
     return await submit(
         request,
         lambda gateway: gateway.payments.Void,
@@ -143,7 +194,10 @@ async def void_authorization(
 
 
 def idempotency_key(request: Request) -> str:
-    """Return the text of the header. Raises `Problem` if it is missing."""
+    """Return the value of the ``Idempotency-Key`` header, without any quotes.
+
+    Raises `Problem` if the header is missing, repeated or not UTF-8.
+    """
     keys = request.headers.getlist(KEY_HEADER)
     if len(keys) != 1:
         raise invalid_request(
@@ -157,7 +211,11 @@ def idempotency_key(request: Request) -> str:
 
 
 def order_fields(request: Request, body: schemas.StrictModel, id_field: str = "payment_id") -> dict[str, Any]:
-    """Return the fields of the gateway's request: the members of the body, and the id and key from the header."""
+    """Return the fields for a gRPC request that creates a transaction.
+
+    They are the fields of ``body``, the idempotency key from the header, and the UUID that is derived from the
+    key, under the name ``id_field``.
+    """
     fields, key = body.model_dump(), idempotency_key(request)
     fields[id_field] = _parse(payment_id_from_key, key, KEY_HEADER)
     # Any text is a key, even one that the gateway would not store.
@@ -170,7 +228,11 @@ def order_fields(request: Request, body: schemas.StrictModel, id_field: str = "p
 
 
 def to_id(name: str, field: str) -> str:
-    """Return the id for the transaction id, id or key of the caller's payment request. Raises `Problem`."""
+    """Return the ID with which the gateway looks up one of the caller's payment requests.
+
+    ``name`` is the request's transaction ID, UUID or idempotency key. Raises a `Problem` about ``field`` if it is
+    invalid.
+    """
     return _parse(id_from_name, name, field)
 
 
@@ -187,7 +249,10 @@ def _parse(parse: Callable[[str], _Parsed], text: str, field: str) -> _Parsed:
 
 
 async def submit(request: Request, method: Callable[[Stubs], Any], message: object) -> Response:
-    """Call an RPC that creates a transaction, and respond with it. Raises `Problem` if it was declined."""
+    """Call an RPC that creates a transaction, and return the transaction as a 201 response.
+
+    Raises `Problem` with status 402 if the transaction was declined.
+    """
     caller = Caller(request)
     with caller.connect() as gateway:
         result = await method(gateway)(message, metadata=caller.metadata, timeout=deadlines.attempt_s)

@@ -1,4 +1,9 @@
-"""The JSON of the HTTP API. Docstrings and descriptions in this module appear in the OpenAPI document."""
+"""The request bodies, query parameters and response bodies of the HTTP API.
+
+The docstrings of the models and their fields become descriptions in the OpenAPI document, so they are written in
+Markdown for the API's users. Do not add a description to a shared type such as `Minor`, because pydantic would use
+it in place of each field's docstring.
+"""
 
 import json
 from collections import Counter
@@ -26,22 +31,24 @@ _ORDERED_BY_CUSTOMERS = names_of(ORDERED_BY_PAYER | ORDERED_BY_PAYEE)
 _ORDERED_BY_PAYEE = names_of(ORDERED_BY_PAYEE)
 _REQUEST_EVENTS = {name for name in EVENT_TYPES if name.startswith("payment_request.")}
 _MANDATE_EVENTS = {"mandate.created", "mandate.revoked"}
-"""There is no mandate after `mandate.declined`, so that event contains the declined transaction."""
+"""The events whose `data` is a mandate. `mandate.declined` is not among them: no mandate was created, so that
+event contains the declined transaction."""
 _Capture = Literal["automatic", "manual"]
 
-Minor = Annotated[str, BeforeValidator(str), Field(pattern="^-?[0-9]+$", description="In minor units.")]
+Minor = Annotated[str, BeforeValidator(str), Field(pattern="^-?[0-9]+$")]
 OptionalText = Annotated[str | None, BeforeValidator(lambda text: text or None)]
 
 
 OPEN_ENUMS: dict[str, list[str]] = {}
-"""The values that this release knows of each enum that may grow, by the enum's name. `open_enum` fills it."""
+"""Maps the name of each enum that may gain values to the values that this release knows. `open_enum` fills it."""
 OPEN_ENUM_KEY = "x-open-enum"
 
 
 def open_enum(enum: Any) -> Any:
-    """Return the field for a protobuf enum, which the OpenAPI document describes as a known value or any string.
+    """Return the field for a protobuf enum that a later release may extend.
 
-    A client that was generated from a closed enum would fail on a value that a later release adds.
+    The OpenAPI document describes the field as either a known value or any other string. A client that was
+    generated from a closed enum would fail when it received a new value.
     """
     unspecified, *names = enum.keys()
     prefix = unspecified.removesuffix("UNSPECIFIED")
@@ -72,10 +79,13 @@ def _members(message: Message) -> dict[str, Any]:
 
 
 class JsonRoute(APIRoute):
-    """A route whose body, if any, must be I-JSON (RFC 7493): UTF-8, without duplicate keys or lone surrogates."""
+    """A route that accepts only I-JSON (RFC 7493) as its body.
+
+    I-JSON is UTF-8, without duplicate keys or lone surrogates.
+    """
 
     def get_route_handler(self) -> Callable[[Request], Coroutine[Any, Any, Response]]:
-        """Check the body before FastAPI parses it."""
+        """Return a handler that validates the body before FastAPI parses it."""
         handle = super().get_route_handler()
 
         async def check_and_handle(request: Request) -> Response:
@@ -99,7 +109,7 @@ def _check_json(body: bytes, content_type: str) -> None:
     except UnicodeError:
         raise invalid_request(("body", "must be UTF-8, without lone surrogates")) from None
     except (ValueError, RecursionError):
-        raise invalid_request(("body", "has too long a number, or is nested too deeply")) from None
+        raise invalid_request(("body", "contains a number that is too long, or is nested too deeply")) from None
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -109,16 +119,16 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 class StrictModel(BaseModel):
-    """The base of request bodies: no conversions between types, and no unknown fields.
+    """The base class of request bodies, which rejects unknown fields and values of the wrong type.
 
-    An optional member that is empty counts as absent, unless it is an amount. JavaScript writes NaN as null, and a
-    refund without an amount returns everything.
+    An optional field with an empty value is treated as omitted. Amounts are the exception, and an empty amount is
+    an error: JavaScript serializes NaN as null, and a refund without an amount would return the whole payment.
     """
 
     model_config = ConfigDict(strict=True, extra="forbid", use_attribute_docstrings=True)
 
     empty_values: ClassVar[tuple[object, ...]] = None, "", []
-    """PHP writes an empty object as an empty array."""
+    """The values that count as empty. They include `[]`, which is how PHP serializes an empty object."""
 
     @model_validator(mode="before")
     @classmethod
@@ -129,77 +139,112 @@ class StrictModel(BaseModel):
 
     @classmethod
     def counts_as_absent(cls, name: str, value: object) -> bool:
-        """Return whether a member with this value is ignored."""
+        """Return whether the field ``name`` is treated as omitted when it has this value."""
         field = cls.model_fields.get(name)
         return value in cls.empty_values and not (field is None or field.is_required() or name.endswith("_minor"))
 
 
 class Resource(BaseModel):
-    """The base of response bodies. ``model_validate`` takes any object that has the attributes."""
+    """The base class of response bodies. ``model_validate`` accepts any object with matching attributes."""
 
     model_config = ConfigDict(from_attributes=True, use_attribute_docstrings=True)
 
 
 class Page(Resource, Generic[_Item]):
-    """A part of a list."""
+    """One page of a list."""
 
     data: list[_Item]
+    """The objects on this page of the list."""
     has_more: bool
+    """Whether more objects follow this page. If it is `true`, request the next page with `next_cursor`."""
     next_cursor: OptionalText
-    """Pass it as `cursor` to continue after this page."""
+    """The cursor for the next page. Send it as the `cursor` query parameter to continue after this page. It is
+    null on the last page, except in a list of events, where it lets you poll for later events."""
 
     @classmethod
     def whole(cls, data: Iterable[object], **members: object) -> Self:
-        """Return a list that has only one page."""
+        """Return a list that consists of a single page."""
         return cls.model_validate({"data": [*data], "has_more": False, "next_cursor": None, **members})
 
 
 class Payment(Resource):
-    """A transaction of any kind. A committed authorization has moved no money, so check `kind` as well.
+    """A transaction of any kind, such as a payment, refund, authorization or capture.
+
+    Check `kind` as well as `outcome` before you conclude that you were paid: a committed authorization only
+    reserves money.
 
     A refund, capture, void or expiry inherits `end_to_end_id`, `creditor_reference`, `description`, `request_id`
-    and `mandate_id` from the payment or the authorization that it follows.
+    and `mandate_id` from the payment or authorization that it refers to.
     """
 
     transaction_id: str
-    """The id that is unique in the cluster. It begins with `txn_`. Use it to refer to this transaction."""
+    """The unique ID of the transaction, which begins with `txn_`. Store this ID, and use it whenever you refer to
+    the transaction."""
     id: str = Field(validation_alias="payment_id")
-    """The UUID that follows from its idempotency key. Other users' transactions can have the same one."""
+    """A UUID derived from the transaction's idempotency key. Transactions of different users can share the same
+    UUID, so use `transaction_id` to identify a transaction."""
     kind: str = open_enum(payment_pb2.TransactionKind)
+    """The kind of transaction, such as `payment`, `refund` or `authorization`."""
     outcome: OutcomeName
+    """The result of the transaction. `committed` means that it took effect, and `declined` means that it had no
+    effect. Both are final. `pending` means that it is still being processed."""
     reason: OptionalText = open_enum(payment_pb2.DeclineReason)
+    """Why the transaction was declined, such as `insufficient_funds`. Null unless `outcome` is `declined`."""
     payer_account: str
+    """The account that the money comes from, in the form `user@BANK`. In a refund, this is the account that
+    received the original payment."""
     payee_account: str
+    """The account that the money goes to, in the form `user@BANK`."""
     amount_minor: Minor
+    """The amount of the transaction, in minor units of `currency`. For example, `"25000"` in INR is ₹250.00."""
     currency: str
+    """The currency of the transaction, as an ISO 4217 code such as `INR`."""
     memo: str
+    """The note that was sent with the transaction, which both parties can see. Empty if there is no note."""
     description: str
-    """Of an approval: the description of its request. A follow-up inherits it, or else its original's memo."""
+    """If the transaction pays a payment request, the description of that request. A refund, capture, void or
+    expiry inherits the description of the original transaction, or its memo if it has no description. Empty in all
+    other cases."""
     end_to_end_id: OptionalText
-    """Of a payment: the payer's reference."""
+    """A reference for the payment that both parties can see, such as an order number. It need not be unique. Null
+    if no reference was given."""
     creditor_reference: OptionalText
-    """Of a payment: the payee's reference."""
+    """The reference by which the payee matches the payment to an invoice, such as `RF18539007547034`. Null if the
+    payer did not send one."""
     direction: Literal["outgoing", "incoming", "between_own_accounts"]
+    """The direction of the transaction from your point of view: `outgoing` if you are the payer, `incoming` if you
+    are the payee, or `between_own_accounts` if you are both."""
     created_at: datetime
+    """The time at which the transaction was created."""
     decided_at: datetime | None
+    """The time at which the transaction was committed or declined. Null while `outcome` is `pending`."""
     original_transaction_id: OptionalText
-    """Of a refund, capture, void or expiry: the transaction that it refers to."""
+    """For a refund, capture, void or expiry, the `transaction_id` of the original transaction that it applies to.
+    Null for other kinds of transaction."""
     original_id: OptionalText
-    """The `id` of the same transaction, which need not be unique."""
+    """For a refund, capture, void or expiry, the `id` (a UUID) of the original transaction. Null for other kinds
+    of transaction. Prefer `original_transaction_id`, because the UUID need not be unique."""
     expires_at: datetime | None
-    """Of an authorization."""
+    """For an authorization, the time at which it expires and can no longer be captured. Null for other kinds of
+    transaction."""
     released_minor: Minor
-    """Of a capture: the part of the authorization that it released."""
+    """For a capture, the part of the authorized amount that was not captured and was released to the payer, in
+    minor units. It is `"0"` for other kinds of transaction."""
     request_id: OptionalText
-    """Of an approval: the `id` of the payment request that it pays."""
+    """The `id` of the payment request that this transaction belongs to. It is set on the transaction that pays the
+    request, and on any later refund, capture, void or expiry. Null otherwise."""
     request_transaction_id: OptionalText
-    """The `transaction_id` of the same payment request."""
+    """The `transaction_id` of the payment request that this transaction belongs to, or null if there is none.
+    Unlike `request_id`, it is unique across all merchants."""
     mandate_id: OptionalText
-    """Of a charge, and of a committed approval that granted a mandate."""
+    """The ID of the mandate that this transaction belongs to. It is set on a charge, on a committed approval that
+    granted a mandate, and on any later refund, capture, void or expiry. Null otherwise."""
     metadata: dict[str, str]
-    """Empty unless you ordered the transaction. That of a payment request is on the request."""
+    """The key-value pairs that you attached when you created the transaction. Empty if someone else created it.
+    The metadata of a payment request stays on the request and is not copied to its payment."""
     idempotency_key: OptionalText
-    """As you wrote it, or else the `id`, which works as the same key. Null unless you ordered the transaction."""
+    """The idempotency key with which you created the transaction, or null if someone else created it. If the text
+    of the key was not stored, this field contains the transaction's `id`, which works as the same key."""
 
     @model_validator(mode="after")
     def _default_key_to_id(self) -> Self:
@@ -213,131 +258,182 @@ class Payment(Resource):
 
     @classmethod
     def from_proto(cls, payment: payment_pb2.Payment) -> Self:
-        """Convert a transaction."""
+        """Convert a transaction from its protobuf message."""
         return cls.model_validate(PaymentView.from_proto(payment))
 
 
 class TransactionResult(Payment):
-    """A transaction in the response to the request that ordered it."""
+    """A transaction, as returned by the request that created it."""
 
     replayed: bool = False
-    """True if the idempotency key was used before. This is then the recorded outcome, and nothing was done."""
+    """Whether the idempotency key had been used before. If it is `true`, this request did nothing new, and the
+    response shows the outcome that was recorded earlier."""
 
 
 class PaymentDetails(Payment):
-    """A transaction, and what has happened to it since."""
+    """A transaction, together with the refunds, capture, void or expiry that have been applied to it since."""
 
     refunded_minor: Minor
+    """The total that has been refunded from this payment or capture so far, in minor units. For a captured
+    authorization, it is set only when you retrieve the authorization by its ID."""
     captured_minor: Minor
+    """For an authorization, the amount that has been captured, in minor units. It is `"0"` if nothing has been
+    captured, and for other kinds of transaction."""
     authorization_state: OptionalText = open_enum(payment_pb2.AuthorizationState)
-    """The state of a committed authorization. It is null for any other transaction."""
+    """The current state of a committed authorization, such as `authorized` or `captured`. Null for any other
+    transaction."""
     refund_transaction_ids: list[str]
-    """The first 1,000 committed refunds. Empty in a list."""
+    """The `transaction_id` of each committed refund of this transaction, up to the first 1,000. The array is
+    filled only when you retrieve a single transaction, and is always empty in a list."""
     refund_ids: list[str]
-    """The `id` of each of the same refunds."""
+    """The `id` (a UUID) of each refund in `refund_transaction_ids`. Prefer that field, because UUIDs need not be
+    unique."""
     ended_by_transaction_id: OptionalText
-    """The capture, void or expiry that ended an authorization. Null in a list."""
+    """For an authorization, the `transaction_id` of the capture, void or expiry that ended it. It is set only when
+    you retrieve a single transaction, and is always null in a list."""
     ended_by_id: OptionalText
-    """The `id` of the same transaction."""
+    """The `id` (a UUID) of the capture, void or expiry that ended an authorization. It is null whenever
+    `ended_by_transaction_id` is null."""
 
 
 class MandateTerms(Resource):
-    """What a mandate allows. A first payment is not a charge, and does not count towards these limits."""
+    """The limits within which a merchant may charge the payer under a mandate.
+
+    If the payment request for the mandate also includes a first payment, that payment does not count towards these
+    limits.
+    """
 
     per_charge_minor: Minor
+    """The maximum amount of a single charge, in minor units."""
     per_period_minor: Minor
+    """The maximum total of all charges in one period, in minor units. Refunding a charge does not restore this
+    allowance."""
     period: str = open_enum(checkout_pb2.Period)
+    """How often the allowance in `per_period_minor` is renewed, such as `month`."""
     ends_at: datetime | None
-    """Null if it lasts until it is revoked."""
+    """The time from which the mandate can no longer be charged. Null if the mandate lasts until it is revoked."""
     time_zone: str
-    """The IANA time zone in which its periods begin at midnight."""
+    """The time zone of the mandate's periods, as an IANA name such as `Asia/Kolkata`. Each period begins at
+    midnight in this time zone."""
     starts_at: datetime | None
-    """When a mandate with an anchored period was approved. Null in a request, and for a calendar period."""
+    """For an anchored period such as `anchored_month`, the time at which the payer approved the mandate. Periods
+    are counted from that day. Null for a calendar period, and in the terms of a payment request."""
 
 
 class _Asked(Resource):
-    """What both the merchant and the payer see of a payment request."""
+    """The fields of a payment request that both the merchant and the payer can see."""
 
     id: str = Field(validation_alias="request_id")
-    """The UUID that follows from the request's idempotency key."""
+    """The UUID of the payment request, which is derived from the merchant's idempotency key."""
     status: str = open_enum(checkout_pb2.PaymentRequestStatus)
+    """The status of the payment request. It starts as `open` and then becomes `paid`, `cancelled` or `expired`,
+    all of which are final."""
     payee_account: str
+    """The merchant's account that receives the money, in the form `user@BANK`."""
     amount_minor: Minor
-    """In minor units. It is 0 for a mandate without a first payment."""
+    """The requested amount, in minor units of `currency`. It is `"0"` if the request asks only for a mandate."""
     currency: str
+    """The currency of the payment request, as an ISO 4217 code such as `INR`."""
     description: str
+    """The merchant's description of what the payment is for, which is shown to the payer. It may be empty."""
     capture: Annotated[_Capture, BeforeValidator(lambda is_manual: "manual" if is_manual else "automatic")] = (
         Field(validation_alias="is_manual_capture")
     )
-    """`automatic`, or `manual` if the approval is an authorization, which moves no money until it is captured."""
+    """When the money moves. With `automatic`, it moves as soon as the payer approves the request. With `manual`,
+    the approval only reserves the amount, and the money moves when the merchant captures it."""
     mandate: MandateTerms | None
-    """The mandate that it asks for."""
+    """The terms of the mandate that the payer is asked to grant. Null if the request does not ask for
+    a mandate."""
     expires_at: datetime
+    """The time at which the payment request expires if it is still open."""
 
 
 # The name PaymentRequest is taken by a deprecated alias: see `_RENAMED_SCHEMAS` in openapi.py.
 class PaymentRequestResource(_Asked):
-    """A merchant's request for money. It is `open` until it is `paid`, `cancelled` or `expired`, for good.
+    """A merchant's request for money, which the payer approves by opening its `url`.
 
-    A request stays `paid` after a void or a refund. `payment_state` and the three amounts show those.
+    The request is `open` until it is `paid`, `cancelled` or `expired`. These three statuses are final.
+
+    A request stays `paid` even if its payment is later voided or refunded. To see what has happened to the
+    payment, read `payment_state`, `authorized_minor`, `captured_minor` and `refunded_minor`.
     """
 
     transaction_id: str
-    """The id of the request itself that is unique in the cluster."""
+    """The unique ID of the payment request itself, which begins with `txn_`. The payment for the request has a
+    different ID, which is in `payment_transaction_id`."""
     url: OptionalText
-    """Send the payer here. Whoever has it can see and pay the request. Null if a recovery has lost it."""
+    """The payment link to which you send the payer. Treat it as a secret, because anyone who has the link can see
+    and pay the request. Null if the link was lost when the operator recovered the gateway's data."""
     return_url: OptionalText
+    """The URL to which the payer is sent after checkout. Null if you did not set one."""
     payer: OptionalText
-    """The only user who may approve it."""
+    """The name of the only user who may approve the request. Null if anyone with the link may approve it."""
     end_to_end_id: OptionalText
+    """Your reference for the payment, such as an order number, which the payer can also see. Null if you did not
+    set one."""
     metadata: dict[str, str]
+    """The key-value pairs that you attached when you created the payment request. The payer cannot see them."""
     idempotency_key: str
-    """As you wrote it, or else the `id`, which works as the same key."""
+    """The idempotency key with which you created the payment request. If the text of the key was not stored, this
+    field contains the request's `id`, which works as the same key."""
     created_at: datetime
+    """The time at which the payment request was created."""
     ended_at: datetime | None
-    """When it was paid, was cancelled or expired."""
+    """The time at which the payment request was paid, was cancelled or expired. Null while it is open."""
     payer_account: OptionalText
-    """The account that approved it."""
+    """The account from which the payer approved the request, in the form `user@BANK`. Null until the request is
+    paid."""
     payment_transaction_id: OptionalText
-    """The payment or the authorization, once a request with an amount is paid."""
+    """The `transaction_id` of the payment or authorization that paid the request. Null until the request is paid,
+    and for a request that asks only for a mandate."""
     payment_id: OptionalText
-    """The `id` of the same transaction. The payer chooses it, so use `payment_transaction_id` instead."""
+    """The `id` (a UUID) of the payment or authorization that paid the request, or null if there is none. The payer
+    chooses this UUID and it need not be unique, so use `payment_transaction_id` instead."""
     payment_state: OptionalText = open_enum(checkout_pb2.PaymentState)
-    """What has become of the payment since. It is null if there is no payment."""
+    """The current state of the request's payment, such as `captured` or `refunded`. Null until the request is
+    paid, and for a request that asks only for a mandate."""
     authorized_minor: Minor
-    """The amount that the payer has approved, in minor units."""
+    """The amount that the payer has approved, in minor units. It is `"0"` until the request is paid."""
     captured_minor: Minor
-    """The amount that you have received, in minor units. With automatic capture, it equals `authorized_minor`."""
+    """The amount that you have received, in minor units, before any refunds. With automatic capture, it equals
+    `authorized_minor`."""
     refunded_minor: Minor
-    """The amount that you have refunded, in minor units."""
+    """The total that you have refunded to the payer, in minor units."""
     mandate_id: OptionalText
-    """The mandate, once a request that asks for one is paid."""
+    """The ID of the mandate that the payer granted, which you need in order to charge it. Null until the request
+    is paid, and for a request that does not ask for a mandate."""
 
     @classmethod
     def from_proto(cls, request: checkout_pb2.PaymentRequest) -> Self:
-        """Convert a payment request."""
+        """Convert a payment request from its protobuf message."""
         key = request.idempotency_key or request.request_id
         members = _members(request) | {"idempotency_key": key}
         return cls.model_validate(members if request.payment_state else members | {"payment_state": None})
 
 
 class PaymentRequestResult(PaymentRequestResource):
-    """A payment request in the response to its creation."""
+    """A payment request, as returned by the call that created it."""
 
     replayed: bool = False
-    """True if the idempotency key was used before, so that this is an earlier request in its present state."""
+    """Whether the idempotency key had been used before. If it is `true`, no new payment request was created, and
+    the response shows the earlier request in its current state, which may already be `paid`."""
 
 
 class Checkout(_Asked):
-    """A payment request as its payer sees it."""
+    """A payment request, as the payer sees it."""
 
     merchant_name: str
-    """The name under which an operator has registered the merchant. `description` is the merchant's own words."""
+    """The name under which the operator has registered the merchant. The merchant writes `description`, but cannot
+    change this name."""
     return_url: OptionalText
-    """Where to go afterwards, with the request's id in the query parameter `payment_request`."""
+    """The merchant's URL to which the payer should be sent after checkout. Its query parameter `payment_request`
+    contains the `id` of the request. Null if the merchant set no URL, or if the URL's origin is no longer
+    registered."""
     is_for_another_payer: bool
+    """Whether the merchant has restricted the request to a different user, in which case you cannot approve it."""
     payment: Payment | None
-    """Your approval that has committed, or else one that is in flight."""
+    """Your committed approval of this payment request or, if there is none, an approval of yours that is still
+    being processed. Null if there is neither."""
 
     @classmethod
     def from_proto(cls, view: checkout_pb2.GetOwnCheckoutResponse) -> Self:
@@ -348,77 +444,107 @@ class Checkout(_Asked):
 
 
 class Mandate(Resource):
-    """A payer's permission for a merchant to charge an account."""
+    """A payer's permission for a merchant to charge the payer's account repeatedly, within agreed limits."""
 
     id: str = Field(validation_alias="mandate_id")
+    """The unique ID of the mandate. To charge the mandate, send this ID as `mandate` to `POST /v1/payments`."""
     status: str = open_enum(checkout_pb2.MandateStatus)
+    """The status of the mandate. Only an `active` mandate can be charged."""
     terms: MandateTerms
+    """The limits that the payer approved for charges under this mandate."""
     currency: str
+    """The currency of the mandate's limits and charges, as an ISO 4217 code such as `INR`."""
     payer_account: str
+    """The account that is charged, in the form `user@BANK`."""
     payee_account: str
+    """The merchant's account that receives the charges, in the form `user@BANK`."""
     description: str
+    """The merchant's description of what the mandate is for, inherited from its payment request."""
     request_id: str
-    """The payment request that asked for it."""
+    """The `id` of the payment request with which the merchant asked for this mandate."""
     metadata: dict[str, str]
-    """That of the request. Empty for the payer."""
+    """The merchant's key-value pairs, inherited from the mandate's payment request. Empty when the payer reads the
+    mandate."""
     created_at: datetime
+    """The time at which the payer granted the mandate."""
     revoked_at: datetime | None
+    """The time at which the mandate was revoked. Null if it has not been revoked."""
     revoked_by: OptionalText
-    """The user who revoked it."""
+    """The name of the user who revoked the mandate, or `@operator` if an operator revoked it. Null if the mandate
+    has not been revoked, or if the name was lost when the operator recovered the gateway's data."""
 
     @classmethod
     def from_proto(cls, mandate: checkout_pb2.Mandate) -> Self:
-        """Convert a mandate."""
+        """Convert a mandate from its protobuf message."""
         return cls.model_validate(_members(mandate))
 
 
 class MandateDetails(Mandate):
-    """A mandate, and what has been charged in its present period."""
+    """A mandate, together with the amount that has been charged in its current period."""
 
     merchant_name: OptionalText
-    """Null if the payee is no longer a merchant."""
+    """The name under which the operator has registered the merchant. Null if the payee is no longer a merchant."""
     period_charged_minor: Minor
+    """The total of the committed charges in the current period, in minor units."""
     period_starts_at: datetime | None
-    """When the present period began. Null only while the gateway is of release 1.1."""
+    """The time at which the mandate's current period began. Null only if the gateway still runs release 1.1."""
     period_ends_at: datetime
-    """When the allowance is renewed."""
+    """The time at which the mandate's current period ends and its allowance is renewed."""
 
 
 class _Event(Resource):
     id: str
+    """The unique ID of the event. It never changes, so you can use it to skip events that you have already
+    processed."""
     type: str
     timestamp: datetime
+    """The time at which the event occurred."""
     cursor: str
-    """Continues the feed after this event."""
+    """The position of this event in your event feed. Send it as `cursor` to read the events that follow it."""
 
 
 class Event(_Event):
-    """The decision on a transaction. It never changes, and is also the payload of a webhook."""
+    """An event that reports that a transaction was committed or declined.
+
+    The same object appears in the event feed and as the body of a webhook. An event never changes after it is
+    created.
+    """
 
     type: str = _event_type(EVENT_TYPES - _REQUEST_EVENTS - _MANDATE_EVENTS)
-    """The kind and the outcome, such as `payment.committed` or `refund.declined`."""
+    """The type of the event, which combines the kind of transaction with its outcome, such as `payment.committed`
+    or `refund.declined`."""
     data: Payment
+    """The transaction, as it was when it was committed or declined."""
 
 
 class PaymentRequestEvent(_Event):
-    """A change of a payment request, which only its merchant gets. `data` is the request as of this event."""
+    """An event that reports that a payment request was created, was paid, was cancelled or expired.
+
+    Only the merchant who created the request receives it.
+    """
 
     type: str = _event_type(_REQUEST_EVENTS)
+    """The type of the event, which tells you what happened to the payment request. Fulfil an order when you
+    receive `payment_request.paid`. With manual capture, that event means only that the amount is reserved."""
     data: PaymentRequestResource
+    """The payment request, as it was at the time of the event."""
 
 
 class MandateEvent(_Event):
-    """A change of a mandate, which its payer and its merchant get. `data` is the mandate as of this event."""
+    """An event that reports that a mandate was granted or revoked. Both the payer and the merchant receive it."""
 
     type: str = _event_type(_MANDATE_EVENTS)
+    """The type of the event: `mandate.created` when the payer grants the mandate, or `mandate.revoked` when it is
+    revoked."""
     data: Mandate
+    """The mandate, as it was at the time of the event."""
 
 
 AnyEvent = Event | PaymentRequestEvent | MandateEvent
 
 
 def event_from_proto(event: feed_pb2.Event) -> AnyEvent:
-    """Convert an event of any type."""
+    """Convert an event from its protobuf message to the model for its type."""
     timestamp = event.payment.decided_at.ToDatetime(UTC)
     head: dict[str, Any] = {
         "id": event.event_id,
@@ -434,107 +560,163 @@ def event_from_proto(event: feed_pb2.Event) -> AnyEvent:
 
 
 class WebhookTestEvent(Resource):
-    """The payload of a test webhook. `data` has only `endpoint_id`."""
+    """The body of a test webhook. Test events are sent only on request, and do not appear in the event feed."""
 
     id: str
+    """The unique ID of the test event."""
     type: Literal["webhook.test"]
+    """The type of the event, which is always `webhook.test`."""
     timestamp: datetime
+    """The time at which the test event was requested."""
     data: dict[str, str]
+    """An object with the single key `endpoint_id`, whose value is the ID of the webhook endpoint being tested."""
 
 
 def event_to_json(event: feed_pb2.Event) -> dict[str, Any]:
-    """Return an event as JSON: ``id``, ``type``, ``timestamp``, ``cursor``, and what it is about in ``data``."""
+    """Return an event as a JSON object with the keys ``id``, ``type``, ``timestamp``, ``cursor`` and ``data``."""
     return event_from_proto(event).model_dump(mode="json")
 
 
 class FieldError(Resource):
-    """An invalid member of the body, parameter or header."""
+    """A validation error in one body field, parameter or header of the request."""
 
     field: str
+    """The name of the invalid body field, parameter or header. A nested field is written with dots, as in
+    `mandate.period`."""
     message: str
+    """A human-readable explanation of what is wrong with the field."""
 
 
 class ProblemDocument(Resource):
-    """An error (RFC 9457)."""
+    """The body of an error response, in the problem details format of RFC 9457."""
 
     type: str
+    """The problem type that RFC 9457 defines. It is always `about:blank`, so use `code` to tell errors apart."""
     title: str
+    """The standard name of the HTTP status, such as `Bad Request`."""
     status: int
+    """The HTTP status code of the response."""
     code: str
-    """For programs, such as `invalid_request`, `declined` or `idempotency_conflict`."""
+    """A machine-readable error code, such as `invalid_request`, `declined` or `idempotency_conflict`."""
     detail: str
+    """A human-readable explanation of the error. Its wording can change, so programs should check
+    `code` instead."""
     errors: list[FieldError]
+    """The fields of the request that caused the error. Empty if the error does not concern a particular field."""
     retry: Retry
-    """`no`: it will never succeed. `same_key`: repeat it unchanged. `new_key`: declined, for good for this key."""
+    """Whether and how you can retry the request:
+
+    - `no`: The request will never succeed as it is, so do not repeat it.
+    - `same_key`: Repeat the request unchanged, with the same idempotency key.
+    - `new_key`: The transaction was declined, and the same idempotency key will always return that decline. To try
+      again, use a new key.
+    """
 
 
 class Declined(ProblemDocument):
-    """The error for a transaction that was recorded as declined."""
+    """The error response for a transaction that was declined.
+
+    The decline is recorded under the idempotency key.
+    """
 
     payment: TransactionResult
+    """The declined transaction. Its `reason` field tells you why it was declined."""
 
 
 class AlreadyPaid(ProblemDocument):
-    """The error for a payment request that was paid before it could be cancelled."""
+    """The error response for a payment request that was paid before it could be cancelled."""
 
     payment_request: PaymentRequestResource
+    """The paid payment request. Its `payment_transaction_id` identifies the payment, if it has one."""
 
 
 class FileQuery(BaseModel):
-    """The options of a payment file. A misspelled one is an error, because the file would be paid."""
+    """The query parameters for paying a file.
+
+    An unknown parameter is an error, because ignoring a misspelled `dry_run` would pay the file.
+    """
 
     model_config = ConfigDict(extra="forbid", use_attribute_docstrings=True)
 
     dry_run: bool = False
-    """Check the file, and pay nothing."""
+    """Set to `true` to validate the file without making any payment. A dry run does not check balances. Defaults
+    to `false`."""
     force: bool = False
-    """Pay the file even if one of the last three days has the same payments and dates."""
+    """Set to `true` to pay the file even if you submitted another file with the same payments and execution dates
+    in the last three days. By default, such a file is rejected as a duplicate."""
 
 
 @dataclass(slots=True)  # a model would take five times the memory
 class FileOutcome:
-    """A payment of a file. `outcome` is `committed`, `declined` or `unknown`."""
+    """The outcome of one payment in a payment file."""
 
     line: int
+    """The number of the line on which the payment appears in the file."""
     id: str
+    """The UUID that serves as the payment's idempotency key. It stays the same when you submit the file again."""
     end_to_end_id: str | None
+    """The end-to-end ID that the file gives for this payment, or null if it gives none."""
     outcome: str
+    """The result of the payment: `committed`, `declined` or `unknown`. To resolve an `unknown` outcome, submit the
+    same file again."""
     reason: str | None
+    """Why the payment was declined, such as `insufficient_funds`, or the message of the error that prevented an
+    outcome. Null for a committed payment."""
     transaction_id: str | None
+    """The unique ID of the payment's transaction. Null if the payment ended with an error instead of a recorded
+    outcome."""
 
 
 class FileResult(Resource):
-    """What became of a file. After a dry run, there are no outcomes and their counts are 0."""
+    """A summary of a payment file, with the outcome of each payment.
+
+    After a dry run, `outcomes` is empty, and `paid`, `already_paid`, `declined` and `unknown` are all 0.
+    """
 
     name: str
+    """The name that identifies the file: the `MsgId` of a pain.001 file, or the `Idempotency-Key` that was sent
+    with a CSV file."""
     count: int
+    """The number of payments in the file."""
     total_minor: Minor
+    """The total of all payments in the file, whatever their outcome, in minor units of `currency`."""
     currency: str
+    """The currency of the payments in the file, as an ISO 4217 code such as `INR`."""
     paid: int
-    """By this request."""
+    """The number of payments that this request made."""
     already_paid: int
+    """The number of payments that an earlier submission of the same file had already made."""
     declined: int
+    """The number of payments that were declined. To try them again, submit a file with a new name that contains
+    only the declined payments."""
     unknown: int
+    """The number of payments whose outcome is not known yet. To resolve them, submit the same file again."""
     ignored: list[str]
-    """The elements of a pain.001 whose content is neither used nor passed on to the payees."""
+    """The XML elements in a pain.001 file that were ignored, which means that their content was neither used nor
+    passed on to the payees."""
     outcomes: list[FileOutcome]
+    """The outcome of each payment, in the order in which the payments appear in the file."""
 
 
 class FileMistake(Resource):
-    """Why a file is refused. `reason` is a code of ISO 20022."""
+    """A mistake in a payment file that caused the whole file to be rejected."""
 
     line: int
+    """The number of the line in the file that contains the mistake."""
     reason: str
+    """The ISO 20022 status reason code for the mistake."""
     message: str
+    """A human-readable explanation of the mistake."""
 
 
 class FileProblem(ProblemDocument):
-    """An error of a payment file."""
+    """The error response for a payment file that was rejected or was not paid in full."""
 
     mistakes: list[FileMistake] = Field(default_factory=list)
-    """If the file is refused for its content."""
+    """The mistakes that were found in the file. Present only if the file was rejected because of its content."""
     file: FileResult | None = None
-    """If some payments were declined, or have no outcome."""
+    """The summary of the file, with the outcome of each payment. Present only if some payments were declined or
+    have no outcome yet."""
 
 
 # -- sessions, balances and statements ------------------------------------------
@@ -543,132 +725,166 @@ Role = Literal["customer", "operator", "auditor"]
 
 
 class NewSession(Resource):
-    """A session, which is bound to the client certificate that created it."""
+    """A new session and its token. The token works only with the client certificate that was used to log in."""
 
     token: str
-    """Send it as `Authorization: Bearer TOKEN`."""
+    """The session token. Send it with later requests in the header `Authorization: Bearer TOKEN`."""
     user: str
+    """The name of the user who logged in."""
     role: Role
+    """The role of the user who logged in, which determines what the session may do."""
     expires_at: datetime
+    """The time at which the session expires, which is at most an hour after the login."""
 
 
 class Session(Resource):
-    """An active session."""
+    """An active session of the user. Its token is not included."""
 
     created_at: datetime
+    """The time at which the user logged in and the session began."""
     expires_at: datetime
+    """The time at which the session expires."""
     certificate: str
-    """The identity that it is bound to, such as `client/shell`."""
+    """The identity of the client certificate that the session is bound to, such as `client/shell`."""
     is_current: bool
+    """Whether this is the session that made the current request."""
 
 
 class Balance(Resource):
-    """`available_minor` is what is posted, less what payments in flight hold and authorizations reserve."""
+    """The balance of one account."""
 
     account: str
+    """The account that this balance belongs to, in the form `user@BANK`."""
     currency: str
+    """The currency of the account, as an ISO 4217 code such as `INR`."""
     status: str = open_enum(payment_pb2.AccountStatus)
+    """The status of the account. Only an `active` account can send and receive money."""
     posted_minor: Minor
+    """The balance in the bank's ledger, in minor units. It includes money that is held or reserved."""
     held_minor: Minor
+    """The amount that is temporarily held for outgoing payments that are still being processed, in minor units."""
     reserved_minor: Minor
+    """The amount that is reserved for open authorizations, in minor units."""
     available_minor: Minor
+    """The amount that the user can spend, in minor units. It equals `posted_minor` minus `held_minor` and
+    `reserved_minor`."""
 
 
 class MovementWithoutBalance(Resource):
-    """The change that a transaction made to an account, negative for a debit."""
+    """A statement entry that shows a transaction and its effect on the account, but no running balance."""
 
     payment: Payment
+    """The committed transaction that changed the account's balance."""
     change_minor: Minor
+    """The amount by which the transaction changed the balance, in minor units. It is positive for a credit and
+    negative for a debit."""
 
 
 class Movement(MovementWithoutBalance):
-    """The change that a transaction made to an account, negative for a debit, and the balance after it."""
+    """A statement entry that shows a transaction, its effect on the account, and the resulting balance."""
 
     balance_minor: Minor
+    """The account's posted balance after this transaction, in minor units."""
 
 
 class _StatementHeading(Resource):
     account: str
+    """The account that the statement covers, in the form `user@BANK`."""
     currency: str
+    """The currency of all amounts in the statement, as an ISO 4217 code such as `INR`."""
     time_zone: str
+    """The time zone in which the statement's days begin and end, as an IANA name such as `Asia/Kolkata`."""
     start: datetime
+    """The start of the period that the statement covers (inclusive)."""
     end: datetime
+    """The end of the period that the statement covers (exclusive)."""
     iban: str
-    """Empty if the account has none."""
+    """The IBAN of the account. Empty if the account has no IBAN."""
     bic: str
-    """Empty if the bank has none."""
+    """The BIC of the account's bank. Empty if the bank has no BIC."""
 
 
 class Statement(_StatementHeading):
-    """One account from `start`, inclusive, to `end`, exclusive. Movements are oldest first."""
+    """The statement of one account for a period, with its opening balance, movements and closing balance."""
 
     opening_minor: Minor
+    """The account's posted balance at the start of the period, in minor units."""
     closing_minor: Minor
+    """The account's posted balance at the end of the period, in minor units."""
     movements: list[Movement]
+    """The transactions that changed the account's balance during the period, oldest first."""
 
 
 class StatementWithoutBalances(_StatementHeading):
-    """The movements that passed this gateway, of an account at a bank with its own ledger."""
+    """The statement of an account at a bank that keeps its accounts in its own ledger.
+
+    The gateway sees only part of such an account's activity, so the statement shows no balances.
+    """
 
     movements: list[MovementWithoutBalance]
+    """The account's transactions that went through this gateway during the period, oldest first."""
 
 
 class SessionList(Page[Session]):
-    """All sessions of the calling user."""
+    """All active sessions of the calling user, newest first, on a single page."""
 
     user: str
+    """The name of the user that the sessions belong to."""
     role: Role
+    """The role of the user that the sessions belong to."""
 
 
 class BalanceList(Page[Balance]):
-    """All balances, except those at `unavailable_banks`."""
+    """The balances of the user's accounts, on a single page."""
 
     unavailable_banks: list[str]
+    """The names of the banks that could not be reached. The balances of accounts at these banks are missing from
+    `data`."""
 
 
 class StatementList(Page[Statement]):
-    """A statement for each account."""
+    """The statements of the user's accounts, one for each account, on a single page."""
 
     without_balances: list[StatementWithoutBalances]
-    """In place of a statement in `data`, for each account at a bank with its own ledger."""
+    """The statements of accounts at banks that keep their own ledger. These statements contain no balances, and do
+    not appear in `data`."""
 
 
 class PaymentList(Page[PaymentDetails]):
-    """Transactions, newest first. The last page has no cursor.
+    """A page of transactions, newest first.
 
-    Every other page is full, unless the list combines two or more of `counterparty`, `end_to_end_id`, `request_id`
-    and `mandate_id`.
+    Continue with `next_cursor` for as long as `has_more` is `true`. Every page except the last is normally full.
+    However, if you combine two or more of the filters `counterparty`, `end_to_end_id`, `request_id` and
+    `mandate_id`, a page can be short or empty even though more results follow.
     """
 
 
 class PaymentRequestList(Page[PaymentRequestResource]):
-    """Payment requests, newest first. The last page has no cursor.
+    """A page of payment requests, newest first.
 
-    Every other page is full, unless the list combines `status` and `end_to_end_id`.
+    Continue with `next_cursor` for as long as `has_more` is `true`. Every page except the last is normally full.
+    However, if you filter by both `status` and `end_to_end_id`, a page can be short or empty even though more
+    results follow.
     """
 
 
 class MandateList(Page[MandateDetails]):
-    """Mandates, newest first. The last page has no cursor."""
+    """A page of mandates, newest first. Continue with `next_cursor` for as long as `has_more` is `true`."""
 
 
 class EventList(Page[AnyEvent]):
-    """Events, oldest first. Even an empty page has a cursor, with which to ask for later events."""
+    """A page of events, oldest first.
+
+    Every page has a `next_cursor`, even if the page is empty. Store that cursor, and use it to poll for later
+    events.
+    """
 
 
 # -- requests -------------------------------------------------------------------
 
-Amount = Annotated[
-    str, Field(pattern="^[1-9][0-9]{0,14}$", description="In minor units: `25000` is ₹250.00.", examples=["25000"])
-]
-Currency = Annotated[str, Field(pattern="^[A-Za-z]{3}$", description="ISO 4217.", examples=["INR"])]
-Memo = Annotated[str, Field(description="Up to 140 characters, on one line.", examples=["order 1042"])]
-_EndToEndId = Annotated[
-    str,
-    Field(
-        description="A reference that both parties see: up to 35 characters, on one line. It need not be unique."
-    ),
-]
+Amount = Annotated[str, Field(pattern="^[1-9][0-9]{0,14}$", examples=["25000"])]
+Currency = Annotated[str, Field(pattern="^[A-Za-z]{3}$", examples=["INR"])]
+Memo = Annotated[str, Field(examples=["order 1042"])]
 
 
 def _parse_time(text: object) -> datetime:
@@ -683,44 +899,65 @@ _Time = Annotated[AwareDatetime, BeforeValidator(_parse_time)]
 
 
 class SessionRequest(StrictModel):
-    """A user's credentials."""
+    """The credentials with which a user logs in."""
 
     user: str = Field(examples=["alice"])
+    """The name of the user who is logging in."""
     password: str = Field(examples=["alice123"], json_schema_extra={"format": "password"})
+    """The user's current password."""
     new_password: str = Field("", json_schema_extra={"format": "password"})
-    """Replaces the password, and ends other sessions and API keys. If no response arrives, try both passwords."""
+    """A new password to replace the current one. Changing the password ends the user's other sessions and
+    invalidates all of the user's API keys. If you receive no response, the change may or may not have been made,
+    so try both passwords."""
 
 
 class _Annotated(StrictModel):
     metadata: dict[str, str] = Field(default_factory=dict, examples=[{"order": "1042"}])
-    """Your own text, which the other party never sees: up to 20 keys of 40 characters, and 2 KiB in all."""
+    """Key-value pairs for your own use, such as an order number. The other party never sees them, and you cannot
+    change them later. You can send up to 20 keys of up to 40 characters each, and up to 2 KiB of keys and values
+    in total."""
 
 
 class _Order(_Annotated):
     payer_account: str = Field(examples=["alice@ICICI"])
+    """The account to take the money from, in the form `user@BANK`. It must be one of your own accounts."""
     payee_account: str = Field(examples=["bob@HDFC"])
+    """The account to send the money to, in the form `user@BANK`."""
     amount_minor: Amount
+    """The amount, as a string of digits in minor units of `currency`. For example, `"25000"` in INR is ₹250.00."""
     currency: Currency
+    """The currency of the amount, as an ISO 4217 code in upper or lower case."""
     memo: Memo = ""
+    """A note that both you and the payee can see. It can be up to 140 characters long, on one line."""
 
 
 class PaymentOrder(_Order):
-    """A payment from an account of the caller. Accounts are written `user@BANK`."""
+    """The request body for a payment from one of your own accounts."""
 
-    end_to_end_id: _EndToEndId = ""
+    end_to_end_id: str = ""
+    """Your reference for the payment, which the payee can also see. It can be up to 35 characters long, on one
+    line, and need not be unique."""
     creditor_reference: str = ""
-    """The payee's reference from its invoice, such as RF18539007547034: up to 35 characters, on one line."""
+    """The reference from the payee's invoice, such as `RF18539007547034`, which lets the payee match the payment
+    to the invoice. It can be up to 35 characters long, on one line."""
 
 
 class ChargeRequest(_Annotated):
-    """Or a charge under a mandate whose merchant is the caller. `currency`, if given, must be the mandate's."""
+    """The request body for a charge under a mandate that a payer has granted to you as a merchant."""
 
     mandate: str
-    """The id of the mandate, which determines both accounts."""
+    """The ID of the mandate to charge. The mandate determines both the payer's account and your account."""
     amount_minor: Amount
+    """The amount to charge, as a string of digits in minor units. The charge is declined if it exceeds the
+    mandate's limits."""
     currency: Currency = ""
+    """The currency that you expect, as an ISO 4217 code. If you send it, the request is rejected unless it matches
+    the mandate's currency."""
     memo: Memo = ""
-    end_to_end_id: _EndToEndId = ""
+    """A note that both you and the payer can see. It can be up to 140 characters long, on one line."""
+    end_to_end_id: str = ""
+    """Your reference for the charge, which the payer can also see. It can be up to 35 characters long, on one
+    line, and need not be unique."""
 
 
 _OF_ONE_SHAPE = PaymentOrder.model_fields.keys() ^ ChargeRequest.model_fields.keys()
@@ -740,37 +977,48 @@ PaymentOrCharge = Annotated[PaymentOrder | ChargeRequest, WrapValidator(_parse_p
 
 
 class AuthorizationRequest(_Order):
-    """A reservation in an account of the caller."""
+    """The request body for an authorization, which reserves money in one of your own accounts for a payee."""
 
     duration_seconds: int = Field(AUTHORIZATION_DEFAULT_S, ge=1, le=AUTHORIZATION_MAX_S)
-    """How long the payee can capture it: up to 30 days."""
+    """How long the payee has to capture the authorization, in seconds. After that, it expires and the money is
+    released. The maximum is 30 days."""
 
 
 class VoidRequest(_Annotated):
-    """The details of a void."""
+    """The optional request body for voiding an authorization."""
 
     original_payer: str = ""
-    """Optional: the user who must be the payer of the original."""
+    """The name of the user who you expect to be the payer of the original transaction. If you send it, the
+    operation applies only to a transaction from that payer. Do not send it when you refer to the transaction
+    through its payment request."""
     memo: Memo = ""
+    """A note that both parties can see. It can be up to 140 characters long, on one line."""
 
 
 class CaptureRequest(VoidRequest):
-    """Without `amount_minor`, all that was authorized. `currency`, if given, must be that of the original."""
+    """The optional request body for capturing an authorization. Without it, the full amount is captured."""
 
     amount_minor: Amount = ""
+    """The amount to capture, as a string of digits in minor units. The rest of the authorization is released to
+    the payer. If you omit this field, the full authorized amount is captured."""
     currency: Currency = ""
+    """The currency that you expect, as an ISO 4217 code. If you send it, the request is rejected unless it matches
+    the currency of the original transaction."""
 
 
 class RefundRequest(CaptureRequest):
-    """Without `amount_minor`, all that has not been refunded. `currency`, if given, must be the original's."""
+    """The request body for a refund. Identify the payment to refund with either `original_id` or `request_id`."""
 
+    amount_minor: Amount = ""
+    """The amount to refund, as a string of digits in minor units. If you omit this field, everything that has not
+    been refunded yet is refunded."""
     original_id: str = Field("", examples=["order-1042"])
-    """The `transaction_id` of a payment, capture or captured authorization whose payee you are.
-
-    It can also be your own idempotency key of a payment request, a capture or a charge.
-    """
+    """The `transaction_id` of the payment, capture or captured authorization to refund. You must be its payee. You
+    can also send the idempotency key with which you created a payment request, capture or charge. Required unless
+    you send `request_id`."""
     request_id: str = ""
-    """Instead of `original_id`: the id or the key of your payment request that was paid."""
+    """The paid payment request whose payment you want to refund, identified by its `transaction_id`, its `id` or
+    your idempotency key. Send this field instead of `original_id`."""
 
 
 _Period = Literal[
@@ -780,143 +1028,200 @@ _Period = Literal[
 
 
 class NewMandateTerms(StrictModel):
-    """The limits of the mandate that a payment request asks for."""
+    """The limits of the mandate that a payment request asks the payer to grant."""
 
     per_charge_minor: Amount
+    """The maximum amount of a single charge, as a string of digits in minor units. It must not exceed
+    `per_period_minor`."""
     per_period_minor: Amount
-    """The most for all charges of one period, in minor units. A refund does not restore it."""
+    """The maximum total of all charges in one period, as a string of digits in minor units. Refunding a charge
+    does not restore this allowance."""
     period: _Period
-    """A calendar period in the cluster's time zone, or an anchored one, which is counted from the approval."""
+    """How often the allowance in `per_period_minor` is renewed. The periods `day`, `week`, `month`, `quarter` and
+    `year` follow the calendar in the cluster's time zone. The periods that begin with `anchored_` are counted from
+    the day on which the payer approves the mandate."""
     ends_at: _Time | None = None
-    """Without it, the mandate lasts until it is revoked."""
+    """The time from which the mandate can no longer be charged, such as `2030-01-01T00:00:00Z`. It must not be
+    before the payment request expires. If you omit it, the mandate lasts until it is revoked."""
 
 
 class NewPaymentRequest(_Annotated):
-    """A request for a payment, for a mandate, or for both. Only a mandate can do without `amount_minor`."""
+    """The request body for creating a payment request, which can ask for a payment, a mandate, or both."""
 
     payee_account: str = Field("", examples=["shop@HDFC"])
-    """The account that receives the money. You can leave it out if you have only one account."""
+    """Your account that receives the money, in the form `user@BANK`. You can omit it if you have only
+    one account."""
     amount_minor: Amount = ""
+    """The amount to request, as a string of digits in minor units. For example, `"25000"` in INR is ₹250.00.
+    Required unless the request asks only for a `mandate`."""
     currency: Currency = ""
-    """Optional. If you send it, the request is refused unless it is the currency of the cluster."""
+    """The currency that you expect, as an ISO 4217 code. If you send it, the request is rejected unless it matches
+    the currency that the cluster uses for all accounts."""
     description: str = Field("", examples=["Order 1042"])
-    """What the payer reads, and the memo of the payment: up to 140 characters, on one line."""
-    end_to_end_id: _EndToEndId = ""
+    """A description of what the payment is for. It is shown to the payer and becomes the memo of the payment. It
+    can be up to 140 characters long, on one line."""
+    end_to_end_id: str = ""
+    """Your reference for the payment, such as an order number, which the payer can also see. It can be up to 35
+    characters long, on one line, and need not be unique."""
     expires_in: int = Field(REQUEST_DEFAULT_S, ge=1, le=REQUEST_MAX_S)
-    """In seconds: up to 30 days."""
+    """How long the payer has to approve the payment request, in seconds. The maximum is 30 days."""
     capture: _Capture = "automatic"
-    """With `manual`, the approval is an authorization for 7 days. Then capture or void the request."""
+    """When the money moves. With `automatic`, it moves as soon as the payer approves the request. With `manual`,
+    the approval reserves the amount for 7 days, during which you capture or void the request."""
     return_url: str = ""
-    """Where the payer goes afterwards, at one of your registered origins. A visit to it proves nothing."""
+    """The URL to which the payer is sent after checkout. It must be at one of the origins that the operator has
+    registered for you. Anyone can visit this URL, so check the status of the payment request before you fulfil an
+    order."""
     payer: str = ""
-    """The only user who may approve it. That user is not notified."""
+    """The name of the only user who may approve the request. That user is not notified, so you must still send
+    them the link. If you omit this field, anyone with the link can approve the request."""
     mandate: NewMandateTerms | None = None
+    """The terms of a mandate to ask for, which lets you charge the payer later without another approval. Omit this
+    field for a one-off payment."""
 
 
 class CheckoutRequest(StrictModel):
-    """A payment link. It is in the body because it is a secret, which an access log would keep."""
+    """The request body that identifies a payment request by its payment link.
+
+    The link is a secret, so it is sent in the body, where access logs do not record it.
+    """
 
     url: str
-    """The `url` of the payment request, or its last path segment."""
+    """The payment link, which is the `url` of the payment request. You can also send only its last
+    path segment."""
 
 
 class ApprovalRequest(CheckoutRequest):
-    """The payer's approval. The payee and the amount are those of the payment request."""
+    """The request body with which a payer approves a payment request.
+
+    The payee and the amount come from the payment request, and the payer cannot change them.
+    """
 
     payer_account: str = Field(examples=["alice@ICICI"])
-    """An account of the caller."""
+    """The account to pay from, in the form `user@BANK`. It must be one of your own accounts. If the request asks
+    for a mandate, later charges are taken from this account."""
     grants_mandate: bool = False
-    """Must be `true` exactly if the request asks for a mandate, so that nobody grants one unawares."""
+    """Confirms that you intend to grant a mandate, so that you cannot grant one by accident. It must be `true` if
+    the payment request asks for a mandate, and `false` or omitted if it does not."""
     known_periods: list[_Period] = Field([], max_length=20)
-    """The periods that you can explain to the payer. Any but `day`, `week` and `month` must be listed here."""
+    """The mandate periods that your program can explain to the payer. If the mandate's period is anything other
+    than `day`, `week` or `month`, the approval is rejected unless the period is listed here."""
     password: str = Field("", json_schema_extra={"format": "password"})
-    """Your password again, to grant a mandate more than five minutes after the login. A wrong one is a 403."""
+    """Your password, which is required to grant a mandate if you logged in more than five minutes ago. A wrong
+    password results in a 403 response."""
 
 
 class UserQuery(BaseModel):
-    """The base of queries. A misspelled parameter is an error, because it would silently select other data."""
+    """The base class of query parameters.
+
+    An unknown parameter is an error, because ignoring a misspelled filter would silently return the wrong data.
+    """
 
     model_config = ConfigDict(extra="forbid", use_attribute_docstrings=True)
 
     user: str = ""
-    """Whose data an auditor reads. Customers read their own."""
+    """The name of the user whose data you want to read. Only auditors send this parameter. Customers omit it, and
+    read their own data."""
 
 
 class PaymentQuery(UserQuery):
-    """Selects one of the payments with an id."""
+    """The query parameters for retrieving one transaction."""
 
     payer: str = ""
-    """Optional: the user who must be the payer."""
+    """The name of the user who you expect to be the payer. If you send it, only a transaction from that payer is
+    returned."""
 
 
 class PageQuery(UserQuery):
-    """Selects a page of a list."""
+    """The query parameters that select a page of a list."""
 
     limit: int = Field(20, ge=1, le=500)
+    """The maximum number of objects to return, from 1 to 500. Defaults to 20."""
     cursor: str = ""
-    """The `next_cursor` of the previous page. It remembers the conditions, and different ones are an error."""
+    """The `next_cursor` of the previous page. Omit it to get the first page. The cursor remembers any filters, so
+    you need not repeat them, and sending different filters is an error."""
 
 
 class PaymentRequestsQuery(PageQuery):
-    """Selects a page of the payment requests that meet all conditions."""
+    """The query parameters for listing payment requests. A request must match all of the filters."""
 
     status: Literal["open", "paid", "cancelled", "expired"] | None = None
+    """Return only payment requests with this status."""
     end_to_end_id: str | None = Field(None, min_length=1)
+    """Return only payment requests with exactly this end-to-end ID."""
 
 
 class PaymentsQuery(PageQuery):
-    """Selects a page of the payments that meet all conditions."""
+    """The query parameters for listing transactions. A transaction must match all of the filters."""
 
     kind: list[str] | None = Field(None, examples=[["payment", "capture"]])
-    """A `kind` of transaction. Repeat the parameter to select any of several."""
+    """Return only transactions of this kind, such as `payment` or `refund`. Repeat the parameter to include
+    several kinds."""
     outcome: Literal["committed", "declined"] | None = None
+    """Return only transactions with this outcome."""
     counterparty: str | None = Field(None, min_length=1, examples=["bob"])
-    """The other party: a user, or an account such as `bob@HDFC`."""
+    """Return only transactions with this other party. Send a user name such as `bob`, or an account such as
+    `bob@HDFC`."""
     end_to_end_id: str | None = Field(None, min_length=1)
-    """The payer chooses it, so check the amount and the kind of what it finds."""
+    """Return only transactions with exactly this end-to-end ID. Any payer can choose any end-to-end ID, so check
+    the amount and the kind of each result."""
     decided_from: _Time | None = None
-    """Inclusive, such as `2026-04-01T00:00:00Z`."""
+    """Return only transactions that were committed or declined at or after this time, such as
+    `2026-04-01T00:00:00Z`. Encode a `+` in the time zone offset as `%2B`."""
     decided_before: _Time | None = None
+    """Return only transactions that were committed or declined before this time, such as `2026-05-01T00:00:00Z`.
+    Encode a `+` in the time zone offset as `%2B`."""
     request_id: str | None = Field(None, min_length=1)
-    """The payment of this payment request, and its follow-ups: its `transaction_id`, or your own id or key."""
+    """Return only the payment for this payment request, with its capture, void, expiry and refunds. Send the
+    request's `transaction_id`. If you created the request, you can also send its `id` or your idempotency key."""
     mandate_id: str | None = Field(None, min_length=1)
-    """The approval that granted this mandate, the charges under it, and their follow-ups."""
+    """Return only transactions that belong to the mandate with this ID. These are the approval that granted the
+    mandate, the charges under it, and their refunds, captures, voids and expiries."""
 
 
 class FeedQuery(UserQuery):
-    """Selects a position in a feed."""
+    """The query parameters that select a position in the event feed."""
 
     cursor: str = ""
-    """Empty for the beginning of the feed, `now` for its end, or the cursor of an event or a page."""
+    """The position in the event feed after which to start. Send the `cursor` of an event or the `next_cursor` of a
+    page, or `now` to skip all existing events. If you omit it, the feed is read from the beginning."""
 
 
 class EventsQuery(FeedQuery):
-    """Selects a page of events."""
+    """The query parameters for listing events."""
 
     limit: int = Field(100, ge=1, le=500)
+    """The maximum number of events to return, from 1 to 500. Defaults to 100."""
     type: list[str] = Field([], examples=[["payment.committed"]])
-    """Only events of this `type`. Repeat the parameter to select any of several. `next_cursor` remembers them."""
+    """Return only events of this type, such as `payment.committed`. Repeat the parameter to include several types.
+    The page's `next_cursor` remembers the types, so you need not repeat them for later pages."""
 
 
 class BankQuery(UserQuery):
-    """Selects accounts."""
+    """The query parameters that select a user's accounts."""
 
     bank: str = ""
-    """Only the account at this bank."""
+    """Include only the account at the bank with this name, such as `HDFC`. By default, all accounts
+    are included."""
 
 
 class StatementsQuery(BankQuery):
-    """Selects accounts and a period."""
+    """The query parameters that select the accounts and the period of statements."""
 
     first_date: str = ""
-    """Such as `2026-04-01`. Both dates are inclusive. Without them, the current month."""
+    """The first day of the statement (inclusive), such as `2026-04-01`. Send it together with `last_date`. If you
+    omit both, the statement covers the current month."""
     last_date: str = ""
+    """The last day of the statement (inclusive), such as `2026-04-30`. Send it together with `first_date`. If you
+    omit both, the statement covers the current month."""
     time_zone: str = ""
-    """An IANA name, such as `Asia/Kolkata`. By default, the cluster's."""
+    """The time zone in which the statement's days begin and end, as an IANA name such as `Asia/Kolkata`. Defaults
+    to the cluster's time zone."""
 
 
 class Camt053Query(StatementsQuery):
-    """Also selects the version of the message."""
+    """The query parameters for a statement in camt.053 format."""
 
     version: Literal["02", "08"] = "02"
-    """`02` for camt.053.001.02, which most programs read, or `08` for camt.053.001.08."""
+    """The version of the camt.053 format: `02` for camt.053.001.02, or `08` for camt.053.001.08. Defaults to `02`,
+    which most accounting programs can read."""

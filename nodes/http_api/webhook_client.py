@@ -1,12 +1,13 @@
-"""The HTTP client of webhooks, which guards against server-side request forgery.
+"""The HTTP client that sends webhooks, with protection against server-side request forgery.
 
-A customer chooses the URL, and the request starts inside the operator's network. So each request resolves the host
-anew, and goes only to an address that it has checked. It follows no redirect, and presents no client certificate.
-It reuses a connection only if that leads to such an address, and was opened for the same user, scheme, host name
-and port.
+A customer chooses the URL, but the request originates inside the operator's network. The client therefore resolves
+the host name for every request, and connects only to an address that it has checked. It does not follow redirects
+or present a client certificate. It reuses a connection only if the connection leads to a checked address and was
+opened for the same user, scheme, host name and port.
 
-An outgoing proxy is given the checked address and never the name, for which the proxy's own lookup could return a
-private address. Allowed networks are reached directly, because a private address means another host at the proxy.
+An outgoing proxy receives the checked address instead of the host name, because the proxy's own DNS lookup could
+return a private address. Networks on the allow list are reached directly, because a private address would refer to
+a different host in the proxy's network.
 """
 
 import asyncio
@@ -28,7 +29,7 @@ from nodes.common.outgoing_proxy import Proxy
 
 _LOOKUPS_MAX = 512
 _LOOKUPS_PER_USER = 24
-"""A lookup can outlast its request."""
+"""DNS lookups have their own limit, because a lookup can keep running after its request has timed out."""
 _CHECK_TIMEOUT_S = 5
 _GLOBAL_UNICAST = ip_network("2000::/3")
 _NOT_PUBLIC = [
@@ -40,15 +41,19 @@ _NOT_PUBLIC = [
     ip_network("2002::/16"),  # 6to4, which embeds any IPv4 address
     ip_network("3fff::/20"),  # documentation
 ]
-"""What ``is_global`` passes, in some or all versions of Python."""
+"""Networks that are not public, although ``is_global`` accepts them in some or all versions of Python."""
 
 
 class ForbiddenUrl(Exception):
-    """Webhooks may not be sent to a URL. The message says why, and reveals no address."""
+    """Raised if webhooks may not be sent to a URL. The message explains why, without revealing any IP address."""
 
 
 class Reply(NamedTuple):
-    """The result of a request: an HTTP ``status`` with its Retry-After header, or None and an ``error``."""
+    """The result of one webhook request.
+
+    If the receiver responded, ``status`` is the HTTP status and ``retry_after`` is its Retry-After header.
+    Otherwise ``status`` is None and ``error`` describes the failure.
+    """
 
     status: int | None
     retry_after: str = ""
@@ -56,10 +61,11 @@ class Reply(NamedTuple):
 
 
 class WebhookClient:
-    """Reaches public addresses by HTTPS, and the networks in ``allow`` (CIDR) by HTTP as well.
+    """Sends requests to public addresses over HTTPS, and to the networks in ``allow`` over HTTP or HTTPS.
 
-    ``timeout_s`` is the one deadline for resolving, connecting, sending and receiving. A ``proxy`` carries every
-    request outside ``allow``.
+    ``allow`` contains networks in CIDR notation. ``timeout_s`` is a single deadline that covers resolving,
+    connecting, sending and receiving. If there is a ``proxy``, all requests to addresses outside ``allow`` go
+    through it.
     """
 
     def __init__(self, allow: Iterable[str], timeout_s: float = 15, proxy: Proxy | None = None) -> None:
@@ -77,14 +83,17 @@ class WebhookClient:
         await self._idle.aclose()
 
     async def check(self, url: str, user: str = "") -> None:
-        """Raise `ForbiddenUrl` if `post` would refuse the URL now. A name that does not resolve yet passes."""
+        """Raise `ForbiddenUrl` if `post` would currently reject the URL.
+
+        A host name that does not resolve yet is accepted.
+        """
         try:
             await asyncio.wait_for(self._resolve(_parse(url), user), _CHECK_TIMEOUT_S)
         except OSError:
             return
 
     async def post(self, url: str, headers: Mapping[str, str], body: bytes, user: str = "") -> Reply:
-        """Send one request. The reply does not wait for the response's body."""
+        """Send one POST request, and return its result without waiting for the response body."""
         try:
             async with asyncio.timeout(self._timeout_s):
                 response = await self._send(
@@ -144,7 +153,9 @@ class WebhookClient:
             elif url.scheme == "https" and _is_public(address):
                 permitted[str(address)] = self._proxy
         if not permitted:
-            raise ForbiddenUrl("must be https:// with a public address, or in a network of api.webhooks.allow")
+            raise ForbiddenUrl(
+                "must be https:// with a public address, or be in a network listed in api.webhooks.allow"
+            )
         return permitted
 
 

@@ -1,15 +1,17 @@
-"""Sends each user's events to that user's endpoints, at least once, by the Standard Webhooks specification.
+"""Delivers each user's events to that user's endpoints at least once, following Standard Webhooks.
 
 Each endpoint has two tasks, which sleep while there is nothing to do:
 
-    reader      watches the feed, and stores each page as deliveries in the transaction that advances the cursor
-    dispatcher  attempts the deliveries that are due, and records when each is due again
+    reader      watches the feed, and stores its events as deliveries in the same database transaction that
+                advances the endpoint's cursor
+    dispatcher  attempts the deliveries that are due, and schedules a retry for each one that fails
 
-They learn of a change, at whichever replica it was made, from its notice in the store.
+When any replica changes an endpoint, it writes a notice to the store. The sender polls for these notices.
 
-A delivery stays due until its attempt is recorded, so a crash repeats an event and never loses one.
+A delivery stays due until its attempt is recorded, so a crash can repeat an event but cannot lose one.
 
-Before each attempt the gateway checks the endpoint's grant. While it cannot be asked, nothing is sent.
+Before each attempt, the gateway checks the endpoint's grant, which records the credentials that set the endpoint
+up. Nothing is sent while the gateway is unreachable.
 """
 
 import asyncio
@@ -51,11 +53,14 @@ _NOTICE_INTERVAL_S = 0.2
 
 
 def retry_delay_s(age_s: float, retry_after_s: float | None, chance: float) -> float | None:
-    """Return the delay after a failed attempt that began ``age_s`` after the first, or None to give up.
+    """Return the seconds to wait after a failed attempt, or None if the delivery should be abandoned.
 
-    The schedule goes by age, so that manual retries do not use it up. ``chance`` is a random number from 0 to 1.
-    The receiver's ``retry_after_s`` replaces the delay. It counts as at most a day, and as at least a second
-    and a sixtieth of the age, which bounds the number of attempts.
+    ``age_s`` is the time from the first attempt to the start of the failed one. The schedule depends on this age
+    and not on the number of attempts, so that manual retries do not exhaust it. ``chance`` is a random number from
+    0 to 1 that determines the jitter.
+
+    If the receiver sent Retry-After, ``retry_after_s`` replaces the scheduled delay. It is capped at one day. To
+    bound the number of attempts, it is also raised to at least one second and at least a sixtieth of the age.
     """
     for delay_s, until_s in zip(_DELAYS_S, accumulate(_DELAYS_S), strict=True):
         if age_s < until_s:
@@ -65,7 +70,10 @@ def retry_delay_s(age_s: float, retry_after_s: float | None, chance: float) -> f
 
 
 def parse_retry_after(header: str, now: float) -> float | None:
-    """Return the seconds that a Retry-After header asks for, as a number or a date; None if it is neither."""
+    """Return the delay in seconds that a Retry-After header requests.
+
+    Returns None if the header is neither a number nor a date.
+    """
     try:
         return float(header) if header.isdecimal() else parsedate_to_datetime(header).timestamp() - now
     except (ValueError, OverflowError):
@@ -73,19 +81,22 @@ def parse_retry_after(header: str, now: float) -> float | None:
 
 
 def new_secret() -> str:
-    """Return a signing secret of 256 bits."""
+    """Return a new random signing secret of 256 bits."""
     return _SECRET_PREFIX + b64encode(secrets.token_bytes(32)).decode()
 
 
 def new_delivery(endpoint_id: str, event: Mapping[str, Any]) -> Delivery:
-    """Return a delivery of an event, given as JSON, that is due now."""
+    """Return a delivery that is due immediately. ``event`` is the event as a JSON object."""
     payload = json.dumps(event, separators=(",", ":")).encode()
     payment_id = "" if event["type"] in ("mandate.created", "mandate.revoked") else event["data"].get("id", "")
     return Delivery(endpoint_id, event["id"], event["type"], payment_id, payload, clock.now_s())
 
 
 def signed_headers(endpoint: Endpoint, delivery: Delivery, now: float) -> dict[str, str]:
-    """Return the headers of an attempt, with a second signature while the previous secret is valid."""
+    """Return the HTTP headers for one delivery attempt.
+
+    After a rotation, they include a second signature for as long as the previous secret is valid.
+    """
     content = f"{delivery.event_id}.{int(now)}.".encode() + delivery.payload
     valid = [endpoint.secret, *([endpoint.previous_secret] if now < endpoint.previous_secret_expires_at else [])]
     digests = (hmac.digest(b64decode(each.removeprefix(_SECRET_PREFIX)), content, "sha256") for each in valid)
@@ -99,18 +110,21 @@ def signed_headers(endpoint: Endpoint, delivery: Delivery, now: float) -> dict[s
 
 
 def grant_of(endpoint: Endpoint) -> webhook_pb2.Grant | None:
-    """Return the endpoint's grant as the gateway takes it."""
+    """Return the endpoint's stored grant as a protobuf message for the gateway, or None if it has no grant."""
     return None if endpoint.grant is None else webhook_pb2.Grant.FromString(endpoint.grant)
 
 
 class Webhooks:
-    """What every replica has, whether it sends or not."""
+    """The webhook store, client and endpoint check that every replica needs, even if it is not the sender."""
 
     def __init__(self, store: WebhookStore, gateway: Gateway, client: WebhookClient) -> None:
         self.store, self.client, self._gateway = store, client, gateway
 
     async def check(self, endpoint_id: str) -> Endpoint | None:
-        """Return an endpoint, suspended if its grant has ended. Raises `ClientError`, `DatabaseError`."""
+        """Return an endpoint, after suspending it if the gateway reports that its grant is no longer valid.
+
+        Returns None if the endpoint does not exist. Raises `ClientError` or `DatabaseError`.
+        """
         while (endpoint := await self.store.endpoint(endpoint_id)) and not endpoint.disabled_reason:
             request = webhook_pb2.CheckEndpointRequest(
                 endpoint_id=endpoint_id, user=endpoint.user, grant=grant_of(endpoint)
@@ -130,7 +144,7 @@ class Webhooks:
 
 
 class Sender(Webhooks):
-    """Runs from its creation until `aclose`, and outlasts outages of the gateway and the store."""
+    """Sends webhooks from its creation until `aclose`, and resumes after outages of the gateway or the store."""
 
     def __init__(self, store: WebhookStore, gateway: Gateway, client: WebhookClient, log: EventLog) -> None:
         super().__init__(store, gateway, client)
@@ -144,7 +158,7 @@ class Sender(Webhooks):
         self._maintenance = spawn_or_die(self._follow_changes()), spawn_or_die(self._persist(self._prune))
 
     async def aclose(self) -> None:
-        """Stop. The next start repeats the attempts that were in flight."""
+        """Stop sending. The next sender repeats the attempts that were in flight."""
         await cancel_all(*self._maintenance)  # first, because it starts the others
         await cancel_all(*self._dispatchers.values(), *self._readers.values())
 

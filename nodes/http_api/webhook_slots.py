@@ -1,4 +1,4 @@
-"""Divides the sender's requests in flight among users, so that slow endpoints delay only their own events."""
+"""Shares the concurrent webhook requests among users, so that a slow endpoint delays only its own events."""
 
 import asyncio
 from collections import Counter, deque
@@ -8,13 +8,13 @@ from contextlib import asynccontextmanager
 REQUESTS_MAX = 512
 REQUESTS_PER_ENDPOINT = 64
 REQUESTS_PER_USER = 2 * REQUESTS_PER_ENDPOINT
-"""One slow endpoint must leave slots for the other endpoints of its user."""
+"""Twice the limit of an endpoint, so that one slow endpoint leaves slots for the user's other endpoints."""
 _ASSURED_PER_USER = 8
-"""A user gets more slots than these only while at least half of all slots are free."""
+"""A user can exceed this number of slots only while at least half of all slots are free."""
 
 
 class RequestSlots:
-    """The limit on concurrent requests. A slot that becomes free goes to the waiting user who has the fewest."""
+    """Limits concurrent webhook requests. A freed slot goes to the waiting user who holds the fewest slots."""
 
     def __init__(self) -> None:
         self._held = Counter[str]()

@@ -1,4 +1,4 @@
-"""The routes for webhook endpoints. Docstrings of routes and models appear in the OpenAPI document."""
+"""The routes for webhook endpoints. The docstrings of routes and models appear in the OpenAPI document."""
 
 import secrets
 from collections.abc import AsyncIterator
@@ -35,130 +35,165 @@ _EVENT_TYPE = f"^({'|'.join(sorted(each.replace('.', '[.]') for each in EVENT_TY
 _Customer = Annotated[str, Depends(customer_with(access_pb2.SCOPE_WEBHOOKS))]
 _Url = Annotated[str, Field(max_length=2000, examples=["https://shop.example/webhooks"])]
 _Description = Annotated[str, Field(max_length=200, pattern=r"^[^\x00-\x1f]*$")]
-_EventTypes = Annotated[
-    list[Annotated[str, Field(pattern=_EVENT_TYPE)]],
-    Field(max_length=len(EVENT_TYPES), description="Such as `payment.committed`. Empty for all types."),
-]
+_EventTypes = Annotated[list[Annotated[str, Field(pattern=_EVENT_TYPE)]], Field(max_length=len(EVENT_TYPES))]
+_EndpointId = Annotated[str, Path(description="The ID of the webhook endpoint, which begins with `we_`.")]
+_EventId = Annotated[str, Path(pattern=_ID, description="The ID of the event to send again.")]
 
 
 class WebhookEndpointRequest(StrictModel):
-    """A new endpoint."""
+    """The request body for creating a webhook endpoint."""
 
     url: _Url
+    """The URL to which events are sent. It must be an `https://` URL with a public address, unless the operator
+    has allowed its network."""
     description: _Description = ""
+    """A note for your own use about what the endpoint is for, up to 200 characters long."""
     event_types: _EventTypes = []  # noqa: RUF012 - pydantic copies it
+    """The types of event to send to the endpoint, such as `payment_request.paid`. If you omit this field or send
+    an empty array, the endpoint receives all types."""
 
 
 class WebhookEndpointUpdate(StrictModel):
-    """Changes to an endpoint. What is absent or null stays as it is."""
+    """The request body for changing a webhook endpoint. Fields that you omit or set to null stay unchanged."""
 
     empty_values = (None,)  # an empty description or list replaces the present one
 
     url: _Url | None = None
+    """The new URL to which events are sent, including retries of earlier events. It must be an `https://` URL with
+    a public address, unless the operator has allowed its network."""
     description: _Description | None = None
+    """The new description of the endpoint, up to 200 characters long. Send an empty string to remove it."""
     event_types: _EventTypes | None = None
+    """The new list of event types to send to the endpoint. Send an empty array to receive all types."""
     enabled: bool | None = None
-    """`true` also confirms a suspended endpoint. It then receives the events that it has missed."""
+    """Set to `false` to stop sending events to the endpoint, or to `true` to resume. `true` also reactivates a
+    suspended endpoint. When an endpoint is enabled again, it receives the events that it missed."""
 
 
 class WebhookReplayRequest(StrictModel):
-    """Where a replay begins."""
+    """The request body that selects the position in the event feed from which events are sent again."""
 
     cursor: str = Field(max_length=2000)
-    """The cursor of an event, which is itself not sent; empty for the beginning of the feed, or `now`."""
+    """The `cursor` of an event. All events after that event are sent, but not the event itself. Send an empty
+    string to replay the whole feed, or `now` to skip all existing events."""
 
 
 class WebhookEndpoint(Resource):
-    """A URL to which your events are sent."""
+    """A URL that you have registered to receive your events as webhooks."""
 
     id: str
+    """The ID of the webhook endpoint, which begins with `we_`."""
     url: str
+    """The URL to which events are sent as POST requests."""
     description: str
+    """Your note about what the endpoint is for. Empty if you did not set one."""
     event_types: list[str]
+    """The types of event that the endpoint receives. An empty array means all types."""
     created_at: datetime
+    """The time at which the webhook endpoint was created."""
     disabled_reason: OptionalText
-    """`requested`; `gone` if it has answered 410; `suspended` if the credentials that set it up have ended."""
+    """Why the endpoint is disabled, or null if it is enabled:
+
+    - `requested`: You disabled the endpoint.
+    - `gone`: The endpoint responded to a webhook with status 410.
+    - `suspended`: The credentials that created or changed the endpoint are no longer valid, for example because
+      your password changed or the API key was revoked.
+    """
 
     @computed_field  # type: ignore[prop-decorator]
     @property
     def enabled(self) -> bool:
-        """Whether events are sent."""
+        """Whether events are currently sent to the endpoint. If not, `disabled_reason` tells you why."""
         return not self.disabled_reason
 
 
 class WebhookEndpointWithSecret(WebhookEndpoint):
-    """An endpoint with its secret, which is never shown again."""
+    """A webhook endpoint, including its signing secret. Store the secret now, because it is never shown again."""
 
     secret: str
+    """The secret with which you verify the `webhook-signature` header of each webhook. It begins with `whsec_`."""
 
 
 class WebhookDelivery(Resource):
-    """An event that is queued for an endpoint."""
+    """An event that has been queued for delivery to a webhook endpoint."""
 
     endpoint_id: str
+    """The ID of the webhook endpoint to which the event will be sent."""
     event_id: str
+    """The ID of the queued event."""
     event_type: str
+    """The type of the queued event, such as `payment.committed`."""
     attempts: int
-    """How many have been made."""
+    """The number of attempts that have been made so far to deliver the event to this endpoint."""
 
 
 class WebhookAttempt(Resource):
-    """One request to an endpoint."""
+    """The record of one attempt to deliver an event to a webhook endpoint."""
 
     id: str
+    """The ID of the delivery attempt."""
     endpoint_id: str
+    """The ID of the webhook endpoint to which the event was sent."""
     event_id: str
+    """The ID of the event that was sent."""
     event_type: str
+    """The type of the event that was sent, such as `payment.committed`."""
     transaction_id: OptionalText
-    """The transaction or the payment request that the event is about."""
+    """The `transaction_id` of the transaction or payment request that the event is about. Null for other events,
+    such as a test event."""
     payment_id: OptionalText
-    """The `id` of the same transaction or payment request, which need not be unique."""
+    """The `id` (a UUID) of the transaction or payment request that the event is about, or null for other events.
+    Prefer `transaction_id`, because the UUID need not be unique."""
     attempted_at: datetime
+    """The time at which the delivery attempt began."""
     duration_ms: int
+    """How long the delivery attempt took, in milliseconds."""
     status_code: int | None
-    """Null if there was no response."""
+    """The HTTP status with which the endpoint responded. Null if there was no response."""
     error: OptionalText
-    """Null if it succeeded."""
+    """Why the attempt failed, such as `timed out` or `HTTP 500`. Null if the attempt succeeded."""
     next_attempt_at: datetime | None
-    """Null after a success, and after the last failure."""
+    """The time for which the next retry was scheduled. Null if this attempt succeeded, or if it failed and no
+    retries remain."""
 
 
 class WebhookEndpointList(Page[WebhookEndpoint]):
-    """All your endpoints, newest first."""
+    """All of your webhook endpoints, newest first, on a single page."""
 
 
 class WebhookAttemptList(Page[WebhookAttempt]):
-    """Attempts, newest first. The last page has no cursor."""
+    """A page of delivery attempts, newest first.
+
+    Continue with `next_cursor` for as long as `has_more` is `true`.
+    """
 
 
-class AttemptsQuery(BaseModel, extra="forbid"):
-    """Selects a page of attempts."""
+class AttemptsQuery(BaseModel, extra="forbid", use_attribute_docstrings=True):
+    """The query parameters for listing delivery attempts."""
 
-    endpoint: str = Field("", pattern=_ID, description="Only those to the endpoint with this id.")
-    payment_id: str = Field(
-        "",
-        pattern="^[0-9A-Za-z_-]{0,128}$",
-        description="Only those for the transaction or payment request with this `transaction_id` or `id`.",
-    )
+    endpoint: str = Field("", pattern=_ID)
+    """Return only attempts to deliver to the webhook endpoint with this ID."""
+    payment_id: str = Field("", pattern="^[0-9A-Za-z_-]{0,128}$")
+    """Return only attempts for events about one transaction or payment request. Send its `transaction_id` or its
+    `id`."""
     limit: int = Field(100, ge=1, le=500)
-    cursor: str = Field(
-        "",
-        pattern="^[0-9A-Za-z_-]{0,64}(~[0-9A-Za-z_-]{0,64}~[0-9A-Za-z_-]{0,128})?$",
-        description="The `next_cursor` of the previous page, which remembers the conditions.",
-    )
+    """The maximum number of attempts to return, from 1 to 500. Defaults to 100."""
+    cursor: str = Field("", pattern="^[0-9A-Za-z_-]{0,64}(~[0-9A-Za-z_-]{0,64}~[0-9A-Za-z_-]{0,128})?$")
+    """The `next_cursor` of the previous page. Omit it to get the first page. The cursor remembers any filters, so
+    you need not repeat them, and sending different filters is an error."""
 
 
 async def _current_webhooks(request: Request) -> AsyncIterator[Webhooks]:
     try:
         yield request.app.state.webhooks
     except DatabaseError:  # its message is for the operator
-        raise Problem(503, "unavailable", "the store of webhooks is unavailable; retry later") from None
+        raise Problem(503, "unavailable", "the webhook database is unavailable; retry later") from None
 
 
 _Webhooks = Annotated[Webhooks, Depends(_current_webhooks)]
 
 
-async def _own_endpoint(endpoint_id: str, user: _Customer, webhooks: _Webhooks) -> Endpoint:
+async def _own_endpoint(endpoint_id: _EndpointId, user: _Customer, webhooks: _Webhooks) -> Endpoint:
     is_own = any(each.id == endpoint_id for each in await webhooks.store.endpoints(user))
     return _found(await webhooks.check(endpoint_id) if is_own else None)
 
@@ -166,11 +201,24 @@ async def _own_endpoint(endpoint_id: str, user: _Customer, webhooks: _Webhooks) 
 _OwnEndpoint = Annotated[Endpoint, Depends(_own_endpoint)]
 
 
-@router.post("/webhook_endpoints", status_code=201, responses=CONFLICT)
+@router.post(
+    "/webhook_endpoints",
+    status_code=201,
+    responses=CONFLICT,
+    response_description="The webhook endpoint was created. The response contains its signing secret.",
+)
 async def create_webhook_endpoint(
     body: WebhookEndpointRequest, user: _Customer, caller: CurrentCaller, webhooks: _Webhooks
 ) -> WebhookEndpointWithSecret:
-    """Register a URL for your events from now on. You may have 10 endpoints."""
+    """Register a URL to receive your events as webhooks.
+
+    The endpoint receives the events that occur from now on. The response contains the signing secret, which is not
+    shown again. You can have up to 10 endpoints.
+
+    This operation is not idempotent. If you receive no response, list your endpoints before you try again.
+
+    An API key needs the `webhooks` scope.
+    """
     await _check_url(webhooks, body.url, user)
     cursor, types = await _check_cursor(caller, "now"), tuple(body.event_types)
     endpoint = Endpoint(
@@ -183,24 +231,40 @@ async def create_webhook_endpoint(
     raise Problem(409, "too_many_endpoints", f"you have {_ENDPOINTS_PER_USER} endpoints; delete one first")
 
 
-@router.get("/webhook_endpoints")
+@router.get("/webhook_endpoints", response_description="Your webhook endpoints, newest first.")
 async def list_webhook_endpoints(user: _Customer, webhooks: _Webhooks) -> WebhookEndpointList:
-    """List your endpoints, without their secrets."""
+    """List your webhook endpoints, without their signing secrets.
+
+    An API key needs the `webhooks` scope.
+    """
     checked = [await webhooks.check(each.id) for each in await webhooks.store.endpoints(user)]
     return WebhookEndpointList.whole(filter(None, checked))
 
 
-@router.get("/webhook_endpoints/{endpoint_id}")
+@router.get("/webhook_endpoints/{endpoint_id}", response_description="The webhook endpoint in its current state.")
 async def get_webhook_endpoint(endpoint: _OwnEndpoint) -> WebhookEndpoint:
-    """Get an endpoint, without its secret."""
+    """Return one of your webhook endpoints, without its signing secret.
+
+    An API key needs the `webhooks` scope.
+    """
     return WebhookEndpoint.model_validate(endpoint)
 
 
-@router.patch("/webhook_endpoints/{endpoint_id}", responses=CONFLICT)
+@router.patch(
+    "/webhook_endpoints/{endpoint_id}",
+    responses=CONFLICT,
+    response_description="The webhook endpoint after the change.",
+)
 async def update_webhook_endpoint(
     body: WebhookEndpointUpdate, endpoint: _OwnEndpoint, caller: CurrentCaller, webhooks: _Webhooks
 ) -> WebhookEndpoint:
-    """Change, disable, enable or confirm an endpoint. Pending retries go to the new URL."""
+    """Change the URL, description or event types of a webhook endpoint, or disable or enable it.
+
+    If you change the URL, pending retries are sent to the new URL. To reactivate a suspended endpoint, set
+    `enabled` to `true`.
+
+    An API key needs the `webhooks` scope.
+    """
     changes = body.model_dump(exclude_none=True, exclude={"enabled"})
     names = [*changes]
     if body.url is not None:
@@ -211,26 +275,51 @@ async def update_webhook_endpoint(
     return WebhookEndpoint.model_validate(await _update(webhooks, caller, endpoint.id, " ".join(names), **changes))
 
 
-@router.delete("/webhook_endpoints/{endpoint_id}", status_code=204)
+@router.delete(
+    "/webhook_endpoints/{endpoint_id}", status_code=204, response_description="The webhook endpoint was deleted."
+)
 async def delete_webhook_endpoint(endpoint: _OwnEndpoint, caller: CurrentCaller, webhooks: _Webhooks) -> None:
-    """Delete an endpoint with its pending deliveries and its attempts."""
+    """Delete a webhook endpoint, together with its pending deliveries and its log of delivery attempts.
+
+    An API key needs the `webhooks` scope.
+    """
     await _authorize(caller, endpoint, "delete", confirm=False)
     await webhooks.store.delete_endpoint(endpoint.id)
 
 
-@router.post("/webhook_endpoints/{endpoint_id}/rotate_secret")
+@router.post(
+    "/webhook_endpoints/{endpoint_id}/rotate_secret",
+    response_description="The webhook endpoint with its new signing secret.",
+)
 async def rotate_webhook_secret(
     endpoint: _OwnEndpoint, caller: CurrentCaller, webhooks: _Webhooks
 ) -> WebhookEndpointWithSecret:
-    """Replace the secret. For 24 hours, requests are signed with the previous one as well."""
+    """Replace the signing secret of a webhook endpoint, and return the new secret.
+
+    For the next 24 hours, each webhook is signed with both the new and the previous secret, which gives you time
+    to update your receiver.
+
+    An API key needs the `webhooks` scope.
+    """
     previous = {"previous_secret": endpoint.secret, "previous_secret_expires_at": clock.now_s() + _ROTATION_S}
     rotated = await _update(webhooks, caller, endpoint.id, "rotate_secret", secret=new_secret(), **previous)
     return WebhookEndpointWithSecret.model_validate(rotated)
 
 
-@router.post("/webhook_endpoints/{endpoint_id}/test", status_code=202, responses=CONFLICT)
+@router.post(
+    "/webhook_endpoints/{endpoint_id}/test",
+    status_code=202,
+    responses=CONFLICT,
+    response_description="The test event has been queued for delivery.",
+)
 async def send_test_webhook(endpoint: _OwnEndpoint, webhooks: _Webhooks) -> WebhookDelivery:
-    """Send an event of the type `webhook.test`, which is not part of the feed."""
+    """Send a test event of the type `webhook.test` to a webhook endpoint.
+
+    The event is signed and retried like any other, but does not appear in your event feed. The endpoint must be
+    enabled. To see the result, list the webhook attempts.
+
+    An API key needs the `webhooks` scope.
+    """
     _require_enabled(endpoint)
     event = {"id": f"evt_{secrets.token_hex(16)}", "type": "webhook.test", "data": {"endpoint_id": endpoint.id}}
     now = datetime.fromtimestamp(clock.now_s(), UTC)
@@ -239,36 +328,60 @@ async def send_test_webhook(endpoint: _OwnEndpoint, webhooks: _Webhooks) -> Webh
     return WebhookDelivery.model_validate(delivery)
 
 
-@router.post("/webhook_endpoints/{endpoint_id}/replay", status_code=202)
+@router.post(
+    "/webhook_endpoints/{endpoint_id}/replay",
+    status_code=202,
+    response_description="The endpoint's position has been moved. The events are sent in the background.",
+)
 async def replay_webhooks(
     body: WebhookReplayRequest, endpoint: _OwnEndpoint, caller: CurrentCaller, webhooks: _Webhooks
 ) -> WebhookEndpoint:
-    """Move the endpoint's position in your feed: every event after the cursor is sent, even if it was before."""
+    """Resend your events to a webhook endpoint, starting from a given position in your event feed.
+
+    Every event after the cursor is sent, even if the endpoint has already received it. With the cursor `now`, you
+    can instead skip the events that a disabled endpoint has missed.
+
+    An API key needs the `webhooks` scope.
+    """
     cursor = await _check_cursor(caller, body.cursor)
     return WebhookEndpoint.model_validate(await _update(webhooks, caller, endpoint.id, "replay", cursor=cursor))
 
 
-@router.post("/webhook_endpoints/{endpoint_id}/deliveries/{event_id}/retry", status_code=202, responses=CONFLICT)
-async def retry_webhook(
-    event_id: Annotated[str, Path(pattern=_ID)], endpoint: _OwnEndpoint, webhooks: _Webhooks
-) -> WebhookDelivery:
-    """Send one event again now, even if it has succeeded or was given up."""
+@router.post(
+    "/webhook_endpoints/{endpoint_id}/deliveries/{event_id}/retry",
+    status_code=202,
+    responses=CONFLICT,
+    response_description="The event has been queued for delivery.",
+)
+async def retry_webhook(event_id: _EventId, endpoint: _OwnEndpoint, webhooks: _Webhooks) -> WebhookDelivery:
+    """Send one event to a webhook endpoint again immediately.
+
+    This works even if the event was delivered successfully or its retries have run out. Finished deliveries are
+    kept for 7 days, so use a replay for older events. The endpoint must be enabled.
+
+    An API key needs the `webhooks` scope.
+    """
     _require_enabled(endpoint)
     if not (delivery := await webhooks.store.retry(endpoint.id, event_id, clock.now_s())):
-        raise Problem(404, "not_found", "this endpoint has no such delivery in the last 7 days; use a replay")
+        raise Problem(
+            404, "not_found", "this event was not sent to this endpoint in the last 7 days; use a replay"
+        )
     return WebhookDelivery.model_validate(delivery)
 
 
-@router.get("/webhook_attempts")
+@router.get("/webhook_attempts", response_description="A page of the delivery attempts that match the filters.")
 async def list_webhook_attempts(
     query: Annotated[AttemptsQuery, Query()], user: _Customer, webhooks: _Webhooks
 ) -> WebhookAttemptList:
-    """List the attempts of the last 7 days, newest first."""
+    """List the attempts to deliver webhooks to your endpoints in the last 7 days, newest first.
+
+    An API key needs the `webhooks` scope.
+    """
     before, *remembered = query.cursor.split("~")
     endpoint_id, subject = remembered or (query.endpoint, query.payment_id)
     if query.endpoint not in ("", endpoint_id) or query.payment_id not in ("", subject):
         raise invalid_request(
-            ("cursor", "belongs to a list with other conditions: leave them out, or begin again")
+            ("cursor", "belongs to a list with different filters: omit the filters, or start without a cursor")
         )
     payment_id, initiator = split_transaction_id(subject)  # Only the payment id has an index.
     about = {"payment_id": payment_id.lower(), "transaction_id": subject if initiator else ""}
@@ -283,7 +396,7 @@ async def list_webhook_attempts(
 
 def _found(endpoint: Endpoint | None) -> Endpoint:
     if endpoint is None:
-        raise Problem(404, "not_found", "you have no webhook endpoint with this id")
+        raise Problem(404, "not_found", "you have no webhook endpoint with this ID")
     return endpoint
 
 
@@ -306,7 +419,10 @@ async def _update(webhooks: Webhooks, caller: Caller, endpoint_id: str, change: 
 
 
 async def _authorize(caller: Caller, endpoint: Endpoint, change: str, *, confirm: bool) -> bytes:
-    """Have the gateway record a change, whose result is ``endpoint``. Return the grant to store with it."""
+    """Ask the gateway to authorize and record a change, and return the grant to store with the endpoint.
+
+    ``endpoint`` is the endpoint as it will be after the change.
+    """
     url = httpx.URL(endpoint.url)
     request = webhook_pb2.AuthorizeEndpointChangeRequest(
         endpoint_id=endpoint.id,
@@ -333,7 +449,7 @@ async def _check_url(webhooks: Webhooks, url: str, user: str) -> None:
 
 
 async def _check_cursor(caller: Caller, cursor: str) -> str:
-    """Return the cursor if it is one of the caller's feed, or for ``now`` the one of its end."""
+    """Check that a cursor belongs to the caller's feed, and return it. ``now`` becomes the end of the feed."""
     with caller.connect() as gateway:
         request = feed_pb2.ListEventsRequest(after=cursor, page_size=1)
         page = await gateway.feed.ListEvents(request, metadata=caller.metadata, timeout=deadlines.call_s)

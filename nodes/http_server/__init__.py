@@ -1,1 +1,1 @@
-"""What the HTTP API and the console share: the server, problem documents, and the connection to the gateway."""
+"""The code that the HTTP API and the console share: the server, error responses and the gateway connection."""

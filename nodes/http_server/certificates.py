@@ -1,7 +1,8 @@
-"""CertificateService over HTTP: ``POST /certificates/<method>``, with protobuf messages as bodies.
+"""Serves CertificateService over HTTP, as ``POST /certificates/<method>`` with protobuf messages as bodies.
 
-The operator authenticates with a signed statement (`nodes.security.proofs`), in base64 in `PROOF_HEADER`.
-It need not cover the body, because a process takes nothing that the CA has not signed.
+The operator authenticates with a signed statement (`nodes.security.proofs`), which is sent base64-encoded in
+`PROOF_HEADER`. The signature does not need to cover the body, because a process accepts only material that the CA
+has signed.
 """
 
 from base64 import b64decode
@@ -28,7 +29,7 @@ _BODY_BYTES_MAX = 1024 * 1024
 
 
 async def respond(service: CertificateService, tls: Tls, request: Request) -> Response:
-    """Answer a request for one of `METHODS`, at the process that presents ``tls``."""
+    """Handle a request for one of `METHODS`. ``tls`` is the TLS configuration of the process that serves it."""
     method, operator = METHODS[request.scope["path"]], Identity(tls.identity.cluster, PeerKind.OPERATOR)
     try:
         proof = pb.Proof.FromString(b64decode(request.headers.get(PROOF_HEADER, "")))

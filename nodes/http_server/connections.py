@@ -1,7 +1,8 @@
-"""The connections of an HTTP server, with the bounds on number, memory and time that uvicorn lacks.
+"""HTTP connections with the limits on count, memory and time that uvicorn lacks.
 
-A connection over a limit is not refused, or idle connections would keep everybody else out. Instead, the owner of
-the most connections loses one. The owner is the source address until a client certificate proves an identity.
+When a limit is reached, the new connection is not rejected, because idle connections could then lock out all other
+clients. Instead, the server closes a connection of the owner who has the most. A connection's owner is its source
+address, or the identity in its client certificate once the TLS handshake has verified one.
 """
 
 import asyncio
@@ -24,17 +25,21 @@ from nodes.http_server.problems import Problem
 _CONNECTIONS_MAX = 2048
 _CONNECTIONS_PER_SOURCE = 512
 _HEAD_TIMEOUT_S = 10.0
-"""For the TLS handshake, and again for each request's URL and headers."""
+"""The time allowed for the TLS handshake, and separately for the URL and headers of each request."""
 _SEND_TIMEOUT_S = 30.0
 _HEAD_BYTES_MAX = 16 * 1024
 _PIPELINED_BYTES_MAX = 64 * 1024
 _PARSED_AT_ONCE = 1024
-"""A parsed request takes a hundred times the memory of its text."""
+"""Input is parsed in small pieces, because a parsed request takes a hundred times the memory of its text."""
 _ACCEPT_RETRY_S = 0.01
 
 
 class Connection(HttpToolsProtocol):
-    """One connection. Its requests have ``peer`` in their state, and any client certificate (uvicorn#3132)."""
+    """One HTTP connection.
+
+    The state of each request contains ``peer`` and any client certificate, which uvicorn does not expose
+    (uvicorn#3132).
+    """
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -42,13 +47,13 @@ class Connection(HttpToolsProtocol):
         self.current: RequestResponseCycle | None = None
         """The request that is being answered. uvicorn's ``cycle`` is the last one that was parsed."""
         self._head_bytes = 0
-        """Parsed since the end of the headers or of a part of a body, so that trailers count too."""
+        """The bytes parsed since the end of the headers or of the last body chunk, so that trailers also count."""
         self._head_timer: asyncio.TimerHandle | None = None
         self._unparsed = bytearray()
         self._has_overflowed = False
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """Note who has connected, and wait for the first request."""
+        """Record the client's certificate and identity, and wait for the first request."""
         super().connection_made(transport)
         if (tls := transport.get_extra_info("ssl_object")) and (der := tls.getpeercert(binary_form=True)):
             identity = certificate_identity(x509.load_der_x509_certificate(der))
@@ -57,7 +62,10 @@ class Connection(HttpToolsProtocol):
         self._set_current(None)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """End the current request too: a stream with another request behind it would run forever."""
+        """Release the connection, and mark the current request as disconnected.
+
+        Otherwise a streaming response would run forever if another request was pipelined behind it.
+        """
         if self.current:
             self.current.disconnected = True
             self.current.message_event.set()
@@ -72,13 +80,16 @@ class Connection(HttpToolsProtocol):
         self.closed.set()
 
     def data_received(self, data: bytes) -> None:
-        """Parse until a request has to wait for its turn. If too much follows it, close after this response."""
+        """Parse the input until a pipelined request has to wait for its turn.
+
+        If too much unparsed input accumulates, the connection is closed after the current response.
+        """
         if self._has_overflowed:
             return
         self._unparsed += data
         while self._unparsed and not self.pipeline and not self.transport.is_closing():
             if self._head_bytes >= _HEAD_BYTES_MAX:
-                detail = f"a request's URL and headers may have at most {_HEAD_BYTES_MAX} bytes"
+                detail = f"a request's URL and headers must not exceed {_HEAD_BYTES_MAX} bytes"
                 self._refuse(Problem(431, "too_large", detail))
                 break
             part = bytes(self._unparsed[:_PARSED_AT_ONCE])
@@ -92,31 +103,31 @@ class Connection(HttpToolsProtocol):
                 self.current.keep_alive = False
 
     def on_headers_complete(self) -> None:
-        """Begin a request, or queue it."""
+        """Start handling a request, or queue it if another request is in progress."""
         self._head_bytes = 0
         super().on_headers_complete()
         if not self.pipeline:
             self._set_current(self.cycle)
 
     def on_body(self, body: bytes) -> None:
-        """Pass on a part of a body."""
+        """Pass a chunk of the request body to the application."""
         self._head_bytes = 0
         super().on_body(body)
 
     def on_response_complete(self) -> None:
-        """Go on to the next request."""
+        """Continue with the next pipelined request, if there is one."""
         self._set_current(self.pipeline[-1][0] if self.pipeline else None)
         super().on_response_complete()
         self.data_received(b"")
 
     def shutdown(self) -> None:
-        """Close after the current response, unless that is a stream, which might never end."""
+        """Close the connection after the current response, or at once if a response is already being streamed."""
         super().shutdown()
         if self.current and self.current.response_started:
             self.transport.abort()
 
     def send_400_response(self, msg: str) -> None:  # noqa: ARG002
-        """Refuse what the parser has rejected."""
+        """Respond with a problem document to a request that the HTTP parser has rejected."""
         self._refuse(Problem(400, "invalid_request", "the request is not valid HTTP/1.1"))
 
     def _cut_off(self) -> None:
@@ -148,10 +159,11 @@ class Connection(HttpToolsProtocol):
 
 
 class Acceptor:
-    """Accepts connections, and counts each from before its TLS handshake.
+    """Accepts connections and enforces the connection limits, counting each connection before its TLS handshake.
 
-    ``create`` takes the initial state of a connection's requests. ``get_context`` returns None for plain HTTP.
-    A proxy in the networks ``trusted_proxies`` speaks for many, so only the total limits it.
+    ``create`` builds a connection from the initial state of its requests. ``get_context`` returns the TLS context,
+    or None for plain HTTP. A proxy in one of the networks ``trusted_proxies`` represents many clients, so it is
+    subject only to the total limit.
     """
 
     def __init__(
@@ -167,10 +179,10 @@ class Acceptor:
         self._tasks: dict[Connection, asyncio.Task[None]] = {}
         self._owners: dict[Connection, str] = {}
         self._owned: dict[str, list[Connection]] = {}
-        """Oldest first."""
+        """The connections of each owner, oldest first."""
 
     async def accept(self, listener: socket.socket) -> None:
-        """Accept until cancelled."""
+        """Accept connections on ``listener`` until cancelled."""
         listener.setblocking(False)
         while True:
             try:

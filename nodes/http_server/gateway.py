@@ -1,4 +1,4 @@
-"""An asynchronous connection to the gateway that many callers share, each with a session of its own."""
+"""An asynchronous connection to the gateway, shared by many callers who each send their own credentials."""
 
 import asyncio
 from collections.abc import Callable, Iterator
@@ -32,19 +32,26 @@ from interbank.v1 import (
 from nodes.http_server.problems import Problem
 
 _CALLS_PER_CHANNEL = 64
-"""The gateway limits the streams of a connection, and gRPC would queue a payment behind as many watchers."""
+"""The gateway limits the concurrent streams on a connection. Without this lower limit, gRPC would queue a payment
+behind long-running event streams."""
 
 
 class PasskeyPrompt(Problem):
-    """The request must be repeated with the result of the WebAuthn ``ceremony``, whose ``options`` are JSON."""
+    """Raised if the request must be repeated with the result of a WebAuthn ceremony.
+
+    ``ceremony`` is the kind of ceremony, and ``options`` contains its options as JSON.
+    """
 
     def __init__(self, ceremony: Literal["get", "create"], options: str) -> None:
-        detail = "this needs your passkey, which works only in the console and with JavaScript switched on"
+        detail = "this action requires your passkey, which works only in the console with JavaScript enabled"
         super().__init__(428, "passkey_required", detail, ceremony=ceremony, options=options)
 
 
 class Proposed(Exception):
-    """An operator's call has not run, but waits for a second operator. This is not a `ClientError`."""
+    """Raised if an operator's call was not executed because it is waiting for a second operator's approval.
+
+    This is not a `ClientError`.
+    """
 
     def __init__(self, proposal: proposal_pb2.Proposal) -> None:
         super().__init__(proposal.id)
@@ -52,7 +59,7 @@ class Proposed(Exception):
 
 
 class Stubs:
-    """The gateway's services on one channel."""
+    """The stubs for all of the gateway's services on one gRPC channel."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self.channel = channel
@@ -80,7 +87,11 @@ class Stubs:
 
 
 class Gateway:
-    """A pool of channels to ``address``, which follows changes of DNS and of the certificate from ``get_tls``."""
+    """A pool of gRPC channels to the gateway at ``address``.
+
+    The pool opens new channels when the address resolves differently, or when ``get_tls`` returns a new
+    certificate.
+    """
 
     def __init__(self, address: str, get_tls: Callable[[], Tls]) -> None:
         self._address = address
@@ -90,7 +101,10 @@ class Gateway:
 
     @contextmanager
     def connect(self) -> Iterator[Stubs]:
-        """Provide the stubs for one call or stream. An error of gRPC becomes a `ClientError` or `Proposed`."""
+        """Provide the stubs for one call or stream.
+
+        A gRPC error inside the block is raised as `ClientError`, `PasskeyPrompt` or `Proposed`.
+        """
         try:
             with self.borrow() as stubs:
                 yield stubs
@@ -102,12 +116,12 @@ class Gateway:
             raise from_rpc_error(error) from None
 
     def is_current(self, stubs: Stubs) -> bool:
-        """Return whether the channel of ``stubs`` has the current certificate and addresses."""
+        """Return whether the channel of ``stubs`` uses the current certificate and addresses."""
         return (self._get_tls(), resolve(self._address)) == self._dialed_with and stubs in self._pool
 
     @contextmanager
     def borrow(self) -> Iterator[Stubs]:
-        """Like `connect`, but with the errors of gRPC."""
+        """Provide the stubs like `connect`, but let gRPC errors propagate unchanged."""
         tls = self._get_tls()
         if (current := (tls, resolve(self._address))) != self._dialed_with:
             self._dialed_with, self._pool = current, []  # an old channel ends with its last call

@@ -1,10 +1,12 @@
-"""Errors as problem documents (RFC 9457), each of which says whether and how to retry.
+"""Converts errors to problem documents (RFC 9457).
+
+The ``retry`` field of each document tells the client whether and how to retry:
 
     no         The request will never succeed.
-    same_key   Repeat it unchanged. After a 5xx the outcome is unknown, and only a repeat reveals it.
+    same_key   Repeat the request unchanged. After a 5xx, this is the only way to learn the outcome.
     new_key    The transaction was declined, and that is final for its idempotency key.
 
-A document never repeats the request's body, which may contain a password.
+A problem document never echoes the request body, which may contain a password.
 """
 
 import math
@@ -27,11 +29,11 @@ Retry = Literal["no", "same_key", "new_key"]
 _FIELD_MAX = 100
 _MESSAGES = {
     "missing": "is required",
-    "extra_forbidden": "is not known here; check its spelling",
+    "extra_forbidden": "is not recognized; check its spelling",
     "model_attributes_type": "must be a JSON object",
     "dict_type": "must be a JSON object",
 }
-"""Replacements for the messages of pydantic, by their type."""
+"""Replacements for pydantic's error messages, by error type."""
 _CLIENT_ERRORS: dict[type[errors.ClientError], tuple[int, str]] = {
     errors.InvalidArgument: (400, "invalid_request"),
     errors.Unauthenticated: (401, "unauthenticated"),
@@ -43,11 +45,15 @@ _CLIENT_ERRORS: dict[type[errors.ClientError], tuple[int, str]] = {
     errors.DeadlineExceeded: (504, "timeout"),
     errors.ClientError: (503, "unavailable"),
 }
-"""The status and the code, by the first class that matches."""
+"""The HTTP status and error code for each class of client error. The first matching class applies."""
 
 
 class Problem(Exception):
-    """An HTTP error. ``violations`` are (field, description) pairs, and ``members`` extend the document."""
+    """An error that is sent as an HTTP response with a problem document.
+
+    ``violations`` contains a (field, description) pair for each invalid field. ``members`` are added to the
+    document as extra fields.
+    """
 
     def __init__(
         self,
@@ -64,14 +70,14 @@ class Problem(Exception):
 
     @property
     def retry(self) -> Retry:
-        """Whether and how to retry."""
+        """Whether and how the client can retry the request."""
         if self.status == HTTPStatus.PAYMENT_REQUIRED:
             return "new_key"
         is_transient = self.status in (401, 408, 429) or self.status >= 500 or self.code == "certificate_rejected"
         return "same_key" if is_transient else "no"
 
     def to_json(self) -> dict[str, object]:
-        """Return the document."""
+        """Return the problem document as a JSON object."""
         return {
             "type": "about:blank",
             "title": HTTPStatus(self.status).phrase,
@@ -87,21 +93,28 @@ class Problem(Exception):
         }
 
     def to_response(self) -> JSONResponse:
-        """Return the document as a response."""
+        """Return an HTTP response that contains the problem document."""
         return JSONResponse(self.to_json(), self.status, self.headers, MEDIA_TYPE)
 
 
 class ResponseAborted(Exception):
-    """An error after the status was sent. The server closes the connection, so that the body is seen to be cut."""
+    """Raised for an error that occurs after the response status has been sent.
+
+    The server then closes the connection, so that the client can tell that the body is incomplete.
+    """
 
 
 def invalid_request(*violations: tuple[str, str]) -> Problem:
-    """Return the problem for invalid fields, each given as (field, description)."""
+    """Return a 400 problem for invalid fields, each of which is given as a (field, description) pair."""
     return Problem(400, "invalid_request", "; ".join(map(": ".join, violations)), violations)
 
 
 def to_problem(error: Exception) -> Problem:
-    """Convert one of `EXPECTED_ERRORS`. Anything else is a bug, after which the outcome is unknown."""
+    """Convert an exception to a problem.
+
+    An exception that is not in `EXPECTED_ERRORS` is a bug. It becomes a 500, and the outcome of the request is
+    unknown.
+    """
     match error:
         case Problem():
             return error
@@ -120,7 +133,7 @@ def to_problem(error: Exception) -> Problem:
             return Problem(error.status_code, code, str(error.detail), headers=error.headers)
         case ClientDisconnect():
             return invalid_request(("body", "is incomplete"))
-    return Problem(500, "internal", "the server failed; its log has the details")
+    return Problem(500, "internal", "an internal error occurred; the server's log contains the details")
 
 
 def _from_client_error(error: errors.ClientError) -> Problem:

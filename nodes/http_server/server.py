@@ -1,4 +1,8 @@
-"""An HTTP server as a supervised process: uvicorn with TLS that follows the files, and checks on every request."""
+"""An HTTP server that runs as a supervised process.
+
+It wraps uvicorn, reloads its TLS certificate when the files change, and checks the headers and size of every
+request.
+"""
 
 import asyncio
 import errno
@@ -49,12 +53,13 @@ LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 _BODY_BYTES_MAX = 16 * 1024
 _BODY_STALL_S = 10.0
 _BODY_BYTES_PER_S = 4096
-"""A body is given up when it has fallen `_BODY_STALL_S` behind this rate. Being ahead earns nothing."""
+"""The minimum upload rate. A request times out when its body falls `_BODY_STALL_S` behind this rate. Sending
+faster does not build up credit for later."""
 _DRAIN_S = 2
 _LINK_SECRET = re.compile(r"(?i)(?<=/pay/)/*[^/]+")
 """The part of a payment link that lets its holder see and pay the request."""
 _HSTS = b"strict-transport-security", b"max-age=31536000"
-"""Without includeSubDomains, because the names below the console's may belong to other services."""
+"""This omits includeSubDomains, because subdomains of the console's host may belong to other services."""
 _PROXY_HEADERS = "x-forwarded-for", "x-forwarded-proto", "x-forwarded-host", "forwarded"
 _RESPONSE_HEADERS = [
     (
@@ -70,7 +75,7 @@ _RESPONSE_HEADERS = [
 
 @dataclass(frozen=True, kw_only=True)
 class WebOptions(ProcessOptions):
-    """The values of `web_options`, which every HTTP server has."""
+    """The values of `web_options`, the command-line options that all HTTP servers share."""
 
     hosts: tuple[str, ...]
     gateway: str
@@ -113,18 +118,23 @@ web_options = combine_options(
 
 
 class WebServer:
-    """Serves an application as the process ``name``, whose certificate is of ``kind``. Raises `ConfigError`.
+    """Serves an ASGI application as the process ``name``, using a certificate of the given ``kind``.
 
-    With mutual TLS, a caller may present a certificate, and the application must refuse what needs one. If there
-    is one, ``request.state.client_certificate`` is that certificate in DER, and
-    ``request.state.client_identity`` its SPIFFE ID, by which limits must go. A route that takes a larger body than
-    16 KiB sets ``request.state.body_bytes_max`` before it reads.
+    The constructor raises `ConfigError` if the certificate cannot be loaded.
 
-    Behind a reverse proxy, the option ``public_url`` is the callers' origin, such as ``https://pay.example.org``,
-    and ``request.url`` begins with it. ``request.client.host`` is always an IP address: the peer's or, if the peer
-    is in one of the networks ``trusted_proxies``, the last one of X-Forwarded-For that is in none of them.
-    Responses through the proxy carry Strict-Transport-Security if ``public_url`` is HTTPS and not on loopback.
-    ``request.state.may_be_plain_http`` is true if the browser may have bypassed that proxy and used plain HTTP.
+    With mutual TLS, a client certificate is optional, so the application must reject requests that need one and
+    lack it. If the caller presents a certificate, ``request.state.client_certificate`` contains it in DER format,
+    and ``request.state.client_identity`` contains its SPIFFE ID. Apply limits to that identity. A route that
+    accepts a body larger than 16 KiB must set ``request.state.body_bytes_max`` before it reads the body.
+
+    Behind a reverse proxy, the option ``public_url`` is the origin that callers use, such as
+    ``https://pay.example.org``, and ``request.url`` begins with it. ``request.client.host`` is always an IP
+    address, normally the peer's. If the peer is in one of the networks ``trusted_proxies``, it is instead the last
+    address in X-Forwarded-For that is outside those networks.
+
+    Responses through the proxy carry Strict-Transport-Security if ``public_url`` uses HTTPS and is not on
+    loopback. ``request.state.may_be_plain_http`` is true if the browser may have bypassed the proxy and used plain
+    HTTP.
     """
 
     def __init__(self, name: str, options: WebOptions, kind: PeerKind, security: Security) -> None:
@@ -135,7 +145,7 @@ class WebServer:
         self.watch = FileWatch(lambda message: self.log.warning("reload_failed", error=message))
         self.watch.add(self.reload_tls, *self.store.paths)
         self.describe: Callable[[GetStatusResponse], None] = lambda _: None
-        """Adds the application's own part to the status."""
+        """A hook with which the application adds its own details to the process status."""
         self._name, self._options, self._security = name, options, security
         self._context = _ssl_context(self.tls, security)
         self._hosts = {*LOOPBACK_HOSTS, self.tls.identity.tls_name, *map(str.lower, options.hosts)}
@@ -188,10 +198,11 @@ class WebServer:
                 await cancel_all(accepting)
 
     def is_operator(self, scope: Scope) -> bool:
-        """Return whether a request comes with the operator's certificate, and that is valid now.
+        """Return whether a request presents the operator's certificate, and that certificate is still valid.
 
-        A connection, and a resumed TLS session, outlive the certificate that the handshake has checked.
-        The signed statements of `certificates` would not do for secrets, since they can be replayed for minutes.
+        Validity is checked on every request, because a connection or a resumed TLS session can outlive the
+        certificate that its handshake verified. The signed statements that `certificates` uses are not sufficient
+        to protect secrets, because they can be replayed for several minutes.
         """
         if not (der := scope["state"].get("client_certificate")):
             return False
@@ -204,7 +215,7 @@ class WebServer:
         )
 
     def reload_tls(self) -> None:
-        """Put the content of `store` in force. Raises `ConfigError`."""
+        """Load the certificates from `store`, and use them for new connections. Raises `ConfigError`."""
         if (tls := self.store.load()) != self.tls:
             self.tls, self._context = tls, _ssl_context(tls, self._security)
 
@@ -247,7 +258,7 @@ class WebServer:
             self.log.info("http", method=scope["method"], path=path, status=status, duration_ms=duration_ms)
 
     def _readiness(self, scope: Scope) -> JSONResponse:
-        """Return a ``GetStatusResponse``. The details are for the operator, and for who knows the instance id."""
+        """Respond to a readiness probe. Only the operator, or a caller who knows the instance ID, gets details."""
         problem = diagnose_certificate(self.tls)
         body: dict[str, object] = (
             {"is_ready": False, "not_ready_reason": problem} if problem else {"is_ready": True}
@@ -267,7 +278,7 @@ class WebServer:
         # Unless told otherwise, a proxy sends the address or the label of its upstream, which DNS cannot rebind.
         is_proxied = self._public_url and (name == public.hostname or "." not in name or _is_ip_address(name))
         advice = (
-            f"The name of this server is {self._name}.address in cluster.yaml. Behind a proxy, set"
+            f"This server's name is set by {self._name}.address in cluster.yaml. Behind a proxy, set"
             f" {self._name}.public_url to the URL that callers use."
         )
         if name not in self._hosts and not is_proxied:
@@ -279,7 +290,7 @@ class WebServer:
             detail = f"Requests from {truncate(headers['origin'])!r} are not allowed, only from {origins[0]}."
             return Problem(403, "foreign_origin", f"{detail} {advice}")
         if "upgrade" in headers:  # the parser has skipped the body, and a capture without one takes everything
-            detail = "send the request as HTTP/1.1, without the header Upgrade"
+            detail = "send the request as HTTP/1.1, without an Upgrade header"
             return Problem(400, "invalid_request", detail, headers={"Connection": "close"})
         return None
 
@@ -327,7 +338,10 @@ def _is_ip_address(text: str) -> bool:
 
 
 def _refusal(problem: Problem, scope: Scope) -> Response:
-    """Return a page for a browser, and otherwise the document. A style sheet would be refused like the request."""
+    """Return an HTML page for a browser, or the problem document for any other client.
+
+    The page has no style sheet, because the request for it would be rejected for the same reason.
+    """
     if "text/html" not in Headers(scope=scope).get("accept", ""):
         return problem.to_response()
     page = (
@@ -397,7 +411,7 @@ def _limited(scope: Scope, receive: Receive) -> Receive:
         allowance_s = min(_BODY_STALL_S, deadline_s - time.monotonic() + received / _BODY_BYTES_PER_S)
         limit = scope["state"].get("body_bytes_max", _BODY_BYTES_MAX)
         if (size := size + received) > limit:
-            raise HTTPException(413, f"a request's body may have at most {limit} bytes")
+            raise HTTPException(413, f"a request's body must not exceed {limit} bytes")
         return message
 
     return receive_within_limit

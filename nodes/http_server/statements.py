@@ -1,8 +1,9 @@
 """Streams statements from the gateway to an HTTP client, for the API and the console.
 
-The response starts once the first part of the document is ready, so most errors still get their status, and a
-short document is sent whole. A later error closes the connection without the last chunk, which every HTTP/1.1
-client and proxy reports as a failure. The gateway is read only as fast as the client reads.
+The response starts only when the first chunk of the document is ready. Most errors can therefore still be reported
+with an HTTP status, and a short document is sent in one piece. After a later error, the server closes the
+connection without sending the final chunk, which every HTTP/1.1 client and proxy reports as a failure. Data is
+read from the gateway only as fast as the client reads the response.
 """
 
 import asyncio
@@ -39,7 +40,7 @@ async def read_parts(
     request: GetStatementsRequest,
     metadata: Sequence[tuple[str, str]],
 ) -> Parts:
-    """Yield the parts of statements. Raises `ClientError`."""
+    """Yield the parts of the requested statements as the gateway sends them. Raises `ClientError`."""
     reader = StatementReader(request)
     with connect() as gateway:
         call = gateway.feed.GetStatements(request, metadata=tuple(metadata), timeout=STATEMENT_STREAM_TIMEOUT_S)
@@ -59,7 +60,10 @@ async def read_parts(
 async def download(
     parts: Parts, encoder: StatementEncoder, media_type: str, headers: Mapping[str, str] | None = None
 ) -> Response:
-    """Return a response with the document. Raises `ClientError` for an error before its first chunk."""
+    """Encode ``parts`` with ``encoder``, and return the document as a response, which is streamed if it is long.
+
+    Raises `ClientError` if an error occurs before the first chunk is ready.
+    """
     chunks = _encode(parts, encoder)
     first = await anext(chunks)
     if len(first) < _CHUNK_CHARACTERS:
